@@ -49,34 +49,30 @@ pub struct Decoder {
     pub read: fn(&[u8]) -> bool,
     /// Real encodings.
     seeds: fn() -> Vec<Vec<u8>>,
-    kept: &'static str,
 }
 
-macro_rules! decoder {
-    ($name:literal, $read:expr, $seeds:expr) => {
-        Decoder {
-            name: $name,
-            read: $read,
-            seeds: $seeds,
-            kept: include_str!(concat!("../tests/fuzz/corpus/", $name, ".txt")),
-        }
-    };
+const fn decoder(
+    name: &'static str,
+    read: fn(&[u8]) -> bool,
+    seeds: fn() -> Vec<Vec<u8>>,
+) -> Decoder {
+    Decoder { name, read, seeds }
 }
 
 /// See the module.
 pub const DECODERS: &[Decoder] = &[
-    decoder!("backups", crate::storage::hostile::backup, crate::storage::hostile::backups),
+    decoder("backups", crate::storage::hostile::backup, crate::storage::hostile::backups),
     #[cfg(feature = "tls")]
-    decoder!("certificates", crate::tls::hostile::certificates, crate::tls::hostile::pem),
-    decoder!("files", crate::storage::hostile::file, crate::storage::hostile::files),
-    decoder!("frames", frames, frames_of_all_kinds),
-    decoder!("messages", messages, messages_of_all_types),
-    decoder!("records", crate::storage::hostile::log, crate::storage::hostile::logs),
+    decoder("certificates", crate::tls::hostile::certificates, crate::tls::hostile::pem),
+    decoder("files", crate::storage::hostile::file, crate::storage::hostile::files),
+    decoder("frames", frames, frames_of_all_kinds),
+    decoder("messages", messages, messages_of_all_types),
+    decoder("records", crate::storage::hostile::log, crate::storage::hostile::logs),
     #[cfg(feature = "tls")]
-    decoder!("secrets", crate::tls::hostile::secret, crate::tls::hostile::secrets),
-    decoder!("snapshots", crate::storage::hostile::snapshot, crate::storage::hostile::snapshots),
-    decoder!("states", state, states),
-    decoder!("values", values, rich_values),
+    decoder("secrets", crate::tls::hostile::secret, crate::tls::hostile::secrets),
+    decoder("snapshots", crate::storage::hostile::snapshot, crate::storage::hostile::snapshots),
+    decoder("states", state, states),
+    decoder("values", values, rich_values),
 ];
 
 impl Decoder {
@@ -85,16 +81,15 @@ impl Decoder {
         DECODERS.iter().find(|decoder| decoder.name == name)
     }
 
-    /// Real encodings, and what was kept of earlier searches.
+    /// Real encodings.
     pub fn inputs(&self) -> Vec<Vec<u8>> {
-        let mut inputs = (self.seeds)();
-        inputs.extend(unpacked(self.kept));
-        inputs
+        (self.seeds)()
     }
 }
 
-/// The inputs in a corpus: each line has one in hexadecimal, or begins with `#`.
-fn unpacked(corpus: &str) -> impl Iterator<Item = Vec<u8>> {
+/// The inputs in a corpus: each line has one in hexadecimal, or begins with `#`. The caller reads the file,
+/// because the package does not contain it.
+pub fn unpacked(corpus: &str) -> impl Iterator<Item = Vec<u8>> {
     let lines = corpus.lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| {
         let digits = line.as_bytes().chunks(2);
@@ -448,25 +443,4 @@ fn states() -> Vec<Vec<u8>> {
         saved
     });
     saved.into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Begins with what was found before, each with its story.
-    #[test]
-    fn every_input_that_was_kept_is_read_or_refused() {
-        for decoder in DECODERS {
-            let seeds = (decoder.seeds)();
-            assert!(!seeds.is_empty(), "{} has no seeds", decoder.name);
-            for seed in seeds {
-                assert!((decoder.read)(&seed), "{} refuses {seed:02x?}", decoder.name);
-            }
-            for input in unpacked(decoder.kept) {
-                println!("{}: {input:02x?}", decoder.name);
-                (decoder.read)(&input);
-            }
-        }
-    }
 }

@@ -2,16 +2,23 @@
 
 #![no_main]
 
-use std::sync::LazyLock;
+use std::{fs, path::Path, sync::LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use sixbells::hostile::Decoder;
+use sixbells::hostile::{Decoder, unpacked};
 
 static DECODER: LazyLock<&Decoder> = LazyLock::new(|| {
     Decoder::named(env!("CARGO_BIN_NAME")).expect("each program is named after a decoder")
 });
 
+/// Real encodings, and what was kept of earlier searches.
+fn inputs() -> Vec<Vec<u8>> {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("corpus/{}.txt", DECODER.name));
+    let corpus = fs::read_to_string(file).expect("each decoder has a corpus");
+    DECODER.inputs().into_iter().chain(unpacked(&corpus)).collect()
+}
+
 fuzz_target!(
-    init: sixbells_fuzz::begin_with(DECODER.name, &DECODER.inputs()),
+    init: sixbells_fuzz::begin_with(DECODER.name, &inputs()),
     |bytes: &[u8]| sixbells_fuzz::bounded(bytes, DECODER.read)
 );

@@ -8,6 +8,7 @@ mod backup;
 mod clients;
 mod cluster;
 mod copies;
+mod corpus;
 mod crashes;
 mod damage;
 mod delegate;

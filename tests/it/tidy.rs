@@ -180,11 +180,16 @@ fn nothing_is_left_undone_or_switched_off() {
 }
 
 #[test]
-fn the_first_program_in_the_readme_is_the_example() {
+fn the_first_program_in_the_readme_and_the_documentation_is_the_example() {
     let example = fs::read_to_string(root().join("examples/embed.rs")).unwrap();
     let readme = fs::read_to_string(root().join("README.md")).unwrap();
     let program: Vec<&str> = example.lines().filter(|line| !line.starts_with("//!")).collect();
     let program = program.join("\n");
     assert!(readme.contains(program.trim()), "README.md does not show examples/embed.rs as it is");
+    // The package does not contain the example, so the documentation has a copy.
+    let lib = fs::read_to_string(root().join("src/lib.rs")).unwrap();
+    let docs = lib.lines().filter_map(|line| line.strip_prefix("//!"));
+    let docs: Vec<&str> = docs.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect();
+    assert!(docs.join("\n").contains(program.trim()), "src/lib.rs does not show it as it is");
     assert!(example.lines().count() <= 60, "the smallest program has grown");
 }

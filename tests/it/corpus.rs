@@ -1,0 +1,22 @@
+//! Bytes that once broke a decoder. `tests/fuzz/corpus` keeps them, each with its story.
+
+use std::{fs, path::Path};
+
+use sixbells::hostile::{DECODERS, unpacked};
+
+#[test]
+fn every_input_that_was_kept_is_read_or_refused() {
+    let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus");
+    for decoder in DECODERS {
+        let seeds = decoder.inputs();
+        assert!(!seeds.is_empty(), "{} has no seeds", decoder.name);
+        for seed in seeds {
+            assert!((decoder.read)(&seed), "{} refuses {seed:02x?}", decoder.name);
+        }
+        let corpus = fs::read_to_string(corpora.join(format!("{}.txt", decoder.name))).unwrap();
+        for input in unpacked(&corpus) {
+            println!("{}: {input:02x?}", decoder.name);
+            (decoder.read)(&input);
+        }
+    }
+}
