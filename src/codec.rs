@@ -25,10 +25,11 @@ use serde::{
 use crate::{
     careful::{self, STACK_BYTES},
     command::fencing::READS_BEGIN,
+    facts::words::NOT_DECODABLE,
 };
 
 /// The newest format of versioned replies that this release reads: see `serve::versioned`.
-pub(crate) const NEWEST: u16 = 7;
+pub(crate) const NEWEST: u16 = 8;
 
 /// The newest format that a node or client says it reads: see `transport::passport`. It is that of versioned replies, or a later one of
 /// the log.
@@ -47,7 +48,7 @@ pub(crate) enum CodecError {
     #[error("format version {found}, but this release reads {FORMAT}")]
     Format { found: u8 },
     /// Not the bytes of the expected type.
-    #[error("not decodable as {expected}: {reason}")]
+    #[error("{NOT_DECODABLE} {expected}: {reason}")]
     Malformed { expected: &'static str, reason: String },
     /// The answer cannot be written.
     #[error("{0}")]

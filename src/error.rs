@@ -3,11 +3,16 @@
 //! Every [`Error`] says whether the command may have run ([`Error::is_definite`]). The client's retries and the test
 //! kit's `fail` and `info` depend on that alone.
 //!
+//! [`Error::refusal`] says which kind of refusal an error is. The text of a variant may end with a code in brackets, which
+//! carries that [`Fact`]. `Display` leaves the code out.
+//!
 //! Does not: carry an application's refusals. Those are a `Response` like any other.
 
 use std::{io, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
+
+use crate::facts::{Explained, Fact, code, words};
 
 /// Why a request failed. Every error says whether the command may have run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -31,31 +36,27 @@ pub enum Error {
     /// text says which.
     ///
     /// **Definitely not executed.** Wait, then ask again, here or at another node.
-    #[error("overloaded: {0}; not executed")]
+    #[error("overloaded: {}; not executed", code::text(.0))]
     Overloaded(String),
 
     /// The encoded command, key or query is over a limit of `Config`. Or the answer to a query is over 32 MiB, the
     /// limit of a message.
     ///
     /// **Definitely not executed.** It will never be accepted. Make it smaller, or ask for less.
-    #[error("too large: {0}; not executed")]
+    #[error("too large: {}; not executed", code::text(.0))]
     TooLarge(String),
 
-    /// The request cannot be carried out as it is. **Definitely not executed.** The text says why, and what to change:
+    /// The request cannot be carried out as it is. **Definitely not executed.**
     ///
-    /// - the request, for example if it adds a node under an id that was used before;
-    /// - the caller's rights or settings, if it may not do this, or asks the wrong cluster;
-    /// - the other members, if one runs a release that does not know the command: try again after its upgrade.
-    ///
-    /// From [`Changes::next`](crate::Changes::next) it means that the next change is no longer kept.
-    #[error("refused: {0}; not executed")]
+    /// [`Error::refusal`] says which kind of refusal it is, and whether it helps to come back later. The text says what to change.
+    #[error("refused: {}; not executed", code::text(.0))]
     Refused(String),
 
     /// Eventual mode: this node lacks something that the session has seen. Or the answer to a read would show writes
     /// that this node's disk has not synced yet. The text says what is missing.
     ///
     /// **Definitely not executed.** Wait, or continue at the node where the session was.
-    #[error("the node is behind: {0}; not executed")]
+    #[error("the node is behind: {}; not executed", code::text(.0))]
     NotYet(String),
 
     /// The deadline passed, or the connection or the leadership was lost, after the command may have been proposed.
@@ -63,7 +64,7 @@ pub enum Error {
     /// The command **may have been executed, may be executed later, or never**. Sending it again can execute it
     /// twice. It is safe only with the same idempotency key, or with the same session and sequence, as
     /// [`Client`](crate::Client) does.
-    #[error("outcome unknown: {0}")]
+    #[error("outcome unknown: {}", code::text(.0))]
     Unknown(String),
 
     /// The cluster has forgotten this session, because many others were used since.
@@ -76,14 +77,14 @@ pub enum Error {
     /// The node is shutting down, or stopped because of a fault. The fault is in its log and in `Status`.
     ///
     /// The command **may have been executed**.
-    #[error("the node has stopped: {0}")]
+    #[error("the node has stopped: {}", code::text(.0))]
     Stopped(String),
 
     /// No node could take the request in time. Either no node answered or accepted a connection, or no session was
     /// opened, or a node has not heard from the others yet. The text says which. Check the network and the cluster.
     ///
     /// **Definitely not executed.** Wait, then ask again.
-    #[error("unavailable: {0}; not executed")]
+    #[error("unavailable: {}; not executed", code::text(.0))]
     Unavailable(String),
 }
 
@@ -102,32 +103,119 @@ impl Error {
         }
     }
 
-    /// The same, with the name of the request if its way may tell more: see `sixbells trace`.
-    pub(crate) fn of_request(self, request: u128) -> Self {
-        let named = |text: String| format!("{text}; request {request:032x}");
+    /// Which kind of refusal this is. `None` unless it is [`Error::Refused`].
+    ///
+    /// ```
+    /// # use sixbells::{Error, Refusal};
+    /// fn http_status(error: &Error) -> u16 {
+    ///     match error.refusal() {
+    ///         Some(refusal) if refusal.is_temporary() => 503,
+    ///         Some(Refusal::Invalid) => 400,
+    ///         Some(Refusal::Forbidden) => 403,
+    ///         Some(Refusal::Gone) => 410,
+    ///         Some(_) => 500,
+    ///         None if matches!(error, Error::TooLarge(_)) => 413,
+    ///         None if error.is_definite() => 503,
+    ///         None => 504,
+    ///     }
+    /// }
+    /// ```
+    pub fn refusal(&self) -> Option<Refusal> {
+        matches!(self, Error::Refused(_)).then(|| Refusal::of(self.fact()))
+    }
+
+    /// What happened, as far as it is known.
+    pub(crate) fn fact(&self) -> Fact {
+        let coded = self.string().and_then(|string| code::split(string).1);
+        coded.unwrap_or_else(|| words::of_error(self))
+    }
+
+    /// The fact and the sentence, without the words that the variant adds.
+    pub(crate) fn explained(&self) -> Explained {
+        let text = self.string().map_or_else(|| self.to_string(), |s| code::text(s).to_owned());
+        self.fact().because(text)
+    }
+
+    fn string(&self) -> Option<&str> {
         match self {
-            // Its way is known: it was carried out.
-            error if error.is_final() => error,
-            Error::Unknown(text) => Error::Unknown(named(text)),
-            Error::Unavailable(text) => Error::Unavailable(named(text)),
-            error => error,
+            Error::NotLeader { .. } | Error::SessionExpired => None,
+            Error::Overloaded(string)
+            | Error::TooLarge(string)
+            | Error::Refused(string)
+            | Error::NotYet(string)
+            | Error::Unknown(string)
+            | Error::Stopped(string)
+            | Error::Unavailable(string) => Some(string),
         }
+    }
+
+    /// A refusal for this cause.
+    pub(crate) fn refused(fact: Fact, text: impl AsRef<str>) -> Self {
+        Error::Refused(code::join(text.as_ref(), fact))
+    }
+
+    /// An error of this variant that carries a fact.
+    pub(crate) fn of(variant: fn(String) -> Self, Explained { fact, text }: Explained) -> Self {
+        variant(if fact == Fact::Unknown { text } else { code::join(&text, fact) })
+    }
+
+    /// Adds the id of the request, if its trace may tell more: see `sixbells trace`.
+    pub(crate) fn of_request(self, request: u128) -> Self {
+        let variant = match &self {
+            Error::Unknown(_) if !self.is_final() => Error::Unknown,
+            Error::Unavailable(_) => Error::Unavailable,
+            _ => return self,
+        };
+        let Explained { fact, text } = self.explained();
+        Error::of(variant, fact.because(format!("{text}; request {request:032x}")))
     }
 
     /// The command ran, but its response cannot be sent. `but` says why.
     pub(crate) fn carried_out(but: &str) -> Self {
-        Error::Unknown(format!("{CARRIED_OUT}{but}"))
+        Error::of(Error::Unknown, Fact::CarriedOut.because(format!("{}{but}", words::CARRIED_OUT)))
     }
 
     /// Whether this is an `Unknown` that asking again cannot resolve.
     pub(crate) fn is_final(&self) -> bool {
-        matches!(self, Error::Unknown(reason) if reason.starts_with(CARRIED_OUT))
+        matches!(self, Error::Unknown(_)) && self.fact() == Fact::CarriedOut
     }
 }
 
-/// How an [`Error::Unknown`] begins if asking again cannot help. This is a text, not a variant, because members of
-/// earlier releases cannot read a new variant.
-const CARRIED_OUT: &str = "the command was carried out, but ";
+/// The kind of an [`Error::Refused`], for a program that acts on it. The command was not executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The request is wrong: for example, it adds a node under an id that was used before. Change it.
+    Invalid,
+    /// The caller lacks the [right](crate::Rights) to do this.
+    Forbidden,
+    /// The caller's settings do not fit the cluster: it has another mode or encoding, or its addresses lead to two clusters.
+    Misconfigured,
+    /// A member runs an older release, which does not know the request yet. Send the same request after the upgrade.
+    NotUpgraded,
+    /// The members do not allow this order now: one is away, is behind, or still runs. Give it again when that has changed.
+    NotNow,
+    /// The position of a change, or a receipt, is no longer known. Read the state anew, and go on from there.
+    Gone,
+}
+
+impl Refusal {
+    fn of(fact: Fact) -> Self {
+        match fact {
+            Fact::Forbidden => Self::Forbidden,
+            Fact::Misconfigured | Fact::OtherCluster => Self::Misconfigured,
+            Fact::OlderRelease | Fact::OlderBuild => Self::NotUpgraded,
+            Fact::NotNow | Fact::DiskFull => Self::NotNow,
+            Fact::NoLongerKept => Self::Gone,
+            _ => Self::Invalid,
+        }
+    }
+
+    /// Whether it helps to come back later with the same request. An upgrade may take hours, so a `Client` does not wait.
+    pub fn is_temporary(self) -> bool {
+        matches!(self, Self::NotUpgraded | Self::NotNow)
+    }
+}
 
 /// Why a node or a client could not start. It served nothing. A node may have created its data directory, with an empty
 /// log.
@@ -217,6 +305,34 @@ impl From<Damage> for io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A valid payment was called the customer's mistake during an upgrade.
+    #[test]
+    fn the_fact_decides_the_kind_of_a_refusal_and_the_words_do_not() {
+        let table = [
+            (Fact::Invalid, Refusal::Invalid, false),
+            (Fact::Forbidden, Refusal::Forbidden, false),
+            (Fact::Misconfigured, Refusal::Misconfigured, false),
+            (Fact::OlderRelease, Refusal::NotUpgraded, true),
+            (Fact::OlderBuild, Refusal::NotUpgraded, true),
+            (Fact::NotNow, Refusal::NotNow, true),
+            (Fact::NoLongerKept, Refusal::Gone, false),
+        ];
+        for (fact, kind, is_temporary) in table {
+            let error = Error::refused(fact, "this client may only read");
+            assert_eq!((error.refusal(), kind.is_temporary()), (Some(kind), is_temporary));
+            assert_eq!(error.to_string(), "refused: this client may only read; not executed");
+        }
+        assert_eq!(Error::Refused("made by a program".into()).refusal(), Some(Refusal::Invalid));
+        assert_eq!(Error::Unavailable("x".into()).refusal(), None);
+    }
+
+    #[test]
+    fn the_id_of_a_request_does_not_hide_the_fact() {
+        let error = Error::of(Error::Unavailable, Fact::OtherSecret.because("no")).of_request(255);
+        assert_eq!(error.fact(), Fact::OtherSecret);
+        assert!(error.to_string().ends_with("00ff; not executed"), "{error}");
+    }
 
     /// Nodes of two releases talk to each other. A new variant must come last, or an older node reads an unknown
     /// outcome as a definite one.

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use crate::{
     config::Config,
     error::Error,
+    facts::Fact,
     machine::StateMachine,
     payload::{self, Command, Encoding, Payload},
     serve::limits::fits,
@@ -272,7 +273,10 @@ impl<S: StateMachine> Handle<S> {
 
 /// What `read_within` is told in eventual mode.
 pub(crate) fn no_age() -> Error {
-    Error::Refused("in eventual mode, no node knows how old its state is: use `read_local`".into())
+    Error::refused(
+        Fact::Misconfigured,
+        "in eventual mode, no node knows how old its state is: use `read_local`",
+    )
 }
 
 /// A command, with the release of the program that it comes from.

@@ -1,12 +1,24 @@
 //! Whether a node works, and whether it can serve: what probes ask for.
 //!
-//! Owns [`Health`], a list of checks with their names.
+//! Owns [`Health`], a list of checks with their names, and when a disk counts as hung.
 //!
 //! Does not: ask other nodes. A probe that did would end healthy nodes when one is ill.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
+
+/// A node whose log has waited so long for the disk warns, and is not ready. Requests have timed out by then.
+pub(crate) const DISK_HANGS: Duration = Duration::from_secs(5);
+
+/// After so long it does not count as alive. A cloud disk that is moved comes back sooner.
+pub(crate) const DISK_DEAD: Duration = Duration::from_secs(60);
+
+/// What is wrong with a disk for which the log has waited so long, if that is over the limit.
+pub(crate) fn hung_disk(waits: Duration, limit: Duration) -> Option<String> {
+    (waits >= limit)
+        .then(|| format!("the disk hangs: the log has waited for it for {} s", waits.as_secs()))
+}
 
 /// The answer to a probe.
 ///

@@ -59,7 +59,7 @@
 //! | wait for changes | [`Handle::watch`], [`Handle::changes`] |
 //! | add, remove or replace nodes | [`Node`] |
 //! | change a limit or a timeout | [`Config`], [`ClientConfig`] |
-//! | handle errors | [`Error`] |
+//! | handle errors | [`Error`], [`Refusal`] |
 //! | accept writes during a partition | [`Builder::start_eventual`], [`EventualNode`] |
 //! | simulate your state machine under faults | the crate `sixbells-jepsen`, `sim::Test` |
 //!
@@ -84,6 +84,7 @@ mod command;
 mod config;
 mod error;
 mod eventual;
+pub mod facts;
 mod handle;
 mod health;
 #[cfg(any(test, feature = "plant"))]
@@ -119,7 +120,7 @@ pub mod why;
 
 pub use client::{AdminClient, Client, ClientConfig};
 pub use config::Config;
-pub use error::{Damage, Error, StartError};
+pub use error::{Damage, Error, Refusal, StartError};
 pub use eventual::{
     Author, EventualNode, EventualSession, EventualStatus, Receipt, ReceiptId, RevokedAnswer,
     RevokedAnswers, Settled, Token, UnreplicatedWrite, Vector, Waits, unreplicated_writes,

@@ -310,6 +310,7 @@ table! {
     LOG_BYTES Counter "sixbells_log_bytes_total" "Bytes written to the log";
     LOG_SYNCS Counter "sixbells_log_syncs_total" "Syncs of the log";
     LOG_SYNC Seconds "sixbells_log_sync_seconds" "How long a sync of the log takes";
+    LOG_WAITS Gauge "sixbells_log_sync_waiting_seconds" "How long the log has waited for a sync that has not ended";
     LOG_GROUP_WRITES Numbers "sixbells_log_group_writes" "Writes that share a sync";
     LOG_CUT_TAILS Counter "sixbells_log_cut_tails_total" "Starts that removed incomplete records at the end of the log";
     SNAPSHOT Seconds "sixbells_snapshot_seconds" "How long it takes to build a snapshot";

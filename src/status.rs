@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{payload::Encoding, storage::LogId};
+use crate::{payload::Encoding, storage::LogId, time::Time};
 
 /// A leader that no majority has answered for so long is none. It is longer than an election.
 pub(crate) const CUT_OFF: Duration = Duration::from_secs(2);
@@ -98,6 +98,9 @@ pub struct Status {
     /// exist.
     #[serde(default)]
     pub restoring: Option<u8>,
+    /// The cluster's time now, as far as this node knows: what [`At::time`](crate::At::time) would give. `None` before the first command.
+    #[serde(default)]
+    pub time: Option<Time>,
 }
 
 impl Status {
@@ -149,6 +152,9 @@ impl fmt::Display for Status {
         }
         for (peer, lag) in self.lag.iter().filter(|(_, lag)| **lag > 0) {
             write!(f, "; node {peer} lacks {lag} entries")?;
+        }
+        if let Some(time) = self.time {
+            write!(f, "; time {time}")?;
         }
         if let Some(percent) = self.restoring {
             write!(f, "; restores a backup, {percent} % done")?;

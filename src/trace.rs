@@ -244,9 +244,9 @@ impl fmt::Display for Trace {
 }
 
 /// Reads a request's name, as errors and logs show it, or a `traceparent`.
-pub(crate) fn parse(text: &str) -> Option<RequestId> {
+pub(crate) fn parse(typed: &str) -> Option<RequestId> {
     // People copy what stands around it, too.
-    let mut words = text.split(|c: char| !c.is_ascii_hexdigit());
+    let mut words = typed.split(|c: char| !c.is_ascii_hexdigit());
     let id = words.find(|word| word.len() == 32)?;
     let id = u128::from_str_radix(id, 16).ok()?;
     (id != 0).then_some(id)

@@ -28,7 +28,7 @@ pub(crate) const REMINDER: Duration = Duration::from_secs(10 * 60);
 /// A warning about what another node said ends after this time, unless it is raised again.
 const FADES: Duration = Duration::from_secs(10);
 
-/// The same for one about the user's code.
+/// The same for one about the user's code, or about damage that was repaired.
 const FADES_LATER: Duration = Duration::from_secs(60);
 
 /// What a warning is about. Each cause has one sentence at a time.
@@ -44,7 +44,7 @@ pub(crate) enum Cause {
     NoLeader,
     /// The round trip to the other members is too long for the election timeout.
     LongWay,
-    /// This node has a different `peers` list, so no cluster forms with it.
+    /// No cluster forms with this node, or one has formed without one of the two.
     Peers(u64),
     /// A copy of this member's data directory was started.
     Copy(u64),
@@ -54,15 +54,24 @@ pub(crate) enum Cause {
     Schism,
     /// This member does not answer its leader.
     Silent(u64),
-    /// The user's `apply` or `query` took long.
+    /// The user's `apply`, `tick` or `query` took long.
     SlowCode,
+    /// This node hears its leader, and cannot call it.
+    Mute,
+    /// A sync of the log does not end.
+    DiskHangs,
+    /// This node's snapshot was damaged on its disk.
+    Damaged,
+    /// The cluster's time is ahead of the members' dates.
+    TimeAhead,
 }
 
 impl From<Cause> for why::Cause {
     fn from(cause: Cause) -> Self {
         match cause {
             Cause::NoRoom => Self::FullDisk,
-            Cause::Unfit | Cause::Unread => Self::Other,
+            Cause::Unfit => Self::Other,
+            Cause::Unread => Self::ReleasesDiffer,
             Cause::NoLeader => Self::NoMajority,
             Cause::LongWay => Self::SlowNetwork,
             Cause::Peers(_) => Self::PeersDiffer,
@@ -70,24 +79,28 @@ impl From<Cause> for why::Cause {
             Cause::Schism => Self::TwoClusters,
             Cause::Silent(_) => Self::MemberDown,
             Cause::SlowCode => Self::SlowCode,
+            Cause::Mute => Self::BrokenLink,
+            Cause::DiskHangs => Self::SlowDisk,
+            Cause::Damaged => Self::DamagedDisk,
+            Cause::TimeAhead => Self::TimeAhead,
         }
     }
 }
 
 #[derive(Debug)]
 struct Warning<R: Runtime> {
+    about: why::Cause,
     text: String,
+    /// What an operator can do. Callers are not told.
+    advice: Option<String>,
     raised: R::Instant,
     logged: R::Instant,
 }
 
 impl<R: Runtime> Warning<R> {
-    /// A cluster that does not form waits for a member more often than it has other peers.
-    fn about(&self, cause: Cause) -> why::Cause {
-        match cause {
-            Cause::Peers(_) if self.text.contains("cannot form") => why::Cause::NoMajority,
-            cause => cause.into(),
-        }
+    fn whole(&self) -> String {
+        let text = &self.text;
+        self.advice.as_ref().map_or_else(|| text.clone(), |advice| format!("{text}; {advice}"))
     }
 }
 
@@ -104,15 +117,39 @@ impl<R: Runtime> Default for Warnings<R> {
 impl<R: Runtime> Warnings<R> {
     /// Starts a warning, or keeps it going.
     pub(crate) fn raise(&self, cause: Cause, text: String) {
+        self.keep(cause, cause.into(), text, None);
+    }
+
+    /// As [`raise`](Self::raise), where `why` is to name another cause than the usual one.
+    pub(crate) fn raise_about(&self, cause: Cause, about: why::Cause, text: String) {
+        self.keep(cause, about, text, None);
+    }
+
+    /// As [`raise`](Self::raise), with advice that only operators get.
+    pub(crate) fn raise_advising(&self, cause: Cause, text: String, advice: Option<String>) {
+        self.keep(cause, cause.into(), text, advice);
+    }
+
+    /// Raises a warning if there is a text, and ends it otherwise.
+    pub(crate) fn set(&self, cause: Cause, text: Option<String>) {
+        match text {
+            Some(text) => self.raise(cause, text),
+            None => self.clear(cause),
+        }
+    }
+
+    fn keep(&self, cause: Cause, about: why::Cause, text: String, advice: Option<String>) {
         let now = R::Instant::now();
         let mut all = self.lock();
-        let logged = all.get(&cause).map(|warning| warning.logged);
-        let due = logged.is_none_or(|logged| now - logged >= REMINDER);
-        if due {
-            tracing::warn!("{text}");
+        let is_same =
+            |last: &&Warning<R>| last.about == about && last.advice.is_some() == advice.is_some();
+        let logged = all.get(&cause).filter(is_same).map(|last| last.logged);
+        let logged = logged.filter(|logged| now - *logged < REMINDER);
+        let warning = Warning { about, text, advice, raised: now, logged: logged.unwrap_or(now) };
+        if logged.is_none() {
+            tracing::warn!("{}", warning.whole());
         }
-        let logged = logged.filter(|_| !due).unwrap_or(now);
-        all.insert(cause, Warning { text, raised: now, logged });
+        all.insert(cause, warning);
     }
 
     /// Ends a warning.
@@ -139,22 +176,19 @@ impl<R: Runtime> Warnings<R> {
         silent.into_iter().for_each(|cause| self.clear(cause));
     }
 
-    /// The sentence for this cause, if there is one.
+    /// The sentence for this cause, if there is one, without the advice for operators.
     pub(crate) fn sentence(&self, cause: Cause) -> Option<String> {
         self.current().get(&cause).map(|warning| warning.text.clone())
     }
 
     /// All current sentences.
     pub(crate) fn sentences(&self) -> Vec<String> {
-        self.current().values().map(|warning| warning.text.clone()).collect()
+        self.current().values().map(Warning::whole).collect()
     }
 
     /// The same, each with what it is about.
     pub(crate) fn troubles(&self) -> Vec<(why::Cause, String)> {
-        self.current()
-            .iter()
-            .map(|(cause, warning)| (warning.about(*cause), warning.text.clone()))
-            .collect()
+        self.current().values().map(|warning| (warning.about, warning.whole())).collect()
     }
 
     /// Without those that have ended by themselves.
@@ -163,7 +197,7 @@ impl<R: Runtime> Warnings<R> {
         all.retain(|cause, warning| {
             let lasts = match cause {
                 Cause::Peers(_) | Cause::Copy(_) => FADES,
-                Cause::SlowCode => FADES_LATER,
+                Cause::SlowCode | Cause::Damaged => FADES_LATER,
                 _ => return true,
             };
             now - warning.raised < lasts

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::Error,
+    facts::Fact,
     handle::{Engine, answer, decode},
     machine::StateMachine,
     time::Time,
@@ -137,8 +138,8 @@ impl<S: StateMachine> Changes<S> {
     /// Waits for the next command that is applied. You may drop this future and miss nothing.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the next one is no longer kept, or if this program cannot read it: read the state anew, and go on from
-    /// there. After any other error, ask again.
+    /// [`Error::Refused`] with [`Refusal::Gone`](crate::Refusal::Gone) if the next one is no longer kept, or if this program cannot
+    /// read it: read the state anew, and go on from there. After any other error, ask again.
     pub async fn next(&mut self) -> Result<Change<S>, Error> {
         let Applied { position, time, command, response } = loop {
             match self.waiting.next() {
@@ -157,9 +158,10 @@ impl<S: StateMachine> Changes<S> {
             }
             (Err(error), _) | (_, Err(error)) => {
                 self.waiting = Vec::new().into_iter();
-                Err(Error::Refused(format!(
-                    "the next change cannot be read, so read the state anew: {error}"
-                )))
+                Err(Error::refused(
+                    Fact::NoLongerKept,
+                    format!("the next change cannot be read, so read the state anew: {error}"),
+                ))
             }
         }
     }
@@ -173,18 +175,23 @@ impl<S> fmt::Debug for Changes<S> {
 
 /// What both say in eventual mode.
 pub(crate) fn only_strong() -> Error {
-    Error::Refused(
-        "only strong mode has news of changes: in eventual mode, a change may be revoked".into(),
+    Error::refused(
+        Fact::Misconfigured,
+        "only strong mode has news of changes: in eventual mode, a change may be revoked",
     )
 }
 
 /// The error if these of so many members did not say whether they keep what is missing. They may be gone for good.
 pub(crate) fn given_up(gap: &str, silent: &[impl fmt::Debug], members: usize) -> Error {
     if silent.is_empty() {
-        return Error::Refused(gap.to_owned());
+        return Error::refused(Fact::NoLongerKept, gap);
     }
     let text = format!("{gap}; nodes {silent:?} may keep them, but do not answer");
-    if silent.len() * 2 < members { Error::Refused(text) } else { Error::Unavailable(text) }
+    if silent.len() * 2 < members {
+        Error::refused(Fact::NoLongerKept, text)
+    } else {
+        Error::Unavailable(text)
+    }
 }
 
 #[cfg(test)]

@@ -29,15 +29,14 @@ pub(crate) fn members(why: &Why) -> String {
         (*node, row)
     }));
     let mut out = table(HEAD, rows);
-    match (why.leader(), why.findings.len()) {
-        (Some(leader), 0) => drop(writeln!(out, "\nNode {leader} leads.")),
-        (None, 0) => drop(writeln!(out, "\nNo node leads.")),
-        (leader, findings) => {
-            let leads =
-                leader.map_or("No node leads".into(), |leader| format!("Node {leader} leads"));
-            let _ = writeln!(out, "\n{leads}. Something is wrong ({findings}): sixbells why");
-        }
+    let _ = write!(out, "\n{}.", why.who_leads());
+    if let Some(time) = leader.or(why.reports.first()).and_then(|report| report.status.time) {
+        let _ = write!(out, " The cluster's time is {time}.");
     }
+    if !why.findings.is_empty() {
+        let _ = write!(out, " Something is wrong ({}): sixbells why", why.findings.len());
+    }
+    out.push('\n');
     out
 }
 

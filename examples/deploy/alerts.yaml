@@ -98,7 +98,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A node has stopped because of a fault.
-          description: The process of {{ $labels.instance }} runs, but its node has stopped. Its log and `/status` have the reason.
+          description: The process of {{ $labels.instance }} runs, but its node has stopped, or its disk hangs. Its log and `/status` have the reason.
           runbook: docs/runbook.md#node-stopped
 
       - alert: SixbellsRestartsAgainAndAgain

@@ -23,7 +23,7 @@ use axum::{
 };
 use futures_util::stream::{Stream, unfold};
 use metrics_exporter_prometheus::PrometheusHandle;
-use sixbells::{Changes, Error, Handle};
+use sixbells::{Changes, Error, Handle, Refusal};
 
 use crate::bank::{Answer, Bank, Command, Query};
 
@@ -47,16 +47,26 @@ async fn pay(
         None => bank.write(command).await,
     };
     metrics::counter!("bank_payments_total", "paid" => paid.is_ok().to_string()).increment(1);
-    paid.map(|balance| format!("{balance}\n")).map_err(|error| {
-        let status = match &error {
-            Error::Refused(_) | Error::TooLarge(_) => StatusCode::BAD_REQUEST,
-            // Nothing was paid.
-            error if error.is_definite() => StatusCode::SERVICE_UNAVAILABLE,
-            // Perhaps it was. With the same key, it is safe to ask again.
-            _ => StatusCode::GATEWAY_TIMEOUT,
-        };
-        (status, format!("{error}\n"))
-    })
+    paid.map(|balance| format!("{balance}\n"))
+        .map_err(|error| (status(&error), format!("{error}\n")))
+}
+
+/// Whose mistake it is, and whether the customer should try again.
+fn status(error: &Error) -> StatusCode {
+    match error.refusal() {
+        // Nothing was paid. A valid payment is refused so until all members are upgraded.
+        Some(refusal) if refusal.is_temporary() => StatusCode::SERVICE_UNAVAILABLE,
+        Some(Refusal::Invalid) => StatusCode::BAD_REQUEST,
+        Some(Refusal::Forbidden) => StatusCode::FORBIDDEN,
+        Some(Refusal::Gone) => StatusCode::GONE,
+        // The service's own settings are wrong.
+        Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        None if matches!(error, Error::TooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
+        // Nothing was paid.
+        None if error.is_definite() => StatusCode::SERVICE_UNAVAILABLE,
+        // Perhaps it was. With the same key, it is safe to ask again.
+        None => StatusCode::GATEWAY_TIMEOUT,
+    }
 }
 
 /// A browser that lost its connection says which event it saw last, and goes on from there, also at another node.
@@ -84,7 +94,7 @@ async fn next(bank: &Handle<Bank>, changes: &mut Option<Changes<Bank>>) -> Event
             Ok(Some(event)) => return event,
             Ok(None) => {}
             // What comes next is no longer kept, or this is a new cluster: begin again.
-            Err(Error::Refused(_)) => *changes = None,
+            Err(error) if error.refusal() == Some(Refusal::Gone) => *changes = None,
             Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
         }
     }

@@ -24,6 +24,7 @@ use crate::{
     codec,
     error::{Error, StartError},
     eventual::EventualStatus,
+    facts::Fact,
     runtime::{AsyncRuntime, TokioRuntime},
     serve::{
         rpc::{self, Admin, Question},
@@ -129,7 +130,7 @@ impl AdminClient {
     pub async fn why(&self) -> Result<Why, Error> {
         let asked = join_all(self.addrs.iter().map(async |addr| {
             self.why_at(addr).await.map_err(|error| match error {
-                Error::Unavailable(reason) => format!("{addr}: {reason}"),
+                Error::Unavailable(_) => format!("{addr}: {}", error.explained()),
                 error => format!("{addr}: {error}"),
             })
         }));
@@ -160,8 +161,9 @@ impl AdminClient {
                 let others = status.voters.iter().chain(&status.learners);
                 let others =
                     others.filter(|(node, _)| **node != status.id).map(|(node, member)| {
-                        let reason = "this release of sixbells did not ask it".into();
-                        (*node, Silent { addr: member.addr.clone(), reason })
+                        let reason =
+                            Fact::Unknown.because("this release of sixbells did not ask it");
+                        (*node, Silent::at(member.addr.clone(), reason))
                     });
                 let others = others.collect();
                 Ok(Why::of(status.id, vec![Report::of(status)], others))
@@ -349,13 +351,10 @@ impl AdminClient {
     async fn ask(&self, addr: &str, question: &Question, wait: Duration) -> Result<Message, Error> {
         let body = codec::encode(question).into();
         let request = Message { kind: Kind::Status, request: versioned::ASK, body };
-        let reply = self.transport.call(&there(addr), Lane::Client, request, wait).await;
+        let reply =
+            self.transport.call_explained(0, &there(addr), Lane::Client, request, wait).await;
         // A question has no effect, so it does not matter whether it was asked.
-        reply.map_err(|error| match error {
-            CallError::NotSent { reason, .. } | CallError::Lost { reason, .. } => {
-                Error::Unavailable(reason)
-            }
-        })
+        reply.map_err(|error| Error::of(Error::Unavailable, error.reason()))
     }
 }
 

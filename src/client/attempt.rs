@@ -30,11 +30,12 @@ use super::{
 use crate::{
     command::proposal::RequestId,
     error::Error,
+    facts::Fact,
     mode::Mode,
     runtime::{Instant, Runtime},
     serve::{limits::overloaded, versioned},
     status::CUT_OFF,
-    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, lasts},
+    transport::{BoxFuture, Kind, Lane, Message, Peer, Unanswered},
 };
 
 /// How the reason of an attempt begins for which there was too little time.
@@ -55,10 +56,9 @@ pub(super) struct Account {
 /// Whether an error says less about the cause than the one before. That the time was over says less than why a node
 /// could not be reached, and that says less than what only a change of settings cures.
 pub(super) fn says_less(error: &Error, before: &Error) -> bool {
-    let (Error::Unavailable(why), Error::Unavailable(before)) = (error, before) else {
-        return false;
-    };
-    why.contains(LATE) || (lasts(before) && !lasts(why))
+    let (Error::Unavailable(_), Error::Unavailable(_)) = (error, before) else { return false };
+    let (fact, before) = (error.fact(), before.fact());
+    fact == Fact::Deadline || (before.lasts() && !fact.lasts())
 }
 
 impl Account {
@@ -210,14 +210,14 @@ impl<R: Runtime> Remote<R> {
             () if patient => remaining,
             () => remaining.min(attempt),
         };
-        let call = self.transport.call_within(cluster, to, Lane::Client, message, timeout);
+        let call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
         let reply = match patient {
             true => self.while_it_leads(to, call).await,
             false => call.await,
         };
         let reply = reply.map_err(|error| match R::Instant::now() < now + timeout {
             true => Failure::Call(error),
-            false => Failure::Call(self.late(error, timeout)),
+            false => Failure::Call(self.late(to, &error, timeout)),
         })?;
         let answer = (request.answer)(&reply).map_err(Failure::Answer)?;
         let now = self.age(R::Instant::now());
@@ -242,14 +242,14 @@ impl<R: Runtime> Remote<R> {
     async fn while_it_leads(
         &self,
         to: &Peer,
-        mut call: BoxFuture<'_, Result<Message, CallError>>,
-    ) -> Result<Message, CallError> {
+        mut call: BoxFuture<'_, Result<Message, Unanswered>>,
+    ) -> Result<Message, Unanswered> {
         if let Ok(reply) = R::timeout(self.config.attempt_timeout / 2, &mut call).await {
             return reply;
         }
         match select(call, self.until_deposed(&to.addr)).await {
             Either::Left((reply, _)) => reply,
-            Either::Right((reason, _)) => Err(CallError::Lost { to: to.to_string(), reason }),
+            Either::Right((reason, _)) => Err(Unanswered::lost(to, reason)),
         }
     }
 
@@ -277,13 +277,13 @@ impl<R: Runtime> Remote<R> {
     }
 
     /// Names the setting that has ended an attempt: what was left of it means nothing to anybody.
-    fn late(&self, error: CallError, timeout: Duration) -> CallError {
+    fn late(&self, to: &Peer, error: &Unanswered, timeout: Duration) -> Unanswered {
         let whole = timeout == self.config.attempt_timeout;
         let setting = if whole { "attempt_timeout" } else { "deadline" };
         let reason = format!("{LATE}{setting}");
-        match error {
-            CallError::NotSent { to, .. } => CallError::NotSent { to, reason },
-            CallError::Lost { to, .. } => CallError::Lost { to, reason },
+        match error.was_sent() {
+            true => Unanswered::lost(to, reason),
+            false => Unanswered::not_sent(to, Fact::Deadline.because(reason)),
         }
     }
 
@@ -307,16 +307,16 @@ mod tests {
     use super::*;
 
     fn failure(kind: u32) -> Failure {
-        let (to, reason) = (String::new(), String::new());
+        let (to, reason) = (peer("a"), String::new());
         match kind {
-            0 => Failure::Call(CallError::NotSent { to, reason }),
+            0 => Failure::Call(Unanswered::not_sent(&to, Fact::Unknown.because(reason))),
             1 => Failure::Answer(Error::NotLeader { leader: None }),
             2 => Failure::Answer(Error::Overloaded(reason)),
             3 => Failure::Answer(Error::TooLarge(reason)),
             4 => Failure::Answer(Error::Refused(reason)),
             5 => Failure::Answer(Error::Unavailable(reason)),
             6 => Failure::Answer(Error::NotYet(reason)),
-            7 => Failure::Call(CallError::Lost { to, reason }),
+            7 => Failure::Call(Unanswered::lost(&to, reason)),
             8 => Failure::Answer(Error::Unknown(reason)),
             9 => Failure::Answer(Error::Stopped(reason)),
             _ => Failure::Answer(Error::SessionExpired),

@@ -62,7 +62,8 @@ impl<R: Runtime> Remote<R> {
         for _ in 0..ATTEMPTS {
             let message = Message { kind: Kind::Admin, request: id, body: body.clone() };
             let (to, cluster) = (peer(addr), self.cluster());
-            let reply = self.transport.call_within(cluster, &to, Lane::Client, message, patience);
+            let reply =
+                self.transport.call_explained(cluster, &to, Lane::Client, message, patience);
             let reply = reply.await.map_err(|error| Failure::Call(error).into());
             match reply.and_then(|reply| rpc::read_reply(&reply)) {
                 // Its reply was lost.

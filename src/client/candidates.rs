@@ -30,8 +30,9 @@ use super::{
 };
 use crate::{
     error::Error,
+    facts::Fact,
     status::Status,
-    transport::{CallError, FULL, OTHER_CLUSTER, lasts, may_be_one},
+    transport::{Unanswered, may_be_one},
 };
 
 /// Hints that one request follows at once and for free. One is usual, two after a failover.
@@ -316,23 +317,23 @@ impl Candidates {
         &mut self,
         course: &mut Course,
         addr: &str,
-        error: &CallError,
+        error: &Unanswered,
         now: Duration,
     ) -> Next {
         let led = self.leader.as_deref() == Some(addr);
         self.no_leader(addr);
-        if let CallError::NotSent { reason, .. } = error {
+        if !error.was_sent() {
             self.breakers.failed(addr, now);
             if led {
                 self.members.look_soon();
             }
-            course.misled |= reason == OTHER_CLUSTER;
+            course.misled |= error.fact == Fact::OtherCluster;
             let needs_leader = matches!(course.aim, Aim::Leader | Aim::Within(_));
-            if led && needs_leader && reason.contains(FULL) {
+            if led && needs_leader && error.fact == Fact::Full {
                 // The others would only send the request back to it.
                 return Next::Stop;
             }
-            if lasts(reason) {
+            if error.fact.lasts() {
                 course.hopeless.insert(addr.to_owned());
                 // Behind one address may be several nodes, so each is asked twice.
                 let all = self.given_and_learned().all(|known| course.hopeless.contains(known));
@@ -421,7 +422,7 @@ impl Candidates {
 mod tests {
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-    use super::*;
+    use super::{super::request::peer, *};
 
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
@@ -432,7 +433,7 @@ mod tests {
     }
 
     fn not_sent() -> Failure {
-        Failure::Call(CallError::NotSent { to: String::new(), reason: String::new() })
+        Failure::Call(Unanswered::not_sent(&peer("a"), Fact::Unknown.because("")))
     }
 
     fn hint(node: u64, addr: &str) -> Failure {

@@ -33,6 +33,7 @@ use crate::{
     },
     error::Error,
     eventual::{EventualStatus, SessionEngine, Token},
+    facts::Fact,
     mode::Mode,
     payload::Payload,
     runtime::{Instant, Runtime},
@@ -128,9 +129,10 @@ impl<R: Runtime> Remote<R> {
     pub(super) fn only_eventual(&self, what: &str) -> Result<(), Error> {
         match self.config.mode {
             Mode::Eventual => Ok(()),
-            Mode::Strong => {
-                Err(Error::Refused(format!("{what} needs ClientConfig::mode to be eventual")))
-            }
+            Mode::Strong => Err(Error::refused(
+                Fact::Misconfigured,
+                format!("{what} needs ClientConfig::mode to be eventual"),
+            )),
         }
     }
 }

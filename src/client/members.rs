@@ -18,6 +18,7 @@ use std::{
 
 use crate::{
     error::Error,
+    facts::Fact,
     node::address::are_same,
     status::{CUT_OFF, Role, Status},
 };
@@ -152,7 +153,7 @@ impl Members {
             }
             (0, 0) => all.first().copied(),
             (0, _) => None,
-            _ => return Err(Error::Refused(mixed_up(&led))),
+            _ => return Err(Error::refused(Fact::Misconfigured, mixed_up(&led))),
         };
         self.are_one = true;
         let Some(chosen) = chosen else { return Ok(false) };

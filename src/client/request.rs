@@ -7,9 +7,10 @@ use bytes::Bytes;
 use crate::{
     command::proposal::RequestId,
     error::{Error, StartError},
+    facts::Fact,
     node::address,
     serve::limits::overloaded,
-    transport::{CallError, FULL, Kind, Message, Peer},
+    transport::{Kind, Message, Peer, Unanswered},
 };
 
 /// Whoever listens there.
@@ -73,7 +74,7 @@ pub(super) struct Request<'a, T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// There is no reply.
-    Call(CallError),
+    Call(Unanswered),
     /// The reply is an error.
     Answer(Error),
 }
@@ -82,15 +83,13 @@ impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Answer(error) => error,
-            Failure::Call(lost @ CallError::Lost { .. }) => lost.into(),
-            // A node says `NotLeader` here, for it looks for the leader only. A client has asked
-            // everybody, and whoever reads its error wants to know why nobody was there.
-            Failure::Call(CallError::NotSent { reason, .. }) if reason.contains(FULL) => {
-                overloaded("connections", reason)
+            Failure::Call(lost) if lost.was_sent() => lost.error.into(),
+            // A node says `NotLeader` here, because it looks for the leader only. A client has asked all nodes, and its caller
+            // wants to know why none answered.
+            Failure::Call(full) if full.fact == Fact::Full => {
+                overloaded("connections", full.reason().text)
             }
-            Failure::Call(not_sent @ CallError::NotSent { .. }) => {
-                Error::Unavailable(not_sent.to_string())
-            }
+            Failure::Call(not_sent) => Error::of(Error::Unavailable, not_sent.explained()),
         }
     }
 }

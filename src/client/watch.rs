@@ -20,6 +20,7 @@ use crate::{
     codec,
     command::proposal::request_id,
     error::Error,
+    facts::Fact,
     mode::Mode,
     payload::Payload,
     runtime::{Instant, Runtime},
@@ -115,10 +116,11 @@ impl<R: Runtime> Remote<R> {
 
 /// What is wrong if a node does not know the question.
 fn in_words(error: Error) -> Error {
-    match error {
-        Error::Refused(why) if why.contains("not decodable as") => Error::Refused(
-            "a node runs an older release of sixbells, which has no news of changes".into(),
+    match error.fact() {
+        Fact::OlderBuild => Error::refused(
+            Fact::OlderBuild,
+            "a node runs an older release of sixbells, which has no news of changes",
         ),
-        error => error,
+        _ => error,
     }
 }

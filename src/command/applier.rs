@@ -87,10 +87,6 @@ impl Outcome {
     }
 }
 
-/// What to say to the author of a machine whose states differ after the same commands.
-pub(crate) const DIVERGED: &str = "`apply` is not deterministic, or equal states are serialized differently: look for a \
-    clock, a random number, IO, a static variable, or a HashMap";
-
 /// Begins a saved state that has a version. Without one, it begins with the number of sessions, which is never this.
 const VERSION: [u8; 8] = *b"terms\xff\xff\xff";
 
@@ -148,14 +144,17 @@ impl Applier {
         }
     }
 
-    /// It is this time now, at position `at` of the order, unless it was later before. The machine does what is due.
-    pub(crate) fn advance(&mut self, at: u64, time: Time) {
+    /// It is this time now, at position `at` of the order, unless it was later before. The machine does what is due. Says
+    /// whether anything was.
+    pub(crate) fn advance(&mut self, at: u64, time: Time) -> bool {
         let now = self.time.map_or(time, |last| last.max(time));
         self.time = Some(now);
-        if self.machine.due().is_some_and(|due| due <= now) {
+        let is_due = self.machine.due().is_some_and(|due| due <= now);
+        if is_due {
             let place = self.place(at, None);
             self.machine.tick(&place);
         }
+        is_due
     }
 
     /// When the machine next has something to do.

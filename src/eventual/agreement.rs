@@ -128,8 +128,8 @@ impl<R: Runtime> Eventual<R> {
             }
         }
         let reason = diverged(differ[0], count);
-        self.fail(&reason);
-        Err(Error::Stopped(reason))
+        self.fail(reason.clone());
+        Err(Error::Stopped(reason.text))
     }
 
     /// `None` if it does not answer.

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::Eventual;
+use super::{Eventual, sync::log_failed};
 use crate::{
     metric,
     plant::{Bug, planted},
@@ -35,7 +35,7 @@ impl<R: Runtime> Eventual<R> {
                 && let Err(error) =
                     self.save(|log, done| log.save_finality(finality.clone(), revoked, done)).await
             {
-                return self.fail(&format!("the log of operations: {error}"));
+                return self.fail(log_failed(&error));
             }
             // An error has stopped the replica.
             let _ = self.with(|replica| replica.finalize(finality));

@@ -24,9 +24,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::{Eventual, log::Entry, trouble::CERTAIN};
+use super::{Eventual, log::Entry, sync::log_failed, trouble::CERTAIN};
 use crate::{
     error::Error,
+    facts::Fact,
     runtime::{self, Instant, Runtime},
     transport::Peer,
 };
@@ -329,14 +330,14 @@ impl<R: Runtime> Eventual<R> {
                 "node {me} was removed; to let it in again, add it and start it on an empty directory; {}",
                 self.is_left_out(&next).await
             );
-            self.fail(&reason);
+            self.fail(Fact::Removed.because(&reason));
             return Err(Error::Stopped(reason));
         }
         let saved = self.save(|log, done| log.keep(Entry::Members(next.clone()), done)).await;
         if let Err(error) = saved {
-            let reason = format!("the log of operations: {error}");
-            self.fail(&reason);
-            return Err(Error::Unknown(reason));
+            let reason = log_failed(&error);
+            self.fail(reason.clone());
+            return Err(Error::Unknown(reason.text));
         }
         tracing::info!(node = me, members = ?next.nodes, "the members have changed");
         self.with(|replica| {
@@ -368,9 +369,12 @@ pub(super) fn undecided(why: &str) -> Error {
 
 /// What is said of a member that is to be removed and runs.
 pub(super) fn still_runs(node: u64) -> Error {
-    Error::Refused(format!(
-        "node {node} still runs; shut it down first, so that it hands over what it accepted"
-    ))
+    Error::refused(
+        Fact::NotNow,
+        format!(
+            "node {node} still runs; shut it down first, so that it hands over what it accepted"
+        ),
+    )
 }
 
 #[cfg(test)]

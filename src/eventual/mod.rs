@@ -58,6 +58,7 @@ mod tail;
 mod trouble;
 mod unreplicated;
 mod version;
+mod vitals;
 mod voting;
 mod wall;
 mod why;
@@ -108,6 +109,7 @@ use crate::{
     },
     config::Config,
     error::{Error, StartError},
+    facts::{Explained, Fact},
     handle::{Engine, encode_query, no_age},
     machine::Erased,
     payload::{Encoding, Payload},
@@ -161,7 +163,8 @@ pub(crate) struct Eventual<R: Runtime> {
     /// Something became final.
     settled: Notify,
     wall: Wall<R>,
-    fault: OnceLock<String>,
+    fault: OnceLock<Explained>,
+    vitals: vitals::Vitals<R>,
     readers: Readers,
     /// Has no permits, ever: waiting for one ends when the replica stops.
     running: Semaphore,
@@ -251,6 +254,7 @@ impl<R: Runtime> Eventual<R> {
             slot: SessionSlot::default(),
             durable,
             fault: OnceLock::new(),
+            vitals: vitals::Vitals::new(),
             readers: Readers::default(),
             running: Semaphore::new(0),
         }))
@@ -274,7 +278,7 @@ impl<R: Runtime> Eventual<R> {
             Err(_panic) => "the state machine panicked".to_owned(),
         };
         drop(replica);
-        self.fail(&reason);
+        self.fail(Fact::Unknown.because(&reason));
         Err(Error::Stopped(reason))
     }
 
@@ -283,9 +287,10 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// Stops, for good.
-    fn fail(&self, reason: &str) {
-        if self.fault.set(reason.to_owned()).is_ok() {
-            tracing::warn!(node = self.identity.node, reason, "stopped");
+    fn fail(&self, reason: Explained) {
+        let text = reason.text.clone();
+        if self.fault.set(reason).is_ok() {
+            tracing::warn!(node = self.identity.node, reason = text, "stopped");
         }
         self.running.close();
         self.transport.close();
@@ -298,7 +303,7 @@ impl<R: Runtime> Eventual<R> {
     pub(super) fn works(&self) -> Result<(), Error> {
         match self.fault.get() {
             None => Ok(()),
-            Some(reason) => Err(Error::Stopped(reason.clone())),
+            Some(reason) => Err(Error::Stopped(reason.text.clone())),
         }
     }
 
@@ -331,7 +336,7 @@ impl<R: Runtime> Eventual<R> {
     fn keep(&self, file: SnapshotFile) {
         if let Some(stored) = &mut *self.stored() {
             let newest = |file: &SnapshotFile| file.meta.last;
-            if stored.snapshot.as_ref().map(newest) < Some(newest(&file)) {
+            if stored.snapshot.as_ref().map(newest) <= Some(newest(&file)) {
                 stored.snapshot = Some(file);
             }
         }
@@ -345,12 +350,12 @@ impl<R: Runtime> Eventual<R> {
     pub(crate) async fn stopped(&self) -> String {
         // Ends with an error, when it is closed.
         let _closed = self.running.acquire().await;
-        self.fault.get().cloned().unwrap_or_default()
+        self.fault.get().map(ToString::to_string).unwrap_or_default()
     }
 
     /// Stops serving, at once.
     pub(crate) fn close(&self) {
-        self.fail("it was shut down or dropped");
+        self.fail(Fact::Unknown.because("it was shut down or dropped"));
     }
 
     async fn write_here(
@@ -454,24 +459,25 @@ impl<R: Runtime> Eventual<R> {
     }
 
     pub(crate) fn status(&self) -> EventualStatus {
-        EventualStatus::of(
-            &self.identity,
-            &self.replica(),
-            self.wall.now_ms(),
-            self.fault.get().cloned(),
-        )
-        .with(
-            &self.config,
-            &self.known().members,
-            self.log().as_deref(),
-            self.transport.warnings(),
-        )
+        let status = {
+            let replica = self.replica();
+            let silent = self.vitals.silent_for(replica.promises_counted());
+            EventualStatus::of(
+                &self.identity,
+                &replica,
+                self.wall.now_ms(),
+                &silent,
+                self.fault.get(),
+            )
+        };
+        let warnings = self.vitals.warnings().chain(self.transport.warnings_explained());
+        status.with(&self.config, &self.known().members, self.log().as_deref(), warnings)
     }
 }
 
 fn answer(state: &State, query: &[u8]) -> Result<Bytes, Error> {
     let answer = state.applier.query(query);
-    answer.map_err(|e| Error::Refused(format!("not a query: {e}")))
+    answer.map_err(|e| Error::refused(Fact::Invalid, format!("not a query: {e}")))
 }
 
 impl<R: Runtime> Engine for Eventual<R> {

@@ -13,6 +13,7 @@ use std::{
     future::ready,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -25,7 +26,7 @@ use crate::{
     admin::{self, Shown, process},
     error::Error,
     handle::{Engine, Handle, answer, encode_query},
-    health::Health,
+    health::{DISK_DEAD, DISK_HANGS, Health, hung_disk},
     machine::StateMachine,
     metric,
     node::running::{Close, Running, Seen},
@@ -43,8 +44,8 @@ use crate::{
 pub(crate) trait Control: Engine + SessionEngine + Receipts + Close {
     fn read_stable(&self, query: &dyn Payload) -> Result<Bytes, Error>;
     fn status(&self) -> EventualStatus;
-    /// Why it stopped. Waits for nothing.
-    fn fault(&self) -> Option<String>;
+    /// Why it stopped, or that its disk has not answered within this time. Waits for nothing.
+    fn fault(&self, limit: Duration) -> Option<String>;
     fn add(&self, node: u64, addr: String) -> BoxFuture<'_, Result<(), Error>>;
     fn remove(&self, node: u64) -> BoxFuture<'_, Result<(), Error>>;
     fn recover(&self, lost: BTreeSet<u64>) -> BoxFuture<'_, Result<(), Error>>;
@@ -73,8 +74,9 @@ impl<R: Runtime> Control for Eventual<R> {
         self.status()
     }
 
-    fn fault(&self) -> Option<String> {
-        self.works().err().map(|error| error.to_string())
+    fn fault(&self, limit: Duration) -> Option<String> {
+        let stopped = self.works().err().map(|error| error.to_string());
+        stopped.or_else(|| hung_disk(self.vitals.log_waits(), limit))
     }
 
     fn add(&self, node: u64, addr: String) -> BoxFuture<'_, Result<(), Error>> {
@@ -133,11 +135,18 @@ fn recorded<'a>(
 /// An [`EventualNode`] without its types. Its replica lets go of the data directory by itself.
 pub(crate) type RunningEventual = Running<dyn Control, ()>;
 
-impl Shown for Seen<dyn Control> {
-    fn alive(&self) -> Health {
-        let fault = self.0.upgrade().map(|node| node.fault());
+impl Seen<dyn Control> {
+    /// Whether the node works, and its disk has answered within this time.
+    fn works_with_disk(&self, limit: Duration) -> Health {
+        let fault = self.0.upgrade().map(|node| node.fault(limit));
         let fault = fault.unwrap_or_else(|| Some("it was shut down".into()));
         Health::default().check("node", fault)
+    }
+}
+
+impl Shown for Seen<dyn Control> {
+    fn alive(&self) -> Health {
+        self.works_with_disk(DISK_DEAD)
     }
 
     /// A member that is away holds finality up everywhere. Were that a problem, one that is down would take all out of service.
@@ -153,7 +162,10 @@ impl Shown for Seen<dyn Control> {
                 ms / 1_000
             )
         });
-        self.alive().check("member", new).check("release", outdated).note("finality", waits)
+        self.works_with_disk(DISK_HANGS)
+            .check("member", new)
+            .check("release", outdated)
+            .note("finality", waits)
     }
 
     fn metrics(&self) -> String {

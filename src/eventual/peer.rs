@@ -47,6 +47,8 @@ pub(super) struct Peer {
     /// What it promised, and what has to be here for it to count. The first is waited for, or a
     /// replica that is always a little behind would wait for ever; the last comes next.
     waited_for: VecDeque<Digest>,
+    /// How many of its promises have counted.
+    pub(super) counted: u64,
     /// Where its clock is, once it was asked.
     pub(super) clock: Option<Offset>,
     /// The first arrival that it may lack.
@@ -123,6 +125,7 @@ impl Peer {
         let counts = |digest: &mut Digest| early || digest.covered_by(here);
         while let Some(digest) = self.waited_for.pop_front_if(counts) {
             self.promise = self.promise.max(digest.promise);
+            self.counted += 1;
             self.heard = true;
         }
     }

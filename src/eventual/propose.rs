@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Eventual, answer::Answer, log::Operation, receipt::ReceiptId, replica::Replica, session::Token,
+    sync::log_failed,
 };
 use crate::{
     command::{
@@ -127,7 +128,7 @@ impl<R: Runtime> Eventual<R> {
         match durable.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                self.fail(&format!("the log of operations: {error}"));
+                self.fail(log_failed(&error));
                 Err(Error::Stopped(error.to_string()))
             }
             Err(_dropped) => Err(Error::Stopped("the log is gone".into())),

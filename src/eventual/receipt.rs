@@ -29,6 +29,7 @@ use crate::{
         proposal::{Proposal, RequestId, request_id},
     },
     error::Error,
+    facts::Fact,
     handle::{decode, of_release},
     machine::StateMachine,
     payload::{self, Payload},
@@ -249,7 +250,7 @@ impl<R: Runtime> Eventual<R> {
         if id.node() != node {
             return Err(Error::Unavailable(format!("node {} has to be asked", id.node())));
         }
-        let refused = |why| Err(Error::Refused(format!("node {node} {why}")));
+        let refused = |why| Err(Error::refused(Fact::NoLongerKept, format!("node {node} {why}")));
         let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         let known =
             self.with(|replica| Ok(replica.has_settled(id.author, id.sequence, id.stamp)))?;
@@ -271,7 +272,10 @@ impl<R: Runtime> Eventual<R> {
         let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         match log.revocations(|all| all.after(after)) {
             Ok(revoked) => Ok(Some(revoked).filter(|revoked| !revoked.is_empty())),
-            Err(why) => Err(Error::Refused(format!("node {} {why}", self.identity.node))),
+            Err(why) => Err(Error::refused(
+                Fact::NoLongerKept,
+                format!("node {} {why}", self.identity.node),
+            )),
         }
     }
 

@@ -34,24 +34,21 @@ use super::log::{Author, Finality, Found, Operation, Vector, give_back};
 use super::peer::Peer;
 use super::stamp::{Clock, Stamp};
 use super::tail::{Base, State, Tail, TailError};
-use crate::codec::CodecError;
-use crate::command::applier::{Applier, DIVERGED, Outcome};
+use crate::command::applier::{Applier, Outcome};
 use crate::command::proposal::Proposal;
 use crate::command::state_hash::Hashes;
 use crate::command::version::ClusterVersion;
 use crate::error::Error;
 use crate::plant::{Bug, planted};
+use crate::{
+    codec::CodecError,
+    facts::{Explained, Fact, words::DIVERGED},
+};
 
 /// The clock's ceiling is not durable yet, which takes a moment. Definite: no stamp was given. Not counted: it is waited for.
 pub(super) fn low_ceiling() -> Error {
     Error::Overloaded("the clock's ceiling is not durable yet".into())
 }
-
-/// How the refusal of a process begins that another one has replaced. One may come by mistake, after a late answer.
-pub(super) const REPLACED: &str = "another process runs";
-
-/// How the refusal begins after which a member has to stop.
-pub(super) const TOO_LATE: &str = "your operations come before what is final";
 
 /// After how many calls without an answer a node that ends waits for a member no longer.
 const GIVEN_UP: u32 = 3;
@@ -75,8 +72,10 @@ pub(crate) enum Fault {
 }
 
 /// What is said of a machine that is not deterministic.
-pub(crate) fn diverged(node: u64, count: u64) -> String {
-    format!("after {count} operations, the state here differs from that of node {node}; {DIVERGED}")
+pub(crate) fn diverged(node: u64, count: u64) -> Explained {
+    Fact::Diverged.because(format!(
+        "after {count} operations, the state here differs from that of node {node}; {DIVERGED}"
+    ))
 }
 
 /// Limits of a replica.

@@ -17,6 +17,7 @@ use crate::{
     codec,
     command::{applier::Outcome, proposal::Proposal},
     error::Error,
+    facts::{Explained, Fact},
     mode::Mode,
     runtime::{Instant, Runtime},
     serve::{
@@ -37,7 +38,12 @@ impl<R: Runtime> Service for Server<R> {
     }
 
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        let fits = self.passport().fits(caller.passport);
+        let admitted = self.admit_explained(caller);
+        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
+    }
+
+    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), Explained>> {
+        let fits = self.passport().check(caller.passport);
         if fits.is_ok() {
             self.0.readers.connected(caller);
         }
@@ -154,7 +160,10 @@ impl<R: Runtime> Eventual<R> {
             Admin::Remove { node } => {
                 // People mistype.
                 if !self.known().members.has_known(node) {
-                    return Err(Error::Refused(format!("node {node} never was a member")));
+                    return Err(Error::refused(
+                        Fact::NeverMember,
+                        format!("node {node} never was a member"),
+                    ));
                 }
                 self.remove_member(node).await
             }
@@ -211,11 +220,11 @@ impl<R: Runtime> Eventual<R> {
 /// That a node has stopped is no reason for the one who asks to stop: another one may answer.
 pub(super) fn elsewhere(error: Error) -> Error {
     match error {
-        Error::Stopped(reason) => Error::Unavailable(format!("the node has stopped: {reason}")),
+        Error::Stopped(_) => Error::Unavailable(error.to_string()),
         error => error,
     }
 }
 
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    codec::decode(body).map_err(|e| Error::Refused(e.to_string()))
+    codec::decode(body).map_err(|e| Error::refused(Fact::Invalid, e.to_string()))
 }

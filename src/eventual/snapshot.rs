@@ -22,11 +22,12 @@ use crate::command::applier::Applier;
 use crate::{
     codec,
     error::Error,
+    facts::{Explained, Fact},
     machine::Check,
     runtime::{Runtime, yield_now},
     serve::{
         rpc::Chunk,
-        snapshot_transfer::{self, Sender, SnapshotReply},
+        snapshot_transfer::{self, Sender, SnapshotReply, Undelivered},
     },
     storage::{Layout, LogId, Reading, Saved, SnapshotFile, SnapshotMeta, Snapshots, is_full},
     transport::Peer,
@@ -73,7 +74,7 @@ impl<R: Runtime> Eventual<R> {
         let mut tried = 0;
         while self.works().is_ok() {
             if let Err(error) = self.compact_once(&mut tried).await {
-                return self.fail(&format!("snapshot: {error}"));
+                return self.fail(Fact::Unknown.because(format!("snapshot: {error}")));
             }
             R::sleep(self.config.heartbeat).await;
         }
@@ -82,8 +83,11 @@ impl<R: Runtime> Eventual<R> {
     /// `tried` is how many operations the last snapshot was to hold, whether or not there was room for it.
     async fn compact_once(&self, tried: &mut u64) -> Result<(), Error> {
         let last = self.snapshot().and_then(|file| file.meta.last).map_or(0, |last| last.index);
+        let is_damaged = self.vitals.takes_damage();
         let due = self.with(|replica| {
-            if replica.tail().stable() < last.max(*tried) + self.config.snapshot_entries {
+            if !is_damaged
+                && replica.tail().stable() < last.max(*tried) + self.config.snapshot_entries
+            {
                 return Ok(None);
             }
             let (state, base) = replica.final_state()?;
@@ -137,7 +141,15 @@ impl<R: Runtime> Eventual<R> {
     pub(super) async fn send_snapshot(&self, peer: &Peer) -> Result<(), Error> {
         let Some(file) = self.snapshot() else { return Ok(()) };
         let from = Sender { node: self.identity.node, vote: Bytes::new(), cluster: 0 };
-        snapshot_transfer::send::<R, ()>(&*self.transport, peer, from, file, &self.config).await
+        let sent =
+            snapshot_transfer::send::<R, ()>(&*self.transport, peer, from, file, &self.config);
+        sent.await.map_err(|undelivered| match undelivered {
+            Undelivered::Failed(error) => error,
+            Undelivered::Damaged(damage) => {
+                self.vitals.found(&damage);
+                Error::Unavailable(damage.text)
+            }
+        })
     }
 
     /// Takes a piece of a snapshot. With the last it is installed; before, says where the next begins.
@@ -147,7 +159,7 @@ impl<R: Runtime> Eventual<R> {
             if is_full(&error) {
                 tracing::error!(%error, "no room for a snapshot that another node sends");
             }
-            Error::Refused(format!("snapshot: {error}"))
+            Error::of(Error::Refused, Explained::of_io(&error).after("snapshot: "))
         };
         let file = match taken.map_err(refused)? {
             Err(next) => return Ok(SnapshotReply::Next(next)),
@@ -158,7 +170,8 @@ impl<R: Runtime> Eventual<R> {
         let loaded = R::blocking(move || load(&read, Reading::InTurns, applier))
             .await
             .and_then(|loaded| loaded);
-        let (state, base) = loaded.map_err(|e| Error::Refused(format!("snapshot: {e}")))?;
+        let (state, base) =
+            loaded.map_err(|e| Error::refused(Fact::Unreadable, format!("snapshot: {e}")))?;
         let count = state.count;
         let wanted = self.with(|replica| Ok(replica.tail().stable() < count))?;
         let store = snapshots.clone();

@@ -29,6 +29,7 @@ use super::{
 use crate::{
     codec,
     error::{Error, StartError},
+    facts::Fact,
     mode::Mode,
     plant::{Bug, planted},
     runtime::Runtime,
@@ -170,7 +171,7 @@ impl<R: Runtime> Eventual<R> {
                 self.identity.node,
                 self.is_left_out(&there.members).await
             );
-            self.fail(&reason);
+            self.fail(Fact::Removed.because(&reason));
             return Err(Error::Stopped(reason));
         }
         self.adopt(there.members).await?;
@@ -302,7 +303,7 @@ impl<R: Runtime> Eventual<R> {
         while self.works().is_ok() {
             R::sleep(PAUSE).await;
             if let Err(copy) = self.check_name(&own).await {
-                self.fail(&copy.to_string());
+                self.fail(Fact::Replaced.because(copy.to_string()));
             }
             self.look_for_the_removed().await;
             self.number().await;

@@ -4,7 +4,7 @@
 //!
 //! Does not: ask other replicas, or judge.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,12 @@ use super::{
     replica::Replica,
     revoked::Revocations,
 };
-use crate::{config::Config, payload::Encoding, storage::Identity};
+use crate::{
+    config::Config,
+    facts::{Explained, Fact},
+    payload::Encoding,
+    storage::Identity,
+};
 
 /// What a node in eventual mode knows about itself.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -40,7 +45,7 @@ pub struct EventualStatus {
     /// For each other member: it will send nothing from before this time, in milliseconds since 1970. The oldest of
     /// these times limits what becomes stable.
     pub heard: BTreeMap<u64, u64>,
-    /// How far this node's clock is ahead of most other clocks, in milliseconds, at least.
+    /// How far this node's clock is ahead of most other clocks, in milliseconds, at least. Negative if it is behind.
     pub clock_ahead_ms: i64,
     /// This node is new, and accepts nothing until it has heard from this member.
     pub waits_for: Option<u64>,
@@ -70,9 +75,15 @@ pub struct EventualStatus {
     /// This node answers nothing, because its program cannot read an operation of a newer release: why.
     #[serde(default)]
     pub outdated: Option<String>,
-    /// What is wrong around this node, while it works: a certificate that ends soon, or connections without TLS.
+    /// What is wrong around this node, while it works: a certificate that ends soon, or a disk that hangs.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// The fact of each warning, in the same order. Older builds name none.
+    #[serde(default)]
+    pub warning_facts: Vec<Fact>,
+    /// What has stopped the replica. Older builds name none.
+    #[serde(default)]
+    pub fault_fact: Option<Fact>,
 }
 
 /// A member that others wait for.
@@ -81,7 +92,7 @@ pub struct EventualStatus {
 pub struct Waits {
     /// The member.
     pub node: u64,
-    /// How old its last promise is, in milliseconds.
+    /// How long ago its last promise came, in milliseconds. At most, since this node was started.
     pub ms: u64,
 }
 
@@ -93,7 +104,8 @@ impl EventualStatus {
         identity: &Identity,
         replica: &Replica,
         wall_ms: u64,
-        fault: Option<String>,
+        silent: &BTreeMap<u64, Duration>,
+        fault: Option<&Explained>,
     ) -> Self {
         let tail = replica.tail();
         Self {
@@ -108,16 +120,18 @@ impl EventualStatus {
             heard: replica.promises().map(|(node, stamp)| (node, stamp.wall_ms())).collect(),
             clock_ahead_ms: replica.ahead_ms(wall_ms),
             waits_for: replica.unheard(),
-            fault,
+            fault: fault.map(ToString::to_string),
+            fault_fact: fault.map(|fault| fault.fact),
             encoding: replica.version().map(|version| version.encoding),
             release: tail.current().applier.release(),
             members: BTreeMap::new(),
             revoked: 0,
             tentative_max: 0,
             number: 0,
-            waits: (tail.len() > 0).then(|| replica.oldest_promise(wall_ms)).flatten(),
+            waits: Waits::longest(silent).filter(|_| tail.len() > 0),
             outdated: replica.outdated().map(|error| error.to_string()),
             warnings: Vec::new(),
+            warning_facts: Vec::new(),
         }
     }
 
@@ -127,21 +141,24 @@ impl EventualStatus {
         config: &Config,
         members: &Members,
         log: Option<&OperationLog>,
-        warnings: Vec<String>,
+        warnings: impl Iterator<Item = Explained>,
     ) -> Self {
+        let (warnings, warning_facts) =
+            warnings.map(|warning| (warning.text, warning.fact)).unzip();
         let revoked = log.map_or(0, |log| log.revocations(Revocations::len) as u64);
         let tentative_max = config.tentative_operations_max as u64;
         let number = log.map_or(0, OperationLog::cluster);
         let members = members.nodes.clone();
-        Self { members, revoked, tentative_max, number, warnings, ..self }
+        Self { members, revoked, tentative_max, number, warnings, warning_facts, ..self }
     }
 }
 
-impl Replica {
-    fn oldest_promise(&self, wall_ms: u64) -> Option<Waits> {
-        let (node, promise) = self.promises().min_by_key(|(_, promise)| *promise)?;
-        let ms = wall_ms.saturating_sub(promise.wall_ms());
-        (ms > LATE_MS).then_some(Waits { node, ms })
+impl Waits {
+    fn longest(silent: &BTreeMap<u64, Duration>) -> Option<Self> {
+        // Of equals, the one with the lowest id.
+        let (node, silent) = silent.iter().rev().max_by_key(|(_, silent)| **silent)?;
+        let ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
+        (ms > LATE_MS).then_some(Self { node: *node, ms })
     }
 }
 
@@ -162,9 +179,9 @@ impl fmt::Display for EventualStatus {
         if let Some(why) = &self.outdated {
             write!(f, "; {why}")?;
         }
-        match &self.fault {
-            Some(fault) => write!(f, "; stopped: {fault}"),
-            None => Ok(()),
+        if let Some(fault) = &self.fault {
+            write!(f, "; stopped: {fault}")?;
         }
+        self.warnings.iter().try_for_each(|warning| write!(f, "; warning: {warning}"))
     }
 }

@@ -23,13 +23,13 @@ use super::{
     digest::Digest,
     log::{Operation, OperationLog},
     members::Contact,
-    replica::TOO_LATE,
     stamp::Stamp,
     trouble::{CERTAIN, Trouble},
 };
 use crate::{
     codec,
     error::Error,
+    facts::{Explained, Fact},
     runtime::{self, Runtime},
     serve::rpc,
     storage::Done,
@@ -45,6 +45,11 @@ pub(super) struct News {
 
 /// How far the clock's ceiling is written ahead.
 const CEILING_AHEAD_MS: u64 = 1_000;
+
+/// Why a replica stops whose log has failed.
+pub(super) fn log_failed(error: &std::io::Error) -> Explained {
+    Explained::of_io(error).after("the log of operations: ")
+}
 
 impl<R: Runtime> Eventual<R> {
     /// Begins to speak to the others.
@@ -87,13 +92,12 @@ impl<R: Runtime> Eventual<R> {
                     // Woken or not, it is time.
                     let _ = R::timeout(self.config.heartbeat, woken).await;
                 }
-                Err(Error::Refused(reason)) if reason.starts_with(TOO_LATE) => {
-                    return self.fail(&reason);
-                }
+                Err(error) if error.fact() == Fact::TooLate => return self.fail(error.explained()),
                 Err(error) => {
                     there = false;
                     if !trouble.note(self.identity.node, node, &error) {
-                        return self.fail(&self.is_copy(&format!("node {node} says so")));
+                        let copy = self.is_copy(&format!("node {node} says so"));
+                        return self.fail(Fact::Replaced.because(copy));
                     }
                     contact.is_in_trouble(Some(error));
                     R::sleep(self.config.heartbeat).await;
@@ -153,8 +157,8 @@ impl<R: Runtime> Eventual<R> {
         request: Message,
         patience: Duration,
     ) -> Result<Message, Error> {
-        let reply = self.transport.call(peer, Lane::Log, request, patience).await;
-        reply.map_err(|error| Error::Unavailable(error.to_string()))
+        let reply = self.transport.call_explained(0, peer, Lane::Log, request, patience).await;
+        reply.map_err(|error| Error::of(Error::Unavailable, error.explained()))
     }
 
     /// Takes up what another replica tells; answers with this one's digest, once all is durable.
@@ -217,7 +221,7 @@ impl<R: Runtime> Eventual<R> {
             self.promised.notify_one();
             if let Some(ceiling) = wanted {
                 if let Err(error) = self.save_ceiling(ceiling).await {
-                    return self.fail(&format!("the log of operations: {error}"));
+                    return self.fail(log_failed(&error));
                 }
                 continue;
             }
@@ -226,7 +230,11 @@ impl<R: Runtime> Eventual<R> {
     }
 
     async fn save_ceiling(&self, ceiling: Stamp) -> std::io::Result<()> {
-        self.save(|log, done| log.save_ceiling(ceiling, done)).await?;
+        // A ceiling is saved twice a second, so a disk that hangs is noticed here, also without writes.
+        self.vitals.waits_for_disk(true);
+        let saved = self.save(|log, done| log.save_ceiling(ceiling, done)).await;
+        self.vitals.waits_for_disk(false);
+        saved?;
         self.replica().raise(ceiling);
         self.raised.notify_waiters();
         Ok(())

@@ -8,9 +8,9 @@
 
 use std::time::Duration;
 
-use super::replica::REPLACED;
 use crate::{
     error::Error,
+    facts::Fact,
     plant::{Bug, planted},
     runtime::{Instant, Runtime},
 };
@@ -39,7 +39,7 @@ impl<R: Runtime> Trouble<R> {
     pub(super) fn note(&mut self, node: u64, peer: u64, error: &Error) -> bool {
         let now = R::Instant::now();
         let lasts = |since: &mut Option<R::Instant>| *since.get_or_insert(now) + CERTAIN <= now;
-        let replaced = error.to_string().contains(REPLACED) && !planted(Bug::CopyUnnoticed);
+        let replaced = error.fact() == Fact::Replaced && !planted(Bug::CopyUnnoticed);
         if replaced && lasts(&mut self.replaced) {
             return false;
         }

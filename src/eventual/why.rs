@@ -11,11 +11,11 @@ use futures_util::future::join_all;
 use super::{Eventual, EventualStatus};
 use crate::{
     codec,
-    error::Error,
+    facts::Fact,
     metric,
     runtime::Runtime,
     serve::{rpc::Question, versioned},
-    transport::{Kind, Message},
+    transport::{Kind, Lane, Message, Unanswered},
     why::{Silent, Why},
 };
 
@@ -32,19 +32,20 @@ impl<R: Runtime> Eventual<R> {
         let asked = others.iter().map(async |contact| {
             let body = codec::encode(&Question::EventualStatus).into();
             let request = Message { kind: Kind::Status, request: versioned::ASK, body };
-            let reply = self.call(&contact.peer, request, PATIENCE).await;
-            let status: Result<EventualStatus, Error> =
-                reply.and_then(|reply| versioned::read_reply(&reply));
+            // Not on the lane of the operations, which waits for the member's disk.
+            let call =
+                self.transport.call_explained(0, &contact.peer, Lane::Control, request, PATIENCE);
+            let status = call.await.map_err(Unanswered::reason).and_then(|reply| {
+                let status = versioned::read_reply::<EventualStatus>(&reply);
+                status.map_err(|error| Fact::Refused.because(error.to_string()))
+            });
             (contact.node, contact.peer.addr.clone(), status)
         });
         let (mut replicas, mut silent) = (vec![self.status()], BTreeMap::new());
         for (node, addr, status) in join_all(asked).await {
             match status {
                 Ok(status) => replicas.push(status),
-                Err(Error::Unavailable(reason)) => {
-                    drop(silent.insert(node, Silent { addr, reason }));
-                }
-                Err(error) => drop(silent.insert(node, Silent { addr, reason: error.to_string() })),
+                Err(reason) => drop(silent.insert(node, Silent::at(addr, reason))),
             }
         }
         Why::eventual(self.identity.node, replicas, silent)
@@ -53,16 +54,17 @@ impl<R: Runtime> Eventual<R> {
     /// Sets the gauges.
     #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
     pub(super) fn show(&self) {
-        let now_ms = self.wall.now_ms();
+        metric::LOG_WAITS.set(self.vitals.log_waits().as_secs_f64());
+        let warnings = self.vitals.warnings().count() + self.transport.warnings().len();
+        metric::WARNINGS.set(warnings as f64);
         // Nobody waits for these any more.
         for node in self.known().members.removed.keys() {
             metric::PROMISE_AGE.set_for(&[("peer", &node.to_string())], 0.0);
         }
         let replica = self.replica();
         metric::TENTATIVE.set(replica.tail().len() as f64);
-        for (node, promise) in replica.promises() {
-            let age_ms = now_ms.saturating_sub(promise.wall_ms());
-            metric::PROMISE_AGE.set_for(&[("peer", &node.to_string())], age_ms as f64 / 1e3);
+        for (node, silent) in self.vitals.silent_for(replica.promises_counted()) {
+            metric::PROMISE_AGE.set_for(&[("peer", &node.to_string())], silent.as_secs_f64());
         }
     }
 }

@@ -272,7 +272,12 @@ impl Setup {
         number_anew::<R>(&identity, &belonging, &state).await?;
         let store = StateMachineStore::new(state, snapshots, snapshot, log.clone(), &config);
         let (node, lending) = (identity.node, transport.clone());
-        let store = store.beside(Lenders { node, transport: lending, config: config.clone() });
+        let store = store.beside(Lenders {
+            node,
+            release: machine.release,
+            transport: lending,
+            config: config.clone(),
+        });
         let raft = Raft::<R>::new(
             identity.node,
             Arc::new(raft_config(&identity, &config)?),

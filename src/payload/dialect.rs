@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Payload;
-use crate::error::Error;
+use crate::{error::Error, facts::Fact};
 
 /// A command as the oldest member understands it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,11 +26,14 @@ impl Reread {
         let Self { command: theirs, node, release } = self;
         match command.is_said_by(&theirs) {
             true => Ok(theirs),
-            false => Err(Error::Refused(format!(
-                "this command needs release {} of the service: node {node} runs release {release}, and would ignore a \
+            false => Err(Error::refused(
+                Fact::OlderRelease,
+                format!(
+                    "this command needs release {} of the service: node {node} runs release {release}, and would ignore a \
                  part of it",
-                command.release()
-            ))),
+                    command.release()
+                ),
+            )),
         }
     }
 }

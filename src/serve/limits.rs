@@ -18,6 +18,7 @@ use crate::{
     },
     config::Config,
     error::Error,
+    facts::Fact,
     machine::Accepts,
     metric,
     payload::{Encoding, encoding_of},
@@ -83,7 +84,7 @@ impl Admission {
     ) -> Result<(Proposal, Permit<'_>), Error> {
         self.fits("command", proposal.command())?;
         let proposal = proposal.limited(self.sessions_max, self.keys_max);
-        let refused = |reason: String| Err(Error::Refused(reason));
+        let refused = |reason: String| Err(Error::refused(Fact::Invalid, reason));
         match proposal.origin() {
             Origin::Open { .. } => {}
             Origin::Agree(_) => return refused("only members propose a version".into()),
@@ -95,8 +96,11 @@ impl Admission {
                 }
                 match accepts(proposal.command()) {
                     Ok(since) if since > version.release => {
-                        return refused(format!(
-                            "this command needs release {since} of the service, and not every member runs that yet"
+                        return Err(Error::refused(
+                            Fact::OlderRelease,
+                            format!(
+                                "this command needs release {since} of the service, and not every member runs that yet"
+                            ),
                         ));
                     }
                     Ok(_) => {}
@@ -148,10 +152,13 @@ pub(crate) fn overloaded(reason: &'static str, text: impl Into<String>) -> Error
 }
 
 fn other_encoding(what: &str, encoding: Encoding) -> Error {
-    Error::Refused(format!(
-        "this cluster takes {what} in {encoding}; the client has an older release of sixbells, or was connected to \
+    Error::refused(
+        Fact::Misconfigured,
+        format!(
+            "this cluster takes {what} in {encoding}; the client has an older release of sixbells, or was connected to \
          another cluster: upgrade it, and connect it anew"
-    ))
+        ),
+    )
 }
 
 fn kib(bytes: usize) -> usize {

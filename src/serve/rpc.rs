@@ -32,6 +32,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::{
     codec,
     error::Error,
+    facts::Fact,
     mode::Mode,
     plant::{Bug, planted},
     storage::{Former, LogId, Peers},
@@ -193,9 +194,12 @@ pub(crate) enum Question {
 
 /// What a node in this mode says to a request that only the other mode knows.
 pub(crate) fn other_mode(mine: Mode, kind: Kind) -> Error {
-    Error::Refused(format!(
-        "this node is in {mine} mode, where {kind:?} means nothing: set ClientConfig::mode to {mine}"
-    ))
+    Error::refused(
+        Fact::Misconfigured,
+        format!(
+            "this node is in {mine} mode, where {kind:?} means nothing: set ClientConfig::mode to {mine}"
+        ),
+    )
 }
 
 /// That a node has stopped is no reason for the one who asks to stop. Before it has done anything: ask somebody else;
@@ -209,7 +213,7 @@ pub(crate) fn not_me(error: Error) -> Error {
 /// and after it may have.
 pub(crate) fn unknown(error: Error) -> Error {
     match error {
-        Error::Stopped(reason) => Error::Unknown(format!("the node stopped: {reason}")),
+        Error::Stopped(_) => Error::Unknown(format!("the node stopped: {}", error.explained())),
         error => error,
     }
 }
@@ -218,17 +222,19 @@ pub(crate) fn unknown(error: Error) -> Error {
 pub(crate) fn asks_for(mine: Mode, body: &[u8]) -> Result<Question, Error> {
     let asked = match body {
         [] => Question::Status,
-        body => codec::decode(body).map_err(|e| Error::Refused(e.to_string()))?,
+        body => codec::decode(body).map_err(|e| Error::refused(Fact::OlderBuild, e.to_string()))?,
     };
     match (mine, &asked) {
-        (Mode::Strong, Question::EventualStatus) => {
-            Err(Error::Refused("this node is in strong mode: ask for its status".into()))
-        }
+        (Mode::Strong, Question::EventualStatus) => Err(Error::refused(
+            Fact::Misconfigured,
+            "this node is in strong mode: ask for its status",
+        )),
         (Mode::Eventual, Question::EventualStatus | Question::Why | Question::Outline)
         | (Mode::Strong, _) => Ok(asked),
-        (Mode::Eventual, _) => {
-            Err(Error::Refused("this node is in eventual mode: ask for its eventual_status".into()))
-        }
+        (Mode::Eventual, _) => Err(Error::refused(
+            Fact::Misconfigured,
+            "this node is in eventual mode: ask for its eventual_status",
+        )),
     }
 }
 

@@ -13,6 +13,7 @@
 //! - A piece is waited for no longer than a batch of entries; only installing may take long, and is
 //!   waited for as long as the receiver answers at all. A partition costs seconds, not
 //!   `snapshot_timeout`.
+//! - The sender verifies its file while it reads it, so damage is found on the node whose disk has it.
 //! - Memory: one piece at a time at either end.
 //! - Where there was no room for a snapshot, the next ones are refused at their first piece, see [`NoRoom`].
 //!
@@ -28,6 +29,7 @@ use crate::{
     codec,
     config::Config,
     error::Error,
+    facts::{Explained, Fact},
     runtime::{Instant, Runtime, Select2},
     serve::limits::overloaded,
     serve::{
@@ -57,6 +59,27 @@ pub(crate) struct Sender {
     pub(crate) cluster: u64,
 }
 
+/// Why a snapshot did not arrive.
+#[derive(Debug)]
+pub(crate) enum Undelivered {
+    /// The sender's own file is damaged. The sender has to write a new one.
+    Damaged(Explained),
+    Failed(Error),
+}
+
+impl<E: Into<Error>> From<E> for Undelivered {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// The warning of a node that has found its snapshot damaged.
+pub(crate) fn renewed(damage: &Explained) -> String {
+    format!(
+        "the disk has changed this node's snapshot, so the node writes a new one from its state ({damage})"
+    )
+}
+
 /// Sends a snapshot, and returns what the receiver says.
 pub(crate) async fn send<R: Runtime, T: DeserializeOwned>(
     transport: &dyn Transport,
@@ -64,10 +87,13 @@ pub(crate) async fn send<R: Runtime, T: DeserializeOwned>(
     Sender { node: from, vote, cluster }: Sender,
     file: SnapshotFile,
     config: &Config,
-) -> Result<T, Error> {
+) -> Result<T, Undelivered> {
     let deadline = R::Instant::now() + config.snapshot_timeout;
     let total = file.bytes;
-    let unreadable = |e: io::Error| overloaded("disk", format!("read snapshot: {e}"));
+    let unreadable = |e: io::Error| match Fact::of_io(&e) {
+        Fact::Damaged => Undelivered::Damaged(Explained::of_io(&e)),
+        _ => overloaded("disk", format!("read snapshot: {e}")).into(),
+    };
     let (mut offset, mut pieces, piece_bytes) = (0, None, config.snapshot_chunk_bytes);
     while R::Instant::now() < deadline {
         let (source, opened) = (file.clone(), pieces.take());
@@ -97,12 +123,15 @@ pub(crate) async fn send<R: Runtime, T: DeserializeOwned>(
                 offset = next;
             }
             SnapshotReply::Next(next) => {
-                return Err(Error::Refused(format!("piece at {offset} answered with {next}")));
+                return Err(
+                    Error::Refused(format!("piece at {offset} answered with {next}")).into()
+                );
             }
             SnapshotReply::Done(said) => return Ok(said),
         }
     }
-    Err(Error::Unknown(format!("{offset} of {total} bytes were sent in time")))
+    let late = Fact::Deadline.because(format!("{offset} of {total} bytes were sent in time"));
+    Err(Error::of(Error::Unknown, late).into())
 }
 
 /// Returns when the peer does not answer at all any more.

@@ -74,6 +74,7 @@ gained! {
         3 encoding = Some(Encoding::Bincode);
         3 release = 0;
         5 restoring = None;
+        8 time = None;
     }
     Probe {
         2 cluster = 0;
@@ -96,6 +97,8 @@ gained! {
         6 number = 0;
         6 outdated = None;
         7 warnings = Vec::new();
+        8 warning_facts = Vec::new();
+        8 fault_fact = None;
     }
     Acquaintance {
         6 release = None;

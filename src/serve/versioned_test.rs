@@ -8,8 +8,10 @@ use std::{collections::BTreeMap, fmt::Debug};
 use super::*;
 use crate::{
     eventual::{Author, Waits},
+    facts::Fact,
     status::{Member, Role},
     storage::{Former, LogId},
+    time::Time,
 };
 
 /// What a type has gained in a format: the fields of the test's value, and as they are read where nobody said them.
@@ -82,6 +84,7 @@ fn status() {
         encoding: Some(Encoding::MessagePack),
         release: 23,
         restoring: Some(24),
+        time: Some(Time::from_millis(25)),
     };
     type Id = Option<(u64, u64)>;
     type Members = Vec<(u64, (&'static str, u64))>;
@@ -106,6 +109,7 @@ fn status() {
             row(1, vec!["w"], vec![]),
             row(3, (Some(0_u32), 23_u32), (Some(1), 0)),
             row(5, Some(24_u8), None),
+            row(8, Some(25_u64), None),
         ],
     );
 }
@@ -171,6 +175,8 @@ fn eventual_status() {
         number: 20,
         outdated: Some("o".into()),
         warnings: vec!["w".into()],
+        warning_facts: vec![Fact::Full],
+        fault_fact: Some(Fact::DiskFull),
     };
     let first = (
         ("c", 1_u64, vec![((2_u64, 3_u64), 4_u64)]),
@@ -187,6 +193,7 @@ fn eventual_status() {
             row(3, Some(0_u32), Some(1)),
             row(6, said, unsaid),
             row(7, vec!["w"], vec![]),
+            row(8, (vec!["full"], Some("disk-full")), (vec![], None)),
         ],
     );
 }

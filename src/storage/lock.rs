@@ -30,7 +30,7 @@ use crate::error::StartError;
 pub(super) const FILE: &str = "lock";
 
 /// How long a lock may be held by who is about to let go of it.
-pub(super) const LET_GO: Duration = Duration::from_secs(5);
+const LET_GO: Duration = Duration::from_secs(5);
 
 /// The same while its owner lives: one that was just told to end is no reason to refuse the next.
 const ENDING: Duration = Duration::from_millis(250);
@@ -102,8 +102,24 @@ fn lives(process: Pid) -> bool {
     matches!(test_kill_process(process), Ok(()) | Err(Errno::PERM))
 }
 
+/// Whether another handle has a lock on this file, and keeps it for longer than one that is about to let go.
+pub(super) fn stays_locked(path: &Path) -> bool {
+    // The caller opens the file next, and reports any other error.
+    let Ok(file) = File::open(path) else { return false };
+    let is_held = |error: &TryLockError| matches!(error, TryLockError::WouldBlock);
+    let patience = |error: &_| if is_held(error) { LET_GO } else { Duration::ZERO };
+    match patiently(|| file.try_lock(), patience) {
+        Ok(()) => {
+            // Closing it is not enough: a child process may share the open file for a moment.
+            let _ = file.unlock();
+            false
+        }
+        Err(error) => is_held(&error),
+    }
+}
+
 /// Tries again for as long as the error is worth it.
-pub(super) fn patiently<T, E>(
+fn patiently<T, E>(
     mut attempt: impl FnMut() -> Result<T, E>,
     patience: impl Fn(&E) -> Duration,
 ) -> Result<T, E> {

@@ -25,7 +25,6 @@ use std::{
     ops::Range,
     path::{Path, PathBuf},
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use ::sled::{Batch, Config, Db, IVec};
@@ -126,23 +125,19 @@ pub(super) fn open(mut home: Home) -> Result<Opened<Sled>, StartError> {
 fn open_db(dir: &Path) -> Result<Db, StartError> {
     let path = dir.join("db");
     let config = Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_BYTES);
-    let opened = lock::patiently(
-        || match guard(|| Ok(config.open())) {
-            Ok(opened) => opened.map_err(Ok),
-            Err(panic) => Err(Err(panic)),
-        },
-        |error| if error.as_ref().is_ok_and(held) { lock::LET_GO } else { Duration::ZERO },
-    );
-    let error = match opened {
-        Ok(db) => return Ok(db),
-        Err(Ok(error)) => error,
-        Err(Err(panic)) => {
+    // sled says in words alone that its file is locked, so the lock is tried first.
+    if lock::stays_locked(&path) {
+        return Err(StartError::Locked(dir.to_owned()));
+    }
+    let error = match guard(|| Ok(config.open())) {
+        Ok(Ok(db)) => return Ok(db),
+        Ok(Err(error)) => error,
+        Err(panic) => {
             return Err(Damage { file: path, offset: 0, reason: panic.to_string() }.into());
         }
     };
     let text = error.to_string();
     Err(match error {
-        _ if held(&error) => StartError::Locked(dir.to_owned()),
         ::sled::Error::Io(source)
             if source.kind() != io::ErrorKind::UnexpectedEof
                 && source.kind() != io::ErrorKind::InvalidData =>
@@ -158,11 +153,6 @@ fn open_db(dir: &Path) -> Result<Db, StartError> {
         }
         _ => Damage { file: path, offset: 0, reason: text }.into(),
     })
-}
-
-/// Whether another handle has the store's lock, which it says in words alone.
-fn held(error: &::sled::Error) -> bool {
-    matches!(error, ::sled::Error::Io(_)) && error.to_string().contains("could not acquire lock")
 }
 
 /// Reads all of the store and compares it with what its meta says.

@@ -25,6 +25,7 @@
 
 use std::{
     io::{self, Read, Seek, SeekFrom, Write},
+    path::PathBuf,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -432,7 +433,17 @@ impl SnapshotFile {
     pub(crate) fn pieces(&self) -> io::Result<Pieces> {
         let Snapshots { disk, readers } = &self.snapshots;
         let (file, reader) = readers.open(&**disk, &self.name)?;
-        Ok(Pieces { file, _reader: reader })
+        let (path, left) = (disk.path(&self.name), self.bytes);
+        let body = self.bytes.saturating_sub(TRAILER_BYTES);
+        Ok(Pieces {
+            file,
+            _reader: reader,
+            path,
+            body,
+            left,
+            crc: crc32fast::Hasher::new(),
+            trailer: Vec::new(),
+        })
     }
 
     fn verify(snapshots: &Snapshots, name: String, reading: Reading) -> io::Result<Self> {
@@ -455,13 +466,38 @@ impl SnapshotFile {
 pub(crate) struct Pieces {
     file: Box<dyn DiskReader>,
     _reader: Reader,
+    path: PathBuf,
+    /// How long all is but the trailer, and how much of the whole file was not read yet.
+    body: u64,
+    left: u64,
+    crc: crc32fast::Hasher,
+    trailer: Vec<u8>,
 }
 
 impl Pieces {
     /// The next `bytes` bytes; fewer at the end of the file, and none behind it.
+    ///
+    /// # Errors
+    /// [`Damage`] instead of the last piece, if the file is not what was written. The receiver could not tell whose disk is to blame.
     pub(crate) fn next(&mut self, bytes: usize) -> io::Result<Bytes> {
-        let mut piece = Vec::new();
-        (&mut self.file).take(bytes as u64).read_to_end(&mut piece)?;
+        let (wanted, mut piece) = (self.left.min(bytes as u64), Vec::new());
+        (&mut self.file).take(wanted).read_to_end(&mut piece)?;
+        let body = usize::try_from(self.left.saturating_sub(TRAILER_BYTES)).unwrap_or(usize::MAX);
+        let (body, trailer) = piece.split_at(body.min(piece.len()));
+        self.crc.update(body);
+        self.trailer.extend_from_slice(trailer);
+        self.left -= wanted;
+        let damaged = |offset, reason: &str| Damage {
+            file: self.path.clone(),
+            offset,
+            reason: reason.into(),
+        };
+        if (piece.len() as u64) < wanted {
+            return Err(damaged(0, "shorter than it was written").into());
+        }
+        if self.left == 0 {
+            check_trailer(&self.trailer, self.body, self.crc.clone().finalize(), &damaged)?;
+        }
         Ok(piece.into())
     }
 }
@@ -521,13 +557,21 @@ pub(super) fn verify(
     let crc = checksum(&mut *reading.of(&mut *reader), body)?;
     let mut trailer = [0; 12];
     reader.read_exact(&mut trailer)?;
-    if trailer[..8] != body.to_le_bytes() {
-        return Err(damaged(body, "the length at the end is not the length found").into());
-    }
-    if trailer[8..] != crc.to_le_bytes() {
-        return Err(damaged(0, "checksum does not match").into());
-    }
+    check_trailer(&trailer, body, crc, damaged)?;
     read_meta(reader, body).map_err(|e| damaged(0, &e.to_string()).into())
+}
+
+fn check_trailer(
+    trailer: &[u8],
+    body: u64,
+    crc: u32,
+    damaged: &dyn Fn(u64, &str) -> Damage,
+) -> Result<(), Damage> {
+    match trailer.strip_prefix(&body.to_le_bytes()) {
+        None => Err(damaged(body, "the length at the end is not the length found")),
+        Some(written) if written != crc.to_le_bytes() => Err(damaged(0, "checksum does not match")),
+        Some(_) => Ok(()),
+    }
 }
 
 /// Hands the state in the first bytes of a file, which are a snapshot, to `load`.

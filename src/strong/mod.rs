@@ -51,7 +51,6 @@ pub(crate) use self::{
     leader::{clock::Clock, heartbeat::Pulse},
     members::{addresses::Addresses, membership::or_nothing},
     raft::{
-        acknowledged::ENTRIES_LOST,
         campaign::Campaign,
         log::Log,
         network::Networks,

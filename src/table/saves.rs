@@ -27,7 +27,10 @@ use super::{
     passing::{Passing, Sealed, during},
     store::{Failed, Head, Opened, Store},
 };
-use crate::storage::{Disk, LogId, MemoryDisk, Saved};
+use crate::{
+    facts::Explained,
+    storage::{Disk, LogId, MemoryDisk, Saved},
+};
 
 /// How the file is called.
 const FILE: &str = "tables";
@@ -129,7 +132,7 @@ impl Saves {
     }
 
     /// Why tables cannot be read any more.
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn fault(&self) -> Option<Explained> {
         self.current().as_ref().and_then(|current| current.store.fault())
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::{
+    facts::Fact,
     machine::Check,
     storage::{Disk, Layout, LogId, OsDisk, Saved, SnapshotMeta},
 };
@@ -316,7 +317,31 @@ fn a_flipped_bit_is_no_answer() {
     let read = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.get(&57)));
     assert!(read.is_err());
     let reason = saves.fault().unwrap();
-    assert!(reason.contains("checksum") && reason.contains("tables"), "{reason}");
+    assert!(reason.text.contains("checksum") && reason.text.contains("tables"), "{reason}");
+    assert_eq!(reason.fact, Fact::Damaged);
+}
+
+/// `redb` itself panicked at a damaged page, in each query anew. The node went on, and said that nothing was wrong.
+#[test]
+fn a_page_at_which_the_store_panics_is_damage() {
+    const PAGE: usize = 4_096;
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    save(&saves, 1, &shop(2_000));
+    drop((disk, saves));
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let has_it = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1057");
+    // The first bytes of a page say what kind it is, and how many rows it has.
+    bytes.chunks_mut(PAGE).filter(has_it).for_each(|page| page[3] ^= 0x40);
+    std::fs::write(&file, bytes).unwrap();
+    let (_disk, saves, found) = open(dir.path());
+    let shop = found.unwrap().1;
+    let read =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.iter().count()));
+    assert!(read.is_err());
+    let reason = saves.fault().unwrap();
+    assert!(reason.fact == Fact::Damaged && reason.text.contains("a page"), "{reason}");
 }
 
 /// A value that MessagePack does not keep stays in memory, as in any other state, and the next save has the rest, too.

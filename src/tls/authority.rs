@@ -91,7 +91,7 @@ pub(super) fn make(keys: &Keys) -> Result<Ready, String> {
         Role::Member => (0..CALLERS.len()).map(|place| (CALLERS[place], roots(place))).collect(),
         Role::Client(_) | Role::Anyone => Vec::new(),
     };
-    Ready::new(own, roots(0), callers, Some(MEMBER))
+    Ready::new(own, roots(0), callers, Some(MEMBER)).map_err(|unusable| unusable.to_string())
 }
 
 /// The name of an authority. A certificate says which one signed it.

@@ -9,7 +9,10 @@ use tokio_rustls::rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 
-use super::ready::{Chain, Ready, Role};
+use super::{
+    ready::{Chain, Ready, Role},
+    words::Unusable,
+};
 
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, String> {
     let bytes = fs::read(path);
@@ -46,9 +49,10 @@ pub(super) fn make(files: &[Vec<u8>], names: [&Path; 3]) -> Result<Ready, String
     let chain = certificates(certificate);
     let chain = chain.map_err(|reason| format!("{certificate_name}: {reason}"))?;
     let ready = Ready::new((chain, key), roots.clone(), vec![(Role::Anyone, roots)], None);
-    ready.map_err(|reason| match reason.contains("private key") {
-        true => format!("{key_name}: {reason} {certificate_name}"),
-        false => format!("{certificate_name}: {reason}"),
+    ready.map_err(|reason| match reason {
+        Unusable::OtherKey => format!("{key_name}: {reason} in {certificate_name}"),
+        Unusable::Key(_) => format!("{key_name}: {reason}"),
+        Unusable::Certificate(_) => format!("{certificate_name}: {reason}"),
     })
 }
 

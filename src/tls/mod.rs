@@ -41,6 +41,7 @@ use self::ready::{Chain, Ready};
 pub use self::secret::Secret;
 use crate::{
     error::StartError,
+    facts::{Explained, Fact},
     runtime::{AsyncRuntime, Instant as _, Runtime, TokioRuntime},
     transport::{
         BoxFuture, Rights,
@@ -327,18 +328,20 @@ impl Encryption for Tls {
         &'a self,
         stream: TcpStream,
         addr: &'a str,
-    ) -> BoxFuture<'a, Result<Met, String>> {
+    ) -> BoxFuture<'a, Result<Met, Explained>> {
         Box::pin(async move {
-            let ready = self.ready().await?;
+            let invalid = |text: String| Fact::CertificateInvalid.because(text);
+            let ready = self.ready().await.map_err(invalid)?;
             let name = ready.expects.unwrap_or_else(|| host(addr)).to_owned();
             let name = ServerName::try_from(name).map_err(|error| {
-                format!("a certificate cannot name the host of {addr}: {error}")
+                Fact::CertificateName
+                    .because(format!("a certificate cannot name the host of {addr}: {error}"))
             })?;
             let connector = TlsConnector::from(ready.client.clone());
             let connected = connector.connect(name.clone(), stream).await;
             let stream = connected.map_err(|error| self.of_called(&error))?;
             let shown = chain(stream.get_ref().1.peer_certificates());
-            let proven = ready.called(&shown)?;
+            let proven = ready.called(&shown).map_err(invalid)?;
             let (read, write) = split(stream);
             let (read, write) = (Box::new(read), Box::new(write));
             let halves =
@@ -368,7 +371,7 @@ impl Encryption for Tls {
         current.trouble.clone().or(soon).into_iter().chain(plain).collect()
     }
 
-    fn words(&self, error: &io::Error) -> Option<String> {
+    fn explain(&self, error: &io::Error) -> Option<Explained> {
         words::known(error).then(|| self.of_called(error))
     }
 }
@@ -398,14 +401,15 @@ impl Tls {
     }
 
     /// What is wrong between this end and somebody who was called.
-    fn of_called(&self, error: &io::Error) -> String {
+    fn of_called(&self, error: &io::Error) -> Explained {
         if !words::is_untimely(error) {
             return words::of_called(error);
         }
         let ready = self.current().ready.clone();
         let when = ready.and_then(|ready| ready.own_time());
         let when = when.unwrap_or("is valid by the clock here: compare the clocks");
-        format!("the other side refuses the certificate of this one, which {when}")
+        Fact::CertificateInvalid
+            .because(format!("the other side refuses the certificate of this one, which {when}"))
     }
 }
 

@@ -21,7 +21,10 @@ use tokio_rustls::rustls::{
     version::TLS13,
 };
 
-use super::{Guests, words};
+use super::{
+    Guests,
+    words::{self, Unusable},
+};
 use crate::{
     runtime::{Runtime, TokioRuntime},
     transport::{
@@ -67,20 +70,19 @@ impl Ready {
         members: RootCertStore,
         callers: Vec<(Role, RootCertStore)>,
         expects: Option<&'static str>,
-    ) -> Result<Self, String> {
-        let failed = |error: tokio_rustls::rustls::Error| words::of_files(&error);
+    ) -> Result<Self, Unusable> {
+        let signer = provider().key_provider.load_private_key(key.clone_key());
+        signer.map_err(|error| Unusable::Key(error.to_string()))?;
         let verifier = |roots: RootCertStore| {
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-            verifier.build().map_err(|error| error.to_string())
+            verifier.build().map_err(|error| Unusable::Certificate(error.to_string()))
         };
         let members = WebPkiServerVerifier::builder_with_provider(Arc::new(members), provider());
-        let members = members.build().map_err(|error| error.to_string())?;
+        let members = members.build().map_err(|error| Unusable::Certificate(error.to_string()))?;
         let mut client = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])
-            .map_err(failed)?
+            .with_protocol_versions(&[&TLS13])?
             .with_webpki_verifier(members.clone())
-            .with_client_auth_cert(chain.clone(), key.clone_key())
-            .map_err(failed)?;
+            .with_client_auth_cert(chain.clone(), key.clone_key())?;
         let own = chain.clone();
         client.resumption = Resumption::disabled();
         let mut all = RootCertStore::empty();
@@ -91,17 +93,15 @@ impl Ready {
             true => None,
             false => {
                 let mut server = ServerConfig::builder_with_provider(provider())
-                    .with_protocol_versions(&[&TLS13])
-                    .map_err(failed)?
+                    .with_protocol_versions(&[&TLS13])?
                     .with_client_cert_verifier(verifier(all)?)
-                    .with_single_cert(chain, key)
-                    .map_err(failed)?;
+                    .with_single_cert(chain, key)?;
                 server.send_tls13_tickets = 0;
                 Some(Arc::new(server))
             }
         };
         let authorities =
-            callers.into_iter().map(|(role, roots)| Ok::<_, String>((role, verifier(roots)?)));
+            callers.into_iter().map(|(role, roots)| Ok::<_, Unusable>((role, verifier(roots)?)));
         let authorities = authorities.collect::<Result<_, _>>()?;
         Ok(Self { client: Arc::new(client), server, expects, authorities, members, own })
     }

@@ -127,7 +127,7 @@ async fn who_does_not_belong_is_told_what_to_change() {
     refused(write(&client(credential(&other, Rights::Write)), &to).await, "it has another secret");
     refused(write(&client(None), &to).await, "the other side uses TLS, and this one does not");
     let (_plain, _its_service, plain) = started(None).await;
-    refused(write(&client(Some(secret.into())), &plain).await, "perhaps it does not use TLS");
+    refused(write(&client(Some(secret.into())), &plain).await, "the other side does not use TLS");
 }
 
 /// It has an authority's key, but not that of the members.

@@ -1,21 +1,26 @@
-//! What went wrong between two ends, for whoever has to mend it.
+//! What went wrong between two ends: the fact, and a sentence for the operator.
 //!
 //! rustls says which check failed. People need to know what to change.
 
-use std::io::{self, ErrorKind};
+use std::io;
 
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error};
+
+use crate::{
+    facts::{Explained, Fact},
+    transport::encryption::is_hang_up,
+};
 
 /// What is wrong with somebody who called. It continues a sentence that begins with the caller.
 pub(super) fn of_caller(error: &io::Error) -> String {
     match cause(error) {
-        Some(Error::InvalidCertificate(reason)) => certificate(reason),
+        Some(Error::InvalidCertificate(reason)) => certificate(reason).text,
         Some(Error::NoCertificatesPresented) => "it shows no certificate".to_owned(),
         Some(Error::AlertReceived(_)) => {
             "it does not believe this node: it has another secret, or another authority".to_owned()
         }
         Some(Error::InvalidMessage(_)) => "it does not use TLS, and this node does".to_owned(),
-        _ => ended(error, "it"),
+        _ => ended(error, "it").text,
     }
 }
 
@@ -36,34 +41,51 @@ pub(super) fn of_time(error: &Error) -> Option<&'static str> {
     }
 }
 
-/// What is wrong with somebody who was called.
-pub(super) fn of_called(error: &io::Error) -> String {
+/// What is wrong with the side that was called.
+pub(super) fn of_called(error: &io::Error) -> Explained {
     match cause(error) {
-        Some(Error::InvalidCertificate(reason)) => {
-            format!("the other side: {}", certificate(reason))
+        Some(Error::InvalidCertificate(reason)) => certificate(reason).after("the other side: "),
+        Some(Error::AlertReceived(_)) => Fact::OtherSecret.because(
+            "the other side does not accept this one's secret or certificate; its log says why",
+        ),
+        Some(Error::InvalidMessage(_)) => {
+            Fact::OneSidedTls.because("the other side does not use TLS")
         }
-        Some(Error::AlertReceived(_)) => {
-            "the other side does not accept this one's secret or certificate; its log says why"
-                .to_owned()
-        }
-        Some(Error::InvalidMessage(_)) => "the other side does not use TLS".to_owned(),
-        _ => ended(error, "the other side"),
+        // It speaks TLS, so it lives.
+        Some(other) => Fact::Refused.because(other.to_string()),
+        None => ended(error, "the other side"),
     }
 }
 
-/// What is wrong with a certificate and its key, as somebody gave them.
-pub(super) fn of_files(error: &Error) -> String {
-    match error {
-        Error::InconsistentKeys(_) => {
-            "the private key is not that of the certificate in".to_owned()
+/// Why a certificate and its key cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unusable {
+    #[error("the private key is not that of the certificate")]
+    OtherKey,
+    /// The key is of a kind that cannot sign.
+    #[error("{0}")]
+    Key(String),
+    #[error("{0}")]
+    Certificate(String),
+}
+
+impl From<Error> for Unusable {
+    fn from(error: Error) -> Self {
+        match &error {
+            Error::InconsistentKeys(_) => Self::OtherKey,
+            Error::InvalidCertificate(reason)
+                if is(reason, &webpki::Error::UnsupportedCertVersion) =>
+            {
+                Self::Certificate(VERSION.to_owned())
+            }
+            _ => Self::Certificate(error.to_string()),
         }
-        Error::InvalidCertificate(CertificateError::Other(other))
-            if other.to_string().contains("UnsupportedCertVersion") =>
-        {
-            VERSION.to_owned()
-        }
-        other => other.to_string(),
     }
+}
+
+/// Whether rustls passes this error of webpki on.
+fn is(reason: &CertificateError, wanted: &webpki::Error) -> bool {
+    matches!(reason, CertificateError::Other(other) if other.0.downcast_ref() == Some(wanted))
 }
 
 /// What openssl makes if it is not told any names.
@@ -71,7 +93,7 @@ pub(super) const VERSION: &str = "the certificate has version 1: sign it with a 
 
 pub(super) fn of_certificate(error: &Error) -> String {
     match error {
-        Error::InvalidCertificate(reason) => certificate(reason),
+        Error::InvalidCertificate(reason) => certificate(reason).text,
         other => other.to_string(),
     }
 }
@@ -85,35 +107,35 @@ fn cause(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-fn certificate(reason: &CertificateError) -> String {
+fn certificate(reason: &CertificateError) -> Explained {
+    let invalid = |text: &str| Fact::CertificateInvalid.because(text);
     match reason {
-        CertificateError::BadSignature | CertificateError::UnknownIssuer => {
-            "it has another secret, or a certificate of another authority".to_owned()
-        }
+        CertificateError::BadSignature | CertificateError::UnknownIssuer => Fact::OtherSecret
+            .because("it has another secret, or a certificate of another authority"),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "its certificate has expired, or a clock is wrong".to_owned()
+            invalid("its certificate has expired, or a clock is wrong")
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "its certificate is not valid yet, or a clock is wrong".to_owned()
+            invalid("its certificate is not valid yet, or a clock is wrong")
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            format!("its certificate does not have the host that was called: {reason}")
+            let text = format!("its certificate does not have the host that was called: {reason}");
+            Fact::CertificateName.because(text)
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "its certificate is for servers only, or for clients only; a node needs both".to_owned()
+            invalid("its certificate is for servers only, or for clients only; a node needs both")
         }
-        CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
-            "its certificate is that of an authority (CA:TRUE)".to_owned()
+        other if is(other, &webpki::Error::CaUsedAsEndEntity) => {
+            invalid("its certificate is that of an authority (CA:TRUE)")
         }
-        other => format!("its certificate is refused: {other}"),
+        other => invalid(&format!("its certificate is refused: {other}")),
     }
 }
 
-fn ended(error: &io::Error, who: &str) -> String {
-    match error.kind() {
-        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            format!("{who} ended the TLS handshake; perhaps it does not use TLS")
-        }
-        _ => error.to_string(),
+fn ended(error: &io::Error, who: &str) -> Explained {
+    match is_hang_up(error) {
+        true => Fact::HungUp
+            .because(format!("{who} ended the TLS handshake; perhaps it does not use TLS")),
+        false => Fact::Unknown.because(error.to_string()),
     }
 }

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{BoxFuture, rights::Rights};
-use crate::error::StartError;
+use crate::{error::StartError, facts::Explained};
 
 /// Encrypts connections, and proves who is at the other end.
 pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
@@ -35,7 +35,7 @@ pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
         &'a self,
         stream: TcpStream,
         addr: &'a str,
-    ) -> BoxFuture<'a, Result<Met, String>>;
+    ) -> BoxFuture<'a, Result<Met, Explained>>;
 
     /// Whether plain connections will do, too, while a cluster moves from one to the other.
     fn takes_plain(&self) -> bool;
@@ -43,8 +43,14 @@ pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
     /// What is wrong with what this end shows, or soon will be, and whom it lets in without a proof. One sentence each.
     fn troubles(&self) -> Vec<String>;
 
-    /// An error of a connection in words, if they are better than its own.
-    fn words(&self, error: &io::Error) -> Option<String>;
+    /// What an error of a connection says about the side that was called, if TLS is its cause.
+    fn explain(&self, error: &io::Error) -> Option<Explained>;
+}
+
+/// Whether an error says that the other side closed the connection.
+pub(crate) fn is_hang_up(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// Ends when what the other side has proven counts no longer, as after a change of the secret.

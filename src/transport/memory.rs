@@ -23,9 +23,12 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-use super::{BoxFuture, CallError, Caller, Lane, Message, Passport, Peer, Service, Transport};
+use super::{
+    BoxFuture, CallError, Caller, Lane, Message, Passport, Peer, Service, Transport, Unanswered,
+};
 use crate::{
     error::StartError,
+    facts::{Explained, Fact},
     runtime::{Runtime, Select3},
     storage::Identity,
 };
@@ -136,29 +139,31 @@ enum Way {
 }
 
 impl<R: Runtime> Plug<R> {
-    /// Who is there, if it is the one that is meant. `Err` is the reason, for people.
-    fn find(&self, to: &Peer) -> Result<Way, String> {
+    /// Who is there, if it is the one that is meant.
+    fn find(&self, to: &Peer) -> Result<Way, Explained> {
         if self.open.is_closed() {
-            return Err("the transport is closed".into());
+            return Err(Fact::Unknown.because("the transport is closed"));
         }
         let wires = self.network.wires();
         if wires.cut.contains(&(self.addr.clone(), to.addr.clone())) {
             return Ok(Way::Nowhere);
         }
-        let serving = wires.serving.get(&to.addr).ok_or("nobody listens")?;
+        let serving = wires.serving.get(&to.addr);
+        let serving = serving.ok_or_else(|| Fact::NotListening.because("nobody listens"))?;
         let Identity { cluster, node, disk, .. } = &serving.who;
         if *cluster != self.cluster {
-            return Err(format!("this is cluster {cluster:?}, not {:?}", self.cluster));
+            let text = format!("this is cluster {cluster:?}, not {:?}", self.cluster);
+            return Err(Fact::OtherClusterName.because(text));
         }
         if to.node.is_some_and(|meant| meant != *node) {
-            return Err(format!("this is node {node}"));
+            return Err(Fact::OtherNode.because(format!("this is node {node}")));
         }
         if to.disk.is_some_and(|meant| meant != *disk) {
             let refused = format!("node {node} has another disk: its data was lost");
             let service = serving.service.clone();
             drop(wires);
             service.mistaken(self.caller(to));
-            return Err(refused);
+            return Err(Fact::OtherDisk.because(refused));
         }
         Ok(Way::To(serving.clone()))
     }
@@ -181,10 +186,10 @@ impl<R: Runtime> Plug<R> {
         to: &Peer,
         request: Message,
         timeout: Duration,
-    ) -> Result<Message, String> {
+    ) -> Result<Message, Explained> {
         if let Way::To(Serving { who, service, .. }) = way {
-            let admitted = service.admit(self.caller(to)).await;
-            admitted.map_err(|reason| format!("node {} {reason}", who.node))?;
+            let admitted = service.admit_explained(self.caller(to)).await;
+            admitted.map_err(|reason| reason.after(format!("node {} ", who.node)))?;
             self.travel().await;
             let reply = service.serve(request, timeout).await;
             self.travel().await;
@@ -207,12 +212,24 @@ impl<R: Runtime> Transport for Plug<R> {
     fn call<'a>(
         &'a self,
         to: &'a Peer,
-        _lane: Lane,
+        lane: Lane,
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
+        let call = self.call_explained(0, to, lane, request, timeout);
+        Box::pin(async { call.await.map_err(|unanswered| unanswered.error) })
+    }
+
+    fn call_explained<'a>(
+        &'a self,
+        _cluster: u64,
+        to: &'a Peer,
+        _lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, Unanswered>> {
         Box::pin(async move {
-            let not_sent = |reason| CallError::NotSent { to: to.to_string(), reason };
+            let not_sent = |reason| Unanswered::not_sent(to, reason);
             let way = self.find(to).map_err(not_sent)?;
             let there = match &way {
                 Way::To(serving) => serving.open.clone(),
@@ -220,7 +237,7 @@ impl<R: Runtime> Transport for Plug<R> {
             };
             let exchange = self.exchange(way, to, request, timeout);
             let ended = R::select3(self.open.acquire(), there.acquire(), exchange);
-            let lost = |reason: &str| CallError::Lost { to: to.to_string(), reason: reason.into() };
+            let lost = |reason: &str| Unanswered::lost(to, reason);
             match R::timeout(timeout, ended).await {
                 Ok(Select3::Third(reply)) => reply.map_err(not_sent),
                 Ok(Select3::First(_) | Select3::Second(_)) => Err(lost("the connection broke")),

@@ -4,7 +4,7 @@
 //! real implementation. A simulated network implements the same trait.
 //!
 //! In: a [`Message`] for a [`Peer`] on a [`Lane`]. Out: the reply, or a [`CallError`] that says whether the message
-//! may have arrived.
+//! may have arrived. [`Unanswered`] adds the [`Fact`] by which the caller decides.
 //!
 //! Invariants
 //! - A message reaches only the node that it is for (cluster, node id, disk id), and only if the two ends
@@ -21,7 +21,6 @@ pub(crate) mod encryption;
 pub mod memory;
 mod passport;
 mod rights;
-pub(crate) mod silence;
 pub mod tcp;
 pub mod wire;
 
@@ -36,7 +35,10 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::error::StartError;
+use crate::{
+    error::StartError,
+    facts::{Explained, Fact, words},
+};
 pub(crate) use passport::may_be_one;
 pub use passport::{Caller, Passport};
 pub use rights::{Needs, Rights};
@@ -102,26 +104,54 @@ pub enum CallError {
     },
 }
 
-/// Why a call was not sent that is for another cluster than the node's.
-pub(crate) const OTHER_CLUSTER: &str = "it belongs to another cluster of the same name";
+/// Why there is no reply, with what happened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{error}")]
+#[non_exhaustive]
+pub struct Unanswered {
+    /// What happened.
+    pub fact: Fact,
+    /// Whether the message may have arrived, and the reason for people.
+    pub error: CallError,
+}
 
-/// How a node refuses a client for which it has no place. It continues a sentence that begins with the node.
-pub(crate) const FULL: &str = "has too many connections";
+impl Unanswered {
+    /// The message was not sent.
+    pub fn not_sent(to: &Peer, Explained { fact, text }: Explained) -> Self {
+        Self { fact, error: CallError::NotSent { to: to.to_string(), reason: text } }
+    }
 
-/// How a node refuses a client whose name is not let in. It continues a sentence that begins with the client.
-pub(crate) const SHUT_OUT: &str = "is not let in: see `Tls::refuse` and `Tls::only_granted`";
+    /// The message may have been sent. That says nothing about the node.
+    pub fn lost(to: &Peer, reason: impl Into<String>) -> Self {
+        let error = CallError::Lost { to: to.to_string(), reason: reason.into() };
+        Self { fact: Fact::Unknown, error }
+    }
 
-/// Whether a call that was not sent for this reason fails again until somebody changes a setting.
-pub(crate) fn lasts(reason: &str) -> bool {
-    const REASONS: [&str; 6] = [
-        "this is cluster ",
-        "does not accept this one's secret or certificate",
-        "it has another secret, or a certificate of another authority",
-        "the other side uses TLS, and this one does not",
-        "the caller's certificate has no DNS name",
-        SHUT_OUT,
-    ];
-    REASONS.iter().any(|known| reason.contains(known))
+    pub(crate) fn was_sent(&self) -> bool {
+        matches!(self.error, CallError::Lost { .. })
+    }
+
+    /// The fact and the reason, without the peer.
+    pub(crate) fn reason(self) -> Explained {
+        let (CallError::NotSent { reason, .. } | CallError::Lost { reason, .. }) = self.error;
+        self.fact.because(reason)
+    }
+
+    /// The fact and the whole sentence.
+    pub(crate) fn explained(&self) -> Explained {
+        self.fact.because(self.to_string())
+    }
+}
+
+impl From<CallError> for Unanswered {
+    /// For a transport that names no fact. The sentences of this library's own transports are recognised.
+    fn from(error: CallError) -> Self {
+        let fact = match &error {
+            CallError::NotSent { reason, .. } => words::of_call(reason),
+            CallError::Lost { .. } => Fact::Unknown,
+        };
+        Self { fact, error }
+    }
 }
 
 impl fmt::Display for Peer {
@@ -147,6 +177,12 @@ pub trait Service: Send + Sync + 'static {
     /// that begins with the node's name. This is asked at each connection, before any request is served.
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(ready(self.passport().fits(caller.passport)))
+    }
+
+    /// As [`admit`](Self::admit), with the fact beside the reason. A transport that can pass the fact on asks this one.
+    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), Explained>> {
+        let admitted = self.admit(caller);
+        Box::pin(async { admitted.await.map_err(|text| words::of_refusal(&text).because(text)) })
     }
 
     /// What the caller of this request must have proven.
@@ -222,6 +258,20 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
         self.call(to, lane, request, timeout)
     }
 
+    /// As [`call_within`](Self::call_within), with the fact beside the error. Nodes and clients call this one if they decide
+    /// anything by the failure. Implement it if your transport knows why a call fails, or wraps one that does.
+    fn call_explained<'a>(
+        &'a self,
+        cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, Unanswered>> {
+        let call = self.call_within(cluster, to, lane, request, timeout);
+        Box::pin(async { Ok(call.await?) })
+    }
+
     /// The [number](Passport::cluster) that a node has shown on the connection that clients' requests to it take now. 0 if
     /// there is no connection, or if it shows none.
     fn cluster_of(&self, _node: &Peer) -> u64 {
@@ -246,6 +296,11 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// What is wrong with the network as a whole, such as a certificate that cannot be used. One sentence each.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
+    }
+
+    /// As [`warnings`](Self::warnings), each with its fact.
+    fn warnings_explained(&self) -> Vec<Explained> {
+        self.warnings().into_iter().map(|text| Fact::CertificateInvalid.because(text)).collect()
     }
 
     /// Stops serving, and closes every connection. Calls under way end with an error at once.

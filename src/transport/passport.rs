@@ -12,7 +12,10 @@
 //!
 //! Does not: prove anything. Anyone who can connect can show any passport.
 
-use crate::codec::READS;
+use crate::{
+    codec::READS,
+    facts::{Explained, Fact},
+};
 
 /// The highest number that a start can have.
 const START_MAX: u64 = (1 << 48) - 1;
@@ -69,6 +72,11 @@ impl Passport {
             "belongs to another cluster of the same name ({its:016x}, not {yours:016x}); list each node in the peers \
              of one cluster only, and give each cluster a name of its own"
         ))
+    }
+
+    /// As [`fits`](Self::fits), with the fact.
+    pub(crate) fn check(self, other: Passport) -> Result<(), Explained> {
+        self.fits(other).map_err(|text| Fact::OtherCluster.because(text))
     }
 
     /// The passport as its owner shows it to the node that it calls. If the owner does not know that node's disk, it

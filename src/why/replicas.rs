@@ -10,12 +10,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Cause, Finding, Silent,
-    rules::{CORRECT, capital},
+    Cause, Finding, Silent, advice,
+    report::explained,
+    view::{capital, finding},
 };
-use crate::{command::applier::DIVERGED, eventual::EventualStatus};
+use crate::{
+    eventual::EventualStatus,
+    facts::{Fact, words},
+};
 
-/// How far a clock may be ahead of most others, in milliseconds.
+/// How far a clock may be from most others, in milliseconds.
 const APART_MS: i64 = 500;
 
 pub(super) fn diagnose(
@@ -27,10 +31,6 @@ pub(super) fn diagnose(
     findings.extend(away(replicas, silent));
     findings.sort_by_key(|finding| finding.cause);
     findings
-}
-
-fn finding(cause: Cause, summary: String, evidence: Vec<String>, next: &str) -> Finding {
-    Finding { cause, summary, evidence, next: next.to_owned() }
 }
 
 fn two_clusters(replicas: &[EventualStatus]) -> Vec<Finding> {
@@ -51,20 +51,27 @@ fn two_clusters(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 fn stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let stopped = replicas.iter().filter_map(|replica| Some((replica.id, replica.fault.clone()?)));
-    let findings = stopped.map(|(node, fault)| match fault.contains(DIVERGED) {
-        true => finding(
-            Cause::StateDiffers,
-            format!("The state of node {node} differs from the others', so it has stopped."),
-            vec![fault],
-            "Find what is not deterministic in `apply`. Then start the node on an empty directory.",
-        ),
-        false => finding(
-            Cause::NodeStopped,
-            format!("Node {node} has stopped, so nothing becomes final."),
-            vec![fault],
-            "The reason says what to do.",
-        ),
+    let findings = replicas.iter().filter_map(|replica| {
+        let node = replica.id;
+        let fault = explained(replica.fault_fact.as_ref(), replica.fault.as_ref()?, words::of_fault);
+        let (cause, summary, next) = match fault.fact {
+            Fact::Diverged => (
+                Cause::StateDiffers,
+                format!("The state of node {node} differs from the others', so it has stopped."),
+                "Find what is not deterministic in `apply`. Then start the node on an empty directory.",
+            ),
+            Fact::DiskFull => (
+                Cause::FullDisk,
+                format!("The disk of node {node} is full, so it has stopped, and nothing becomes final."),
+                "Free room on that disk, then restart the node.",
+            ),
+            _ => (
+                Cause::NodeStopped,
+                format!("Node {node} has stopped, so nothing becomes final."),
+                "The reason says what to do.",
+            ),
+        };
+        Some(finding(cause, summary, vec![fault.text], next))
     });
     findings.collect()
 }
@@ -99,26 +106,44 @@ fn peers_differ(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 fn warned(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let all: BTreeSet<&String> = replicas.iter().flat_map(|replica| &replica.warnings).collect();
-    let findings = all.into_iter().map(|warning| {
-        let said = replicas.iter().filter(|replica| replica.warnings.contains(warning));
-        finding(
-            Cause::Certificates,
-            format!("{}.", capital(warning)),
-            said.map(|replica| format!("node {} says so", replica.id)).collect(),
-            CORRECT,
-        )
+    let mut all = BTreeMap::<(Cause, &String), Vec<String>>::new();
+    for replica in replicas {
+        for (nth, warning) in replica.warnings.iter().enumerate() {
+            // Older builds warn of TLS alone.
+            let cause = replica
+                .warning_facts
+                .get(nth)
+                .map_or(Cause::Certificates, |fact| Cause::of_warning(*fact));
+            all.entry((cause, warning)).or_default().push(format!("node {} says so", replica.id));
+        }
+    }
+    let findings = all.into_iter().map(|((cause, warning), said)| {
+        finding(cause, format!("{}.", capital(warning)), said, advice::for_cause(cause))
     });
     findings.collect()
 }
 
 fn clocks_apart(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let ahead = replicas.iter().filter(|replica| replica.clock_ahead_ms > APART_MS);
-    let findings = ahead.map(|replica| {
+    let apart =
+        replicas.iter().filter(|replica| replica.clock_ahead_ms.saturating_abs() > APART_MS);
+    let findings = apart.map(|replica| {
+        let (side, effect) = match replica.clock_ahead_ms > 0 {
+            true => (
+                "ahead of",
+                "beyond `Config::clock_ahead_max`, it dates its writes by the other clocks",
+            ),
+            false => (
+                "behind",
+                "its writes may be ordered before earlier ones of the others, and win against them",
+            ),
+        };
         finding(
             Cause::ClocksApart,
-            format!("The clock of node {} is ahead of most others.", replica.id),
-            vec![format!("by {} ms, at least", replica.clock_ahead_ms)],
+            format!("The clock of node {} is {side} most others.", replica.id),
+            vec![
+                format!("by {} ms, at least", replica.clock_ahead_ms.unsigned_abs()),
+                effect.into(),
+            ],
             "See that its machine sets its clock, with chrony or another NTP client.",
         )
     });
@@ -148,24 +173,29 @@ fn away(replicas: &[EventualStatus], silent: &BTreeMap<u64, Silent>) -> Vec<Find
         0 => "Nothing waits for it yet.".to_owned(),
         count => format!("{count} operations wait for it to become final."),
     };
-    let silent_ones = silent.iter().map(|(node, Silent { addr, reason })| {
+    let silent_ones = silent.iter().map(|(node, silent)| {
+        let (Silent { addr, reason, .. }, fact) = (silent, silent.fact());
         let waits = match replicas.iter().find(|replica| replica.waits_for == Some(*node)) {
             Some(new) => &format!("Node {} is new, and accepts nothing before it has heard from it.", new.id),
             None => &waits,
         };
-        finding(
-            Cause::MemberDown,
-            format!("Node {node} does not answer. {waits}"),
-            vec![format!("node {node} at {addr}: {reason}")],
+        let (cause, summary) = match fact.is_about_tls() {
+            true => (Cause::Certificates, format!("Node {node} and the node that was asked {}.", advice::between(fact))),
+            false => (Cause::MemberDown, format!("Node {node} does not answer.")),
+        };
+        let next = advice::for_call(fact).unwrap_or(
             "Start it again. If it is lost for good, remove it: `sixbells members remove`. If too few are left to agree on that: \
              `sixbells members recover`.",
-        )
+        );
+        finding(cause, format!("{summary} {waits}"), vec![format!("node {node} at {addr}: {reason}")], next)
     });
     // One that answers here may not reach the others.
     let cut_off = replicas.iter().filter_map(|replica| {
         let waits = replica.waits.filter(|waits| !silent.contains_key(&waits.node))?;
-        let stopped = replicas.iter().find(|other| other.id == waits.node)?.fault.is_some();
-        (!stopped && waits.ms > 3_000).then(|| {
+        let other = replicas.iter().find(|other| other.id == waits.node)?;
+        let hangs = |it: &EventualStatus| it.warning_facts.contains(&Fact::DiskHangs);
+        let is_explained = other.fault.is_some() || hangs(other) || hangs(replica);
+        (!is_explained && waits.ms > 3_000).then(|| {
             finding(
                 Cause::BrokenLink,
                 format!(
@@ -209,6 +239,15 @@ mod tests {
         assert!(found[0].summary.starts_with("Node 3 does not answer. 7 operations"), "{found:?}");
     }
 
+    /// The operator was told to start it again, or to remove it.
+    #[test]
+    fn a_member_with_another_secret_is_not_down() {
+        let refusal = Silent::at("10.0.0.3:7001".into(), Fact::OtherSecret.because("no"));
+        let found = diagnose(&[replica(1), replica(2)], &[(3, refusal)].into());
+        assert_eq!((found.len(), found[0].cause), (1, Cause::Certificates));
+        assert!(found[0].next.starts_with("Give all members the same secret"), "{found:?}");
+    }
+
     #[test]
     fn each_trouble_has_its_cause() {
         let with = |change: fn(&mut EventualStatus)| {
@@ -216,11 +255,20 @@ mod tests {
             change(&mut replicas[1]);
             causes(&replicas, &[])
         };
-        assert_eq!(with(|one| one.fault = Some(DIVERGED.into())), [Cause::StateDiffers]);
+        assert_eq!(with(|one| one.fault = Some(words::DIVERGED.into())), [Cause::StateDiffers]);
         assert_eq!(with(|one| one.fault = Some("the log".into())), [Cause::NodeStopped]);
         assert_eq!(with(|one| one.outdated = Some("release 3".into())), [Cause::NodeStopped]);
         assert_eq!(with(|one| one.warnings.push("plain".into())), [Cause::Certificates]);
         assert_eq!(with(|one| one.clock_ahead_ms = 900), [Cause::ClocksApart]);
+        assert_eq!(with(|one| one.clock_ahead_ms = -900), [Cause::ClocksApart]);
+        let full = |one: &mut EventualStatus| {
+            (one.fault, one.fault_fact) = (Some("in other words".into()), Some(Fact::DiskFull));
+        };
+        assert_eq!(with(full), [Cause::FullDisk]);
+        let crowded = |one: &mut EventualStatus| {
+            (one.warnings, one.warning_facts) = (vec!["too many".into()], vec![Fact::Full]);
+        };
+        assert_eq!(with(crowded), [Cause::Connections]);
         let mut replicas = [replica(1), replica(2)];
         (replicas[0].number, replicas[1].number) = (7, 8);
         assert_eq!(causes(&replicas, &[]), [Cause::TwoClusters]);

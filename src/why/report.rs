@@ -1,16 +1,20 @@
 //! What a member says of itself when somebody asks what is wrong.
 //!
 //! Owns [`Report`], as data. Members of other releases may know more fields or fewer, so the fields have names on the wire, and
-//! each has a default.
+//! each has a default. A [`Fact`] stands beside each text. Where an older build names none, its words are read.
 //!
 //! Does not: judge. The [rules](super::rules) do.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
 use super::Cause;
-use crate::status::Status;
+use crate::{
+    facts::{Explained, Fact, words},
+    status::Status,
+    storage::LogId,
+};
 
 /// What a member knows of itself and of its way to the others.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -69,6 +73,38 @@ pub struct Report {
     /// Its warnings, each with what it is about.
     #[serde(default)]
     pub troubles: Vec<Trouble>,
+    /// What has stopped it, beside [`Status::fault`].
+    #[serde(default)]
+    pub fault_fact: Option<Fact>,
+    /// What happened on each of the [`ways`](Self::ways) that has no round trip.
+    #[serde(default)]
+    pub way_facts: BTreeMap<u64, Fact>,
+    /// What has stopped the members in [`last_words`](Self::last_words).
+    #[serde(default)]
+    pub last_facts: BTreeMap<u64, Fact>,
+    /// The leader whose messages reach it, although it cannot call that leader.
+    #[serde(default)]
+    pub follows: Option<u64>,
+    /// How it could go on alone, if it misses a majority that may be lost.
+    #[serde(default)]
+    pub recovery: Option<Recovery>,
+}
+
+/// How a survivor goes on without the others. It is shown as the value of `SIXBELLS_RECOVER`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// The members that it does not reach.
+    pub lost: Vec<u64>,
+    /// The last entry of its log.
+    pub last: LogId,
+}
+
+impl fmt::Display for Recovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lost: Vec<String> = self.lost.iter().map(u64::to_string).collect();
+        write!(f, "{}@{}", lost.join(","), self.last)
+    }
 }
 
 /// A second of a member.
@@ -82,8 +118,10 @@ pub struct Second {
     pub leader: Option<u64>,
     /// Commands that it applied.
     pub commands: u64,
-    /// Retries among them.
+    /// Retries among them, and commands whose key was used before.
     pub repeated: u64,
+    /// Retries that the library made, of commands without a key.
+    pub resent: u64,
     /// Commands that it refused because it had too much to do, or no leader.
     pub refused: u64,
     /// Commands of which nobody knows what became of them.
@@ -107,6 +145,8 @@ pub struct Sending {
     pub failures: u64,
     /// Why it failed last.
     pub reason: String,
+    /// What happened then.
+    pub fact: Option<Fact>,
 }
 
 /// A warning, and what it is about.
@@ -141,11 +181,62 @@ impl Report {
             in_flight_max: 0,
             round_trip_max_us: 0,
             troubles: Vec::new(),
+            fault_fact: None,
+            way_facts: BTreeMap::new(),
+            last_facts: BTreeMap::new(),
+            follows: None,
+            recovery: None,
         }
+    }
+
+    /// Adds the ways to the other members, and why others have stopped.
+    pub(crate) fn with(
+        mut self,
+        ways: BTreeMap<u64, Result<u64, Explained>>,
+        last_words: BTreeMap<u64, Explained>,
+    ) -> Self {
+        for (node, way) in ways {
+            self.way_facts.extend(way.as_ref().err().map(|reason| (node, reason.fact)));
+            self.ways.insert(node, way.map_err(|reason| reason.text));
+        }
+        for (node, Explained { fact, text }) in last_words {
+            self.last_facts.insert(node, fact);
+            self.last_words.insert(node, text);
+        }
+        self
+    }
+
+    /// The members that it does not reach, and why.
+    pub(super) fn failed_ways(&self) -> impl Iterator<Item = (u64, Explained)> {
+        let failed = self.ways.iter().filter_map(|(node, way)| Some((node, way.as_ref().err()?)));
+        failed
+            .map(|(node, text)| (*node, explained(self.way_facts.get(node), text, words::of_call)))
+    }
+
+    /// The other members that have stopped, and why.
+    pub(super) fn stopped_others(&self) -> impl Iterator<Item = (u64, Explained)> {
+        let all = self.last_words.iter();
+        all.map(|(node, text)| (*node, explained(self.last_facts.get(node), text, words::of_fault)))
+    }
+
+    /// Why it has stopped.
+    pub(super) fn fault(&self) -> Option<Explained> {
+        Some(explained(self.fault_fact.as_ref(), self.status.fault.as_ref()?, words::of_fault))
+    }
+
+    /// How it could go on alone.
+    pub(super) fn offer(&self) -> Option<Recovery> {
+        let said = || self.status.warnings.iter().find_map(|warning| words::recovery(warning));
+        self.recovery.clone().or_else(|| said().map(|(lost, last)| Recovery { lost, last }))
     }
 
     /// The last seconds, the newest first.
     pub(super) fn lately(&self, seconds: usize) -> impl Iterator<Item = &Second> {
         self.seconds.iter().rev().take(seconds)
     }
+}
+
+/// A text with its fact, or else with what an older build means by it.
+pub(super) fn explained(fact: Option<&Fact>, text: &str, read: fn(&str) -> Fact) -> Explained {
+    fact.copied().unwrap_or_else(|| read(text)).because(text)
 }

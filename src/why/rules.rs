@@ -1,6 +1,7 @@
 //! What follows from the reports of all members.
 //!
-//! Owns [`diagnose`]: one rule for each [`Cause`], a function from a [`View`] to findings.
+//! Owns [`diagnose`]: one rule for each [`Cause`], a function from a [`View`] to findings. Those about members that do not
+//! answer are in [`reach`].
 //!
 //! Invariants
 //! - A rule needs evidence. What a member does not say is not held against it.
@@ -8,13 +9,16 @@
 //!
 //! Does not: know what a member told the one before. Each question is answered anew.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::{Cause, Finding, Report, Silent};
-use crate::{command::applier::DIVERGED, status::CUT_OFF, strong::ENTRIES_LOST};
-
-/// What members say of one that has an empty disk instead of its own.
-const DATA_LOST: &str = "its data was lost";
+use super::{
+    Cause, Finding, Report, Second, Silent, advice, reach,
+    view::{View, capital, finding, show_ms},
+};
+use crate::{
+    facts::{Fact, words},
+    health::DISK_HANGS,
+};
 
 /// A write to the log that takes longer is slow, in microseconds.
 const SLOW_SYNC_US: u64 = 100_000;
@@ -40,32 +44,18 @@ const ROOM_BYTES: u64 = 256 << 20;
 /// The seconds that tell what is wrong now.
 const NOW: usize = 10;
 
-/// All that is known, in the order in which rules ask for it.
-struct View<'a> {
-    reports: &'a [Report],
-    silent: &'a BTreeMap<u64, Silent>,
-    voters: BTreeSet<u64>,
-    /// Whether the cluster exists.
-    formed: bool,
-    leader: Option<&'a Report>,
-    /// Members that came back without their data, and what was said to that.
-    lost: BTreeMap<u64, &'a str>,
-    /// Members that have moved, and do not find all others, while nobody leads.
-    astray: Vec<u64>,
-    /// Members that have stopped, and why. The processes of some have ended.
-    stopped: BTreeMap<u64, &'a str>,
-}
-
 type Rule = fn(&View<'_>) -> Vec<Finding>;
 
-const RULES: [Rule; 16] = [
+const RULES: [Rule; 18] = [
     stopped,
     lost_disk,
     full_disk,
-    moved_apart,
-    no_majority,
-    broken_links,
-    member_down,
+    reach::tls_differs,
+    reach::moved_apart,
+    reach::no_majority,
+    reach::cannot_call,
+    reach::broken_links,
+    reach::member_down,
     slow_disk,
     slow_network,
     election_storm,
@@ -82,167 +72,49 @@ pub(super) fn diagnose(reports: &[Report], silent: &BTreeMap<u64, Silent>) -> Ve
     let view = View::new(reports, silent);
     let mut findings: Vec<Finding> = RULES.iter().flat_map(|rule| rule(&view)).collect();
     findings.extend(told(&view, &findings));
-    if findings.is_empty() && view.leader.is_none() {
+    if findings.is_empty() && view.leads.is_none() {
         findings.push(no_leader(&view));
     }
     findings.sort_by_key(|finding| finding.cause);
     findings
 }
 
-/// The leader that a majority answers.
-pub(super) fn leader(reports: &[Report]) -> Option<u64> {
-    leading(reports).map(|report| report.status.id)
-}
-
-fn leading(reports: &[Report]) -> Option<&Report> {
-    let answered = |report: &&Report| report.status.leads_a_quorum(CUT_OFF);
-    reports.iter().filter(answered).max_by_key(|report| report.status.term)
-}
-
-impl<'a> View<'a> {
-    fn new(reports: &'a [Report], silent: &'a BTreeMap<u64, Silent>) -> Self {
-        let newest = reports.iter().max_by_key(|report| report.status.applied);
-        let members = newest.map(|report| &report.status.voters).filter(|all| !all.is_empty());
-        let voters = match (members, newest) {
-            (Some(members), _) => members.keys().copied().collect(),
-            (None, Some(newest)) => newest.peers.keys().copied().collect(),
-            (None, None) => BTreeSet::new(),
-        };
-        let ways = reports.iter().flat_map(|report| &report.ways);
-        let ways = ways.filter_map(|(node, way)| Some((*node, way.as_ref().err()?.as_str())));
-        let said = ways.chain(silent.iter().map(|(node, silent)| (*node, silent.reason.as_str())));
-        let lost = said.filter(|(_, reason)| reason.contains(DATA_LOST)).collect();
-        let told = reports.iter().flat_map(|report| &report.last_words);
-        let told = told.filter(|(node, _)| silent.contains_key(node));
-        let told = told.map(|(node, reason)| (*node, reason.as_str()));
-        let own = reports.iter().filter_map(|r| Some((r.status.id, r.status.fault.as_deref()?)));
-        let stopped = told.chain(own).collect();
-        let (formed, leader) = (members.is_some(), leading(reports));
-        let astray = reports.iter().filter(|report| {
-            leader.is_none()
-                && report.moved_to.is_some()
-                && report.ways.values().any(Result::is_err)
-        });
-        let astray = astray.map(|report| report.status.id).collect();
-        Self { reports, silent, voters, formed, leader, lost, astray, stopped }
-    }
-
-    fn report(&self, node: u64) -> Option<&Report> {
-        self.reports.iter().find(|report| report.status.id == node)
-    }
-
-    /// Voters that answer and work.
-    fn working(&self) -> usize {
-        let works = |node: &&u64| {
-            let there = match self.report(**node) {
-                Some(report) => report.status.fault.is_none(),
-                None => self.is_led(**node),
-            };
-            there && !self.lost.contains_key(*node)
-        };
-        self.voters.iter().filter(works).count()
-    }
-
-    /// Whether the leader reaches a member, whoever else does not.
-    fn is_led(&self, node: u64) -> bool {
-        let reached = |leader: &Report| leader.ways.get(&node).is_some_and(Result::is_ok);
-        !self.is_gone(node) && self.leader.is_some_and(reached)
-    }
-
-    /// Whether nothing listens at a member's address. The leader may not have noticed yet.
-    fn is_gone(&self, node: u64) -> bool {
-        self.silent.get(&node).is_some_and(|silent| silent.reason.contains("Connection refused"))
-    }
-
-    /// How many voters have to work. To form a cluster, all.
-    fn majority(&self) -> usize {
-        if self.formed { self.voters.len() / 2 + 1 } else { self.voters.len() }
-    }
-
-    /// Whether messages from one member to another are lost. Both have answered, or nothing can be said.
-    fn loses(&self, from: &Report, to: &Report) -> bool {
-        let (a, b) = (from.status.id, to.status.id);
-        let refused = self.lost.contains_key(&a) || self.lost.contains_key(&b);
-        !refused && from.ways.get(&b).is_some_and(Result::is_err) && !to.heard.contains(&a)
-    }
-}
-
-fn finding(cause: Cause, summary: String, evidence: Vec<String>, next: &str) -> Finding {
-    Finding { cause, summary, evidence, next: next.to_owned() }
-}
-
-/// `node 1`, `nodes 1 and 2`, `nodes 1, 2 and 3`.
-fn nodes(ids: &[u64]) -> String {
-    let names: Vec<String> = ids.iter().map(u64::to_string).collect();
-    match &names[..] {
-        [] => "no node".into(),
-        [one] => format!("node {one}"),
-        [most @ .., last] => format!("nodes {} and {last}", most.join(", ")),
-    }
-}
-
-pub(super) fn capital(text: &str) -> String {
-    let mut letters = text.chars();
-    letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
-}
-
-fn show_ms(us: u64) -> String {
-    match us {
-        0..10_000 => format!("{}.{} ms", us / 1_000, us % 1_000 / 100),
-        10_000..10_000_000 => format!("{} ms", us / 1_000),
-        _ => format!("{} s", us / 1_000_000),
-    }
-}
-
-fn silence(view: &View<'_>, node: u64) -> Option<String> {
-    let Silent { addr, reason } = view.silent.get(&node)?;
-    Some(format!("node {node} at {addr}: {reason}"))
-}
-
 fn stopped(view: &View<'_>) -> Vec<Finding> {
     let faults = view.stopped.iter().filter_map(|(id, fault)| {
-        let evidence = vec![(*fault).to_owned()];
-        Some(if fault.contains(DIVERGED) {
-            finding(
+        let (cause, what, next) = match fault.fact {
+            Fact::Diverged => (
                 Cause::StateDiffers,
-                format!("The state of node {id} differs from the others', so it has stopped."),
-                evidence,
+                format!("The state of node {id} differs from the others', so it"),
                 "Find what is not deterministic in `apply`, such as a `HashMap`, a clock or a random number. Then replace \
                  the node.",
-            )
-        } else if is_full(fault) {
-            finding(
+            ),
+            Fact::DiskFull => (
                 Cause::FullDisk,
-                format!("The disk of node {id} is full, so it has stopped."),
-                evidence,
+                format!("The disk of node {id} is full, so it"),
                 "Free room on that disk, then restart the node.",
-            )
-        } else if fault.contains(ENTRIES_LOST) {
-            finding(
+            ),
+            Fact::Damaged => (
+                Cause::DamagedDisk,
+                format!("Data on the disk of node {id} is damaged, so it"),
+                "Start a new node on an empty disk under a new id, and run `sixbells members replace`.",
+            ),
+            Fact::Unreadable => (
+                Cause::ReleasesDiffer,
+                format!("Node {id} cannot read what another release wrote, so it"),
+                "Start it with a release that can. Its reason says which.",
+            ),
+            Fact::EntriesLost => (
                 Cause::CopiedDisk,
-                format!("Node {id} has lost entries, so it has stopped."),
-                evidence,
-                advice(Cause::CopiedDisk),
-            )
-        } else if fault.contains("was removed from the cluster") {
+                format!("Node {id} has lost entries, so it"),
+                advice::for_cause(Cause::CopiedDisk),
+            ),
             // As it was told.
-            return None;
-        } else {
-            finding(
-                Cause::NodeStopped,
-                format!("Node {id} has stopped."),
-                evidence,
-                "The runbook says what to do for each reason.",
-            )
-        })
+            Fact::Removed => return None,
+            _ => (Cause::NodeStopped, format!("Node {id}"), "The runbook says what to do for each reason."),
+        };
+        Some(finding(cause, format!("{what} has stopped."), vec![fault.text.clone()], next))
     });
     faults.collect()
-}
-
-fn is_full(text: &str) -> bool {
-    ["No space left", "no storage space", "quota exceeded", "Disk quota"]
-        .iter()
-        .any(|said| text.contains(said))
 }
 
 fn lost_disk(view: &View<'_>) -> Vec<Finding> {
@@ -259,7 +131,7 @@ fn lost_disk(view: &View<'_>) -> Vec<Finding> {
         finding(
             Cause::LostDisk,
             format!("Node {node} came back without its data, so the others refuse it."),
-            vec![(*said).to_owned()],
+            vec![said.clone()],
             next,
         )
     });
@@ -283,189 +155,6 @@ fn full_disk(view: &View<'_>) -> Vec<Finding> {
         ))
     });
     low.collect()
-}
-
-fn moved_apart(view: &View<'_>) -> Vec<Finding> {
-    let evidence = view.astray.iter().filter_map(|node| {
-        let report = view.report(*node)?;
-        let expected = &report.status.voters.get(node)?.addr;
-        let here = report.moved_to.as_ref()?;
-        Some(format!("node {node} is at {here}, and the members expect it at {expected}"))
-    });
-    let evidence: Vec<String> = evidence.collect();
-    if evidence.is_empty() {
-        return Vec::new();
-    }
-    let (who, have) = (nodes(&view.astray), if view.astray.len() == 1 { "has" } else { "have" });
-    vec![finding(
-        Cause::NoMajority,
-        format!("{} {have} moved, and the members do not find each other.", capital(&who)),
-        evidence,
-        "Start each member again with the new addresses of all of them as its `peers`.",
-    )]
-}
-
-fn no_majority(view: &View<'_>) -> Vec<Finding> {
-    if !view.astray.is_empty() || view.voters.is_empty() || view.working() >= view.majority() {
-        return Vec::new();
-    }
-    let missing: Vec<u64> = view
-        .voters
-        .iter()
-        .copied()
-        .filter(|n| view.report(*n).is_none() && !view.is_led(*n))
-        .collect();
-    if missing.is_empty() {
-        // They are there, and have stopped.
-        return Vec::new();
-    }
-    let evidence = missing.iter().filter_map(|node| silence(view, *node));
-    let evidence = evidence.chain(recipe(view)).collect();
-    let (all, needed) = (view.voters.len(), view.majority());
-    let (summary, next) = match view.formed {
-        true => (
-            format!(
-                "{} of {all} members do not answer: {}. {needed} are needed to read and write.",
-                missing.len(),
-                nodes(&missing)
-            ),
-            "Start them again, or repair the network to them. If their disks are lost for good, see docs/recovery.md.",
-        ),
-        false => (
-            format!("The cluster has not formed yet, because {} did not answer.", nodes(&missing)),
-            "Start every initial member once, with the same `peers`.",
-        ),
-    };
-    vec![finding(Cause::NoMajority, summary, evidence, next)]
-}
-
-/// How a survivor goes on without the others, as the one says that has most of the log.
-fn recipe(view: &View<'_>) -> Option<String> {
-    const ORDER: &str = "SIXBELLS_RECOVER=";
-    let orders = view.reports.iter().filter_map(|report| {
-        let warnings = &report.status.warnings;
-        let order = warnings.iter().find_map(|text| text.split(ORDER).nth(1))?;
-        let order = order.split([' ', ';']).next()?;
-        let (term, index) = order.split_once('@')?.1.split_once('.')?;
-        let last: (u64, u64) = (term.parse().ok()?, index.parse().ok()?);
-        Some((
-            last,
-            format!(
-                "if their disks are lost for good: {ORDER}{order}, at node {}",
-                report.status.id
-            ),
-        ))
-    });
-    orders.max().map(|(_, text)| text)
-}
-
-fn broken_links(view: &View<'_>) -> Vec<Finding> {
-    if !view.astray.is_empty() {
-        return Vec::new();
-    }
-    let mut lost = BTreeSet::new();
-    for (from, to) in view.reports.iter().flat_map(|a| view.reports.iter().map(move |b| (a, b))) {
-        if from.status.id != to.status.id && view.loses(from, to) {
-            lost.insert((from.status.id, to.status.id));
-        }
-    }
-    let way = |from: u64, to: u64| match view.report(from)?.ways.get(&to)? {
-        Ok(us) => Some(format!("node {from} to node {to}: {}", show_ms(*us))),
-        Err(reason) => Some(format!("node {from} to node {to}: {reason}")),
-    };
-    let ids: Vec<u64> = view.reports.iter().map(|report| report.status.id).collect();
-    let next = "Look at the network and the firewalls between them.";
-    let mut findings = Vec::new();
-    // Whoever has lost all others explains several broken links.
-    let others = |node: u64| ids.iter().copied().filter(move |other| *other != node);
-    let alone: Vec<u64> = ids
-        .iter()
-        .copied()
-        .filter(|node| {
-            ids.len() > 2
-                && others(*node).all(|o| lost.contains(&(*node, o)) || lost.contains(&(o, *node)))
-        })
-        .collect();
-    // If all are alone, none of them explains anything.
-    for node in alone.iter().copied().filter(|_| alone.len() < ids.len() - 1) {
-        let mute = others(node).all(|other| !lost.contains(&(other, node)));
-        let deaf = others(node).all(|other| !lost.contains(&(node, other)));
-        let summary = match (mute, deaf) {
-            (true, _) => {
-                format!("Messages from node {node} do not reach the others. Theirs reach it.")
-            }
-            (_, true) => {
-                format!("Messages from the others do not reach node {node}. Its own reach them.")
-            }
-            _ => format!("Node {node} is cut off from the other members."),
-        };
-        let evidence = others(node).flat_map(|o| [way(node, o), way(o, node)]).flatten().collect();
-        findings.push(finding(Cause::BrokenLink, summary, evidence, next));
-        lost.retain(|(from, to)| *from != node && *to != node);
-    }
-    let pairs = lost.iter().filter(|(from, to)| from < to || !lost.contains(&(*to, *from)));
-    let pairs = pairs.map(|(from, to)| {
-        let summary = match lost.contains(&(*to, *from)) {
-            true => format!("Nodes {from} and {to} do not reach each other."),
-            false => {
-                format!("Messages from node {from} do not reach node {to}. The other way works.")
-            }
-        };
-        let evidence: Vec<String> =
-            [way(*from, *to), way(*to, *from)].into_iter().flatten().collect();
-        (summary, evidence)
-    });
-    let pairs: Vec<(String, Vec<String>)> = pairs.collect();
-    if pairs.len() > 2 {
-        let summary = format!("{} links between members are broken.", pairs.len());
-        let evidence = pairs.into_iter().map(|(summary, _)| summary).collect();
-        findings.push(finding(Cause::BrokenLink, summary, evidence, next));
-        return findings;
-    }
-    let each = pairs.into_iter().map(|(said, shown)| finding(Cause::BrokenLink, said, shown, next));
-    findings.extend(each);
-    findings
-}
-
-fn member_down(view: &View<'_>) -> Vec<Finding> {
-    if view.working() < view.majority() {
-        return Vec::new();
-    }
-    let explained = |node: &u64| view.lost.contains_key(node) || view.stopped.contains_key(node);
-    let down = view.silent.keys().filter(|node| view.formed && !explained(node));
-    let down = down.map(|node| {
-        if view.is_led(*node) {
-            return finding(
-                Cause::BrokenLink,
-                format!("Node {node} does not answer whoever asks here, but its leader reaches it."),
-                silence(view, *node).into_iter().collect(),
-                "Look at the network to that node. It may also be busy.",
-            );
-        }
-        let spare = view.working() - view.majority();
-        let summary = match spare {
-            _ if view.leader.is_none() => format!("Node {node} does not answer."),
-            0 => format!(
-                "Node {node} does not answer. The others go on, but cannot lose another one."
-            ),
-            _ => format!("Node {node} does not answer. The others go on."),
-        };
-        let gone = view.is_gone(*node);
-        finding(
-            Cause::MemberDown,
-            summary,
-            silence(view, *node).into_iter().collect(),
-            match gone {
-                true => {
-                    "Start it again. If its disk is lost, replace it: `sixbells members replace`."
-                }
-                false => {
-                    "See whether its machine runs and can be reached. If its process runs, it hangs or is paused: restart it."
-                }
-            },
-        )
-    });
-    down.collect()
 }
 
 fn slow_disk(view: &View<'_>) -> Vec<Finding> {
@@ -496,7 +185,10 @@ fn slow_disk(view: &View<'_>) -> Vec<Finding> {
         }));
         finding(
             Cause::SlowDisk,
-            format!("The disk of node {id} is slow."),
+            match u128::from(report.log_waits_us) >= DISK_HANGS.as_micros() {
+                true => format!("The disk of node {id} hangs."),
+                false => format!("The disk of node {id} is slow."),
+            },
             evidence,
             "See what else uses that disk, and whether it fails. If the node leads, let another one lead: `sixbells members \
              transfer`.",
@@ -587,8 +279,19 @@ fn snapshot_stuck(view: &View<'_>) -> Vec<Finding> {
                     sending.for_ms / 1_000,
                     sending.reason
                 )],
-                "See that the disk of that node has room for twice the state, and that the network is not too slow for \
-                 `Config::snapshot_timeout`.",
+                match sending.fact.unwrap_or_else(|| words::of_fault(&sending.reason)) {
+                    Fact::DiskFull => "Free room on the disk of that node: it needs twice the size of the state.",
+                    Fact::Deadline => "Raise `Config::snapshot_timeout`, or repair the network if it is slow.",
+                    Fact::Unreadable => advice::for_cause(Cause::ReleasesDiffer),
+                    Fact::Damaged => {
+                        "The snapshot is whole when it leaves, and damaged on the disk of that node. Look at that disk, and replace \
+                         the node if the disk is failing."
+                    }
+                    _ => {
+                        "See that the disk of that node has room for twice the state, and that the network is not too slow for \
+                         `Config::snapshot_timeout`."
+                    }
+                },
             )
         })
     });
@@ -637,7 +340,7 @@ fn voteless<'a>(view: &'a View<'_>) -> impl Iterator<Item = Finding> + 'a {
 
 fn overload(view: &View<'_>) -> Vec<Finding> {
     let over = view.reports.iter().filter_map(|report| {
-        let lately = |count: fn(&super::Second) -> u64| report.lately(NOW).map(count).sum::<u64>();
+        let lately = |count: fn(&Second) -> u64| report.lately(NOW).map(count).sum::<u64>();
         let (refused, done) = (lately(|second| second.refused), lately(|second| second.commands));
         let full = report.in_flight_max > 0 && report.in_flight * 10 >= report.in_flight_max * 9;
         let many = refused >= 20 && refused * 50 >= done;
@@ -659,9 +362,13 @@ fn overload(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn retry_storm(view: &View<'_>) -> Vec<Finding> {
+    let lately =
+        |report: &Report, count: fn(&Second) -> u64| report.lately(NOW).map(count).sum::<u64>();
+    let late: u64 = view.reports.iter().map(|report| lately(report, |second| second.failed)).sum();
     let storm = view.reports.iter().filter_map(|report| {
-        let repeated = report.lately(NOW).map(|second| second.repeated).sum::<u64>();
-        let all = report.lately(NOW).map(|second| second.commands).sum::<u64>();
+        let (resent, all) = (lately(report, |s| s.resent), lately(report, |s| s.commands));
+        // A caller may repeat a key at any time. That is a retry only as far as answers came too late.
+        let repeated = lately(report, |second| second.repeated).min(resent + late);
         (repeated >= 20 && repeated * 5 >= all).then_some((repeated, all, report.status.id))
     });
     // All members apply the same commands.
@@ -712,46 +419,32 @@ fn clocks_apart(view: &View<'_>) -> Vec<Finding> {
 fn told(view: &View<'_>, found: &[Finding]) -> Vec<Finding> {
     let explained = |cause: Cause| match cause {
         Cause::NoMajority | Cause::MemberDown | Cause::SlowNetwork | Cause::NoLeader => {
-            !found.is_empty() || view.leader.is_some()
+            !found.is_empty() || view.leads.is_some()
         }
         // A node without its data looks like one that is to form a cluster.
-        Cause::PeersDiffer if !view.lost.is_empty() => true,
+        Cause::PeersDiffer | Cause::NotAMember if !view.lost.is_empty() => true,
+        // A certificate that ends soon is another matter than one that is refused.
+        Cause::Certificates => false,
         cause => found.iter().any(|finding| finding.cause == cause),
     };
     let mut told: Vec<Finding> = Vec::new();
     for report in view.reports {
         for trouble in report.troubles.iter().filter(|trouble| !explained(trouble.cause)) {
-            let said = format!("node {} says so", report.status.id);
+            let (id, summary) = (report.status.id, format!("{}.", capital(&trouble.text)));
+            let said = format!("node {id} says so");
             match told.iter_mut().find(|finding| finding.cause == trouble.cause) {
-                Some(finding) => finding.evidence.push(said),
+                Some(finding) if finding.summary == summary => finding.evidence.push(said),
+                Some(finding) => finding.evidence.push(format!("node {id} says: {}", trouble.text)),
                 None => told.push(finding(
                     trouble.cause,
-                    format!("{}.", capital(&trouble.text)),
+                    summary,
                     vec![said],
-                    advice(trouble.cause),
+                    advice::for_cause(trouble.cause),
                 )),
             }
         }
     }
     told
-}
-
-/// What to do about a secret or a certificate.
-pub(super) const CORRECT: &str = "Correct that. Files are read again within some seconds.";
-
-/// What to do about something that a member has found by itself.
-fn advice(cause: Cause) -> &'static str {
-    match cause {
-        Cause::TwoClusters => "Stop the cluster, or the node, that is not to stay.",
-        Cause::PeersDiffer => "Give all initial members the same `peers`, then restart them.",
-        Cause::CopiedDisk => {
-            "Stop the copy, and delete it. If a member has lost entries, replace it: `sixbells members replace`."
-        }
-        Cause::Certificates => CORRECT,
-        Cause::FullDisk => "Free room on that disk.",
-        Cause::SlowCode => "Split that work into smaller commands or queries.",
-        _ => "The runbook says what to do.",
-    }
 }
 
 #[cfg(test)]

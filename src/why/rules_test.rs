@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::{
+    facts::words::{DIVERGED, ENTRIES_LOST},
     status::{Member, Role, Status},
     storage::LogId,
-    why::{Second, Sending, Trouble},
+    time::Time,
+    why::{Recovery, Sending, Trouble, Why},
 };
 
 const PEERS: [u64; 3] = [1, 2, 3];
@@ -41,6 +43,7 @@ fn report(id: u64) -> Report {
         encoding: None,
         release: 0,
         restoring: None,
+        time: Some(Time::from_millis(1_766_000_000_000)),
     };
     let second = Second {
         term: 5,
@@ -68,8 +71,21 @@ fn report(id: u64) -> Report {
 }
 
 fn down(node: u64) -> (u64, Silent) {
-    let reason = "cannot connect: Connection refused".into();
-    (node, Silent { addr: format!("10.0.0.{node}:7001"), reason })
+    silent(node, Fact::NotListening)
+}
+
+fn silent(node: u64, fact: Fact) -> (u64, Silent) {
+    (node, Silent::at(format!("10.0.0.{node}:7001"), fact.because("refused, or not")))
+}
+
+/// This member's calls to those fail. The words say nothing.
+fn fails(report: &mut Report, to: &[u64], fact: Fact) {
+    let ways = to.iter().map(|node| (*node, Err(fact.because("in other words")))).collect();
+    *report = report.clone().with(ways, BTreeMap::new());
+}
+
+fn why(reports: &[Report], silent: &[(u64, Silent)]) -> Why {
+    Why::of(reports[0].status.id, reports.to_vec(), silent.iter().cloned().collect())
 }
 
 /// Nobody leads, as all know.
@@ -96,7 +112,7 @@ fn first(reports: &[Report], silent: &[(u64, Silent)]) -> Finding {
 #[test]
 fn a_healthy_cluster_has_no_findings() {
     assert_eq!(causes(&healthy(), &[]), []);
-    assert_eq!(leader(&healthy()), Some(1));
+    assert_eq!(why(&healthy(), &[]).leader(), Some(1));
 }
 
 #[test]
@@ -116,8 +132,7 @@ fn one_down_is_named_and_two_down_are_no_majority() {
 /// Only the one who asks is cut off from it.
 #[test]
 fn a_member_that_its_leader_reaches_is_not_down() {
-    let silence = Silent { addr: "10.0.0.3:7001".into(), reason: "timed out".into() };
-    let found = first(&healthy()[..2], &[(3, silence)]);
+    let found = first(&healthy()[..2], &[silent(3, Fact::Unknown)]);
     assert_eq!(found.cause, Cause::BrokenLink);
     assert!(found.summary.contains("its leader reaches it"), "{found:?}");
 }
@@ -267,7 +282,7 @@ fn load_and_retries_are_told_apart() {
     assert_eq!(causes(&reports, &[]), [Cause::Overload]);
     let mut reports = healthy();
     for report in &mut reports {
-        report.seconds.iter_mut().for_each(|second| second.repeated = 400);
+        report.seconds.iter_mut().for_each(|second| (second.repeated, second.resent) = (400, 400));
     }
     assert_eq!(causes(&reports, &[]), [Cause::RetryStorm]);
 }
@@ -278,7 +293,7 @@ fn what_stays_behind_is_named_with_the_reason() {
     reports[0].status.lag.insert(3, 50_000);
     assert_eq!(causes(&reports, &[]), [Cause::MemberBehind]);
     let reason = "no room".into();
-    reports[0].snapshots.insert(3, Sending { for_ms: 9_000, failures: 4, reason });
+    reports[0].snapshots.insert(3, Sending { for_ms: 9_000, failures: 4, reason, fact: None });
     assert_eq!(causes(&reports, &[]), [Cause::SnapshotStuck, Cause::MemberBehind]);
 }
 
@@ -345,4 +360,160 @@ fn an_election_is_no_riddle() {
     let mut reports = healthy();
     unled(&mut reports);
     assert_eq!(causes(&reports, &[]), [Cause::NoLeader]);
+}
+
+#[test]
+fn a_recovery_is_offered_by_the_member_that_has_most_of_the_log() {
+    let mut left = vec![report(2)];
+    unled(&mut left);
+    left[0].recovery = Some(Recovery { lost: vec![1, 3], last: LogId { term: 5, index: 900 } });
+    let found = first(&left, &[down(1), down(3)]);
+    assert!(found.evidence[2].ends_with("SIXBELLS_RECOVER=1,3@5.900, at node 2"), "{found:?}");
+    assert_eq!(why(&left, &[down(1), down(3)]).who_leads(), "No node leads");
+}
+
+/// Node 3 was restarted with another secret, or without TLS. The operator was told that it hangs, and to restart it.
+#[test]
+fn a_member_that_refuses_for_tls_is_not_down() {
+    let table = [
+        (Fact::OtherSecret, "the same secret"),
+        (Fact::OneSidedTls, "the same TLS settings"),
+        (Fact::CertificateName, "the host of its address"),
+        (Fact::CertificateInvalid, "Renew"),
+    ];
+    for (fact, advice) in table {
+        let mut two = healthy()[..2].to_vec();
+        two.iter_mut().for_each(|report| fails(report, &[3], fact));
+        let mut odd = vec![report(3)];
+        unled(&mut odd);
+        fails(&mut odd[0], &[1, 2], fact);
+        let (majority, minority) =
+            (why(&two, &[silent(3, fact)]), why(&odd, &[silent(1, fact), silent(2, fact)]));
+        assert_eq!(minority.who_leads(), "No leader is known here");
+        for asked in [majority.clone(), minority.clone(), majority.and(minority)] {
+            let [found] = &asked.findings[..] else { panic!("{asked}") };
+            assert_eq!(found.cause, Cause::Certificates);
+            assert!(found.summary.starts_with("Node 3 on one side and nodes 1 and 2"), "{asked}");
+            assert!(found.next.contains(advice), "{asked}");
+        }
+    }
+}
+
+/// One member is down, and the other has another secret. Both have to be named, and no recovery.
+#[test]
+fn a_member_that_refuses_does_not_hide_one_that_is_down() {
+    let mut left = vec![report(2)];
+    unled(&mut left);
+    fails(&mut left[0], &[1], Fact::NotListening);
+    fails(&mut left[0], &[3], Fact::OtherSecret);
+    let silent = [down(1), silent(3, Fact::OtherSecret)];
+    assert_eq!(causes(&left, &silent), [Cause::Certificates, Cause::MemberDown]);
+}
+
+/// The operator was sent to the firewalls.
+#[test]
+fn a_name_that_cannot_be_resolved_is_a_matter_of_dns() {
+    let mut reports = healthy();
+    fails(&mut reports[1], &[1, 3], Fact::NameNotFound);
+    (reports[0].heard, reports[2].heard) = (vec![3], vec![1]);
+    let found = first(&reports, &[]);
+    assert!(
+        found.summary.starts_with("Messages from node 2") && found.next.contains("DNS"),
+        "{found:?}"
+    );
+
+    let mut two = healthy()[..2].to_vec();
+    two.iter_mut().for_each(|report| fails(report, &[3], Fact::NameNotFound));
+    let found = first(&two, &[silent(3, Fact::NameNotFound)]);
+    assert!(found.cause == Cause::MemberDown && found.next.contains("DNS"), "{found:?}");
+}
+
+/// All writes succeeded, and the follower that was asked said that no node leads, with a link to the recovery.
+#[test]
+fn a_follower_that_cannot_call_out_knows_its_leader() {
+    // A firewall may also refuse in the name of the other side.
+    for fact in [Fact::NameNotFound, Fact::Unknown, Fact::NotListening] {
+        let mut mute = report(2);
+        fails(&mut mute, &[1, 3], fact);
+        mute.follows = Some(1);
+        let asked = why(&[mute.clone()], &[silent(1, fact), silent(3, fact)]);
+        assert_eq!(asked.leader(), Some(1));
+        let [found] = &asked.findings[..] else { panic!("{asked}") };
+        assert_eq!(
+            found.summary,
+            "Node 2 cannot call nodes 1 and 3, but it hears its leader, node 1."
+        );
+        assert!(!asked.to_string().contains("recovery"), "{asked}");
+
+        // Only the way to the leader is broken.
+        let mut reports = [Report { follows: Some(1), ..report(2) }, report(3)];
+        fails(&mut reports[0], &[1], fact);
+        assert_eq!(causes(&reports, &[silent(1, fact)]), [Cause::BrokenLink]);
+    }
+}
+
+/// A removed node was started on an empty disk. The operator was told to give all initial members the same `peers`.
+#[test]
+fn a_node_that_waits_outside_the_cluster_is_no_member() {
+    let mut reports = healthy();
+    let mut outsider = report(4);
+    (outsider.status.applied, outsider.status.leader) = (None, None);
+    outsider.status.voters.clear();
+    let text = "node 1 is in a cluster already".to_owned();
+    outsider.troubles.push(Trouble { cause: Cause::NotAMember, text });
+    reports.push(outsider);
+    // Its `peers` name a node that was removed long ago.
+    assert_eq!(causes(&reports, &[down(5)]), [Cause::NotAMember]);
+    assert!(first(&reports, &[]).next.contains("sixbells members add"));
+}
+
+#[test]
+fn the_fact_decides_why_a_node_has_stopped_and_the_words_do_not() {
+    let table = [
+        (Fact::Diverged, Some(Cause::StateDiffers)),
+        (Fact::DiskFull, Some(Cause::FullDisk)),
+        (Fact::Damaged, Some(Cause::DamagedDisk)),
+        (Fact::Unreadable, Some(Cause::ReleasesDiffer)),
+        (Fact::EntriesLost, Some(Cause::CopiedDisk)),
+        (Fact::Unknown, Some(Cause::NodeStopped)),
+        (Fact::Removed, None),
+    ];
+    for (fact, cause) in table {
+        let text = "the state machine panicked: No space left in the shopping cart";
+        let mut own = healthy();
+        (own[2].status.fault, own[2].fault_fact) = (Some(text.into()), Some(fact));
+        assert_eq!(causes(&own, &[]), Vec::from_iter(cause), "{fact}");
+        let told = report(1).with(BTreeMap::new(), [(3, fact.because(text))].into());
+        assert_eq!(causes(&[told, report(2)], &[down(3)]), Vec::from_iter(cause), "{fact}");
+    }
+}
+
+/// Callers sent each payment twice, with its key, and no answer was late.
+#[test]
+fn a_key_that_is_repeated_is_no_storm_unless_answers_come_late() {
+    let with = |change: fn(&mut Second)| {
+        let mut reports = healthy();
+        reports[0].seconds.iter_mut().for_each(change);
+        causes(&reports, &[])
+    };
+    assert_eq!(with(|second| second.repeated = 500), []);
+    assert_eq!(with(|second| (second.repeated, second.failed) = (500, 3)), []);
+    assert_eq!(with(|second| (second.repeated, second.failed) = (500, 400)), [Cause::RetryStorm]);
+    assert_eq!(with(|second| (second.repeated, second.resent) = (500, 500)), [Cause::RetryStorm]);
+}
+
+#[test]
+fn the_advice_for_a_snapshot_that_does_not_arrive_follows_from_the_fact() {
+    let table = [
+        (Fact::DiskFull, "Free room"),
+        (Fact::Deadline, "Raise `Config::snapshot_timeout`"),
+        (Fact::Unreadable, "Run the same release"),
+        (Fact::Damaged, "The snapshot is whole when it leaves"),
+    ];
+    for (fact, advice) in table {
+        let mut reports = healthy();
+        let sending = Sending { failures: 3, fact: Some(fact), ..Sending::default() };
+        reports[0].snapshots.insert(3, sending);
+        assert!(first(&reports, &[]).next.starts_with(advice), "{fact}");
+    }
 }

@@ -3,7 +3,7 @@
 use std::{io::Write, net::TcpStream, time::Duration};
 
 use sixbells::{
-    Builder, Client, ClientConfig, Config, Error, Mode, Node, Rights, Secret, Tls,
+    Builder, Client, ClientConfig, Config, Error, Mode, Node, Refusal, Rights, Secret, Tls,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     why::Cause,
 };
@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use crate::{
     cluster::{Command, Ledger, eventually, patiently},
+    diagnoses::until_named,
     real::free_ports,
 };
 
@@ -76,6 +77,7 @@ async fn only_who_has_the_secret_gets_in() {
     assert_eq!(patiently(async || reader.read(1).await).await, 5);
     let refused = reader.write(Command::Add(1, 1)).await.unwrap_err();
     assert!(matches!(&refused, Error::Refused(why) if why.contains("may only read")), "{refused}");
+    assert_eq!(refused.refusal(), Some(Refusal::Forbidden));
     let copy = cluster.dir.path().join("copy");
     let refused = writer.backup(&copy, |_, _| {}).await.unwrap_err();
     assert!(refused.to_string().contains("may not administer"), "{refused}");
@@ -201,4 +203,27 @@ async fn strangers_hold_up_nobody() {
     assert_eq!(patiently(async || late.read(1).await).await, 1 + served);
     drop(strangers.join().unwrap());
     node.shutdown().await;
+}
+
+/// The operator was told that the node hangs, and to restart it.
+#[tokio::test]
+async fn a_member_with_another_secret_or_without_tls_is_named_on_both_sides() {
+    let secret = Secret::generate();
+    let mut cluster = Guarded::start(&|| Some(secret.clone().into())).await;
+    for node in cluster.nodes.iter().flatten() {
+        eventually("it is ready", || node.ready().is_ok()).await;
+    }
+    for (tls, advice) in
+        [(Some(Secret::generate().into()), "same secret"), (None, "same TLS settings")]
+    {
+        cluster.restart(2, tls).await;
+        for node in cluster.nodes.iter().flatten() {
+            let why = until_named(async || node.why().await, advice).await;
+            assert_eq!(why.findings[0].cause, Cause::Certificates, "{why}");
+            assert!(why.findings[0].summary.starts_with("Node 3 on one side"), "{why}");
+        }
+        let odd = cluster.nodes[2].as_ref().unwrap();
+        eventually("it misses the others", || !odd.status().warnings.is_empty()).await;
+        assert!(!odd.status().to_string().contains("SIXBELLS_RECOVER"), "{}", odd.status());
+    }
 }

@@ -3,10 +3,13 @@
 use std::{thread, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Node, StateMachine, why::Cause};
+use sixbells::{At, Node, StateMachine, Time, why::Cause};
 use tempfile::TempDir;
 
-use crate::{cluster::eventually, real::free_ports};
+use crate::{
+    cluster::{eventually, patiently},
+    real::free_ports,
+};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Slow(u64);
@@ -69,4 +72,44 @@ async fn a_slow_command_or_query_does_not_cost_the_leadership() {
     let why = leader.why().await;
     let found = why.findings.iter().find(|found| found.cause == Cause::SlowCode);
     assert!(found.is_some_and(|found| found.summary.contains("took")), "{why}");
+}
+
+/// Has a clean-up to do after each command, and that takes long.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Untidy(bool);
+
+impl StateMachine for Untidy {
+    type Command = Command;
+    type Response = ();
+    type Query = ();
+    type Answer = bool;
+
+    fn apply(&mut self, _command: Command) {
+        self.0 = true;
+    }
+
+    fn due(&self) -> Option<Time> {
+        self.0.then(Time::default)
+    }
+
+    fn tick(&mut self, _at: &At) {
+        work(300);
+        self.0 = false;
+    }
+
+    fn query(&self, (): ()) -> bool {
+        self.0
+    }
+}
+
+/// The warning blamed `apply`, and the command that happened to come next.
+#[tokio::test]
+async fn a_slow_tick_is_named_as_a_tick() {
+    let dir = TempDir::new().unwrap();
+    let builder = Node::<Untidy>::builder(1).peers([(1, "127.0.0.1:0")]);
+    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    patiently(async || node.handle().write(Command::Add).await).await;
+    let slow = || node.status().warnings.into_iter().find(|warning| warning.contains("took"));
+    eventually("it warns", || slow().is_some()).await;
+    assert!(slow().unwrap().starts_with("`tick` took"), "{}", node.status());
 }

@@ -8,6 +8,7 @@ use sixbells::{
     runtime::TokioRuntime,
     storage::{LogEngine, OsDisk, open_log},
     transport::memory::MemoryNetwork,
+    why::Cause,
 };
 
 use crate::cluster::{addr, eventually, patiently};
@@ -234,4 +235,30 @@ async fn tables_of_every_release_open_whole() {
         );
         node.shutdown().await;
     }
+}
+
+/// Each query that met the page panicked anew. The node went on, and `why` said that nothing was wrong.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_page_that_a_query_finds_stops_the_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    for id in 0..100 {
+        let take = Command::Take(id, format!("bell {id:03} {}", "x".repeat(300)));
+        patiently(async || node.handle().write_once(format!("{id}"), take.clone()).await).await;
+    }
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let has_it = |page: &&mut [u8]| page.windows(8).any(|text| text == b"bell 057");
+    // The fourth byte of a page is a part of the number of its rows.
+    bytes.chunks_mut(4_096).filter(has_it).for_each(|page| page[3] ^= 0x40);
+    std::fs::write(&file, bytes).unwrap();
+
+    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    let failed = node.handle().read_local(57).await.unwrap_err();
+    assert!(failed.to_string().contains("damaged"), "{failed}");
+    assert!(!node.alive().is_ok());
+    assert_eq!(node.why().await.findings[0].cause, Cause::DamagedDisk);
+    assert!(node.stopped().await.contains("tables"));
 }

@@ -96,6 +96,126 @@ fn names(text: &str, name: &str) -> bool {
         .any(|before| !before.ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == ':'))
 }
 
+/// The files that read what older builds say, and the code at the end of an error.
+const READS_ERRORS: [&str; 2] = ["src/facts/words.rs", "src/facts/code.rs"];
+
+/// Files that look into text which is no error, each with what that is.
+const READS_TEXT: [(&str, &str); 13] = [
+    ("src/admin/http.rs", "headers"),
+    ("src/admin/process.rs", "/proc"),
+    ("src/client/engine.rs", "labels of metrics"),
+    ("src/eventual/unreplicated.rs", "the name of a log engine"),
+    ("src/node/address.rs", "addresses"),
+    ("src/node/setup.rs", "names of files"),
+    ("src/payload/mod.rs", "names of types"),
+    ("src/storage/cached.rs", "/proc"),
+    ("src/storage/file_system.rs", "/proc"),
+    ("src/storage/removal.rs", "names of files"),
+    ("src/storage/snapshots.rs", "names of files"),
+    ("src/strong/members/moving.rs", "addresses"),
+    ("src/tls/files.rs", "PEM"),
+];
+
+/// Ways to look into a text.
+const SEARCHES: [&str; 13] = [
+    "contains",
+    "starts_with",
+    "ends_with",
+    "find",
+    "rfind",
+    "split",
+    "split_once",
+    "rsplit_once",
+    "strip_prefix",
+    "strip_suffix",
+    "matches",
+    "match_indices",
+    "eq_ignore_ascii_case",
+];
+
+/// How code here calls the text of an error.
+const ERROR_TEXTS: [&str; 9] =
+    ["error", "e", "reason", "text", "why", "fault", "said", "warning", "to_string()"];
+
+/// The places where code decides by words: it searches the text of an error, or compares it with a sentence. Unless the file
+/// `reads_text`, so does any search for a fixed string.
+fn decisions_by_words(code: &str, reads_text: bool) -> Vec<String> {
+    let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//"));
+    // One call may stand on several lines.
+    let code = lines.collect::<Vec<_>>().join(" ").replace(" .", ".").replace("( ", "(");
+    let is_name = |c: char| c.is_alphanumeric() || c == '_';
+    let is_error_text = |before: &str| {
+        let before = before.strip_suffix(".as_str()").unwrap_or(before);
+        ERROR_TEXTS
+            .iter()
+            .any(|name| before.strip_suffix(name).is_some_and(|rest| !rest.ends_with(is_name)))
+    };
+    let is_fixed = |after: &str| {
+        let name = after.split(|c| !is_name(c) && c != ':').next().unwrap_or_default();
+        let name = name.rsplit(':').next().unwrap_or_default();
+        after.starts_with('"')
+            || name.len() > 1
+                && !name.contains(char::is_lowercase)
+                && name.starts_with(char::is_alphabetic)
+    };
+    let searches = SEARCHES.map(|search| format!(".{search}("));
+    let operators = searches.iter().map(String::as_str).chain([" == ", " != "]);
+    let found =
+        operators.flat_map(|operator| code.match_indices(operator)).filter(|(at, operator)| {
+            let (before, after) = (&code[..*at], &code[at + operator.len()..]);
+            match operator.starts_with('.') {
+                true => is_error_text(before) || !reads_text && is_fixed(after),
+                false => is_error_text(before) && is_fixed(after),
+            }
+        });
+    let around = |(at, _): (usize, &str)| {
+        code[code.floor_char_boundary(at.saturating_sub(30))..code.ceil_char_boundary(at + 40)]
+            .to_owned()
+    };
+    found.map(around).collect()
+}
+
+/// With another prefix before a refusal, a recovery would have taken a living member for lost.
+#[test]
+fn no_text_of_an_error_decides_anything() {
+    none_breaks(
+        "decide by a `Fact`; what older builds say is read in src/facts/words.rs",
+        |source| {
+            let Source { path, text } = source;
+            let is_test = ["_test.rs", "/tests", "/suite", "/guards.rs", "hostile.rs"]
+                .iter()
+                .any(|part| path.contains(part));
+            if !path.starts_with("src/") || is_test || READS_ERRORS.contains(&path.as_str()) {
+                return Vec::new();
+            }
+            let code = text.split("mod tests {").next().unwrap();
+            decisions_by_words(code, READS_TEXT.iter().any(|(file, _)| file == path))
+        },
+    );
+}
+
+/// Each of these lines stood in the library.
+#[test]
+fn a_decision_by_words_is_found() {
+    let planted = [
+        r#"words.iter().any(|word| reason.contains(word))"#,
+        r#"course.misled |= reason == OTHER_CLUSTER;"#,
+        r#"Err(Error::Refused(why)) if why.contains(NO_MEMBER) => Ok(()),"#,
+        r#"matches!(self, Error::Unknown(reason) if reason.starts_with(CARRIED_OUT))"#,
+        r#"reason.map(|text| text.split(RECIPE).next())"#,
+        r#"Cause::Peers(_) if self.text.contains("cannot form") => why::Cause::NoMajority,"#,
+        "error\n    .to_string()\n    .contains(\"could not acquire lock\")",
+    ];
+    for line in planted {
+        assert_eq!(decisions_by_words(line, true).len(), 1, "{line}");
+    }
+    assert_eq!(decisions_by_words(r#"renamed.contains("refused")"#, false).len(), 1);
+    assert_eq!(decisions_by_words(r#"renamed.contains(words::FULL)"#, false).len(), 1);
+    assert!(
+        decisions_by_words("voters.contains(&node) && reason.fact == Fact::Full", false).is_empty()
+    );
+}
+
 /// The names of metrics in these lines.
 fn metrics<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
     let name = |part: &str| {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Client, ClientConfig, Config, Error, Node, StateMachine};
+use sixbells::{At, Client, ClientConfig, Config, Error, Node, Refusal, StateMachine};
 
 use crate::{
     cluster::{eventually, patiently},
@@ -136,6 +136,8 @@ async fn members_are_upgraded_one_after_the_other() {
         client.write(pay(5, Some("thanks"))).await,
         shop.write(new::Command::Refund(7)).await,
     ] {
+        // It is no mistake of the caller, and waiting cures it.
+        assert_eq!(refused.as_ref().unwrap_err().refusal(), Some(Refusal::NotUpgraded));
         let Err(Error::Refused(reason)) = refused else { panic!("{refused:?}") };
         assert!(reason.contains("release 4") || reason.contains("release 3"), "{reason}");
     }

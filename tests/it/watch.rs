@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Change, Client, ClientConfig, Config, Environment, Error, Node, StateMachine, Watch,
+    Change, Client, ClientConfig, Config, Environment, Error, Node, Refusal, StateMachine, Watch,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::memory::MemoryNetwork,
 };
@@ -173,6 +173,7 @@ async fn changes_that_are_no_longer_kept_are_refused() {
     for mut old in [cluster.node(1).handle().changes(0), client(&cluster).changes(0)] {
         let refused = old.next().await.unwrap_err();
         assert!(matches!(&refused, Error::Refused(why) if why.contains("no longer kept")));
+        assert_eq!(refused.refusal(), Some(Refusal::Gone));
     }
     // A search index was kept, and the cluster began anew. It waited for changes, and missed them all.
     for mut foreign in
@@ -180,6 +181,7 @@ async fn changes_that_are_no_longer_kept_are_refused() {
     {
         let refused = foreign.next().await.unwrap_err();
         assert!(matches!(&refused, Error::Refused(why) if why.contains("another cluster")));
+        assert_eq!(refused.refusal(), Some(Refusal::Gone));
     }
     cluster.add(1, KEY, 1).await.unwrap();
     assert_eq!(client(&cluster).changes(now.position()).next().await.unwrap().response, 2);

@@ -28,15 +28,13 @@ use crate::{
         sum::Sum,
     },
     error::{Error, StartError},
+    facts::words::FULL,
     machine::Typed,
     payload::Encoding,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     serve::{rpc, versioned},
     status::{Role, Status},
-    transport::{
-        BoxFuture, CallError, FULL, Kind, Lane, Message, OTHER_CLUSTER, Peer, Service, Transport,
-        may_be_one,
-    },
+    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport, may_be_one},
 };
 
 /// What becomes of a message.
@@ -179,6 +177,7 @@ fn status(addr: &str) -> Status {
         encoding: Some(Encoding::Bincode),
         release: 0,
         restoring: None,
+        time: None,
     }
 }
 
@@ -279,7 +278,8 @@ impl Transport for Net {
         if may_be_one(cluster, self.cluster_of(to)) {
             return self.call(to, lane, request, timeout);
         }
-        let (to, reason) = (to.to_string(), OTHER_CLUSTER.to_owned());
+        let (to, reason) =
+            (to.to_string(), "it belongs to another cluster of the same name".to_owned());
         Box::pin(async { Err(CallError::NotSent { to, reason }) })
     }
 

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     command::proposal::{Origin, Proposal},
     error::Error,
+    facts::Fact,
     plant::{Bug, planted},
     serve::limits::overloaded,
 };
@@ -87,9 +88,9 @@ impl Replica {
             return Err(Error::Unavailable("the node is shutting down".into()));
         }
         if self.tail.current().applier.due().is_some() {
-            return Err(Error::Refused(
-                "this state machine sets timers (`StateMachine::due`), which only strong mode has"
-                    .into(),
+            return Err(Error::refused(
+                Fact::Misconfigured,
+                "this state machine sets timers (`StateMachine::due`), which only strong mode has",
             ));
         }
         let waiting = self.tail.len() + fresh as u64;

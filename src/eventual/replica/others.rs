@@ -15,10 +15,14 @@ use super::{
         peer::Peer,
         stamp::Stamp,
     },
-    GIVEN_UP, REPLACED, Replica, TOO_LATE,
+    GIVEN_UP, Replica,
 };
 use crate::{
     error::Error,
+    facts::{
+        Fact,
+        words::{REPLACED, TOO_LATE},
+    },
     offset::Offset,
     plant::{Bug, planted},
 };
@@ -125,6 +129,11 @@ impl Replica {
         self.peers.get(&node).is_some_and(|peer| peer.disk != 0 && peer.met != author)
     }
 
+    /// For each other member, how many of its promises have counted.
+    pub(crate) fn promises_counted(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        self.peers.iter().map(|(node, peer)| (*node, peer.counted))
+    }
+
     /// Whether a member can be reached.
     pub(crate) fn reaches(&mut self, node: u64, reached: bool) {
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -229,17 +238,17 @@ impl Replica {
     pub(crate) fn may_tell(&self, digest: &Digest, told: &[Operation]) -> Result<(), Error> {
         let node = digest.node;
         if self.peers.get(&node).is_some_and(|peer| peer.is_replaced(digest.own.0)) {
-            return Err(Error::Refused(format!("{REPLACED} as node {node}")));
+            return Err(Error::refused(Fact::Replaced, format!("{REPLACED} as node {node}")));
         }
         let mut fresh = told.iter().filter(|o| !holds(&self.have, o.author, o.sequence));
         let Some(late) = fresh.find(|o| self.tail.is_final(o.stamp, o.author)) else {
             return Ok(());
         };
         let author = late.author;
-        let what = match author.node == node {
-            true => TOO_LATE,
-            false => "operations of another node come too late",
+        let (fact, what) = match author.node == node {
+            true => (Fact::TooLate, TOO_LATE),
+            false => (Fact::Invalid, "operations of another node come too late"),
         };
-        Err(Error::Refused(format!("{what}: one of {author}, {}", late.stamp)))
+        Err(Error::refused(fact, format!("{what}: one of {author}, {}", late.stamp)))
     }
 }

@@ -26,11 +26,9 @@ use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
 use crate::{
     codec,
-    command::{
-        applier::DIVERGED,
-        opinion::{most_hold, outvoted},
-    },
+    command::opinion::{most_hold, outvoted},
     error::Error,
+    facts::{Fact, words::DIVERGED},
     payload::shape::{Outline, difference},
     runtime::Runtime,
     serve::rpc::{self, Question},
@@ -62,9 +60,9 @@ impl<R: Runtime> Strong<R> {
             if let Some(node) =
                 outvoted(mine, &others, matches!(self.leader(), crate::strong::Leader::Here))
             {
-                return self.end(format!(
+                return self.end(Fact::Diverged.because(format!(
                     "after entry {index}, the state here differs from that of node {node}; {DIVERGED}"
-                ));
+                )));
             }
             if others.values().any(|hash| *hash == mine) {
                 self.hashes.agree(index);

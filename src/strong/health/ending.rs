@@ -9,12 +9,13 @@
 //!
 //! Does not: end the process, or change data on the disk.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 
 use crate::{
     error::Error,
+    facts::{Explained, Fact, words::REMOVED},
     runtime::{self, Runtime},
     strong::{
         Strong,
@@ -28,11 +29,32 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> Strong<R> {
     /// Stops this node for good, for this reason.
-    pub(in crate::strong) fn end(self: &Arc<Self>, reason: String) {
-        if self.state.fault().is_some() {
-            return;
+    pub(in crate::strong) fn end(self: &Arc<Self>, reason: Explained) {
+        if self.state.fault().is_none() {
+            self.wind_down(reason);
         }
-        tracing::error!(node = self.identity.node, reason, "stopped");
+    }
+
+    /// Stops this node if its tables cannot be read. A query or a hash may have found that out, and no command. Says whether it did.
+    pub(super) fn end_if_broken(self: &Arc<Self>) -> bool {
+        self.state.saves.fault().map(|reason| self.wind_down(reason)).is_some()
+    }
+
+    /// What has stopped this node. openraft keeps only the text of an error.
+    pub(in crate::strong) fn fault_fact(&self) -> Fact {
+        let tables = self.state.saves.fault().map(|reason| reason.fact);
+        let mut facts =
+            [self.state.fault_fact(), tables, self.vitals.disk_fault()].into_iter().flatten();
+        facts.find(|fact| *fact != Fact::Unknown).unwrap_or(Fact::Unknown)
+    }
+
+    /// Tells another member that this one has stopped, and why.
+    pub(in crate::strong) fn last_word(&self, reason: &dyn fmt::Display) -> Error {
+        Error::of(Error::Stopped, self.fault_fact().because(reason.to_string()))
+    }
+
+    fn wind_down(self: &Arc<Self>, reason: Explained) {
+        tracing::error!(node = self.identity.node, reason = reason.text, "stopped");
         self.state.fail(reason);
         let ending = self.clone();
         runtime::spawn::<R>(async move {
@@ -80,10 +102,10 @@ impl<R: Runtime> Strong<R> {
             };
         }
         if removed {
-            self.end(format!(
-                "node {me} was removed from the cluster; delete its data directory (but if the cluster was recovered \
+            self.end(Fact::Removed.because(format!(
+                "node {me} {REMOVED}; delete its data directory (but if the cluster was recovered \
                  without this node, first make sure that it lacks nothing)"
-            ));
+            )));
         }
     }
 
@@ -94,6 +116,6 @@ impl<R: Runtime> Strong<R> {
 
     /// Whether this member takes part. If it has stopped, the error gives the reason.
     pub(in crate::strong) fn takes_part(&self) -> Result<(), Error> {
-        self.state.fault().map_or(Ok(()), |reason| Err(Error::Stopped(reason)))
+        self.state.fault().map_or(Ok(()), |reason| Err(self.last_word(&reason)))
     }
 }

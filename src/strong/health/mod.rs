@@ -3,9 +3,11 @@
 //! Does not: judge what is wrong; `why` does.
 
 pub(super) mod agreement;
+mod catching_up;
 pub(super) mod ending;
 pub(super) mod flight;
 pub(crate) mod metrics;
+mod probes;
 pub(super) mod reach;
 pub(crate) mod report;
 pub(super) mod slow;

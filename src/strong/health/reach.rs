@@ -1,12 +1,13 @@
 //! Which members this node can reach, and why there is no leader.
 //!
-//! Owns the task that checks the other members while there is no leader, and its two warnings: members cannot be
-//! reached, or the round trip to them is too long for `Config::election_timeout`.
+//! Owns the task that checks the other members while there is no leader, and its warnings: members cannot be
+//! reached, the round trip to them is too long for `Config::election_timeout`, or this node cannot call the leader that it hears.
 //!
 //! Invariants
 //! - While there is a leader, members are only asked for their dates, the leader whether it leads, and in the first minute all whether
 //!   this node was removed.
 //! - A warning names each missing member and the reason, or the setting to change.
+//! - A recovery is offered only if nothing suggests that the missing members live.
 //!
 //! Does not: elect a leader, or prevent an election.
 
@@ -21,14 +22,16 @@ use futures_util::future::join_all;
 use openraft::async_runtime::Instant;
 
 use crate::{
+    facts::{Explained, Fact, words::RECOVER},
     runtime::Runtime,
     strong::{
         Strong,
         leader::heartbeat::{patience, round_trip_max},
         raft::network::peer,
     },
-    transport::{CallError, Kind, Lane, Message, Peer, Transport, silence::Silence},
+    transport::{Kind, Lane, Message, Peer, Transport, Unanswered},
     warnings::Cause,
+    why::Recovery,
 };
 
 /// A warning needs a leader's round trips to be too long for all of this time. A busy machine makes some of them
@@ -39,26 +42,11 @@ const SLOW: Duration = Duration::from_secs(3);
 /// lost with it, and be a majority.
 const FRESH: Duration = Duration::from_secs(60);
 
-/// How the way out of the loss of a majority begins.
-const RECIPE: &str = "; if they are lost for good";
+/// A warning needs calls to the leader to fail for all of this time. After one failure, a link pauses for up to a second.
+const MUTE: Duration = Duration::from_secs(3);
 
 /// The round trip to a member, or why it cannot be reached.
-type Way = Result<Duration, Unreached>;
-
-/// Why a member cannot be reached, for people, and what that says of it.
-#[derive(Clone, Debug)]
-pub(in crate::strong) struct Unreached {
-    pub(in crate::strong) reason: String,
-    silence: Silence,
-}
-
-impl From<CallError> for Unreached {
-    fn from(error: CallError) -> Self {
-        let silence = Silence::of(&error);
-        let (CallError::NotSent { reason, .. } | CallError::Lost { reason, .. }) = error;
-        Self { reason, silence }
-    }
-}
+type Way = Result<Duration, Explained>;
 
 impl<R: Runtime> Strong<R> {
     /// Checks regularly whether there is a leader, and if not, why.
@@ -66,16 +54,26 @@ impl<R: Runtime> Strong<R> {
         let fresh_until = R::Instant::now() + FRESH;
         // Since when this node leads.
         let mut leads_since = None;
-        loop {
+        // Since when no call to the leader has left this node.
+        let mut mute_since = None;
+        let mut time_ahead = Duration::ZERO;
+        while !self.end_if_broken() {
             // First at once: a member that was declared lost while it was down must not vote.
             let fresh = R::Instant::now() < fresh_until;
             if self.works().is_ok() {
                 self.end_if_removed(fresh).await;
             }
+            let messages = self.vitals.catching_up.messages();
             R::sleep(patience(&self.config)).await;
             self.outgoing.tidy().await;
             let all_know_time = self.look_at_clocks(false).await;
-            self.ask_leader_whether_it_leads().await;
+            self.warn_of_time_ahead(&mut time_ahead);
+            let asked = self.ask_leader_whether_it_leads().await;
+            let hears = self.vitals.catching_up.messages() > messages;
+            self.warn_if_mute(
+                asked.err().filter(|call| hears && !call.was_sent()),
+                &mut mute_since,
+            );
             match self.living_leader() {
                 None => {
                     leads_since = None;
@@ -106,10 +104,8 @@ impl<R: Runtime> Strong<R> {
     /// Why an order that needs a majority cannot be carried out.
     pub(in crate::strong) fn why_unled(&self) -> String {
         let peers = self.belonging.peers.keys().map(|node| Cause::Peers(*node));
-        let mut known = [Cause::NoLeader, Cause::LongWay].into_iter().chain(peers);
+        let mut known = [Cause::NoLeader, Cause::LongWay, Cause::Mute].into_iter().chain(peers);
         let reason = known.find_map(|cause| self.warnings.sentence(cause));
-        // How to go on without a majority is for operators, not for whoever reads an error.
-        let reason = reason.map(|text| text.split(RECIPE).next().unwrap_or_default().to_owned());
         reason.unwrap_or_else(|| "no leader has a majority".into())
     }
 
@@ -141,32 +137,41 @@ impl<R: Runtime> Strong<R> {
             return self.warnings.clear(Cause::NoLeader);
         }
         let missing = ways.iter().filter_map(|(node, way)| {
-            Some(format!("node {node} at {} ({})", members[node].addr, way.as_ref().err()?.reason))
+            Some(format!("node {node} at {} ({})", members[node].addr, way.as_ref().err()?))
         });
         let missing: Vec<String> = missing.collect();
-        // Who refuses lives: its secret or its name is wrong, or this node's.
-        let refuses = |way: &Way| way.as_ref().is_err_and(|way| way.silence == Silence::Refused);
-        let last = self.log.upgrade().and_then(|log| log.state().last);
-        let last = last.filter(|_| !ways.values().any(refuses));
-        let last = last.map_or(String::new(), |last| {
-            let lost: Vec<String> = ways
-                .iter()
-                .filter(|(_, way)| way.is_err())
-                .map(|(node, _)| node.to_string())
-                .collect();
-            format!(
-                "{RECIPE} and do not only fail to reach this node, see docs/recovery.md, and start one survivor with \
-                 SIXBELLS_RECOVER={}@{last}",
-                lost.join(",")
-            )
-        });
         let text = format!(
-            "no leader, because {} of {} voters cannot be reached: {}{last}",
+            "no leader, because {} of {} voters cannot be reached: {}",
             missing.len(),
             ways.len(),
             missing.join(", ")
         );
-        self.warnings.raise(Cause::NoLeader, text);
+        let last = self.log.upgrade().and_then(|log| log.state().last);
+        let recovery = lost(&ways, self.moved_to().is_some()).zip(last);
+        let recovery = recovery.map(|(lost, last)| Recovery { lost, last });
+        let advice = match (&recovery, self.moved_to().zip(last)) {
+            (Some(order), _) => Some(format!(
+                "if they are lost for good and do not only fail to reach this node, see docs/recovery.md, and start one survivor \
+                 with {RECOVER}{order}"
+            )),
+            (None, Some((here, last))) => Some(format!(
+                "this node has moved to {here}, with a log up to {last}, and the others may have moved, too: start each member with \
+                 the new addresses of all of them as its `peers`"
+            )),
+            (None, None) => None,
+        };
+        self.asked.offer(recovery);
+        self.warnings.raise_advising(Cause::NoLeader, text, advice);
+    }
+
+    /// Warns while this node hears its leader, and cannot connect to it. `failed` is the last such call.
+    fn warn_if_mute(&self, failed: Option<Unanswered>, since: &mut Option<R::Instant>) {
+        let now = R::Instant::now();
+        *since = failed.as_ref().map(|_| since.unwrap_or(now));
+        let lasting = failed.filter(|_| since.is_some_and(|since| now - since >= MUTE));
+        let text =
+            lasting.map(|call| format!("this node hears its leader, but cannot call it: {call}"));
+        self.warnings.set(Cause::Mute, text);
     }
 
     /// The sets of voters, and their addresses. A majority of each set has to agree. Before the cluster has formed,
@@ -192,7 +197,8 @@ impl<R: Runtime> Strong<R> {
                 let began = R::Instant::now();
                 let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
                 let timeout = self.config.append_timeout;
-                self.transport.call(peer, Lane::Control, probe, timeout).await?;
+                let call = self.transport.call_explained(0, peer, Lane::Control, probe, timeout);
+                call.await.map_err(Unanswered::reason)?;
                 took = R::Instant::now() - began;
             }
         }
@@ -201,7 +207,7 @@ impl<R: Runtime> Strong<R> {
 
     /// Whether nobody listens any more where a member was.
     pub(in crate::strong) async fn is_gone(&self, peer: &Peer) -> bool {
-        self.way_to(peer).await.is_err_and(|way| way.silence == Silence::Closed)
+        self.way_to(peer).await.is_err_and(|way| way.fact == Fact::NotListening)
     }
 
     fn warn_of_long_way(&self, round_trip: Option<Duration>) {
@@ -222,4 +228,30 @@ fn way_to_majority(voters: &BTreeSet<u64>, ways: &BTreeMap<u64, Way>) -> Option<
     let mut answered: Vec<Duration> = answered.collect();
     answered.sort_unstable();
     answered.get(voters.len() / 2).copied()
+}
+
+/// The members that cannot be reached, if they may be lost. One that refuses lives. Where this node has moved, so may they have.
+fn lost(ways: &BTreeMap<u64, Way>, has_moved: bool) -> Option<Vec<u64>> {
+    let missing = || ways.iter().filter_map(|(node, way)| Some((*node, way.as_ref().err()?.fact)));
+    let may_live = has_moved || missing().any(|(_, fact)| fact.shows_life());
+    (!may_live).then(|| missing().map(|(node, _)| node).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All members had moved, and each log offered to go on without the other two.
+    #[test]
+    fn a_recovery_is_not_offered_where_the_others_may_live() {
+        let ways = |fact: Fact| {
+            let closed = Fact::NotListening.because("");
+            BTreeMap::from([(1, Ok(Duration::ZERO)), (2, Err(closed)), (3, Err(fact.because("")))])
+        };
+        assert_eq!(lost(&ways(Fact::Unknown), false), Some(vec![2, 3]));
+        assert_eq!(lost(&ways(Fact::NameNotFound), false), Some(vec![2, 3]));
+        assert_eq!(lost(&ways(Fact::NotListening), true), None);
+        assert_eq!(lost(&ways(Fact::OtherSecret), false), None);
+        assert_eq!(lost(&ways(Fact::CertificateName), false), None);
+    }
 }

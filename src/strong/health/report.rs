@@ -10,7 +10,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Weak},
+    sync::{Arc, PoisonError, Weak},
     time::Duration,
 };
 
@@ -22,17 +22,12 @@ use openraft::{
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
-use super::{
-    flight::{self, Span},
-    vitals::Standing,
-};
+use super::flight::{self, Span};
 use crate::{
-    admin::process,
     codec,
     command::proposal::{Origin, Proposal, RequestId},
     error::Error,
-    health::Health,
-    metric,
+    facts::{Explained, Fact},
     payload::{self, Encoding},
     runtime::Runtime,
     serve::{
@@ -50,8 +45,8 @@ use crate::{
         raft::{network::peer, types::to_entry},
     },
     trace::{Sighting, Step, Timed, Trace},
-    transport::{CallError, Kind, Lane, Message, Peer, Transport},
-    why::{CHANGE_MS, Cause, Report, Silent, Trouble, Why},
+    transport::{Kind, Lane, Message, Peer, Transport, Unanswered},
+    why::{CHANGE_MS, Cause, Recovery, Report, Silent, Trouble, Why},
 };
 
 /// How long a member may take to say that it is there. It is asked twice.
@@ -69,11 +64,8 @@ const SEARCHED: u64 = 16;
 /// An answer that is this old is given again: reports make all members talk to each other.
 const FRESH: Duration = Duration::from_millis(500);
 
-/// How often the room on the disk is looked at.
-const LOOK: Duration = Duration::from_secs(5);
-
-/// Entries that a member may lack, and still be ready.
-const NEARLY: u64 = 1_000;
+/// How long a member waits for a message of a leader that it cannot call.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// What was answered last, and who may ask now.
 #[derive(Debug)]
@@ -81,86 +73,35 @@ pub(in crate::strong) struct Asked<R: Runtime> {
     report: Mutex<Option<(R::Instant, Report)>>,
     why: Mutex<Option<(R::Instant, Why)>>,
     search: Arc<Mutex<()>>,
+    /// What the warning of a missing majority offers.
+    recovery: std::sync::Mutex<Option<Recovery>>,
 }
 
 impl<R: Runtime> Default for Asked<R> {
     fn default() -> Self {
-        Self { report: Mutex::default(), why: Mutex::default(), search: Arc::default() }
+        Self {
+            report: Mutex::default(),
+            why: Mutex::default(),
+            search: Arc::default(),
+            recovery: std::sync::Mutex::default(),
+        }
+    }
+}
+
+impl<R: Runtime> Asked<R> {
+    pub(super) fn offer(&self, recovery: Option<Recovery>) {
+        *self.recovery.lock().unwrap_or_else(PoisonError::into_inner) = recovery;
+    }
+
+    fn offered(&self) -> Option<Recovery> {
+        self.recovery.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 impl<R: Runtime> Strong<R> {
-    /// Keeps the figures of each second.
-    pub(in crate::strong) fn remember(&self) {
-        self.vitals.remember(|| {
-            self.changing();
-            self.gauge_health();
-            let leader = self.living_leader();
-            let term = self.raft.metrics().borrow_watched().current_term;
-            metric::IN_FLIGHT.set(self.admission.under_way() as f64);
-            let (repeated, refused) = (self.state.duplicates(), self.admission.refused());
-            Standing { term, leader, repeated, refused }
-        });
-    }
-
-    /// Whether this node works at all. This depends on no other node.
-    pub(crate) fn alive(&self) -> Health {
-        Health::default().check("node", self.works().err().map(|error| error.to_string()))
-    }
-
-    /// Whether this node can serve requests.
-    pub(crate) fn ready(&self) -> Health {
-        let status = self.status();
-        let (formed, leader) = (!status.voters.is_empty(), self.living_leader());
-        let member = status.voters.contains_key(&status.id);
-        let committed = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.cluster_committed.as_ref().map_or(0, |id| id.index)
-        };
-        let lacks = committed.saturating_sub(status.applied.map_or(0, |id| id.index));
-        let unled =
-            || if formed { self.why_unled() } else { "the cluster has not formed yet".into() };
-        self.alive()
-            .check("leader", leader.is_none().then(unled))
-            .check("member", (!member).then(|| "this node is not a voter yet".into()))
-            .check("caught up", (lacks > NEARLY).then(|| format!("{lacks} entries are missing")))
-    }
-
-    /// All metrics of this process.
-    pub(crate) fn metrics(&self) -> String {
-        self.gauge_health();
-        metric::render() + &process::render()
-    }
-
-    /// What probes say, for alerts. A service may have its own recorder, and nobody asks the node then.
-    fn gauge_health(&self) {
-        let flag = |good: bool| f64::from(u8::from(good));
-        metric::ALIVE.set(flag(self.alive().is_ok()));
-        metric::READY.set(flag(self.ready().is_ok()));
-        metric::WARNINGS.set(self.status().warnings.len() as f64);
-    }
-
-    /// Looks at the room on the disk, again and again. A file system that hangs holds up nothing else.
-    #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    pub(in crate::strong) async fn watch_room(&self) {
-        while let Some(disk) = self.disk.upgrade() {
-            match R::blocking(move || disk.free()).await {
-                Ok(Some(free)) => {
-                    self.vitals.sees_room(free);
-                    metric::DISK_FREE.set(free as f64);
-                }
-                // A disk in memory has no end.
-                _ if self.vitals.room().is_none() => return,
-                _ => {}
-            }
-            R::sleep(LOOK).await;
-        }
-    }
-
     /// For how long a change of the members has been half done, in milliseconds. An addition is, while a member that could vote may
     /// not.
-    fn changing(&self) -> Option<u64> {
+    pub(super) fn changing(&self) -> Option<u64> {
         self.vitals.changing(self.is_changing() || !self.await_votes().is_empty())
     }
 
@@ -190,31 +131,51 @@ impl<R: Runtime> Strong<R> {
             }
             (node, way)
         });
-        let ways = join_all(ways).await.into_iter().collect();
+        let ways: BTreeMap<_, _> = join_all(ways).await.into_iter().collect();
+        let follows = self.hears_uncalled_leader(&ways).await;
         let leads = matches!(self.leader(), Leader::Here);
         let members = self.membership();
         let needed = |node| leads && members.get_node(&node).is_some();
-        let own = self.transport.warnings().into_iter().map(|text| (Cause::Certificates, text));
+        let own = self.transport.warnings_explained().into_iter();
+        let own = own.map(|warning| (Cause::of_warning(warning.fact), warning.text));
         let troubles = self.warnings.troubles().into_iter().chain(own);
-        Report {
+        let is_unled = self.warnings.sentence(crate::warnings::Cause::NoLeader).is_some();
+        let status = self.status();
+        let report = Report {
             date_ms: date_ms::<R>(),
             up_ms: self.vitals.now_us() / 1_000,
             peers: self.belonging.peers.clone(),
             moved_to: self.moved_to().cloned(),
-            ways,
+            follows,
+            recovery: self.asked.offered().filter(|_| is_unled),
+            fault_fact: status.fault.as_ref().map(|_| self.fault_fact()),
             heard: self.vitals.heard_lately(),
             seconds: self.vitals.past(),
             log_waits_us: self.vitals.log_waits_us(),
             snapshots: self.vitals.not_arrived(needed),
-            last_words: self.vitals.ended(),
             changing_ms: self.changing(),
             disk_free_bytes: self.vitals.room(),
             in_flight: self.admission.under_way() as u64,
             in_flight_max: self.config.in_flight_max as u64,
             round_trip_max_us: micros(round_trip_max(&self.config)),
             troubles: troubles.map(|(cause, text)| Trouble { cause, text }).collect(),
-            ..Report::of(self.status())
-        }
+            ..Report::of(status)
+        };
+        report.with(ways, self.vitals.ended())
+    }
+
+    /// The leader, if this node has failed to call it, and has heard from it since. A leader that has just died sends nothing more.
+    async fn hears_uncalled_leader(
+        &self,
+        ways: &BTreeMap<u64, Result<u64, Explained>>,
+    ) -> Option<u64> {
+        let uncalled =
+            || self.living_leader().filter(|leader| ways.get(leader).is_some_and(Result::is_err));
+        let before = self.vitals.catching_up.messages();
+        let wait = self.config.election_timeout.start.min(LEADER_WAIT);
+        uncalled()?;
+        R::sleep(wait).await;
+        uncalled().filter(|_| self.vitals.catching_up.messages() > before)
     }
 
     /// The other members; before the cluster has formed, the peers.
@@ -234,13 +195,11 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// The round trip to a member in microseconds.
-    async fn asks_whether_here(&self, to: &Peer) -> Result<u64, String> {
+    async fn asks_whether_here(&self, to: &Peer) -> Result<u64, Explained> {
         let began = R::Instant::now();
         // Whoever answers is there, also if its release does not know the question.
         let question = Question::Here(self.identity.node);
-        self.question(to, &question, HERE_WAIT).await.map_err(|error| match error {
-            CallError::NotSent { reason, .. } | CallError::Lost { reason, .. } => reason,
-        })?;
+        self.question(to, &question, HERE_WAIT).await?;
         Ok(micros(R::Instant::now() - began))
     }
 
@@ -249,10 +208,11 @@ impl<R: Runtime> Strong<R> {
         to: &Peer,
         question: &Question,
         wait: Duration,
-    ) -> Result<Message, CallError> {
+    ) -> Result<Message, Explained> {
         let body = codec::encode(question).into();
         let request = Message { kind: Kind::Status, request: versioned::ASK, body };
-        self.transport.call(to, Lane::Client, request, wait).await
+        let call = self.transport.call_explained(0, to, Lane::Client, request, wait);
+        call.await.map_err(Unanswered::reason)
     }
 
     /// Asks all members what is wrong. Whoever asks meanwhile gets the same answer.
@@ -288,28 +248,24 @@ impl<R: Runtime> Strong<R> {
             match report {
                 Ok(report) => reports.push(report),
                 Err(reason) => {
-                    silent.insert(node, Silent { addr: peer.addr, reason });
+                    silent.insert(node, Silent::at(peer.addr, reason));
                 }
             }
         }
         Why::of(self.identity.node, reports, silent)
     }
 
-    async fn report_of(&self, to: &Peer) -> Result<Report, String> {
-        let said = self.question(to, &Question::Report, REPORT_WAIT).await;
-        let said = said.map_err(|error| match error {
-            CallError::NotSent { reason, .. } | CallError::Lost { reason, .. } => reason,
-        })?;
-        match read_named::<Report>(&said) {
+    async fn report_of(&self, to: &Peer) -> Result<Report, Explained> {
+        let said = self.question(to, &Question::Report, REPORT_WAIT).await?;
+        let report = match read_named::<Report>(&said) {
             Err(Error::Refused(_)) => {
                 // An older release knows its status only.
-                let status = self.question(to, &Question::Status, HERE_WAIT).await;
-                let status = status.map_err(|error| error.to_string())?;
-                let status: Result<Status, Error> = versioned::read_reply(&status);
-                status.map(Report::of).map_err(|error| error.to_string())
+                let status = self.question(to, &Question::Status, HERE_WAIT).await?;
+                versioned::read_reply::<Status>(&status).map(Report::of)
             }
-            report => report.map_err(|error| error.to_string()),
-        }
+            report => report,
+        };
+        report.map_err(|error| Fact::Refused.because(error.to_string()))
     }
 
     /// What this member remembers of a request, or of the entry that it became.

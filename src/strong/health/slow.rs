@@ -1,6 +1,6 @@
 //! Code of the user's that takes long.
 //!
-//! In: how long an `apply` or a `query` took, and the bytes that it was for. Out: a warning that names the type, and a metric.
+//! In: how long an `apply`, a `tick` or a `query` took, and the bytes that it was for. Out: a warning that names the type, and a metric.
 //!
 //! Does not: keep the node alive meanwhile; [`spare`](crate::spare) does.
 
@@ -20,15 +20,24 @@ pub(in crate::strong) const SLOW: Duration = Duration::from_millis(200);
 /// So many types are named at most: one of them is slow.
 const NAMES_MAX: usize = 3;
 
-/// A batch of commands took so long.
-pub(in crate::strong) fn applied<R: Runtime>(
-    warnings: &Warnings<R>,
-    batch: &Batch,
-    took: Duration,
-) {
+/// How long the service's code took for one entry. A wait for the state, which a query may hold, does not count.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::strong) struct Took {
+    pub(in crate::strong) tick: Duration,
+    pub(in crate::strong) apply: Duration,
+}
+
+/// An entry took so long. Its slower part is named, if that is slow.
+pub(in crate::strong) fn applied<R: Runtime>(warnings: &Warnings<R>, batch: &Batch, took: Took) {
+    if took.tick.max(took.apply) < SLOW {
+        return;
+    }
+    if took.tick > took.apply {
+        return tell(warnings, "tick", "", took.tick);
+    }
     let names = batch.proposals().map(|proposal| name_of(proposal.command()).to_owned());
     let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX).collect();
-    tell(warnings, "apply", &names.join("` or `"), took);
+    tell(warnings, "apply", &names.join("` or `"), took.apply);
 }
 
 /// A query took so long.

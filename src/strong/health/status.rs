@@ -72,6 +72,7 @@ impl<R: Runtime> Strong<R> {
             warnings,
             encoding: self.state.version().map(|version| version.encoding),
             release: self.state.version().map_or(0, |version| version.release),
+            time: self.state.time().map(|last| last.max(self.clock.peek(self.vitals.now_us()))),
             restoring: self.restored().as_ref().map(Restored::percent),
         }
     }

@@ -12,16 +12,21 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    io,
     ops::RangeInclusive,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use super::flight::{Flight, Span, Step};
+use super::{
+    catching_up::CatchingUp,
+    flight::{Flight, Span, Step},
+};
 use crate::{
+    facts::{Explained, Fact},
     runtime::{Instant, Runtime},
     why::{Second, Sending},
 };
@@ -47,14 +52,17 @@ pub(crate) struct Vitals<R: Runtime> {
     commits: Durations,
     syncs: Durations,
     commands: AtomicU64,
+    resent: AtomicU64,
     failed: AtomicU64,
+    /// What the first error of the disk said that stops the node.
+    disk_fault: OnceLock<Fact>,
     /// Writes to the log that are not durable yet, and when the last one became so.
     unsynced: AtomicU64,
     synced_us: AtomicU64,
     seconds: Mutex<Seconds<R>>,
     sending: Mutex<BTreeMap<u64, Failing>>,
     /// Why other members have stopped, by their own word.
-    last_words: Mutex<BTreeMap<u64, String>>,
+    last_words: Mutex<BTreeMap<u64, Explained>>,
     /// When each other member last asked whether this one is there.
     heard: Mutex<BTreeMap<u64, u64>>,
     /// Since when a change of the members is half done, or 0.
@@ -62,6 +70,7 @@ pub(crate) struct Vitals<R: Runtime> {
     /// Room on the disk, or [`UNKNOWN`].
     disk_free: AtomicU64,
     pub(in crate::strong) flight: Flight,
+    pub(in crate::strong) catching_up: CatchingUp,
 }
 
 #[derive(Debug)]
@@ -77,7 +86,7 @@ struct Seconds<R: Runtime> {
 struct Failing {
     since_us: u64,
     failures: u64,
-    reason: String,
+    reason: Explained,
 }
 
 /// What changes with each second, beside what is counted here.
@@ -98,7 +107,9 @@ impl<R: Runtime> Vitals<R> {
             commits: Durations::default(),
             syncs: Durations::default(),
             commands: AtomicU64::new(0),
+            resent: AtomicU64::new(0),
             failed: AtomicU64::new(0),
+            disk_fault: OnceLock::new(),
             unsynced: AtomicU64::new(0),
             synced_us: AtomicU64::new(0),
             seconds: Mutex::new(Seconds {
@@ -113,6 +124,7 @@ impl<R: Runtime> Vitals<R> {
             changing_us: AtomicU64::new(0),
             disk_free: AtomicU64::new(UNKNOWN),
             flight: Flight::default(),
+            catching_up: CatchingUp::default(),
         }
     }
 
@@ -172,6 +184,22 @@ impl<R: Runtime> Vitals<R> {
         self.commits.record(micros(took));
     }
 
+    /// So many commands were applied that the library had sent again.
+    pub(in crate::strong) fn resent(&self, commands: u64) {
+        self.resent.fetch_add(commands, Relaxed);
+    }
+
+    /// Remembers the fact in an error that is on its way to openraft, and returns the error.
+    pub(in crate::strong) fn disk_failed(&self, error: io::Error) -> io::Error {
+        // The first error stands.
+        let _ = self.disk_fault.set(Fact::of_io(&error));
+        error
+    }
+
+    pub(super) fn disk_fault(&self) -> Option<Fact> {
+        self.disk_fault.get().copied()
+    }
+
     /// Nobody knows what became of a command.
     pub(in crate::strong) fn failed(&self) {
         self.failed.fetch_add(1, Relaxed);
@@ -202,7 +230,7 @@ impl<R: Runtime> Vitals<R> {
     }
 
     /// Another member has stopped, and says why.
-    pub(in crate::strong) fn ends(&self, node: u64, reason: String) {
+    pub(in crate::strong) fn ends(&self, node: u64, reason: Explained) {
         self.last_words().insert(node, reason);
     }
 
@@ -212,18 +240,17 @@ impl<R: Runtime> Vitals<R> {
     }
 
     /// Why members have stopped that were not started again since.
-    pub(in crate::strong) fn ended(&self) -> BTreeMap<u64, String> {
+    pub(in crate::strong) fn ended(&self) -> BTreeMap<u64, Explained> {
         self.last_words().clone()
     }
 
     /// A snapshot for a member did not arrive.
-    pub(in crate::strong) fn not_sent(&self, node: u64, reason: String) {
+    pub(in crate::strong) fn not_sent(&self, node: u64, reason: Explained) {
         let now = self.now_us();
         let mut sending = self.sending();
-        let fresh = || Failing { since_us: now, failures: 0, reason: String::new() };
-        let failing = sending.entry(node).or_insert_with(fresh);
-        failing.failures += 1;
-        failing.reason = reason;
+        let (since_us, failures) =
+            sending.get(&node).map_or((now, 0), |last| (last.since_us, last.failures));
+        sending.insert(node, Failing { since_us, failures: failures + 1, reason });
     }
 
     /// It has arrived.
@@ -239,7 +266,8 @@ impl<R: Runtime> Vitals<R> {
         let each = sending.iter().map(|(node, failing)| {
             let Failing { since_us, failures, reason } = failing;
             let for_ms = now.saturating_sub(*since_us) / 1_000;
-            (*node, Sending { for_ms, failures: *failures, reason: reason.clone() })
+            let (reason, fact) = (reason.text.clone(), Some(reason.fact));
+            (*node, Sending { for_ms, failures: *failures, reason, fact })
         });
         each.collect()
     }
@@ -283,6 +311,7 @@ impl<R: Runtime> Vitals<R> {
             commands: self.commands.swap(0, Relaxed),
             repeated: repeated.saturating_sub(seconds.repeated),
             refused: refused.saturating_sub(seconds.refused),
+            resent: self.resent.swap(0, Relaxed),
             failed: self.failed.swap(0, Relaxed),
             commit_p50_us: quantile(&commits, 0.5),
             commit_p99_us: quantile(&commits, 0.99),
@@ -308,7 +337,7 @@ impl<R: Runtime> Vitals<R> {
         self.sending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn last_words(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
+    fn last_words(&self) -> MutexGuard<'_, BTreeMap<u64, Explained>> {
         self.last_words.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -15,6 +15,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use crate::{
@@ -23,8 +24,12 @@ use crate::{
     runtime::Runtime,
     strong::Strong,
     time::Time,
+    warnings::Cause,
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
+
+/// How far the time may be ahead of the dates without a warning.
+const AHEAD_MAX: Duration = Duration::from_secs(5);
 
 /// See the module. "Now" is always in microseconds since this node was started.
 #[derive(Debug, Default)]
@@ -52,6 +57,13 @@ impl Clock {
     /// What that would be.
     pub(in crate::strong) fn peek(&self, now_us: u64) -> Time {
         Time::from_millis(self.known().time_us(now_us) / 1_000)
+    }
+
+    /// How far the time is ahead of the date that most members have reached.
+    fn ahead(&self, now_us: u64) -> Duration {
+        let known = self.known();
+        let ahead = |dates_us| known.time_us(now_us).saturating_sub(now_us + dates_us);
+        Duration::from_micros(known.ahead_us.map_or(0, ahead))
     }
 
     /// An entry with this time was applied.
@@ -162,6 +174,21 @@ impl<R: Runtime> Strong<R> {
         all
     }
 
+    /// Warns while the time runs at half speed. `before` is how far it was ahead at the last call.
+    pub(in crate::strong) fn warn_of_time_ahead(&self, before: &mut Duration) {
+        let ahead = self.clock.ahead(self.vitals.now_us());
+        // Where a test lets time race, the dates stand still, and nothing catches up.
+        let catches_up = ahead < std::mem::replace(before, ahead);
+        let text = (ahead > AHEAD_MAX && catches_up).then(|| {
+            let seconds = ahead.as_secs();
+            format!(
+                "the cluster's time is {seconds} s ahead of most members' clocks, so it runs at half speed for the next {} s",
+                2 * seconds
+            )
+        });
+        self.warnings.set(Cause::TimeAhead, text);
+    }
+
     /// Logs the first time as the leader, if every member knows it.
     pub(in crate::strong) async fn begin_time(&self, all_know: bool) {
         if !all_know || self.state.time().is_some() || self.state.version().is_none() {
@@ -239,5 +266,7 @@ mod tests {
         }
         let time = ms(clock.next(10 * SECOND));
         assert!((4_990..=5_000).contains(&(time - DATE_MS - HOUR_MS)), "{time}");
+        assert_eq!(clock.ahead(10 * SECOND).as_secs(), 3_595, "and it says how far it is ahead");
+        assert_eq!(clock.ahead(7_201 * SECOND), Duration::ZERO);
     }
 }

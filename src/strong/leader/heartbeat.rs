@@ -36,7 +36,7 @@ use crate::{
     serve::versioned,
     status::Status,
     strong::{Leader, Strong, Types, health::vitals, raft::network},
-    transport::{Kind, Lane, Message, Transport},
+    transport::{Kind, Lane, Message, Transport, Unanswered},
 };
 
 /// Signs of the leader's life.
@@ -187,16 +187,17 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// Asks the leader, if that is another node, whether a majority answers it.
-    pub(in crate::strong) async fn ask_leader_whether_it_leads(&self) {
-        let Leader::There(leader, member) = self.leader() else { return };
+    /// Asks the leader, if that is another node, whether a majority answers it. The error is that of the call.
+    pub(in crate::strong) async fn ask_leader_whether_it_leads(&self) -> Result<(), Unanswered> {
+        let Leader::There(leader, member) = self.leader() else { return Ok(()) };
         let request = Message { kind: Kind::Status, request: versioned::ASK, body: Bytes::new() };
         let (to, patience) = (network::peer(leader, &member), self.config.append_timeout);
-        let reply = self.transport.call(&to, Lane::Control, request, patience).await;
         // Whether one that does not answer lives, its beats tell.
-        if let Some(Ok(said)) = reply.ok().map(|reply| versioned::read_reply::<Status>(&reply)) {
+        let reply = self.transport.call_explained(0, &to, Lane::Control, request, patience).await?;
+        if let Ok(said) = versioned::read_reply::<Status>(&reply) {
             self.pulse.hear(leader, said.term, said.leader == Some(leader));
         }
+        Ok(())
     }
 
     /// How long a majority took to say yes.

@@ -20,7 +20,8 @@ use std::{
 
 use crate::{
     error::StartError,
-    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
+    facts::Explained,
+    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport, Unanswered},
 };
 
 /// See the module.
@@ -112,6 +113,12 @@ impl Addresses {
         members.iter().filter_map(|(node, seen)| Some((*node, seen.addr.clone()?))).collect()
     }
 
+    /// Where a call to a member goes, once any member has moved.
+    fn elsewhere(&self, to: &Peer) -> Option<Peer> {
+        let node = to.node.filter(|_| to.disk.is_some() && self.moved.load(Ordering::Relaxed))?;
+        Some(Peer { addr: self.of(node, &to.addr), ..to.clone() })
+    }
+
     fn members(&self) -> MutexGuard<'_, BTreeMap<u64, Seen>> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -125,12 +132,25 @@ impl Transport for Addresses {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
-        match (to.node, to.disk) {
-            (Some(node), Some(_)) if self.moved.load(Ordering::Relaxed) => {
-                let to = Peer { addr: self.of(node, &to.addr), ..to.clone() };
-                Box::pin(async move { self.inner.call(&to, lane, request, timeout).await })
-            }
-            _ => self.inner.call(to, lane, request, timeout),
+        match self.elsewhere(to) {
+            Some(to) => Box::pin(async move { self.inner.call(&to, lane, request, timeout).await }),
+            None => self.inner.call(to, lane, request, timeout),
+        }
+    }
+
+    fn call_explained<'a>(
+        &'a self,
+        cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, Unanswered>> {
+        match self.elsewhere(to) {
+            Some(to) => Box::pin(async move {
+                self.inner.call_explained(cluster, &to, lane, request, timeout).await
+            }),
+            None => self.inner.call_explained(cluster, to, lane, request, timeout),
         }
     }
 
@@ -144,6 +164,10 @@ impl Transport for Addresses {
 
     fn warnings(&self) -> Vec<String> {
         self.inner.warnings()
+    }
+
+    fn warnings_explained(&self) -> Vec<Explained> {
+        self.inner.warnings_explained()
     }
 
     fn close(&self) {

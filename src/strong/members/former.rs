@@ -17,10 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
+    facts::Fact,
     plant::{Bug, planted},
     status::Member,
     storage::Former,
-    transport::silence::Silence,
 };
 
 /// What a node said of itself to somebody of another cluster.
@@ -69,7 +69,7 @@ pub(crate) enum Found {
     Answers {
         disk: u64,
     },
-    Silent(Silence),
+    Silent(Fact),
 }
 
 /// Why a member is not lost, if it is not. The text continues a sentence that says so. `overruled`: an
@@ -77,7 +77,7 @@ pub(crate) enum Found {
 pub(crate) fn not_lost(member: &Member, found: &Found, overruled: bool) -> Option<&'static str> {
     match found {
         Found::Answers { disk } if *disk == member.disk => Some("it answers"),
-        Found::Silent(Silence::Refused) if !overruled && !planted(Bug::RefusalIsLoss) => {
+        Found::Silent(fact) if fact.shows_life() && !overruled && !planted(Bug::RefusalIsLoss) => {
             Some("it refuses this node (look whether both have the same secret and cluster name)")
         }
         Found::Answers { .. } | Found::Silent(_) => None,
@@ -191,15 +191,19 @@ mod tests {
         let member = &former().members[&2];
         let lost = |found, overruled| not_lost(member, &found, overruled).is_none();
         assert!(!lost(Found::Answers { disk: 12 }, true));
-        assert!(!lost(Found::Silent(Silence::Refused), false));
-        assert!(lost(Found::Silent(Silence::Refused), true), "an operator knows better");
+        for lives in
+            [Fact::Refused, Fact::OtherSecret, Fact::CertificateName, Fact::Full, Fact::HungUp]
+        {
+            assert!(!lost(Found::Silent(lives), false), "{lives}");
+        }
+        assert!(lost(Found::Silent(Fact::Refused), true), "an operator knows better");
         assert!(lost(Found::Answers { disk: 99 }, false), "its disk is gone");
         for silence in [
-            Silence::Stranger,
-            Silence::Forgot,
-            Silence::Closed,
-            Silence::Unnamed,
-            Silence::Unknown,
+            Fact::OtherNode,
+            Fact::OtherDisk,
+            Fact::NotListening,
+            Fact::NameNotFound,
+            Fact::Unknown,
         ] {
             assert!(lost(Found::Silent(silence), false), "{silence:?}");
         }

@@ -16,6 +16,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::atomic::Ordering,
     time::Duration,
 };
@@ -26,6 +27,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use crate::{
     codec,
     error::Error,
+    facts::{Explained, Fact},
     runtime::Runtime,
     serve::{
         rpc::{Greeting, Probe},
@@ -36,6 +38,7 @@ use crate::{
     strong::Strong,
     transport::{Caller, Kind, Lane, Message, Peer, Transport},
     warnings::Cause,
+    why,
 };
 
 /// The longest pause before asking again, while waiting for another node.
@@ -130,14 +133,21 @@ impl<R: Runtime> Strong<R> {
                 {
                     others.formed = true;
                 }
-                Ok(Probe { initialized: true, peers, .. }) => {
+                Ok(Probe { initialized: true, peers, removed, .. }) => {
                     others.formed = true;
-                    let text = difference(*node, &peers, &self.belonging.peers).map_or_else(
-                        || format!("node {node} is in a cluster already; this node waits to be added to it. If it was a member and has lost its disk, \
-                             replace it under a new id"),
-                        |different| format!("{different}, and formed a cluster without this node"),
-                    );
-                    self.warnings.raise(Cause::Peers(*node), text);
+                    let text = match difference(*node, &peers, &self.belonging.peers) {
+                        _ if removed => format!(
+                            "node {node} is in a cluster that has removed this node's id; start this node under a new id, and add it"
+                        ),
+                        Some(different) => {
+                            format!("{different}, and formed a cluster without this node")
+                        }
+                        None => format!(
+                            "node {node} is in a cluster already; this node waits to be added to it. If it was a member and has lost its \
+                             disk, replace it under a new id"
+                        ),
+                    };
+                    self.warnings.raise_about(Cause::Peers(*node), why::Cause::NotAMember, text);
                 }
                 Ok(probe) => {
                     if self.same_peers(*node, &probe.peers) {
@@ -153,12 +163,12 @@ impl<R: Runtime> Strong<R> {
                 // The others may start a moment later.
                 Err(_) if R::Instant::now() - others.since < SILENT => {}
                 Err(error) => {
-                    let reason = reason(error);
+                    let reason = reason(&error);
                     let text = format!(
                         "the cluster cannot form before node {node} at {addr} answers ({reason}); start it, or correct \
                          `peers`"
                     );
-                    self.warnings.raise(Cause::Peers(*node), text);
+                    self.warnings.raise_about(Cause::Peers(*node), why::Cause::NoMajority, text);
                 }
             }
         }
@@ -172,7 +182,7 @@ impl<R: Runtime> Strong<R> {
             promised => promised,
         };
         if let Err(error) = self.belonging.promise::<R>(cluster, peers.clone()).await {
-            self.warn_unformed(me, &reason(error));
+            self.warn_unformed(me, &reason(&error));
             return None;
         }
         let mut members = BTreeMap::from([(me, self.member(peers[&me].clone()))]);
@@ -190,7 +200,7 @@ impl<R: Runtime> Strong<R> {
                     continue;
                 }
                 Ok(_) => "has promised to form another cluster".into(),
-                Err(error) => reason(error),
+                Err(error) => reason(&error),
             };
             others.agreed.remove(node);
             self.warn_unformed(*node, &reason);
@@ -201,7 +211,7 @@ impl<R: Runtime> Strong<R> {
 
     fn warn_unformed(&self, node: u64, reason: &str) {
         let text = format!("the cluster cannot form: node {node} {reason}");
-        self.warnings.raise(Cause::Peers(node), text);
+        self.warnings.raise_about(Cause::Peers(node), why::Cause::NoMajority, text);
     }
 
     /// Asks another node who it is, before it is a member. Tells it this node's id and peers. `cluster` is the number
@@ -252,8 +262,12 @@ impl<R: Runtime> Strong<R> {
             let member = self.membership().get_node(&node).is_some();
             if let Some(addr) = addr {
                 self.follow(node, disk, &addr).await;
-            } else if !member && !self.belonging.peers.is_empty() {
-                self.same_peers(node, &peers);
+            } else if !member
+                && let Some(different) = difference(node, &peers, &self.belonging.peers)
+            {
+                // The same list would not help any more.
+                let text = format!("{different}, and is no member of this cluster");
+                self.warnings.raise_about(Cause::Peers(node), why::Cause::NotAMember, text);
             }
             return Ok(());
         }
@@ -296,19 +310,20 @@ impl<R: Runtime> Strong<R> {
 
     /// Whether this node accepts a caller. A node without a cluster joins the cluster of the first caller that counts
     /// it as a member.
-    pub(in crate::strong) async fn admit(&self, caller: Caller) -> Result<(), String> {
+    pub(in crate::strong) async fn admit(&self, caller: Caller) -> Result<(), Explained> {
+        let refused = |error: &dyn fmt::Display| Fact::Refused.because(error.to_string());
         let theirs = caller.passport.cluster;
         if caller.knows_disk && theirs != 0 && theirs != self.belonging.cluster() {
-            let initialized = self.is_initialized().await.map_err(|e| e.to_string())?;
+            let initialized = self.is_initialized().await.map_err(|e| refused(&e))?;
             if !initialized {
-                return self.belonging.join::<R>(theirs).await.map_err(|e| e.to_string());
+                return self.belonging.join::<R>(theirs).await.map_err(|e| refused(&e));
             }
         }
-        self.belonging.passport().fits(caller.passport)?;
+        self.belonging.passport().check(caller.passport)?;
         if let Some(node) = caller.node.filter(|_| caller.knows_disk)
             && self.was_removed(node).is_ok_and(|removed| removed)
         {
-            return Err(format!("refuses node {node}, which was removed"));
+            return Err(Fact::Removed.because(format!("refuses node {node}, which was removed")));
         }
         if caller.knows_disk {
             self.is_member(caller).await?;
@@ -335,9 +350,9 @@ impl<R: Runtime> Strong<R> {
 }
 
 /// What an error says about the node that caused it.
-fn reason(error: Error) -> String {
+fn reason(error: &Error) -> String {
     match error {
-        Error::Refused(reason) | Error::Unavailable(reason) => reason,
+        Error::Refused(_) | Error::Unavailable(_) => error.explained().text,
         error => error.to_string(),
     }
 }

@@ -12,7 +12,9 @@
 use openraft::{ChangeMembers, async_runtime::Instant};
 
 use super::forming::POLL;
-use crate::{error::Error, runtime::Runtime, serve::rpc::Probe, status::Member, strong::Strong};
+use crate::{
+    error::Error, facts::Fact, runtime::Runtime, serve::rpc::Probe, status::Member, strong::Strong,
+};
 
 impl<R: Runtime> Strong<R> {
     /// Makes a node a learner, and waits until it has caught up. `false` if it votes already.
@@ -75,7 +77,10 @@ impl<R: Runtime> Strong<R> {
             }
             _ => return Ok(()),
         };
-        Err(Error::Refused(format!("node {node} runs {program}; upgrade it first")))
+        Err(Error::refused(
+            Fact::OlderRelease,
+            format!("node {node} runs {program}; upgrade it first"),
+        ))
     }
 
     /// Waits until the node itself says that it has caught up. The leader's own view is not enough, because openraft

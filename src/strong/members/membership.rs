@@ -23,6 +23,7 @@ use crate::{
     codec,
     command::proposal::request_id,
     error::Error,
+    facts::{Fact, words::NO_MEMBER},
     plant::{Bug, planted},
     runtime::Runtime,
     serve::rpc::Admin,
@@ -32,13 +33,10 @@ use crate::{
     why::BEHIND,
 };
 
-/// What is said of an id that never was a member.
-const NO_MEMBER: &str = "is not a member; the members are";
-
 /// That there is nothing to remove is no error for a program.
 pub(crate) fn or_nothing(removed: Result<(), Error>) -> Result<(), Error> {
     match removed {
-        Err(Error::Refused(why)) if why.contains(NO_MEMBER) => Ok(()),
+        Err(error) if error.fact() == Fact::NeverMember => Ok(()),
         removed => removed,
     }
 }
@@ -164,7 +162,7 @@ impl<R: Runtime> Strong<R> {
             return Ok(());
         }
         let members: Vec<u64> = now.nodes().map(|(member, _)| *member).collect();
-        Err(Error::Refused(format!("node {node} {NO_MEMBER} {members:?}")))
+        Err(Error::refused(Fact::NeverMember, format!("node {node} {NO_MEMBER} {members:?}")))
     }
 
     /// Refuses to remove a voter if a majority of the others does not answer. The change would be half done, and nobody could
@@ -177,10 +175,13 @@ impl<R: Runtime> Strong<R> {
                 return Ok(());
             }
             if !self.pause(deadline).await {
-                return Err(Error::Refused(format!(
-                    "without node {node}, the rest would be no majority, because {missing:?} do not answer; start them again or \
+                return Err(Error::refused(
+                    Fact::NotNow,
+                    format!(
+                        "without node {node}, the rest would be no majority, because {missing:?} do not answer; start them again or \
                      replace them first"
-                )));
+                    ),
+                ));
             }
         }
     }
@@ -269,10 +270,13 @@ impl<R: Runtime> Strong<R> {
         let deadline = R::Instant::now() + self.config.election_timeout.start;
         let way = R::timeout_at(deadline, self.way_to(&peer(node, &member))).await;
         let way =
-            way.map_or_else(|_elapsed| Err("no answer".into()), |way| way.map_err(|e| e.reason));
+            way.map_or_else(|_elapsed| Err("no answer".into()), |way| way.map_err(|e| e.text));
         if let Err(reason) = way {
             let addr = member.addr;
-            return Err(Error::Refused(format!("cannot reach node {node} at {addr}: {reason}")));
+            return Err(Error::refused(
+                Fact::NotNow,
+                format!("cannot reach node {node} at {addr}: {reason}"),
+            ));
         }
         let mut metrics = self.raft.metrics();
         let committed = metrics.borrow_watched().local_committed;
@@ -288,7 +292,10 @@ impl<R: Runtime> Strong<R> {
             if !matches!(R::timeout_at(deadline, metrics.changed()).await, Ok(Ok(()))) {
                 let next = |index: Option<u64>| index.map_or(0, |index| index + 1);
                 let lag = next(last).saturating_sub(next(matched.map(|id| id.index)));
-                return Err(Error::Refused(format!("node {node} still lacks {lag} log entries")));
+                return Err(Error::refused(
+                    Fact::NotNow,
+                    format!("node {node} still lacks {lag} log entries"),
+                ));
             }
         }
     }

@@ -21,6 +21,7 @@ use openraft::ChangeMembers;
 
 use crate::{
     codec,
+    facts::{Explained, Fact},
     plant::{Bug, planted},
     runtime::Runtime,
     serve::rpc::{Greeting, Probe},
@@ -146,7 +147,7 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// Whether a caller with a member's id and disk is that member.
-    pub(super) async fn is_member(&self, caller: Caller) -> Result<(), String> {
+    pub(super) async fn is_member(&self, caller: Caller) -> Result<(), Explained> {
         let (Some(node), start) = (caller.node, caller.passport.start) else { return Ok(()) };
         let newest = self.transport.newest_start(node);
         if start == newest || start == 0 {
@@ -154,11 +155,14 @@ impl<R: Runtime> Strong<R> {
         }
         let Some(member) = self.membership().get_node(&node).cloned() else { return Ok(()) };
         if self.transport.is_copy(node, start) {
-            return Err(format!("refuses this copy of node {node}: {STOP_IT}"));
+            return Err(
+                Fact::Replaced.because(format!("refuses this copy of node {node}: {STOP_IT}"))
+            );
         }
         if start < newest {
             // This is no warning, because it may be a late message of a process that has ended.
-            return Err(format!("refuses this process: node {node} has been started again since"));
+            let text = format!("refuses this process: node {node} has been started again since");
+            return Err(Fact::Replaced.because(text));
         }
         let known = self.transport.of(node, &member.addr);
         if let Ok(there) = self.ask(node, &known).await
@@ -173,12 +177,12 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// Raises the warning, and returns what to tell the caller.
-    fn warn_of_copy(&self, node: u64, found: &str) -> String {
+    fn warn_of_copy(&self, node: u64, found: &str) -> Explained {
         let text = format!(
             "node {node} {found}: somebody started a copy of its data directory; {STOP_IT}"
         );
         self.warnings.raise(Cause::Copy(node), text.clone());
-        format!("refuses this caller: {text}")
+        Fact::Replaced.because(format!("refuses this caller: {text}"))
     }
 
     /// On the leader: writes the new addresses of members that have moved into the membership.

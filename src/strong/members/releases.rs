@@ -30,6 +30,7 @@ use crate::{
         version::ClusterVersion,
     },
     error::Error,
+    facts::Fact,
     payload::dialect::Reread,
     plant::{Bug, planted},
     runtime::Runtime,
@@ -125,7 +126,10 @@ impl<R: Runtime> Strong<R> {
         for nodes in newer.into_values() {
             for node in nodes {
                 match self.ask_to_reread(node, command.clone(), deadline).await {
-                    Err(refused @ Error::Refused(_)) => return Err(refused),
+                    // A newer release has dropped the command, so waiting does not help.
+                    Err(refused @ Error::Refused(_)) => {
+                        return Err(Error::refused(Fact::Invalid, refused.explained().text));
+                    }
                     Ok(_) => break,
                     // Not asked again before it answers again.
                     Err(_) => self.runs(node, None),
@@ -196,7 +200,7 @@ impl<R: Runtime> Strong<R> {
     pub(in crate::strong) fn reread_here(&self, command: &[u8]) -> Result<Reread, Error> {
         let (node, release) = (self.identity.node, self.machine.release);
         let command = (self.machine.reread)(command).map_err(|e| {
-            Error::Refused(format!(
+            Error::refused(Fact::OlderRelease, format!(
                 "node {node} runs release {release} of the service, which does not know this command: {e}"
             ))
         })?;

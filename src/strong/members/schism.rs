@@ -29,6 +29,7 @@ use super::former::{Duty, Said};
 use crate::{
     codec,
     error::Error,
+    facts::Fact,
     plant::{Bug, planted},
     runtime::Runtime,
     serve::{
@@ -216,11 +217,11 @@ impl<R: Runtime> Strong<R> {
                 match former.duty(self.belonging.cluster(), &said, voters) {
                     Duty::GoOn => None,
                     Duty::Stop => {
-                        return self.end(format!(
+                        return self.end(Fact::OtherCluster.because(format!(
                             "the cluster from which this node was recovered serves: nodes {others:?} are a majority of it. What was \
                              written here since is in this data directory alone; keep a copy if you need it, and start a new node \
                              on an empty directory, under a new id"
-                        ));
+                        )));
                     }
                     Duty::RefuseWrites => Some(format!(
                         "the cluster from which this one was recovered serves, too: {others:?} answer"

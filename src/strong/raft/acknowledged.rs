@@ -24,6 +24,7 @@ use openraft::{
 
 use super::types::{Types, from_raft};
 use crate::{
+    facts::words::ENTRIES_LOST,
     runtime::Runtime,
     storage::LogId,
     warnings::{Cause, Warnings},
@@ -31,9 +32,6 @@ use crate::{
 
 type Request<R> = AppendEntriesRequest<Types<R>>;
 type Reply<R> = AppendEntriesResponse<Types<R>>;
-
-/// What is said of a member that answers as if it had never held them.
-pub(crate) const ENTRIES_LOST: &str = "has lost entries that it had acknowledged";
 
 /// The last entry that a member has acknowledged, and to which leader.
 type Held<R> = (VoteOf<Types<R>>, LogIdOf<Types<R>>);

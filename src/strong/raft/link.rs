@@ -124,8 +124,8 @@ impl<R: Runtime> Network<R> {
         let request = Message { kind, request: number, body: codec::encode(request).into() };
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => rpc::read_reply(&reply).map_err(|error| {
-                if let Error::Stopped(reason) = &error {
-                    self.shared.vitals.ends(self.target, reason.clone());
+                if matches!(error, Error::Stopped(_)) {
+                    self.shared.vitals.ends(self.target, error.explained());
                 }
                 unreachable(&error)
             }),

@@ -67,7 +67,7 @@ impl<R: Runtime> Log<R> {
         let from = self.vitals.logs();
         let done = durable(write).await;
         self.vitals.synced(from);
-        done
+        done.map_err(|error| self.vitals.disk_failed(error))
     }
 
     /// From memory up to `bytes`, or else from the disk up to `old_bytes`.
@@ -80,7 +80,8 @@ impl<R: Runtime> Log<R> {
             Some(records) => records,
             None => {
                 let store = self.store.clone();
-                R::blocking(move || store.read(range, old_bytes)).await??
+                let read = R::blocking(move || store.read(range, old_bytes)).await?;
+                read.map_err(|error| self.vitals.disk_failed(error))?
             }
         };
         records.into_iter().map(to_entry::<R>).collect()
@@ -175,9 +176,9 @@ impl<R: Runtime> RaftLogStorage<Types<R>> for Log<R> {
         let index = |record: Option<&Record>| record.map_or(0, |record| record.id.index);
         let (first, last) = (index(records.first()), index(records.last()));
         let (vitals, from) = (self.vitals.clone(), self.vitals.logs());
-        let done = move |result| {
+        let done = move |result: io::Result<()>| {
             vitals.logged(first..=last, from);
-            flushed.io_completed(result);
+            flushed.io_completed(result.map_err(|error| vitals.disk_failed(error)));
         };
         self.store.append(records, Box::new(done));
         Ok(())

@@ -39,7 +39,10 @@ use crate::{
     error::Error,
     plant::{Bug, planted},
     runtime::Runtime,
-    serve::{limits::overloaded, snapshot_transfer},
+    serve::{
+        limits::overloaded,
+        snapshot_transfer::{self, Undelivered},
+    },
     status::Member,
     storage::{Belonging, SnapshotFile},
     transport::{BoxFuture, Kind, Lane, Peer, Transport},
@@ -164,7 +167,15 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
             let file = shared.store.written(file).await;
             let file = file.map_err(|e| overloaded("disk", format!("write a snapshot: {e}")))?;
             kept.sends(self.target, index(&file));
-            snapshot_transfer::send::<R, _>(transport, &self.peer, from, file, &shared.config).await
+            let sent =
+                snapshot_transfer::send::<R, _>(transport, &self.peer, from, file, &shared.config);
+            sent.await.map_err(|undelivered| match undelivered {
+                Undelivered::Failed(error) => error,
+                Undelivered::Damaged(damage) => {
+                    shared.store.renew(&damage);
+                    Error::Unavailable(damage.text)
+                }
+            })
         };
         let sent = R::select2(cancel, sent).await;
         match &sent {
@@ -172,7 +183,7 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
             Select2::Second(Ok(_)) => shared.vitals.sent(self.target),
             Select2::Second(Err(error)) => {
                 kept.not_taken(self.target);
-                shared.vitals.not_sent(self.target, error.to_string());
+                shared.vitals.not_sent(self.target, error.fact().because(error.to_string()));
             }
         }
         match sent {

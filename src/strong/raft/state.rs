@@ -38,6 +38,7 @@ use crate::{
         version::ClusterVersion,
     },
     error::Error,
+    facts::{Explained, Fact},
     machine::{Check, Machine},
     payload::shape::Outline,
     plant::{Bug, planted},
@@ -45,7 +46,7 @@ use crate::{
     spare::{Place, hold, is_wary, place},
     status::Member,
     storage::{Layout, LogId, Reading, Saved, SnapshotFile, SnapshotMeta, SnapshotOrigin},
-    strong::{leader::clock::date_ms, requests::history::end_of},
+    strong::{health::slow::Took, leader::clock::date_ms, requests::history::end_of},
     table::{Head, Opened, Saves, Sealed, Store},
     time::Time,
     watch::Seen,
@@ -62,6 +63,8 @@ pub(crate) struct State<R: Runtime> {
     retired: BTreeSet<u64>,
     /// Where its tables are, until that file takes the place of the node's; and whether another node sent it.
     filled: Option<(Arc<Store>, bool)>,
+    /// How long the service's code took for the last entry.
+    took: Took,
 }
 
 /// What is known of the state without a look at it, which may have to wait for the user's code.
@@ -112,7 +115,7 @@ impl<R: Runtime> Facts<R> {
     }
 }
 
-/// Why an entry was not applied: an older release wrote it, and this program does not know it. Some of its proposals may have been
+/// Why an entry was not applied: another release wrote it, and this program does not know it. Some of its proposals may have been
 /// carried out. So the state has no place of its own any more, until it is replaced by one that holds all of the entry.
 #[derive(Debug)]
 pub(super) struct Unread(pub(super) io::Error);
@@ -126,7 +129,7 @@ pub(crate) struct SharedState<R: Runtime> {
     /// A change has ended.
     changed: Notify,
     /// Why the state is not to be trusted.
-    fault: OnceLock<String>,
+    fault: OnceLock<Explained>,
     /// The bits of its version, for those who cannot wait for a look.
     version: AtomicU64,
     /// Retries that were recognised, for the same.
@@ -259,7 +262,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// From now on the state is neither looked at nor changed, for this reason.
-    pub(in crate::strong) fn fail(&self, reason: String) {
+    pub(in crate::strong) fn fail(&self, reason: Explained) {
         // The first reason stands.
         let _ = self.fault.set(reason);
     }
@@ -270,7 +273,7 @@ impl<R: Runtime> SharedState<R> {
         if !self.saves.has_tables() {
             return;
         }
-        self.fail("it was shut down, and its tables are on the disk".into());
+        self.fail(Fact::Unknown.because("it was shut down, and its tables are on the disk"));
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let fresh = State::new(state.applier.fresh());
         let old = mem::replace(&mut *state, fresh);
@@ -281,7 +284,11 @@ impl<R: Runtime> SharedState<R> {
 
     /// Why the state is not to be trusted.
     pub(crate) fn fault(&self) -> Option<String> {
-        self.fault.get().cloned()
+        self.fault.get().map(|reason| reason.text.clone())
+    }
+
+    pub(in crate::strong) fn fault_fact(&self) -> Option<Fact> {
+        self.fault.get().map(|reason| reason.fact)
     }
 
     /// What is known of the state. It never waits for the user's code.
@@ -347,14 +354,14 @@ impl<R: Runtime> SharedState<R> {
             None => panic::resume_unwind(panic),
             Some(reason) => {
                 self.fail(reason.clone());
-                Err(Error::Stopped(reason))
+                Err(Error::Stopped(reason.text))
             }
         })
     }
 
     pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, Error> {
         let answer = self.ask_disk(|_, applier| applier.query(query))?;
-        answer.map_err(|e| Error::Refused(format!("not a query: {e}")))
+        answer.map_err(|e| Error::refused(Fact::Invalid, format!("not a query: {e}")))
     }
 
     /// The number of an answer, and the answer if that is `wanted`. See [`Machine::news`].
@@ -371,8 +378,9 @@ impl<R: Runtime> SharedState<R> {
         };
         // Nobody else may suffer from a query that panics.
         let news = caught(|| Ok(self.ask_disk(look)));
-        let news = news.map_err(|panicked| Error::Refused(panicked.to_string()))??;
-        news.map_err(|e| Error::Refused(format!("not a query: {e}")))
+        let news =
+            news.map_err(|panicked| Error::refused(Fact::Invalid, panicked.to_string()))??;
+        news.map_err(|e| Error::refused(Fact::Invalid, format!("not a query: {e}")))
     }
 
     /// The state as of now. Quick.
@@ -404,10 +412,10 @@ impl<R: Runtime> SharedState<R> {
         &self,
         id: LogId,
         payload: Payload,
-        look: impl FnOnce(&mut Applier) -> T,
+        look: impl FnOnce(&mut Applier, Took) -> T,
     ) -> io::Result<Result<(Vec<Outcome>, T), Unread>> {
         self.change(|state| match state.apply(id, payload) {
-            Ok(outcomes) => Ok(Ok((outcomes, look(&mut state.applier)))),
+            Ok(outcomes) => Ok(Ok((outcomes, look(&mut state.applier, state.took)))),
             Err(error) => {
                 let is_unread = matches!(
                     error.get_ref().and_then(|error| error.downcast_ref()),
@@ -476,7 +484,8 @@ impl<R: Runtime> SharedState<R> {
                 let state = self.state.write();
                 let mut state = state
                     .map_err(|_poisoned| io::Error::other("the state machine panicked before"))?;
-                let changed = change(&mut state).inspect_err(|error| self.fail(error.to_string()));
+                let changed =
+                    change(&mut state).inspect_err(|error| self.fail(Explained::of_io(error)));
                 self.facts.lock().unwrap_or_else(PoisonError::into_inner).follow(&state);
                 let version = state.applier.version().map_or(0, ClusterVersion::to_bits);
                 self.version.store(version, Ordering::Relaxed);
@@ -518,7 +527,14 @@ fn caught<T>(run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 impl<R: Runtime> State<R> {
     fn new(applier: Applier) -> Self {
         let membership = StoredMembershipOf::<Types<R>>::default();
-        Self { applier, applied: None, membership, retired: BTreeSet::new(), filled: None }
+        Self {
+            applier,
+            applied: None,
+            membership,
+            retired: BTreeSet::new(),
+            filled: None,
+            took: Took::default(),
+        }
     }
 
     /// Which fields and variants the types of the state have.
@@ -591,15 +607,18 @@ impl<R: Runtime> State<R> {
             true => Time::from_millis(date_ms::<R>()),
             false => time,
         };
-        if let Some(time) = batch.time().map(own) {
-            self.applier.advance(position(id.index, 0), time);
-        }
+        let began = R::Instant::now();
+        let advance = |time| self.applier.advance(position(id.index, 0), time);
+        let has_ticked = batch.time().map(own).is_some_and(advance);
+        let ticked = if has_ticked { R::Instant::now() } else { began };
         let each = batch.proposals().enumerate().map(|(nth, proposal)| {
             let request = proposal.request();
             tracing::trace!(request = format_args!("{request:032x}"), %id, nth, "apply");
             Ok(self.applier.apply(position(id.index, nth), &proposal)?)
         });
-        each.collect()
+        let outcomes = each.collect();
+        self.took = Took { tick: ticked - began, apply: R::Instant::now() - ticked };
+        outcomes
     }
 
     fn capture(&self) -> Self {
@@ -609,6 +628,7 @@ impl<R: Runtime> State<R> {
             membership: self.membership.clone(),
             retired: self.retired.clone(),
             filled: None,
+            took: Took::default(),
         }
     }
 

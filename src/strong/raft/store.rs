@@ -28,11 +28,18 @@ use super::{
     types::{Types, decode_membership, from_raft, to_raft},
 };
 use crate::{
-    command::{applier::Outcome, batch::Batch, state_hash::Hashes},
+    command::{
+        applier::Outcome,
+        batch::{Batch, position},
+        proposal::{Origin, Proposal},
+        state_hash::Hashes,
+    },
     config::Config,
+    facts::{Explained, Fact},
     metric,
     plant::{Bug, planted},
     runtime::{Instant as _, Runtime, spawn, yield_now},
+    serve::snapshot_transfer,
     status::Member,
     storage::{LogId, LogStore, SnapshotFile, Snapshots, is_full},
     strong::{
@@ -183,21 +190,22 @@ impl<R: Runtime> StateMachineStore<R> {
     /// Goes on with the state of a member that has applied this entry.
     async fn borrow(&self, id: LogId, Unread(error): Unread) -> io::Result<()> {
         let Some(lenders) = &self.lenders else { return Err(error) };
-        let text = format!(
-            "{error}. An older release wrote it. This node asks the other members for their state, which holds what it did"
-        );
-        self.warnings.raise(Cause::Unread, text);
         let members = self.state.facts(|state| state.membership().clone());
         let members = members.map_err(io::Error::other)?;
+        let agreed = self.state.version().map_or(0, |version| version.release);
+        let writer = lenders.writer(&members, agreed).await;
+        let text = format!(
+            "{error}. {writer}. This node asks the other members for their state, which holds what it did"
+        );
+        self.warnings.raise(Cause::Unread, text);
+        let stop = |but: String| {
+            let reason = Fact::Unreadable
+                .because(format!("{error}. {writer}, and {but}: {}", writer.advice()));
+            self.state.fail(reason.clone());
+            io::Error::new(error.kind(), reason)
+        };
         let lent = lenders.lend::<R>(&self.snapshots, &members, id).await;
-        let file = lent.map_err(|reason| {
-            let text = format!(
-                "{error}. An older release wrote it, and no member lends its state ({reason}): start one that still knows it, or run a \
-                 release that does"
-            );
-            self.state.fail(text.clone());
-            io::Error::new(error.kind(), text)
-        })?;
+        let file = lent.map_err(|reason| stop(format!("no member lends its state ({reason})")))?;
         let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
         let read = R::blocking(move || {
             let mut next = state.read(&file)?;
@@ -205,7 +213,12 @@ impl<R: Runtime> StateMachineStore<R> {
             next.settle(&state.saves)?;
             io::Result::Ok((file, next))
         });
-        let (file, next) = read.await??;
+        let (file, next) = read.await?.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => {
+                stop(format!("the state of another member cannot be read either ({error})"))
+            }
+            _ => self.vitals.disk_failed(error),
+        })?;
         let last = next.applied().map_or(id.index, |last| last.index);
         tracing::info!(last, "the state of another member was taken over");
         let known = self.state.look(|state| state.stored_membership().clone());
@@ -321,6 +334,20 @@ impl<R: Runtime> StateMachineStore<R> {
         }
     }
 
+    /// The newest snapshot is damaged on the disk. The state is whole, so a new one takes its place.
+    pub(super) fn renew(&self, damage: &Explained) {
+        self.warnings.raise(Cause::Damaged, snapshot_transfer::renewed(damage));
+        let store = self.clone();
+        // A task of its own, because the transfer may be given up at any moment.
+        spawn::<R>(async move {
+            // A snapshot that is under way replaces it, too.
+            let Ok(_alone) = store.taking.try_lock() else { return };
+            if let Err(error) = store.take_snapshot().await {
+                tracing::error!(%error, "the damaged snapshot was not replaced");
+            }
+        });
+    }
+
     async fn take_snapshot(&self) -> io::Result<SnapshotOf<Types<R>, SnapshotFile>> {
         let began = R::Instant::now();
         let nothing = || {
@@ -332,7 +359,8 @@ impl<R: Runtime> StateMachineStore<R> {
         // What was applied may not be durable here yet: a leader applies what its followers hold.
         // A built snapshot must not run ahead of the log, or a lost log could not be told from one.
         if sealed.tables == 0 || !planted(Bug::SaveAheadOfLog) {
-            durable(|done| self.log.append(Vec::new(), done)).await?;
+            let synced = durable(|done| self.log.append(Vec::new(), done)).await;
+            synced.map_err(|error| self.vitals.disk_failed(error))?;
         }
         let meta = match planted(Bug::SnapshotWithoutLastEntry) {
             true => self.state.capture()?.meta(),
@@ -354,7 +382,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let built = match built.and_then(|built| built) {
             Ok(Err(None)) => return nothing(),
             Ok(Err(Some(error))) => {
-                self.state.fail(error.to_string());
+                self.state.fail(Explained::of_io(&error));
                 return Err(error);
             }
             Ok(Ok(file)) => Ok(file),
@@ -413,12 +441,11 @@ impl<R: Runtime> RaftStateMachine<Types<R>> for StateMachineStore<R> {
                 continue;
             }
             self.make_room().await?;
-            let began = R::Instant::now();
-            let applied = self.state.apply(id, entry.payload, |applier| {
+            let applied = self.state.apply(id, entry.payload, |applier, took| {
                 let hashed = self.hashes.due(id.index).then(|| applier.capture());
-                (applier.take_repeated(), hashed, take_changed())
+                (applier.take_repeated(), hashed, take_changed(), took)
             })?;
-            let (outcomes, (repeated, hashed, held)) = match applied {
+            let (outcomes, (repeated, hashed, held, took)) = match applied {
                 Ok(applied) => applied,
                 Err(unread) => {
                     self.borrow(id, unread).await?;
@@ -440,9 +467,9 @@ impl<R: Runtime> RaftStateMachine<Types<R>> for StateMachineStore<R> {
                 None => outcomes,
             };
             if let Some(batch) = batch {
-                let took = R::Instant::now() - began;
-                if took >= slow::SLOW {
-                    slow::applied(&self.warnings, &batch, took);
+                slow::applied(&self.warnings, &batch, took);
+                if !repeated.is_empty() {
+                    self.vitals.resent(resent(id, &batch, &repeated));
                 }
                 self.pace.applied(id.index, batch.bytes().len(), held, self.vitals.now_us());
                 let time = self.state.time().unwrap_or_default();
@@ -489,7 +516,7 @@ impl<R: Runtime> RaftStateMachine<Types<R>> for StateMachineStore<R> {
             }
             io::Result::Ok((file, next))
         });
-        let (file, next) = read.await??;
+        let (file, next) = read.await?.map_err(|error| self.vitals.disk_failed(error))?;
         tracing::info!(last = ?file.meta.last, bytes = file.bytes, "snapshot installed");
         if let Some(next) = next {
             self.put(&file, next, 0)?;
@@ -503,6 +530,15 @@ impl<R: Runtime> RaftStateMachine<Types<R>> for StateMachineStore<R> {
     ) -> Result<Option<SnapshotOf<Types<R>, SnapshotFile>>, io::Error> {
         self.current().map(to_snapshot::<R>).transpose()
     }
+}
+
+/// How many of the commands at these positions the library sent again. A caller may repeat one with a key, as it should.
+fn resent(id: LogId, batch: &Batch, repeated: &[u64]) -> u64 {
+    let is_resent = |(nth, proposal): &(usize, Proposal)| {
+        matches!(proposal.origin(), Origin::Session { .. })
+            && repeated.binary_search(&position(id.index, *nth)).is_ok()
+    };
+    batch.proposals().enumerate().filter(is_resent).count() as u64
 }
 
 /// Answers what openraft proposed here and another member has applied. Its outcome is not known here, and whoever asks again gets it.

@@ -16,6 +16,7 @@ use crate::{
     codec,
     command::{batch::PROPOSALS_MAX, proposal::RequestId},
     error::Error,
+    facts::Fact,
     plant::{Bug, planted},
     runtime::Runtime,
     serve::rpc::{self, Question},
@@ -44,7 +45,9 @@ impl<R: Runtime> Strong<R> {
             match self.changes_of_others(&members, request, from, deadline()).await {
                 Ok(Some(told)) => return Ok(told),
                 Ok(None) => until = None,
-                Err(silent) if silent.is_empty() => return Err(Error::Refused(gap)),
+                Err(silent) if silent.is_empty() => {
+                    return Err(Error::refused(Fact::NoLongerKept, gap));
+                }
                 Err(_) if self.pause(patience).await => {}
                 Err(silent) => {
                     return Err(given_up(&gap, &silent, members.nodes().count()));

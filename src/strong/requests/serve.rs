@@ -28,6 +28,7 @@ use crate::{
         proposal::{Proposal, RequestId},
     },
     error::Error,
+    facts::{Explained, Fact},
     mode::Mode,
     plant::{Bug, planted},
     runtime::Runtime,
@@ -74,6 +75,11 @@ impl<R: Runtime> Service for Server<R> {
     }
 
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
+        let admitted = self.admit_explained(caller);
+        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
+    }
+
+    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), Explained>> {
         let strong = self.0.clone();
         Box::pin(async move { strong.admit(caller).await })
     }
@@ -219,21 +225,24 @@ impl<R: Runtime> Strong<R> {
         match kind {
             Kind::Append => rpc::reply(0, &self.append(body, held).await),
             Kind::Vote => {
-                let voted = async { raft.vote(decode(body)?).await.map_err(stopped) };
+                let voted =
+                    async { raft.vote(decode(body)?).await.map_err(|e| self.last_word(&e)) };
                 rpc::reply(0, &voted.await)
             }
             Kind::PreVote => {
                 let voted = async {
                     let request: VoteRequest<Types<R>> = decode(body)?;
-                    let mut voted = raft.pre_vote(request.clone()).await.map_err(stopped)?;
+                    let mut voted =
+                        raft.pre_vote(request.clone()).await.map_err(|e| self.last_word(&e))?;
                     voted.vote_granted = voted.vote_granted && self.campaign.gives_way_to(&request);
                     Ok::<_, Error>(voted)
                 };
                 rpc::reply(0, &voted.await)
             }
             Kind::Transfer => {
-                let taken =
-                    async { raft.handle_transfer_leader(decode(body)?).await.map_err(stopped) };
+                let taken = async {
+                    raft.handle_transfer_leader(decode(body)?).await.map_err(|e| self.last_word(&e))
+                };
                 rpc::reply(0, &taken.await)
             }
             _ => {
@@ -247,7 +256,7 @@ impl<R: Runtime> Strong<R> {
     fn is_own(&self, cluster: u64) -> Result<(), Error> {
         match self.belonging.cluster() {
             own if own == cluster || own == 0 || cluster == 0 => Ok(()),
-            _ => Err(Error::Refused("this node belongs to another cluster".into())),
+            _ => Err(Error::refused(Fact::OtherCluster, "this node belongs to another cluster")),
         }
     }
 
@@ -258,9 +267,14 @@ impl<R: Runtime> Strong<R> {
     ) -> Result<AppendEntriesResponse<Types<R>>, Error> {
         let request: AppendEntriesRequest<Types<R>> = decode(body)?;
         let held = request.prev_log_id.as_ref().filter(|_| held).map(from_raft::<R>);
-        let reply = self.raft.append_entries(request).await.map_err(stopped)?;
+        let committed = request.leader_commit.as_ref().map_or(0, |id| id.index);
+        let reply = self.raft.append_entries(request).await.map_err(|e| self.last_word(&e))?;
+        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+            self.vitals.catching_up.hears(committed);
+        }
         if let (AppendEntriesResponse::Conflict, Some(entry)) = (&reply, held) {
-            self.end(Lost { member: self.identity.node, entry }.to_string());
+            let lost = Lost { member: self.identity.node, entry };
+            self.end(Fact::EntriesLost.because(lost.to_string()));
         }
         Ok(reply)
     }
@@ -275,7 +289,7 @@ impl<R: Runtime> Strong<R> {
                 );
                 self.warnings.raise(Cause::NoRoom, text);
             }
-            Error::Refused(format!("snapshot: {error}"))
+            Error::of(Error::Refused, Explained::of_io(&error).after("snapshot: "))
         };
         match taken.map_err(refused)? {
             Err(next) => Ok(SnapshotReply::Next(next)),
@@ -301,14 +315,17 @@ impl<R: Runtime> Strong<R> {
         let (state, arriving) = (self.state.clone(), file.clone());
         let read = R::aside(move || state.arrive(&arriving)).await.and_then(|read| read);
         if let Err(error) = read {
+            // Whatever became of it, it is not wanted.
+            let _ = R::blocking(move || file.discard()).await;
+            if Fact::of_io(&error) != Fact::Unknown {
+                return Err(error);
+            }
             let text = format!(
                 "the snapshot that node {from} sends cannot be read, so this node stays behind until it runs the same release of the \
                  service: {error}"
             );
             self.warnings.raise(Cause::Unread, text);
-            // Whatever became of it, it is not wanted.
-            let _ = R::blocking(move || file.discard()).await;
-            return Err(error);
+            return Err(io::Error::other(Fact::Unreadable.because(error.to_string())));
         }
         let (Some(last), Some(log), false) =
             (file.meta.last, self.log.upgrade(), planted(Bug::CutBeforeKept))
@@ -360,7 +377,7 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
 
 /// What cannot be read is not carried out.
 pub(in crate::strong) fn refused(error: &CodecError) -> Error {
-    Error::Refused(error.to_string())
+    Error::refused(Fact::Invalid, error.to_string())
 }
 
 fn stopped(error: impl std::fmt::Display) -> Error {

@@ -27,6 +27,7 @@ use super::history::end_of;
 use crate::{
     command::proposal::RequestId,
     error::Error,
+    facts::Fact,
     plant::{Bug, planted},
     runtime::Runtime,
     serve::{
@@ -280,7 +281,7 @@ impl<R: Runtime> Strong<R> {
             if known > self.state.facts(reached)? {
                 let why =
                     format!("position {known} is beyond the log's end: it is of another cluster");
-                return Err(Error::Refused(why));
+                return Err(Error::refused(Fact::NoLongerKept, why));
             }
         }
         Ok(())

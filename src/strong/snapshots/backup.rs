@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{applier::Applier, proposal::request_id, version::ClusterVersion},
     error::{Error, StartError},
+    facts::Explained,
     machine::{Check, Erased},
     payload::place::Counted,
     plant::{Bug, planted},
@@ -169,7 +170,9 @@ pub(crate) async fn save<R: Runtime>(
     progress: Progress<'_>,
     piece: Fetch<'_>,
 ) -> Result<Backup, Error> {
-    let failed = |e: io::Error| Error::Refused(format!("the backup was not written: {e}"));
+    let failed = |e: io::Error| {
+        Error::of(Error::Refused, Explained::of_io(&e).after("the backup was not written: "))
+    };
     // First, for a wrong path is cheap to find out.
     let (to, mut written) = (path.to_owned(), 0);
     let writer = R::blocking(move || Writer::create(&to)).await.and_then(|created| created);

@@ -12,8 +12,10 @@
 //!
 //! Does not: wait for ever. If nobody lends, the node stops, and says what is missing.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use futures_util::future::join_all;
 use openraft::Membership;
 
 use crate::{
@@ -22,7 +24,10 @@ use crate::{
     config::Config,
     error::Error,
     runtime::{Instant, Runtime},
-    serve::rpc::{self, Admin},
+    serve::{
+        rpc::{self, Admin, Probe},
+        versioned,
+    },
     status::Member,
     storage::{LogId, SnapshotFile, Snapshots},
     strong::{raft::network::peer, snapshots::backup::Piece},
@@ -39,11 +44,75 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// How a node asks the other members.
 pub(crate) struct Lenders {
     pub(crate) node: u64,
+    /// The release of this node's program.
+    pub(crate) release: u32,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) config: Arc<Config>,
 }
 
+/// Which release wrote an entry that this program cannot read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::strong) enum Writer {
+    /// This member runs a newer one than this node.
+    Newer { node: u64, release: u32, own: u32 },
+    /// This node runs a newer one than the cluster did at that entry.
+    Older,
+    /// The numbers of the releases do not tell.
+    Unknown,
+}
+
+impl Writer {
+    /// `agreed` is the cluster's release at the entry. `others` are the releases of the members that answer.
+    fn of(own: u32, agreed: u32, others: impl Iterator<Item = (u64, u32)>) -> Self {
+        match others.max_by_key(|(_, release)| *release) {
+            Some((node, release)) if release > own => Self::Newer { node, release, own },
+            _ if own > agreed => Self::Older,
+            _ => Self::Unknown,
+        }
+    }
+
+    /// What the operator can do if the node stops.
+    pub(in crate::strong) fn advice(self) -> &'static str {
+        match self {
+            Self::Newer { .. } => "upgrade this node",
+            Self::Older => "start a member that still knows it, or run a release that does",
+            Self::Unknown => "start this node with a program that knows it, such as the leader's",
+        }
+    }
+}
+
+impl fmt::Display for Writer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Newer { node, release, own } => write!(
+                f,
+                "A newer release may have written it: node {node} runs release {release} of the service, this node release {own}"
+            ),
+            Self::Older => f.write_str("An older release wrote it"),
+            Self::Unknown => f.write_str(
+                "Another program wrote it, perhaps a newer one that did not raise `RELEASE`",
+            ),
+        }
+    }
+}
+
 impl Lenders {
+    /// Asks the members for their releases.
+    pub(in crate::strong) async fn writer(
+        &self,
+        members: &Membership<u64, Member>,
+        agreed: u32,
+    ) -> Writer {
+        let others = members.nodes().filter(|(node, _)| **node != self.node);
+        let asked = others.map(async |(node, member)| {
+            let probe = Message { kind: Kind::Probe, request: versioned::ASK, body: Bytes::new() };
+            let (to, patience) = (peer(*node, member), self.config.election_timeout.start);
+            let reply = self.transport.call(&to, Lane::Control, probe, patience).await.ok()?;
+            Some((*node, versioned::read_reply::<Probe>(&reply).ok()?.release?))
+        });
+        Writer::of(self.release, agreed, join_all(asked).await.into_iter().flatten())
+    }
+
     /// A snapshot of a member that has applied this entry.
     ///
     /// # Errors
@@ -110,5 +179,21 @@ impl Lenders {
             }
             receiving = Some(received);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An old node met a command of the upgraded leader, and said that an older release had written it.
+    #[test]
+    fn the_releases_say_who_wrote_an_entry() {
+        let writer =
+            |own, agreed, others: &[(u64, u32)]| Writer::of(own, agreed, others.iter().copied());
+        assert_eq!(writer(1, 1, &[(2, 1), (3, 2)]), Writer::Newer { node: 3, release: 2, own: 1 });
+        assert_eq!(writer(2, 1, &[(2, 1), (3, 2)]), Writer::Older);
+        assert_eq!(writer(2, 1, &[]), Writer::Older);
+        assert_eq!(writer(1, 1, &[(2, 1), (3, 1)]), Writer::Unknown);
     }
 }

@@ -27,6 +27,7 @@ use openraft::{Membership, alias::StoredMembershipOf};
 use super::backup::after_all;
 use crate::{
     error::{Error, StartError},
+    facts::Fact,
     plant::{Bug, planted},
     runtime::{Instant, Runtime},
     serve::{rpc::Probe, versioned},
@@ -41,7 +42,7 @@ use crate::{
             types::{to_entry, to_raft},
         },
     },
-    transport::{Kind, Lane, Message, Peer, Transport, silence::Silence},
+    transport::{Kind, Lane, Message, Peer, Transport},
 };
 
 /// How long one of the lost has to answer, and how often it is asked: who is slow is not lost.
@@ -158,24 +159,25 @@ pub(crate) async fn number_anew<R: Runtime>(
 /// Asks a member that is called lost whether it is.
 async fn look_for<R: Runtime>(transport: &dyn Transport, node: u64, addr: &str) -> Found {
     let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
-    let mut silence = Silence::Unknown;
+    let mut fact = Fact::Unknown;
     for _ in 0..TRIES {
         let next = R::Instant::now() + PATIENCE;
         let probe = Message { kind: Kind::Probe, request: versioned::ASK, body: Bytes::new() };
-        match transport.call(&peer, Lane::Control, probe, PATIENCE).await {
+        match transport.call_explained(0, &peer, Lane::Control, probe, PATIENCE).await {
             Ok(reply) => match versioned::read_reply::<Probe>(&reply) {
                 Ok(Probe { disk, .. }) => return Found::Answers { disk },
-                Err(_) => return Found::Silent(Silence::Refused),
+                Err(_) => return Found::Silent(Fact::Refused),
             },
-            Err(error) => silence = Silence::of(&error),
+            Err(error) => fact = error.fact,
         }
-        if silence != Silence::Unknown {
+        // A name server may have failed for a moment.
+        if !matches!(fact, Fact::Unknown | Fact::NameNotFound) {
             break;
         }
         // After a failure, a connection is refused for a moment without another try.
         R::sleep_until(next).await;
     }
-    Found::Silent(silence)
+    Found::Silent(fact)
 }
 
 /// Whether a log that ended at `ends` belongs to a survivor that has gone on.

@@ -41,6 +41,7 @@ use super::{
 };
 use crate::{
     codec,
+    facts::Explained,
     storage::{Disk, RandomAccessFile, Saved, SnapshotMeta},
 };
 
@@ -63,7 +64,7 @@ pub(crate) struct Store {
     /// The tables in it, and what changed each last.
     known: Mutex<BTreeMap<u64, Seal>>,
     /// Why nothing can be read any more.
-    fault: OnceLock<String>,
+    fault: OnceLock<Explained>,
     /// Whether a save is to be given up: the node ends.
     ends: Arc<AtomicBool>,
     file: File,
@@ -144,7 +145,7 @@ impl Store {
     }
 
     /// Why nothing can be read any more.
-    pub(super) fn fault(&self) -> Option<String> {
+    pub(super) fn fault(&self) -> Option<Explained> {
         self.fault.get().cloned()
     }
 

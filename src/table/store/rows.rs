@@ -9,11 +9,17 @@
 //!
 //! Does not: change anything.
 
-use std::{io, ops::Bound, sync::Arc};
+use std::{
+    io,
+    ops::Bound,
+    panic::{self, AssertUnwindSafe},
+    sync::Arc,
+};
 
 use redb::{OwnedAccessGuard, OwnedRange, ReadOnlyTable, ReadableTableMetadata};
 
 use super::{Bytes, Store};
+use crate::facts::Explained;
 
 /// A value with its checksum.
 pub(in crate::table) fn row(key: &[u8], value: &[u8]) -> Vec<u8> {
@@ -40,32 +46,46 @@ pub(crate) struct Rows {
 
 /// Says why nothing can be read any more.
 fn broken(store: &Store, error: &io::Error) -> ! {
-    let reason = format!("its tables cannot be read: {error}");
+    let reason = Explained::of_io(error).after("its tables cannot be read: ");
     // The first reason stands.
     let _ = store.fault.set(reason.clone());
     panic!("{reason}")
 }
 
+/// Reads from the file. `redb` trusts its pages, and panics at one that is damaged.
+fn read<T, E: Into<redb::Error>>(store: &Store, read: impl FnOnce() -> Result<T, E>) -> T {
+    match panic::catch_unwind(AssertUnwindSafe(read)) {
+        Ok(read) => read.unwrap_or_else(|error| broken(store, &store.failed(error))),
+        Err(_panic) => damaged(store, "a page is not as it was written"),
+    }
+}
+
+fn damaged(store: &Store, reason: &str) -> ! {
+    broken(store, &store.file.damage(format!("{reason}; replace this member")).into())
+}
+
 impl Rows {
     pub(in crate::table) fn len(&self) -> u64 {
-        self.table.len().unwrap_or_else(|e| broken(&self.store, &self.store.failed(e)))
+        read(&self.store, || self.table.len())
     }
 
     /// The value under a key, whose checksum was verified.
     pub(in crate::table) fn get(&self, key: &[u8]) -> Option<StoredRow> {
-        let found = self
-            .table
-            .get_owned(key)
-            .unwrap_or_else(|e| broken(&self.store, &self.store.failed(e)));
+        let found =
+            read(&self.store, || self.table.get_owned(key).map(|row| row.inspect(within_its_page)));
         found.map(|row| StoredRow::of(key.into(), row, &self.store))
     }
 
     pub(in crate::table) fn range(&self, from: &Bound<Vec<u8>>, to: &Bound<Vec<u8>>) -> StoredRows {
         let bounds = (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
-        let range = self.table.range_owned(bounds);
-        let range = range.unwrap_or_else(|e| broken(&self.store, &self.store.failed(e)));
+        let range = read(&self.store, || self.table.range_owned(bounds));
         StoredRows { range, store: self.store.clone() }
     }
+}
+
+/// Panics if the page says that these bytes lie outside it.
+fn within_its_page(bytes: &OwnedAccessGuard<Bytes>) {
+    let _ = bytes.value();
 }
 
 /// A row on disk.
@@ -81,8 +101,7 @@ impl StoredRow {
             .split_first_chunk()
             .is_some_and(|(crc, value)| u32::from_le_bytes(*crc) == checksum(&key, value));
         if !is_whole {
-            let reason = "the checksum of a row does not match; replace this member";
-            broken(store, &store.file.damage(reason.into()).into());
+            damaged(store, "the checksum of a row does not match");
         }
         Self { key, row }
     }
@@ -110,8 +129,15 @@ pub(in crate::table) struct StoredRows {
 type Next = Option<Result<(OwnedAccessGuard<Bytes>, OwnedAccessGuard<Bytes>), redb::StorageError>>;
 
 impl StoredRows {
-    fn found(&self, next: Next) -> Option<StoredRow> {
-        let (key, row) = next?.unwrap_or_else(|e| broken(&self.store, &self.store.failed(e)));
+    fn step(
+        &mut self,
+        step: impl FnOnce(&mut OwnedRange<Bytes, Bytes>) -> Next,
+    ) -> Option<StoredRow> {
+        let (key, row) = read(&self.store, || {
+            let next = step(&mut self.range).transpose()?;
+            next.iter().flat_map(|(key, row)| [key, row]).for_each(within_its_page);
+            Ok::<_, redb::StorageError>(next)
+        })?;
         Some(StoredRow::of(key.value().into(), row, &self.store))
     }
 }
@@ -120,14 +146,12 @@ impl Iterator for StoredRows {
     type Item = StoredRow;
 
     fn next(&mut self) -> Option<StoredRow> {
-        let next = self.range.next();
-        self.found(next)
+        self.step(Iterator::next)
     }
 }
 
 impl DoubleEndedIterator for StoredRows {
     fn next_back(&mut self) -> Option<StoredRow> {
-        let next = self.range.next_back();
-        self.found(next)
+        self.step(DoubleEndedIterator::next_back)
     }
 }

@@ -29,9 +29,10 @@ use tokio::sync::{Notify, oneshot};
 use super::stream::BATCH_BYTES;
 use crate::{
     command::ascending::Ascending,
+    facts::{Explained, Fact},
     runtime::{AsyncRuntime, Instant as _, TokioRuntime},
     transport::{
-        Message, OTHER_CLUSTER, may_be_one,
+        Message, may_be_one,
         wire::{self, Frame},
     },
 };
@@ -58,8 +59,7 @@ pub(super) struct Fault {
     pub(super) sent: bool,
     /// The name in metrics.
     pub(super) kind: &'static str,
-    /// For people.
-    pub(super) reason: String,
+    pub(super) reason: Explained,
 }
 
 #[derive(Debug, Default)]
@@ -82,7 +82,7 @@ struct Open {
     /// No call ends before this; without it, there is none.
     soonest: Option<Instant>,
     /// Why nothing can be sent for now.
-    down: Option<String>,
+    down: Option<Explained>,
     /// The link has ended; a new one may take its place.
     retired: bool,
     /// Since when the other side owes an answer to anything and has not sent a byte.
@@ -117,12 +117,24 @@ pub(super) enum NotQueued {
 }
 
 impl Fault {
+    /// The cause is on this side.
     pub(super) fn not_sent(kind: &'static str, reason: impl Into<String>) -> Self {
-        Self { sent: false, kind, reason: reason.into() }
+        Self { sent: false, kind, reason: Fact::Unknown.because(reason) }
     }
 
     pub(super) fn lost(kind: &'static str, reason: impl Into<String>) -> Self {
-        Self { sent: true, kind, reason: reason.into() }
+        Self { sent: true, ..Self::not_sent(kind, reason) }
+    }
+
+    fn unreachable(reason: Explained) -> Self {
+        Self { sent: false, kind: "unreachable", reason }
+    }
+
+    /// The call is for another cluster than the node's.
+    fn misled() -> Self {
+        Self::unreachable(
+            Fact::OtherCluster.because("it belongs to another cluster of the same name"),
+        )
     }
 }
 
@@ -144,10 +156,10 @@ impl Calls {
             return Err(NotQueued::Retired(message));
         }
         if let Some(reason) = &open.down {
-            return Err(NotQueued::Fault(Fault::not_sent("unreachable", reason)));
+            return Err(NotQueued::Fault(Fault::unreachable(reason.clone())));
         }
         if !may_be_one(open.cluster, cluster) {
-            return Err(NotQueued::Fault(Fault::not_sent("unreachable", OTHER_CLUSTER)));
+            return Err(NotQueued::Fault(Fault::misled()));
         }
         let bytes = open.queued_bytes + message.body.len();
         if open.queued.len() >= QUEUED_MAX || bytes > QUEUED_BYTES_MAX {
@@ -230,7 +242,7 @@ impl Calls {
         open.queued_bytes -= misled.iter().map(|call| call.message.body.len()).sum::<usize>();
         drop(open);
         for call in misled {
-            drop(call.answer.send(Err(Fault::not_sent("unreachable", OTHER_CLUSTER))));
+            drop(call.answer.send(Err(Fault::misled())));
         }
     }
 
@@ -264,13 +276,13 @@ impl Calls {
     }
 
     /// Nothing can be sent: what is queued fails, and so do new calls until [`Calls::up`].
-    pub(super) fn down(&self, reason: &str) {
+    pub(super) fn down(&self, reason: &Explained) {
         let mut open = self.lock();
-        open.down = Some(reason.to_owned());
+        open.down = Some(reason.clone());
         let queued = open.take_queued();
         drop(open);
         for call in queued.into_things() {
-            drop(call.answer.send(Err(Fault::not_sent("unreachable", reason))));
+            drop(call.answer.send(Err(Fault::unreachable(reason.clone()))));
         }
     }
 
@@ -327,7 +339,7 @@ impl Calls {
         for id in overdue {
             if let Some((answer, sent)) = self.give_up(id, SILENCE_MIN) {
                 let reason = if sent { "timed out" } else { "could not be sent in time" };
-                let fault = Fault { sent, kind: "timeout", reason: reason.into() };
+                let fault = Fault { sent, ..Fault::not_sent("timeout", reason) };
                 drop(answer.send(Err(fault)));
             }
         }

@@ -1,8 +1,9 @@
 //! The first two frames of a connection: who calls, whom, and is it the right one?
 //!
 //! Owns both sides. The caller sends `Hello` and waits for `Welcome`; the node that was called checks
-//! every id in the `Hello` against its own and answers `Welcome`, or `Refused` with a reason made
-//! for people. Addresses are reused and disks are replaced, so an address alone proves nothing.
+//! every id in the `Hello` against its own and answers `Welcome`, or `Refused`. A refusal has the
+//! number of its [`Fact`] in `request`, and a sentence for people as its body.
+//! Addresses are reused and disks are replaced, so an address alone proves nothing.
 //!
 //! Invariants
 //! - No request is sent before a `Welcome` with the ids that were meant has arrived.
@@ -26,9 +27,13 @@ use tokio::{
 use super::stream::{self, Ended, FrameReader};
 use crate::{
     codec,
+    facts::{
+        Explained, Fact,
+        words::{self, DATA_LOST, FULL, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE, SHUT_OUT},
+    },
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{
-        Caller, FULL, Kind, Lane, Message, Passport, Peer, SHUT_OUT, Service,
+        Caller, Kind, Lane, Message, Passport, Peer, Service,
         audit::printable,
         encryption::{Members, Proven, member_name},
         wire::{self, Frame, Hello, Welcome},
@@ -61,8 +66,10 @@ pub(super) enum Rejected {
     Unproven(String),
     /// It meant somebody else, and was told so.
     Refused(String),
-    /// There are too many connections.
-    Full,
+    /// There are too many connections of members, or else of clients.
+    Full { member: bool },
+    /// It did not say who it is, and other callers needed its place.
+    PushedOut,
 }
 
 /// A caller that was let in.
@@ -82,51 +89,66 @@ pub(super) struct Places {
     pub(super) members: Arc<Semaphore>,
 }
 
-/// The caller's side. Says which cluster the other side belongs to, or 0. `Err` is the reason, for people.
+/// The caller's side. Says which cluster the other side belongs to, or 0.
 pub(super) async fn call<R, W>(
     reader: &mut FrameReader<R>,
     writer: &mut W,
     hello: &Hello,
     shown: Passport,
     (to, proven): (&Peer, &Proven),
-    words: &(dyn Fn(&Ended) -> String + Sync),
-) -> Result<u64, String>
+    explain: &(dyn Fn(&Ended) -> Explained + Sync),
+) -> Result<u64, Explained>
 where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
 {
     let exchange = async {
-        send(writer, Kind::Hello, tagged(hello), Some(shown)).await?;
+        send(writer, Kind::Hello, tagged(hello), shown.to_request()).await?;
         reader.next().await
     };
     let answer = match TokioRuntime::timeout(WELCOME_WAIT, exchange).await {
         Ok(Ok(frame)) => frame.message,
-        Ok(Err(ended)) => return Err(format!("handshake: {}", words(&ended))),
-        Err(_) => return Err(format!("no answer to the handshake within {WELCOME_WAIT:?}")),
+        Ok(Err(ended)) => return Err(explain(&ended).after("handshake: ")),
+        Err(_) => {
+            let text = format!("no answer to the handshake within {WELCOME_WAIT:?}");
+            return Err(Fact::Unknown.because(text));
+        }
     };
     if answer.kind == Kind::Refused {
-        return Err(format!("refused: {}", printable(&String::from_utf8_lossy(&answer.body))));
+        return Err(read_refusal(&answer).after("refused: "));
     }
     if answer.kind != Kind::Welcome {
-        return Err(format!("handshake: answered with {:?}", answer.kind));
+        return Err(Fact::Refused.because(format!("handshake: answered with {:?}", answer.kind)));
     }
-    let found: Welcome =
-        codec::decode_tagged(&answer.body).map_err(|e| format!("handshake: {e}"))?;
+    let found = codec::decode_tagged::<Welcome>(&answer.body);
+    let found = found.map_err(|e| Fact::Refused.because(format!("handshake: {e}")))?;
     let identity = Identity { cluster: hello.cluster.clone(), node: found.node, disk: found.disk };
     if let Some(reason) = mismatch(&identity, hello) {
-        return Err(format!("{to} answered, but {reason}"));
+        return Err(reason.after(format!("{to} answered, but ")));
     }
     let cluster = Some(&*hello.cluster).filter(|cluster| *cluster != ANY_CLUSTER);
     if !proven.is(cluster, found.node) {
         let name = member_name(cluster.unwrap_or("CLUSTER"), found.node);
-        return Err(format!(
+        return Err(Fact::CertificateName.because(format!(
             "{to} answered as node {}, but its certificate lacks the name {name}",
             found.node
-        ));
+        )));
     }
     let theirs = Passport::from_request(answer.request);
-    theirs.fits(shown).map_err(|reason| format!("node {} {reason}", found.node))?;
+    theirs.check(shown).map_err(|reason| reason.after(format!("node {} ", found.node)))?;
     Ok(theirs.cluster)
+}
+
+/// What a `Refused` says.
+fn read_refusal(refusal: &Message) -> Explained {
+    let text = printable(&String::from_utf8_lossy(&refusal.body));
+    let fact = match refusal.request {
+        0 => words::of_refusal(&text),
+        number => {
+            Fact::numbered(number).filter(|fact| *fact != Fact::Unknown).unwrap_or(Fact::Refused)
+        }
+    };
+    fact.because(text)
 }
 
 /// The called node's side: who calls, on which lane, and one of the `places` for connections.
@@ -144,7 +166,16 @@ where
 {
     let first = TokioRuntime::timeout(HELLO_WAIT, reader.next()).await;
     let frame = match first {
-        Ok(frame) => frame.map_err(Rejected::Garbage)?,
+        Ok(Ok(frame)) => frame,
+        Ok(Err(ended)) => {
+            let reason = ended.explained(None);
+            if reason.fact == Fact::OneSidedTls {
+                // The caller cannot read this, and so knows that this node has no TLS. A closed connection would tell it nothing.
+                refuse(writer, &reason).await;
+                return Err(Rejected::Refused(reason.text));
+            }
+            return Err(Rejected::Garbage(ended));
+        }
         Err(_) => return Err(Rejected::Garbage(Ended::Because("no hello in time"))),
     };
     if frame.message.kind != Kind::Hello {
@@ -154,16 +185,16 @@ where
         Ok((from, lane)) => {
             let places = if from.is_some() { &places.members } else { &places.clients };
             let Ok(place) = Arc::clone(places).try_acquire_owned() else {
-                refuse(writer, &format!("node {} {FULL}", identity.node)).await;
-                return Err(Rejected::Full);
+                refuse(writer, &Fact::Full.because(format!("node {} {FULL}", identity.node))).await;
+                return Err(Rejected::Full { member: from.is_some() });
             };
             let welcome = tagged(&Welcome { node: identity.node, disk: identity.disk });
-            let sent = send(writer, Kind::Welcome, welcome, Some(service.passport())).await;
+            let sent = send(writer, Kind::Welcome, welcome, service.passport().to_request()).await;
             sent.map(|()| Known { from, lane, place }).map_err(Rejected::Garbage)
         }
         Err(refusal) => {
             refuse(writer, &refusal).await;
-            Err(Rejected::Refused(refusal))
+            Err(Rejected::Refused(refusal.text))
         }
     }
 }
@@ -174,10 +205,11 @@ async fn judge(
     identity: &Identity,
     service: &dyn Service,
     proven: &Proven,
-) -> Result<(Option<u64>, Lane), String> {
+) -> Result<(Option<u64>, Lane), Explained> {
     let passport = Passport::from_request(hello.request);
-    let hello: Hello =
-        codec::decode_tagged(&hello.body).map_err(|e| format!("the hello is not readable: {e}"))?;
+    let hello = codec::decode_tagged::<Hello>(&hello.body);
+    let hello =
+        hello.map_err(|e| Fact::Refused.because(format!("the hello is not readable: {e}")))?;
     let caller = Caller {
         node: hello.from,
         passport,
@@ -192,61 +224,63 @@ async fn judge(
         return Err(reason);
     }
     let lane = Lane::from_byte(hello.lane);
-    let lane = lane.ok_or_else(|| format!("there is no lane {}", hello.lane))?;
+    let lane =
+        lane.ok_or_else(|| Fact::Refused.because(format!("there is no lane {}", hello.lane)))?;
     match hello.from {
         Some(node) if !proven.is(Some(&identity.cluster), node) => {
-            return Err(format!(
+            return Err(Fact::CertificateName.because(format!(
                 "the caller is not node {node}, as it says: it has a client's credential, or its certificate lacks the \
                  name {}",
                 member_name(&identity.cluster, node)
-            ));
+            )));
         }
         None if matches!(&proven.members, Members::Named(names) if names.is_empty()) => {
             return Err(
-                "the caller's certificate has no DNS name, so nobody knows who it is".into()
+                Fact::CertificateName.because(format!("{NO_DNS_NAME}, so nobody knows who it is"))
             );
         }
         None if proven.rights.is_none() => {
             let name = proven.name.as_deref().unwrap_or("without a name");
-            return Err(format!("the client {name} {SHUT_OUT}"));
+            return Err(Fact::ShutOut.because(format!("the client {name} {SHUT_OUT}")));
         }
         None if lane != Lane::Client && !matches!(proven.members, Members::All) => {
-            return Err("clients have one lane".to_owned());
+            return Err(Fact::Refused.because("clients have one lane"));
         }
         _ => {}
     }
-    let admitted = service.admit(caller).await;
-    admitted.map_err(|reason| format!("node {} {reason}", identity.node))?;
+    let admitted = service.admit_explained(caller).await;
+    admitted.map_err(|reason| reason.after(format!("node {} ", identity.node)))?;
     Ok((hello.from, lane))
 }
 
 /// Tells the other side why it is not let in, if it still listens.
-pub(super) async fn refuse<W: AsyncWrite + Unpin + Send>(writer: &mut W, reason: &str) {
-    let body = Bytes::copy_from_slice(reason.as_bytes());
-    if let Err(ended) = send(writer, Kind::Refused, body, None).await {
+async fn refuse<W: AsyncWrite + Unpin + Send>(writer: &mut W, reason: &Explained) {
+    let body = Bytes::copy_from_slice(reason.text.as_bytes());
+    if let Err(ended) = send(writer, Kind::Refused, body, reason.fact.number()).await {
         tracing::debug!(%ended, "a refusal could not be delivered");
     }
 }
 
 /// Why `hello` is not meant for the node `found`; `None` if it is.
-fn mismatch(found: &Identity, hello: &Hello) -> Option<String> {
+fn mismatch(found: &Identity, hello: &Hello) -> Option<Explained> {
     let Identity { cluster, node, disk } = found;
     let any = hello.cluster == ANY_CLUSTER && hello.from.is_none();
     if *cluster != hello.cluster && !any {
-        return Some(format!("this is cluster {cluster:?}, not {:?}", hello.cluster));
+        let text = format!("{OTHER_CLUSTER_NAME}{cluster:?}, not {:?}", hello.cluster);
+        return Some(Fact::OtherClusterName.because(text));
     }
     if let Some(meant) = hello.node
         && meant != *node
     {
-        return Some(format!("this is node {node}, not node {meant}"));
+        return Some(Fact::OtherNode.because(format!("{OTHER_NODE}{node}, not node {meant}")));
     }
     if let Some(meant) = hello.disk
         && meant != *disk
     {
-        return Some(format!(
-            "node {node} has another disk than the membership says: its data was lost; replace it \
+        return Some(Fact::OtherDisk.because(format!(
+            "node {node} has another disk than the membership says: {DATA_LOST}; replace it \
              under a new id (disk {disk:016x}, the membership says {meant:016x})"
-        ));
+        )));
     }
     None
 }
@@ -255,19 +289,29 @@ fn tagged<T: Serialize>(value: &T) -> Bytes {
     codec::encode_tagged(value).into()
 }
 
-async fn send<W>(
-    writer: &mut W,
-    kind: Kind,
-    body: Bytes,
-    shown: Option<Passport>,
-) -> Result<(), Ended>
+async fn send<W>(writer: &mut W, kind: Kind, body: Bytes, request: u128) -> Result<(), Ended>
 where
     W: AsyncWrite + Unpin + Send,
 {
-    let request = shown.map_or(0, Passport::to_request);
     let message = Message { request, ..wire::bare(kind, body) };
     let frame = Frame { call: 0, remaining: Duration::ZERO, message };
     let mut batch = Vec::new();
     wire::write_frame(&frame, &mut batch);
     stream::write_batch(writer, &mut batch).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_of_an_older_build_is_read_by_its_words_and_one_of_a_newer_build_is_a_refusal() {
+        let fact = |request| {
+            let body = Bytes::from_static(b"node 2 has too many connections");
+            read_refusal(&Message { kind: Kind::Refused, request, body }).fact
+        };
+        assert_eq!(fact(0), Fact::Full);
+        assert_eq!(fact(Fact::Removed.number()), Fact::Removed);
+        assert_eq!(fact(9_999), Fact::Refused);
+    }
 }

@@ -14,7 +14,7 @@
 //! Does not: send a request twice, or decide whom to call.
 
 use std::{
-    fmt,
+    fmt, io,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
@@ -33,6 +33,7 @@ use super::{
     stream::{self, Ended, FrameReader},
 };
 use crate::{
+    facts::{Explained, Fact},
     metric,
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
     transport::{
@@ -161,13 +162,13 @@ async fn connect_again(target: &Target, calls: &Calls, retire: impl Fn() -> bool
                     tracing::debug!(%target, reason, "connection lost");
                     continue;
                 }
-                reason
+                Fact::Unknown.because(reason)
             }
             Err(reason) => reason,
         };
-        if reason != known {
-            tracing::warn!(%target, reason, "no connection");
-            known.clone_from(&reason);
+        if reason.text != known {
+            tracing::warn!(%target, reason = reason.text, "no connection");
+            known.clone_from(&reason.text);
         }
         calls.down(&reason);
         failures += 1;
@@ -194,7 +195,7 @@ async fn dial(
         Over,
         u64,
     ),
-    String,
+    Explained,
 > {
     let Met { halves: Halves { read, write: mut writer }, proven, over } = connect(target).await?;
     let mut reader = FrameReader::new(read, HELLO_BYTES_MAX);
@@ -205,20 +206,21 @@ async fn dial(
         disk: target.to.disk,
         lane: target.lane.byte(),
     };
-    let words = |ended: &Ended| ended.in_words(target.encryption.as_deref());
+    let explain = |ended: &Ended| ended.explained(target.encryption.as_deref());
     let (shown, called) = (target.passport(), (&target.to, &proven));
-    let cluster = handshake::call(&mut reader, &mut writer, &hello, shown, called, &words).await?;
+    let cluster =
+        handshake::call(&mut reader, &mut writer, &hello, shown, called, &explain).await?;
     reader.limit = FRAME_BYTES_MAX;
     Ok((reader, writer, over, cluster))
 }
 
-async fn connect(target: &Target) -> Result<Met, String> {
+async fn connect(target: &Target) -> Result<Met, Explained> {
     let stream = reach(target).await?;
     let Some(encryption) = &target.encryption else { return Ok(Met::plainly(stream)) };
     let connect = encryption.connect(stream, &target.to.addr);
     let connected = match TokioRuntime::timeout(CONNECT_WAIT, connect).await {
         Ok(connected) => connected,
-        Err(_) => Err(format!("no TLS handshake within {CONNECT_WAIT:?}")),
+        Err(_) => Err(Fact::Unknown.because(format!("no TLS handshake within {CONNECT_WAIT:?}"))),
     };
     match connected {
         Err(_) if encryption.takes_plain() => Ok(Met::plainly(reach(target).await?)),
@@ -226,15 +228,20 @@ async fn connect(target: &Target) -> Result<Met, String> {
     }
 }
 
-async fn reach(target: &Target) -> Result<TcpStream, String> {
-    let found = target.names.find(&target.dial).await?;
-    let connect = TokioRuntime::timeout(CONNECT_WAIT, TcpStream::connect(&found[..]));
-    let stream = match connect.await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(e)) => return Err(format!("cannot connect: {e}")),
-        Err(_) => return Err(format!("no connection within {CONNECT_WAIT:?}")),
+async fn reach(target: &Target) -> Result<TcpStream, Explained> {
+    let found = target.names.find(&target.dial).await;
+    let found = found.map_err(|text| Fact::NameNotFound.because(text))?;
+    let failed = |error: io::Error| {
+        let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+        let fact = if is_refused { Fact::NotListening } else { Fact::Unknown };
+        fact.because(format!("cannot connect: {error}"))
     };
-    socket::prepare(&stream).map_err(|e| format!("cannot connect: {e}"))?;
+    let connect = TokioRuntime::timeout(CONNECT_WAIT, TcpStream::connect(&found[..]));
+    let Ok(connected) = connect.await else {
+        return Err(Fact::Unknown.because(format!("no connection within {CONNECT_WAIT:?}")));
+    };
+    let stream = connected.map_err(failed)?;
+    socket::prepare(&stream).map_err(failed)?;
     Ok(stream)
 }
 

@@ -10,12 +10,14 @@
 //! Invariants, beside those of [`Transport`]
 //! - Connections, queues, requests being served and handshakes all have limits; what is over a limit
 //!   is refused or waits in the sender's socket. `strangers` has those of callers that have not said who they are.
+//!   `crowd` warns while callers are turned away.
 //! - Whatever arrives on the port, the worst it does is to close its own connection.
 //! - Once [`Transport::closed`] returns, no task and no socket is left and the port is free.
 //!
 //! Does not: encrypt or authenticate. TLS does, if it is set up. If not, run it on a network you trust.
 
 mod calls;
+mod crowd;
 mod files;
 pub(crate) mod handshake;
 mod link;
@@ -40,6 +42,8 @@ use std::{
 };
 
 use calls::{Calls, Fault, NotQueued};
+use crowd::Crowd;
+use futures_util::TryFutureExt;
 use handshake::Identity;
 use link::{Link, Target};
 use names::Names;
@@ -48,12 +52,13 @@ use tasks::Tasks;
 use tokio::net::TcpListener;
 
 use super::{
-    BoxFuture, CallError, Lane, Message, Peer, Service, Transport,
+    BoxFuture, CallError, Lane, Message, Peer, Service, Transport, Unanswered,
     encryption::Encryption,
     wire::{FRAME_BYTES_MAX, HEADER_BYTES},
 };
 use crate::{
     error::StartError,
+    facts::{Explained, Fact},
     metric,
     runtime::{AsyncRuntime, Stopwatch, TokioRuntime},
     warnings::REMINDER,
@@ -94,6 +99,7 @@ pub struct TcpTransport {
     links: Arc<Links>,
     names: Arc<Names>,
     tasks: Arc<Tasks>,
+    crowd: Arc<Crowd>,
     /// Taken, but not served yet.
     bound: Mutex<Option<TcpListener>>,
     /// The node's own, which holds this transport.
@@ -127,6 +133,7 @@ impl TcpTransport {
             links: Arc::default(),
             names: Arc::default(),
             tasks: Arc::default(),
+            crowd: Arc::default(),
             bound: Mutex::default(),
             service: Arc::default(),
             local_addr: OnceLock::new(),
@@ -207,15 +214,14 @@ impl TcpTransport {
         lane: Lane,
         request: Message,
         timeout: Duration,
-    ) -> Result<Message, CallError> {
+    ) -> Result<Message, Unanswered> {
         let watch = Stopwatch::start();
         let rpc = request.kind.name();
         let reply = self.exchange(cluster, to, lane, request, timeout).await;
         metric::RPC_DURATION.record_for(&[("rpc", rpc)], watch.seconds());
         reply.map_err(|Fault { sent, kind, reason }| {
             metric::RPC_ERRORS.add_for(&[("kind", kind)], 1);
-            let to = to.to_string();
-            if sent { CallError::Lost { to, reason } } else { CallError::NotSent { to, reason } }
+            if sent { Unanswered::lost(to, reason.text) } else { Unanswered::not_sent(to, reason) }
         })
     }
 
@@ -276,9 +282,9 @@ impl TcpTransport {
             connections: own.connections_max,
             client_frame_bytes: own.client_frame_bytes_max.saturating_add(HEADER_BYTES),
         };
-        let server =
-            Arc::new(Server::new(identity, &limits, service, &self.tasks, self.encryption.clone()));
-        self.tasks.spawn(server.accept(listener));
+        let (crowd, encryption) = (self.crowd.clone(), self.encryption.clone());
+        let server = Server::new(identity, &limits, service, &self.tasks, crowd, encryption);
+        self.tasks.spawn(Arc::new(server).accept(listener));
         if let Some(encryption) = self.encryption.clone() {
             self.tasks.spawn(remind(encryption));
         }
@@ -310,7 +316,7 @@ impl Transport for TcpTransport {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
-        Box::pin(self.measured(0, to, lane, request, timeout))
+        self.call_within(0, to, lane, request, timeout)
     }
 
     fn call_within<'a>(
@@ -321,6 +327,17 @@ impl Transport for TcpTransport {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
+        Box::pin(self.measured(cluster, to, lane, request, timeout).map_err(|failed| failed.error))
+    }
+
+    fn call_explained<'a>(
+        &'a self,
+        cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, Unanswered>> {
         Box::pin(self.measured(cluster, to, lane, request, timeout))
     }
 
@@ -344,7 +361,13 @@ impl Transport for TcpTransport {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.encryption.iter().flat_map(|encryption| encryption.troubles()).collect()
+        self.warnings_explained().into_iter().map(|warning| warning.text).collect()
+    }
+
+    fn warnings_explained(&self) -> Vec<Explained> {
+        let of_tls = self.encryption.iter().flat_map(|encryption| encryption.troubles());
+        let of_tls = of_tls.map(|text| Fact::CertificateInvalid.because(text));
+        of_tls.chain(self.crowd.warnings()).collect()
     }
 
     fn close(&self) {

@@ -27,6 +27,7 @@ use tokio::{
 };
 
 use super::{
+    crowd::{Crowd, Limit},
     files::Share,
     handshake::{self, Identity, Known, Places, Rejected},
     order::{Orders, Place},
@@ -38,6 +39,7 @@ use super::{
 };
 use crate::{
     error::Error,
+    facts::Fact,
     metric,
     runtime::{AsyncRuntime, Instant as _, TokioRuntime},
     serve::rpc,
@@ -88,6 +90,9 @@ pub(super) struct Server {
     client_requests: Arc<Semaphore>,
     member_requests: Arc<Semaphore>,
     strangers: Arc<Strangers>,
+    crowd: Arc<Crowd>,
+    /// The limit on connections of clients.
+    clients_max: Limit,
     encryption: Option<Arc<dyn Encryption>>,
 }
 
@@ -137,6 +142,7 @@ impl Server {
         limits: &Limits,
         service: Arc<dyn Service>,
         tasks: &Arc<Tasks>,
+        crowd: Arc<Crowd>,
         encryption: Option<Arc<dyn Encryption>>,
     ) -> Self {
         let permits = |count: usize| Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
@@ -152,6 +158,8 @@ impl Server {
             client_requests: permits(REQUESTS_MAX),
             member_requests: permits(REQUESTS_MAX),
             strangers: Strangers::new(share.strangers),
+            crowd,
+            clients_max: Limit::Clients { places: share.clients, wanted: limits.connections },
             encryption,
         }
     }
@@ -186,6 +194,7 @@ impl Server {
         let address = peer.ip();
         if self.encryption.is_some() && !self.strangers.may_try(address) {
             count_refused("rate");
+            self.crowd.turned_away(Limit::Strangers, address);
             self.strangers.refused(address, "too many attempts".into());
             return;
         }
@@ -243,12 +252,20 @@ impl Server {
         let (counted, reason) = match rejected {
             Rejected::Refused(reason) => ("identity", reason.clone()),
             Rejected::Unproven(reason) => ("unproven", reason.clone()),
-            Rejected::Full => ("limit", "there are too many connections".to_owned()),
+            Rejected::Full { member } => {
+                let limit = if *member { Limit::Members } else { self.clients_max };
+                self.crowd.turned_away(limit, peer.ip());
+                ("limit", "there are too many connections".to_owned())
+            }
+            Rejected::PushedOut => {
+                self.crowd.turned_away(Limit::Strangers, peer.ip());
+                ("handshake", "it did not say who it is, and others came".to_owned())
+            }
             Rejected::Garbage(ended) => {
                 if matches!(ended, Ended::Frame(_)) {
                     metric::FRAMES_REFUSED.add(1);
                 }
-                ("handshake", ended.in_words(None))
+                ("handshake", ended.explained(None).text)
             }
         };
         count_refused(counted);
@@ -361,7 +378,7 @@ impl Server {
             if let Some(Client { rights, name }) = &connection.client {
                 let refused = rights.and_then(|r| r.refuse(self.service.needs(&frame.message)));
                 if let Some(reason) = refused {
-                    let refused = Error::Refused(reason.to_owned());
+                    let refused = Error::refused(Fact::Forbidden, reason);
                     if let Some(order) = &order {
                         connection.who.ended(order, Some(&refused));
                     }

@@ -20,7 +20,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use super::{handshake::Rejected, stream::Ended};
+use super::handshake::Rejected;
 use crate::{
     runtime::{AsyncRuntime, Instant as _, TokioRuntime},
     transport::audit,
@@ -136,9 +136,7 @@ impl Stranger {
         tokio::select! {
             biased;
             said = saying => Ok(said),
-            () = self.pushed_out.notified() => {
-                Err(Rejected::Garbage(Ended::Because("it did not say who it is, and others came")))
-            }
+            () = self.pushed_out.notified() => Err(Rejected::PushedOut),
         }
     }
 }

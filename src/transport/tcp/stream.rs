@@ -19,10 +19,11 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
+    facts::{Explained, Fact},
     metric,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{
-        encryption::Encryption,
+        encryption::{Encryption, is_hang_up},
         wire::{self, Frame, FrameError, Passing},
     },
 };
@@ -49,28 +50,35 @@ pub(super) enum Ended {
     Because(&'static str),
 }
 
+/// How an alert and a greeting of TLS begin, read as the length of a frame.
+const ALERT: usize = 0x0315;
+const GREETING: usize = 0x0316;
+
+/// How an answer in HTTP begins.
+const HTTP: usize = u32::from_le_bytes(*b"HTTP") as usize;
+
 impl Ended {
-    /// The reason in words, also where one end speaks TLS and the other does not.
-    pub(super) fn in_words(&self, encryption: Option<&dyn Encryption>) -> String {
-        /// How an alert and a greeting of TLS begin, read as the length of a frame.
-        const ALERT: usize = 0x0315;
-        const GREETING: usize = 0x0316;
-        /// The same of an answer in HTTP.
-        const HTTP: usize = u32::from_le_bytes(*b"HTTP") as usize;
+    /// What it says about the other side that a handshake ended so.
+    pub(super) fn explained(&self, encryption: Option<&dyn Encryption>) -> Explained {
+        let own = |fact: Fact| fact.because(self.to_string());
         match self {
-            Self::Io(error) => {
-                let words = encryption.and_then(|encryption| encryption.words(error));
-                words.unwrap_or_else(|| self.to_string())
-            }
+            Self::Closed => own(Fact::HungUp),
+            Self::Io(error) => encryption.and_then(|tls| tls.explain(error)).unwrap_or_else(|| {
+                own(if is_hang_up(error) { Fact::HungUp } else { Fact::Unknown })
+            }),
             Self::Frame(FrameError::Length { found: HTTP, .. }) => {
-                "an HTTP server answers there, not a node".into()
+                Fact::NotANode.because("an HTTP server answers there, not a node")
             }
             Self::Frame(FrameError::Length { found, .. }) => match found & 0xffff {
-                ALERT => "the other side uses TLS, and this one does not".into(),
-                GREETING => "it uses TLS, and this node does not".into(),
-                _ => self.to_string(),
+                ALERT => {
+                    Fact::OneSidedTls.because("the other side uses TLS, and this one does not")
+                }
+                GREETING => Fact::OneSidedTls.because("it uses TLS, and this node does not"),
+                _ => own(Fact::Unknown),
             },
-            _ => self.to_string(),
+            // It may be a node of another build.
+            Self::Frame(FrameError::Version { .. } | FrameError::Kind(_)) => own(Fact::Refused),
+            Self::Frame(FrameError::Crc) | Self::Because(_) => own(Fact::Unknown),
         }
     }
 }

@@ -25,6 +25,7 @@ use std::{mem, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{Either, select};
 use sixbells::{
+    facts::{Explained, Fact},
     inspect,
     runtime::AsyncRuntime,
     storage::Identity,
@@ -74,14 +75,14 @@ pub(super) struct Letter {
 pub(super) enum Answer {
     Reply(Message),
     /// The request was not let in.
-    Refused(String),
+    Refused(Explained),
     /// The connection is gone.
     Broke,
 }
 
 enum Arrival {
     Dropped,
-    Refused(String),
+    Refused(Explained),
     LetIn(Option<Repeat>),
 }
 
@@ -108,7 +109,7 @@ impl SimNetwork {
         let shown = there.as_ref().map(|there| there.passport());
         let arrival = self.wires().judge(&letter, shown);
         if let (Some(there), Arrival::Refused(reason)) = (there, &arrival)
-            && reason.contains("has another disk")
+            && reason.fact == Fact::OtherDisk
         {
             there.mistaken(letter.caller);
         }
@@ -241,7 +242,7 @@ impl SimNetwork {
             let remaining = timeout.saturating_sub(world::now().saturating_sub(sent));
             let closed = pin!(open.acquire());
             let served = async {
-                match service.admit(caller).await {
+                match service.admit_explained(caller).await {
                     Ok(()) => Answer::Reply(service.serve(request, remaining).await),
                     Err(reason) => Answer::Refused(reason),
                 }
@@ -314,7 +315,9 @@ impl Wires {
         if self.conditions.stops(letter.link) {
             return Arrival::Dropped;
         }
-        let fits = |shown: Passport| shown.fits(letter.caller.passport);
+        let fits = |shown: Passport| {
+            shown.fits(letter.caller.passport).map_err(|text| Fact::OtherCluster.because(text))
+        };
         if let Err(reason) = self.check(letter).and(shown.map_or(Ok(()), fits)) {
             self.conditions.note(Mishap::Refused);
             return Arrival::Refused(reason);
@@ -329,25 +332,29 @@ impl Wires {
         Arrival::LetIn(self.conditions.repeat(letter.link, in_order(letter.lane)))
     }
 
-    /// Whether the one that is meant serves there. `Err` is the reason, for people.
-    fn check(&self, letter: &Letter) -> Result<(), String> {
+    /// Whether the one that is meant serves there.
+    fn check(&self, letter: &Letter) -> Result<(), Explained> {
         let host = letter.link.to;
         let serving = self.serving.get(&letter.to.addr);
         // A host may be dead before anybody has pulled its plug.
         let serving = serving.filter(|serving| serving.host == host && world::is_alive(host));
-        let Identity { cluster, node, disk, .. } = &serving.ok_or("nobody listens")?.who;
+        let serving = serving.ok_or_else(|| Fact::NotListening.because("nobody listens"))?;
+        let Identity { cluster, node, disk, .. } = &serving.who;
         if self.conditions.refused.contains(&letter.link) {
-            return Err("handshake: it has another secret, or a certificate of another authority"
-                .to_owned());
+            let text = "handshake: it has another secret, or a certificate of another authority";
+            return Err(Fact::OtherSecret.because(text));
         }
         if *cluster != letter.cluster {
-            return Err(format!("this is cluster {cluster:?}, not {:?}", letter.cluster));
+            let text = format!("this is cluster {cluster:?}, not {:?}", letter.cluster);
+            return Err(Fact::OtherClusterName.because(text));
         }
         if letter.to.node.is_some_and(|meant| meant != *node) {
-            return Err(format!("this is node {node}"));
+            return Err(Fact::OtherNode.because(format!("this is node {node}")));
         }
         if letter.to.disk.is_some_and(|meant| meant != *disk) {
-            return Err(format!("node {node} has another disk: its data was lost"));
+            return Err(
+                Fact::OtherDisk.because(format!("node {node} has another disk: its data was lost"))
+            );
         }
         Ok(())
     }
@@ -369,7 +376,7 @@ impl Answer {
     fn as_message(&self) -> Message {
         let (kind, body) = match self {
             Answer::Reply(reply) => return reply.clone(),
-            Answer::Refused(reason) => (Kind::Refused, reason.clone()),
+            Answer::Refused(reason) => (Kind::Refused, reason.text.clone()),
             Answer::Broke => (Kind::Refused, "reset".to_owned()),
         };
         Message { kind, request: 0, body: body.into() }

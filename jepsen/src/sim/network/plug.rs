@@ -13,9 +13,12 @@ use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use sixbells::{
     StartError,
+    facts::Fact,
     runtime::AsyncRuntime,
     storage::Identity,
-    transport::{BoxFuture, CallError, Caller, Lane, Message, Passport, Peer, Service, Transport},
+    transport::{
+        BoxFuture, CallError, Caller, Lane, Message, Passport, Peer, Service, Transport, Unanswered,
+    },
 };
 use tokio::sync::oneshot;
 
@@ -137,11 +140,23 @@ impl Transport for Plug {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
+        let call = self.call_explained(0, to, lane, request, timeout);
+        Box::pin(async { call.await.map_err(|unanswered| unanswered.error) })
+    }
+
+    fn call_explained<'a>(
+        &'a self,
+        _cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, Unanswered>> {
         Box::pin(async move {
-            let not_sent = |reason| CallError::NotSent { to: to.to_string(), reason };
-            let lost = |reason: &str| CallError::Lost { to: to.to_string(), reason: reason.into() };
+            let not_sent = |reason| Unanswered::not_sent(to, reason);
+            let lost = |reason: &str| Unanswered::lost(to, reason);
             let Some(call) = self.send(to, lane, request, timeout) else {
-                return Err(not_sent("the transport is closed".to_owned()));
+                return Err(not_sent(Fact::Unknown.because("the transport is closed")));
             };
             let limited = world::on(self.host, || SimRuntime::timeout(timeout, call.answer()));
             match limited.await {

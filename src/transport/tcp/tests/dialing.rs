@@ -8,7 +8,7 @@
 use futures_util::future::join_all;
 
 use super::{calls::QUEUED_MAX, *};
-use crate::transport::{OTHER_CLUSTER, Passport};
+use crate::transport::Passport;
 
 /// An address proves nothing: whoever answers there is asked who it is.
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn a_call_for_one_cluster_does_not_reach_another() {
     assert_eq!(client.cluster_of(&to), 0, "nobody has asked yet");
     // First while there is no connection, and then while there is one.
     for _ in 0..2 {
-        assert_eq!(not_sent(call(8).await), OTHER_CLUSTER);
+        assert_eq!(not_sent(call(8).await), "it belongs to another cluster of the same name");
         assert_eq!(client.cluster_of(&to), 7);
     }
     assert_eq!(service.1.load(SeqCst), 0);

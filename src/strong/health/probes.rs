@@ -1,0 +1,108 @@
+//! What a member says to probes and to metrics, and what it keeps of each second.
+//!
+//! Owns [`Strong::alive`] and [`Strong::ready`].
+//!
+//! Invariant: both answer at once, whatever the disk and the other members do.
+//!
+//! Does not: ask other members; `report` does.
+
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::vitals::Standing;
+use crate::{
+    admin::process,
+    health::{DISK_DEAD, DISK_HANGS, Health, hung_disk},
+    metric,
+    runtime::Runtime,
+    strong::Strong,
+    warnings::Cause,
+};
+
+/// How often the room on the disk is looked at.
+const LOOK: Duration = Duration::from_secs(5);
+
+impl<R: Runtime> Strong<R> {
+    /// Keeps the figures of each second.
+    pub(in crate::strong) fn remember(&self) {
+        self.vitals.remember(|| {
+            self.changing();
+            self.warnings.set(Cause::DiskHangs, hung_disk(self.log_waits(), DISK_HANGS));
+            self.gauge_health();
+            let leader = self.living_leader();
+            let term = self.raft.metrics().borrow_watched().current_term;
+            metric::IN_FLIGHT.set(self.admission.under_way() as f64);
+            let (repeated, refused) = (self.state.duplicates(), self.admission.refused());
+            Standing { term, leader, repeated, refused }
+        });
+    }
+
+    /// Whether this node works at all. This depends on no other node.
+    pub(crate) fn alive(&self) -> Health {
+        self.works_with_disk(DISK_DEAD)
+    }
+
+    /// Whether this node works, and its disk has answered within this time.
+    fn works_with_disk(&self, limit: Duration) -> Health {
+        let stopped = self.works().err().map(|error| error.to_string());
+        Health::default().check("node", stopped.or_else(|| hung_disk(self.log_waits(), limit)))
+    }
+
+    fn log_waits(&self) -> Duration {
+        Duration::from_micros(self.vitals.log_waits_us())
+    }
+
+    /// Whether this node can serve requests.
+    pub(crate) fn ready(&self) -> Health {
+        let (status, catching_up) = (self.status(), &self.vitals.catching_up);
+        let member = status.voters.contains_key(&status.id);
+        let unled = match self.living_leader() {
+            None if status.voters.is_empty() => Some("the cluster has not formed yet".into()),
+            None => Some(self.why_unled()),
+            Some(leader) if leader == status.id => {
+                catching_up.leads(status.committed.map_or(0, |id| id.index));
+                None
+            }
+            Some(_) => self.warnings.sentence(Cause::Mute),
+        };
+        let applied = status.applied.map_or(0, |id| id.index);
+        let behind = catching_up.behind(applied, self.vitals.now_us());
+        self.works_with_disk(DISK_HANGS)
+            .check("leader", unled)
+            .check("member", (!member).then(|| "this node is not a voter yet".into()))
+            .check("caught up", behind.map(|behind| behind.to_string()))
+    }
+
+    /// All metrics of this process.
+    pub(crate) fn metrics(&self) -> String {
+        self.gauge_health();
+        metric::render() + &process::render()
+    }
+
+    /// What probes say, for alerts. A service may have its own recorder, and nobody asks the node then.
+    fn gauge_health(&self) {
+        let flag = |good: bool| f64::from(u8::from(good));
+        metric::ALIVE.set(flag(self.alive().is_ok()));
+        metric::READY.set(flag(self.ready().is_ok()));
+        metric::LOG_WAITS.set(self.log_waits().as_secs_f64());
+        metric::WARNINGS.set(self.status().warnings.len() as f64);
+    }
+
+    /// Looks at the room on the disk, again and again. A file system that hangs holds up nothing else.
+    #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
+    pub(in crate::strong) async fn watch_room(&self) {
+        while let Some(disk) = self.disk.upgrade() {
+            match R::blocking(move || disk.free()).await {
+                Ok(Some(free)) => {
+                    self.vitals.sees_room(free);
+                    metric::DISK_FREE.set(free as f64);
+                }
+                // A disk in memory has no end.
+                _ if self.vitals.room().is_none() => return,
+                _ => {}
+            }
+            R::sleep(LOOK).await;
+        }
+    }
+}

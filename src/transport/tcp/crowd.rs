@@ -1,0 +1,112 @@
+//! Callers that are turned away because there are too many.
+//!
+//! Owns [`Crowd`]. In: each caller that found no place. Out: a warning for each limit, while it turns callers away.
+//!
+//! Invariant: a warning is logged when it begins, and ends [`LASTS`] after the last such caller.
+//!
+//! Does not: set or enforce a limit; `serve` and `strangers` do.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use crate::{
+    facts::{Explained, Fact},
+    runtime::{AsyncRuntime, Instant as _, TokioRuntime},
+};
+
+/// How long a warning outlasts the last caller that was turned away.
+const LASTS: Duration = Duration::from_secs(10);
+
+type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+
+/// The limit that turned a caller away.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Limit {
+    /// All places of clients are taken. There are `places`, and `Config::connections_max` asks for `wanted`.
+    Clients { places: usize, wanted: usize },
+    /// All places of members are taken.
+    Members,
+    /// Too many callers have not said who they are, or come too fast.
+    Strangers,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Crowd(Mutex<BTreeMap<Limit, Away>>);
+
+/// The callers that one limit has turned away, since its warning began.
+#[derive(Debug)]
+struct Away {
+    count: u64,
+    last: IpAddr,
+    at: Instant,
+}
+
+impl Crowd {
+    pub(super) fn turned_away(&self, limit: Limit, last: IpAddr) {
+        let mut all = self.current();
+        let count = all.get(&limit).map_or(0, |away| away.count) + 1;
+        let away = Away { count, last, at: Instant::now() };
+        if count == 1 {
+            tracing::warn!("{}", warning(limit, &away));
+        }
+        all.insert(limit, away);
+    }
+
+    pub(super) fn warnings(&self) -> Vec<Explained> {
+        self.current().iter().map(|(limit, away)| warning(*limit, away)).collect()
+    }
+
+    fn current(&self) -> MutexGuard<'_, BTreeMap<Limit, Away>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, away| away.at.elapsed() < LASTS);
+        all
+    }
+}
+
+fn warning(limit: Limit, Away { count, last, .. }: &Away) -> Explained {
+    let (fact, cause) = match limit {
+        Limit::Clients { places, wanted } if places < wanted => (
+            Fact::Full,
+            format!("new clients are refused, because the limit on open files leaves only {places} connections for them"),
+        ),
+        Limit::Clients { places, .. } => (
+            Fact::Full,
+            format!("new clients are refused, because all {places} connections of `Config::connections_max` are in use"),
+        ),
+        Limit::Members => (Fact::Full, "members are refused, because all their connections are in use".into()),
+        Limit::Strangers => (
+            Fact::Strangers,
+            "new callers are turned away, because too many connect that have not proven who they are".into(),
+        ),
+    };
+    fact.because(format!("{cause} ({count} so far, the last from {last})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clients were refused for minutes, and `why` said that nothing was wrong.
+    #[tokio::test(start_paused = true)]
+    async fn a_limit_that_turns_callers_away_is_named_until_that_ends() {
+        let (crowd, from) = (Crowd::default(), IpAddr::from([10, 0, 0, 9]));
+        let says = |limit| {
+            crowd.turned_away(limit, from);
+            crowd.warnings().pop().unwrap()
+        };
+        let few_files = says(Limit::Clients { places: 20, wanted: 30 });
+        assert!(few_files.text.contains("limit on open files leaves only 20"), "{few_files}");
+        let full = says(Limit::Clients { places: 30, wanted: 30 });
+        assert!(full.fact == Fact::Full && full.text.contains("connections_max"), "{full}");
+        TokioRuntime::sleep(LASTS).await;
+        says(Limit::Strangers);
+        let strangers = says(Limit::Strangers);
+        assert!(strangers.text.ends_with("(2 so far, the last from 10.0.0.9)"), "{strangers}");
+        assert_eq!(crowd.warnings(), [strangers]);
+    }
+}

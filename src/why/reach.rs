@@ -1,0 +1,275 @@
+//! Who reaches whom: the rules about members that do not answer, and about the links between them.
+//!
+//! Invariant: the [`Fact`] of a failed call decides the advice. A member that refuses lives, so it is neither down nor lost.
+//!
+//! Does not: judge members that answer; `rules` does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Cause, Finding, Report, Silent, advice,
+    view::{View, capital, finding, nodes, show_ms},
+};
+use crate::facts::{Fact, words::RECOVER};
+
+const FIREWALLS: &str = "Look at the network and the firewalls between them.";
+
+fn silence(view: &View<'_>, node: u64) -> Option<String> {
+    let Silent { addr, reason, .. } = view.silent.get(&node)?;
+    Some(format!("node {node} at {addr}: {reason}"))
+}
+
+/// Members that do not accept each other's secrets or certificates.
+pub(super) fn tls_differs(view: &View<'_>) -> Vec<Finding> {
+    let mut refused = BTreeMap::<Fact, Vec<([u64; 2], String)>>::new();
+    for report in view.reports {
+        let from = report.status.id;
+        for (to, reason) in report.failed_ways().filter(|(_, reason)| reason.fact.is_about_tls()) {
+            let evidence = format!("node {from} to node {to}: {reason}");
+            refused.entry(reason.fact).or_default().push(([from, to], evidence));
+        }
+    }
+    let findings = refused.into_iter().map(|(fact, calls)| {
+        let (ends, evidence): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
+        let summary = format!("{} {}.", capital(&sides(&ends)), advice::between(fact));
+        finding(Cause::Certificates, summary, evidence, advice::for_call(fact).unwrap_or_default())
+    });
+    findings.collect()
+}
+
+/// The nodes at the ends of these calls. One that is part of all of them is named apart: it is likely the odd one.
+fn sides(ends: &[[u64; 2]]) -> String {
+    let all: BTreeSet<u64> = ends.iter().flatten().copied().collect();
+    let all: Vec<u64> = all.into_iter().collect();
+    let odd = all.iter().find(|node| ends.iter().all(|call| call.contains(node)));
+    match odd.filter(|_| all.len() > 2) {
+        Some(odd) => {
+            let others: Vec<u64> = all.iter().copied().filter(|node| node != odd).collect();
+            format!("node {odd} on one side and {} on the other", nodes(&others))
+        }
+        None => nodes(&all),
+    }
+}
+
+/// Whether [`tls_differs`] says why a member does not answer.
+fn is_refusing(view: &View<'_>, node: u64) -> bool {
+    let mut failed = view.reports.iter().flat_map(Report::failed_ways);
+    failed.any(|(to, reason)| to == node && reason.fact.is_about_tls())
+}
+
+/// The members that were asked hear a leader, and cannot call it. They know nothing about the members that they cannot call.
+fn is_asked_in_vain(view: &View<'_>) -> bool {
+    view.leader.is_none() && view.leads.is_some()
+}
+
+pub(super) fn cannot_call(view: &View<'_>) -> Vec<Finding> {
+    let mute = view.reports.iter().filter(|_| is_asked_in_vain(view)).filter_map(|report| {
+        let (id, leader) = (report.status.id, report.follows?);
+        let failed = report.failed_ways().filter(|(_, reason)| !reason.fact.is_about_tls());
+        let (uncalled, reasons): (Vec<u64>, Vec<_>) = failed.unzip();
+        let evidence = uncalled.iter().zip(&reasons);
+        let next = advice::for_calls(reasons.iter().map(|reason| reason.fact));
+        let next = next.unwrap_or("Look at the routes and the firewall of that node.");
+        uncalled.contains(&leader).then(|| {
+            finding(
+                Cause::BrokenLink,
+                format!(
+                    "Node {id} cannot call {}, but it hears its leader, node {leader}.",
+                    nodes(&uncalled)
+                ),
+                evidence.map(|(to, reason)| format!("node {id} to node {to}: {reason}")).collect(),
+                &format!("{next} Ask another member how the cluster is."),
+            )
+        })
+    });
+    mute.collect()
+}
+
+pub(super) fn moved_apart(view: &View<'_>) -> Vec<Finding> {
+    let evidence = view.astray.iter().filter_map(|node| {
+        let report = view.report(*node)?;
+        let expected = &report.status.voters.get(node)?.addr;
+        let here = report.moved_to.as_ref()?;
+        Some(format!("node {node} is at {here}, and the members expect it at {expected}"))
+    });
+    let evidence: Vec<String> = evidence.collect();
+    if evidence.is_empty() {
+        return Vec::new();
+    }
+    let (who, have) = (nodes(&view.astray), if view.astray.len() == 1 { "has" } else { "have" });
+    vec![finding(
+        Cause::NoMajority,
+        format!("{} {have} moved, and the members do not find each other.", capital(&who)),
+        evidence,
+        "Start each member again with the new addresses of all of them as its `peers`.",
+    )]
+}
+
+pub(super) fn no_majority(view: &View<'_>) -> Vec<Finding> {
+    if !view.astray.is_empty() || is_asked_in_vain(view) {
+        return Vec::new();
+    }
+    let unseen = |node: &u64| view.report(*node).is_none() && view.witness(*node).is_none();
+    let (refusing, missing): (Vec<u64>, Vec<u64>) =
+        view.voters.iter().copied().filter(unseen).partition(|node| is_refusing(view, *node));
+    // If none is missing, they are there, and have stopped.
+    if missing.is_empty() || view.working() + refusing.len() >= view.majority() {
+        return Vec::new();
+    }
+    let evidence = missing.iter().filter_map(|node| silence(view, *node));
+    let evidence = evidence.chain(recipe(view)).collect();
+    let (all, needed) = (view.voters.len(), view.majority());
+    let facts = || missing.iter().map(|node| view.silence(*node));
+    let (summary, start) = match view.is_formed() {
+        true => (
+            format!(
+                "{} of {all} members do not answer: {}. {needed} are needed to read and write.",
+                missing.len(),
+                nodes(&missing)
+            ),
+            "Start them again, or repair the network to them.",
+        ),
+        false => (
+            format!("The cluster has not formed yet, because {} did not answer.", nodes(&missing)),
+            "Start every initial member once, with the same `peers`.",
+        ),
+    };
+    let mut next = Vec::new();
+    next.extend(facts().any(|fact| advice::for_call(fact).is_none()).then_some(start));
+    next.extend(advice::for_calls(facts()));
+    let may_be_lost = view.is_formed() && !facts().all(Fact::shows_life);
+    next.extend(may_be_lost.then_some("If their disks are lost for good, see docs/recovery.md."));
+    vec![finding(Cause::NoMajority, summary, evidence, &next.join(" "))]
+}
+
+/// How a survivor goes on without the others, as the one says that has most of the log.
+fn recipe(view: &View<'_>) -> Option<String> {
+    let offers = view.reports.iter().filter_map(|report| Some((report.status.id, report.offer()?)));
+    let (node, order) = offers.max_by_key(|(_, order)| order.last)?;
+    Some(format!("if their disks are lost for good: {RECOVER}{order}, at node {node}"))
+}
+
+/// Why messages from one member to another are lost, if they are. Both have answered, or nothing can be said.
+fn loss(view: &View<'_>, from: &Report, to: &Report) -> Option<Fact> {
+    let (a, b) = (from.status.id, to.status.id);
+    let (_, reason) = from.failed_ways().find(|(node, _)| *node == b)?;
+    let is_explained =
+        view.lost.contains_key(&a) || view.lost.contains_key(&b) || reason.fact.is_about_tls();
+    (!is_explained && !to.heard.contains(&a)).then_some(reason.fact)
+}
+
+pub(super) fn broken_links(view: &View<'_>) -> Vec<Finding> {
+    if !view.astray.is_empty() {
+        return Vec::new();
+    }
+    let mut facts = BTreeMap::new();
+    for (from, to) in view.reports.iter().flat_map(|a| view.reports.iter().map(move |b| (a, b))) {
+        facts.extend(loss(view, from, to).map(|fact| ((from.status.id, to.status.id), fact)));
+    }
+    let mut lost: BTreeSet<(u64, u64)> = facts.keys().copied().collect();
+    // For the links between these nodes and those.
+    let next = |these: &[u64], those: &[u64]| {
+        let joins = |a: &u64, b: &u64| these.contains(a) && those.contains(b);
+        let links = facts.iter().filter(|((a, b), _)| joins(a, b) || joins(b, a));
+        advice::for_calls(links.map(|(_, fact)| *fact)).unwrap_or(FIREWALLS)
+    };
+    let way = |from: u64, to: u64| match view.report(from)?.ways.get(&to)? {
+        Ok(us) => Some(format!("node {from} to node {to}: {}", show_ms(*us))),
+        Err(reason) => Some(format!("node {from} to node {to}: {reason}")),
+    };
+    let ids: Vec<u64> = view.reports.iter().map(|report| report.status.id).collect();
+    let mut findings = Vec::new();
+    // A node that has lost all others explains several broken links.
+    let others = |node: u64| ids.iter().copied().filter(move |other| *other != node);
+    let alone: Vec<u64> = ids
+        .iter()
+        .copied()
+        .filter(|node| {
+            ids.len() > 2
+                && others(*node).all(|o| lost.contains(&(*node, o)) || lost.contains(&(o, *node)))
+        })
+        .collect();
+    // If all are alone, none of them explains anything.
+    for node in alone.iter().copied().filter(|_| alone.len() < ids.len() - 1) {
+        let mute = others(node).all(|other| !lost.contains(&(other, node)));
+        let deaf = others(node).all(|other| !lost.contains(&(node, other)));
+        let summary = match (mute, deaf) {
+            (true, _) => {
+                format!("Messages from node {node} do not reach the others. Theirs reach it.")
+            }
+            (_, true) => {
+                format!("Messages from the others do not reach node {node}. Its own reach them.")
+            }
+            _ => format!("Node {node} is cut off from the other members."),
+        };
+        let evidence = others(node).flat_map(|o| [way(node, o), way(o, node)]).flatten().collect();
+        findings.push(finding(Cause::BrokenLink, summary, evidence, next(&[node], &ids)));
+        lost.retain(|(from, to)| *from != node && *to != node);
+    }
+    let pairs = lost.iter().filter(|(from, to)| from < to || !lost.contains(&(*to, *from)));
+    let pairs = pairs.map(|(from, to)| {
+        let summary = match lost.contains(&(*to, *from)) {
+            true => format!("Nodes {from} and {to} do not reach each other."),
+            false => {
+                format!("Messages from node {from} do not reach node {to}. The other way works.")
+            }
+        };
+        let evidence: Vec<String> =
+            [way(*from, *to), way(*to, *from)].into_iter().flatten().collect();
+        finding(Cause::BrokenLink, summary, evidence, next(&[*from], &[*to]))
+    });
+    let pairs: Vec<Finding> = pairs.collect();
+    if pairs.len() > 2 {
+        let summary = format!("{} links between members are broken.", pairs.len());
+        let evidence = pairs.into_iter().map(|pair| pair.summary).collect();
+        findings.push(finding(Cause::BrokenLink, summary, evidence, next(&ids, &ids)));
+        return findings;
+    }
+    findings.extend(pairs);
+    findings
+}
+
+pub(super) fn member_down(view: &View<'_>) -> Vec<Finding> {
+    let refusing = view
+        .voters
+        .iter()
+        .filter(|node| view.report(**node).is_none() && is_refusing(view, **node));
+    let refusing = refusing.filter(|node| view.witness(**node).is_none()).count();
+    if view.working() + refusing < view.majority() {
+        return Vec::new();
+    }
+    let is_explained = |node: u64| {
+        view.lost.contains_key(&node) || view.stopped.contains_key(&node) || is_refusing(view, node)
+    };
+    let down =
+        view.silent.keys().copied().filter(|node| view.is_member(*node) && !is_explained(*node));
+    let down = down.filter_map(|node| {
+        let (fact, evidence) = (view.silence(node), silence(view, node).into_iter().collect());
+        let witness = view.witness(node);
+        if is_asked_in_vain(view) && (witness.is_some() || view.reports.iter().all(|r| r.follows.is_some())) {
+            return None;
+        }
+        if let Some(witness) = witness {
+            let witness = if view.leads == Some(witness) { "its leader".into() } else { nodes(&[witness]) };
+            return Some(finding(
+                Cause::BrokenLink,
+                format!("Node {node} does not answer the node that was asked, but {witness} reaches it."),
+                evidence,
+                advice::for_call(fact).unwrap_or("Look at the network to that node. It may also be busy."),
+            ));
+        }
+        let summary = match view.working().saturating_sub(view.majority()) {
+            _ if view.leads.is_none() => format!("Node {node} does not answer."),
+            0 => format!("Node {node} does not answer. The others go on, but cannot lose another one."),
+            _ => format!("Node {node} does not answer. The others go on."),
+        };
+        let next = match fact {
+            Fact::NotListening => "Start it again. If its disk is lost, replace it: `sixbells members replace`.",
+            fact => advice::for_call(fact).unwrap_or(
+                "See whether its machine runs and can be reached. If its process runs, it hangs or is paused: restart it.",
+            ),
+        };
+        Some(finding(Cause::MemberDown, summary, evidence, next))
+    });
+    down.collect()
+}
