@@ -8,7 +8,7 @@
 //!
 //! Does not: carry an application's refusals. Those are a `Response` like any other.
 
-use std::{io, path::PathBuf};
+use std::{fmt, io, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -103,7 +103,8 @@ impl Error {
         }
     }
 
-    /// Which kind of refusal this is. `None` unless it is [`Error::Refused`].
+    /// Which kind of refusal this is. Each [`Error::Refused`] has one. So has an [`Error::Unavailable`] if a node does not let the
+    /// caller in, such as with another secret.
     ///
     /// ```
     /// # use sixbells::{Error, Refusal};
@@ -121,7 +122,14 @@ impl Error {
     /// }
     /// ```
     pub fn refusal(&self) -> Option<Refusal> {
-        matches!(self, Error::Refused(_)).then(|| Refusal::of(self.fact()))
+        match (self, self.fact()) {
+            (Error::Refused(_), fact) => Some(Refusal::of(fact)),
+            (Error::Unavailable(_), Fact::ShutOut) => Some(Refusal::Forbidden),
+            (Error::Unavailable(_), fact) if fact.lasts() || fact.is_about_tls() => {
+                Some(Refusal::Misconfigured)
+            }
+            _ => None,
+        }
     }
 
     /// What happened, as far as it is known.
@@ -154,9 +162,17 @@ impl Error {
         Error::Refused(code::join(text.as_ref(), fact))
     }
 
+    /// A refusal of a request that is wrong.
+    pub(crate) fn invalid(text: impl fmt::Display) -> Self {
+        Error::refused(Fact::Invalid, text.to_string())
+    }
+
     /// An error of this variant that carries a fact.
     pub(crate) fn of(variant: fn(String) -> Self, Explained { fact, text }: Explained) -> Self {
-        variant(if fact == Fact::Unknown { text } else { code::join(&text, fact) })
+        let plain = variant(text.clone());
+        // Without a code, these would be read by their words.
+        let needs_code = matches!(plain, Error::Refused(_) | Error::Stopped(_));
+        if fact == Fact::Unknown && !needs_code { plain } else { variant(code::join(&text, fact)) }
     }
 
     /// Adds the id of the request, if its trace may tell more: see `sixbells trace`.
@@ -181,17 +197,18 @@ impl Error {
     }
 }
 
-/// The kind of an [`Error::Refused`], for a program that acts on it. The command was not executed.
+/// The kind of a refusal, for a program that acts on it. The command was not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The request is wrong: for example, it adds a node under an id that was used before. Change it.
     Invalid,
-    /// The caller lacks the [right](crate::Rights) to do this.
+    /// The caller lacks the [right](crate::Rights) to do this, or is not let in.
     Forbidden,
-    /// The caller's settings do not fit the cluster: it has another mode or encoding, or its addresses lead to two clusters.
+    /// The caller's settings do not fit the cluster: it has another mode, encoding, name or secret, or its addresses lead to two clusters. Or its
+    /// program sends a command that a newer release has dropped.
     Misconfigured,
-    /// A member runs an older release, which does not know the request yet. Send the same request after the upgrade.
+    /// A member runs a release that does not know the request, as it does during an upgrade. Send the same request after the upgrade.
     NotUpgraded,
     /// The members do not allow this order now: one is away, is behind, or still runs. Give it again when that has changed.
     NotNow,
@@ -204,7 +221,7 @@ impl Refusal {
         match fact {
             Fact::Forbidden => Self::Forbidden,
             Fact::Misconfigured | Fact::OtherCluster => Self::Misconfigured,
-            Fact::OlderRelease | Fact::OlderBuild => Self::NotUpgraded,
+            Fact::OlderRelease | Fact::OlderBuild | Fact::Unreadable => Self::NotUpgraded,
             Fact::NotNow | Fact::DiskFull => Self::NotNow,
             Fact::NoLongerKept => Self::Gone,
             _ => Self::Invalid,
@@ -314,6 +331,7 @@ mod tests {
             (Fact::Forbidden, Refusal::Forbidden, false),
             (Fact::Misconfigured, Refusal::Misconfigured, false),
             (Fact::OlderRelease, Refusal::NotUpgraded, true),
+            (Fact::Unreadable, Refusal::NotUpgraded, true),
             (Fact::OlderBuild, Refusal::NotUpgraded, true),
             (Fact::NotNow, Refusal::NotNow, true),
             (Fact::NoLongerKept, Refusal::Gone, false),
@@ -324,7 +342,10 @@ mod tests {
             assert_eq!(error.to_string(), "refused: this client may only read; not executed");
         }
         assert_eq!(Error::Refused("made by a program".into()).refusal(), Some(Refusal::Invalid));
-        assert_eq!(Error::Unavailable("x".into()).refusal(), None);
+        let unavailable = |fact: Fact| Error::of(Error::Unavailable, fact.because("x")).refusal();
+        assert_eq!(unavailable(Fact::NotListening), None);
+        assert_eq!(unavailable(Fact::ShutOut), Some(Refusal::Forbidden));
+        assert_eq!(unavailable(Fact::OtherSecret), Some(Refusal::Misconfigured));
     }
 
     #[test]

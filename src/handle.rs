@@ -286,7 +286,7 @@ pub(crate) fn of_release<S: StateMachine>(command: &S::Command) -> Command<'_, S
 
 /// A query for a node in this process.
 pub(crate) fn encode_query(query: &dyn Payload, encoding: Encoding) -> Result<Bytes, Error> {
-    query.encode(encoding).map_err(|unfit| Error::Refused(unfit.to_string()))
+    query.encode(encoding).map_err(Error::invalid)
 }
 
 /// Reads a response. If this release cannot read it, the command ran nevertheless.

@@ -328,7 +328,7 @@ table! {
     BREAKER_OPEN Counter "sixbells_breaker_open_total" "Times that a client stopped asking a node for a while";
     TENTATIVE Gauge "sixbells_eventual_tentative_operations" "In eventual mode: operations whose order is not final";
     REVOKED Counter "sixbells_eventual_revoked_answers_total" "In eventual mode: answers of this node that turned out untrue";
-    PROMISE_AGE Gauge "sixbells_eventual_promise_age_seconds" "In eventual mode, by peer: how old its last promise is; the oldest one holds finality up";
+    PROMISE_AGE Gauge "sixbells_eventual_promise_age_seconds" "In eventual mode, by peer: how long ago its last promise came; the oldest one holds finality up";
     WARNINGS Gauge "sixbells_warnings" "How many warnings the status has";
     ALIVE Gauge "sixbells_alive" "Whether the node works";
     READY Gauge "sixbells_ready" "Whether the node can serve requests";

@@ -93,6 +93,8 @@ struct Warning<R: Runtime> {
     text: String,
     /// What an operator can do. Callers are not told.
     advice: Option<String>,
+    /// Whether it has had advice at any time.
+    is_advised: bool,
     raised: R::Instant,
     logged: R::Instant,
 }
@@ -141,11 +143,14 @@ impl<R: Runtime> Warnings<R> {
     fn keep(&self, cause: Cause, about: why::Cause, text: String, advice: Option<String>) {
         let now = R::Instant::now();
         let mut all = self.lock();
-        let is_same =
-            |last: &&Warning<R>| last.about == about && last.advice.is_some() == advice.is_some();
-        let logged = all.get(&cause).filter(is_same).map(|last| last.logged);
+        let last = all.get(&cause);
+        let was_advised = last.is_some_and(|last| last.is_advised);
+        let is_advised = was_advised || advice.is_some();
+        // The first advice is logged at once.
+        let logged = last.map(|last| last.logged).filter(|_| is_advised == was_advised);
         let logged = logged.filter(|logged| now - *logged < REMINDER);
-        let warning = Warning { about, text, advice, raised: now, logged: logged.unwrap_or(now) };
+        let warning =
+            Warning { about, text, advice, is_advised, raised: now, logged: logged.unwrap_or(now) };
         if logged.is_none() {
             tracing::warn!("{}", warning.whole());
         }

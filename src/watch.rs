@@ -160,7 +160,10 @@ impl<S: StateMachine> Changes<S> {
                 self.waiting = Vec::new().into_iter();
                 Err(Error::refused(
                     Fact::NoLongerKept,
-                    format!("the next change cannot be read, so read the state anew: {error}"),
+                    format!(
+                        "the next change cannot be read, so read the state anew: {}",
+                        error.explained()
+                    ),
                 ))
             }
         }

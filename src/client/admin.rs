@@ -130,6 +130,12 @@ impl AdminClient {
     pub async fn why(&self) -> Result<Why, Error> {
         let asked = join_all(self.addrs.iter().map(async |addr| {
             self.why_at(addr).await.map_err(|error| match error {
+                Error::Unavailable(_) if error.fact() == Fact::Full => {
+                    format!(
+                        "{addr}: {}; ask another member, or this one's `/why`",
+                        error.explained()
+                    )
+                }
                 Error::Unavailable(_) => format!("{addr}: {}", error.explained()),
                 error => format!("{addr}: {error}"),
             })
@@ -178,7 +184,7 @@ impl AdminClient {
     /// [`Error::Refused`] if that is no name of a request. [`Error::Unavailable`] if no member can be reached.
     pub async fn trace(&self, request: &str) -> Result<Trace, Error> {
         let id = trace::parse(request).ok_or_else(|| {
-            Error::Refused(format!("{request:?} is no request: it has 32 hexadecimal digits"))
+            Error::invalid(format!("{request:?} is no request: it has 32 hexadecimal digits"))
         })?;
         let told = join_all(self.addrs.iter().map(async |addr| {
             read_named::<Trace>(&self.ask(addr, &Question::TraceAll(id), TRACE_WAIT).await?)

@@ -114,7 +114,7 @@ impl<R: Runtime> Remote<R> {
     }
 
     fn encoded(&self, payload: &dyn Payload, encoding: Encoding) -> Result<Bytes, Error> {
-        let bytes = payload.encode(encoding).map_err(|unfit| Error::Refused(unfit.to_string()))?;
+        let bytes = payload.encode(encoding).map_err(Error::invalid)?;
         fits("request", bytes.len(), self.config.command_bytes_max)?;
         Ok(bytes)
     }

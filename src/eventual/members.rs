@@ -262,7 +262,7 @@ impl<R: Runtime> Eventual<R> {
     fn may_remove(&self, node: u64) -> Result<(), Error> {
         self.works()?;
         if node == self.identity.node {
-            return Err(Error::Refused(format!(
+            return Err(Error::invalid(format!(
                 "node {node} is this node; name a member that is lost, or ask another node"
             )));
         }

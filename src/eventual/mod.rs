@@ -477,7 +477,7 @@ impl<R: Runtime> Eventual<R> {
 
 fn answer(state: &State, query: &[u8]) -> Result<Bytes, Error> {
     let answer = state.applier.query(query);
-    answer.map_err(|e| Error::refused(Fact::Invalid, format!("not a query: {e}")))
+    answer.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
 }
 
 impl<R: Runtime> Engine for Eventual<R> {

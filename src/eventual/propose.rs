@@ -105,7 +105,7 @@ impl<R: Runtime> Eventual<R> {
                     .said()
                     .map_or(replica.version().is_some(), |said| replica.has_agreed(said))
             {
-                return Ok(Err(Error::Refused("the members have agreed on that already".into())));
+                return Ok(Err(Error::invalid("the members have agreed on that already")));
             }
             if let Some(waits_for) = replica.awaits(wall_ms) {
                 return Ok(Ok(Err(waits_for)));

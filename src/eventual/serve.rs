@@ -160,21 +160,19 @@ impl<R: Runtime> Eventual<R> {
             Admin::Remove { node } => {
                 // People mistype.
                 if !self.known().members.has_known(node) {
-                    return Err(Error::refused(
-                        Fact::NeverMember,
-                        format!("node {node} never was a member"),
-                    ));
+                    return Err(Error::invalid(format!("node {node} never was a member")));
                 }
                 self.remove_member(node).await
             }
             Admin::Replace { lost, node, addr } => self.replace_member(lost, node, addr).await,
             Admin::Recover { lost } => self.recover_members(&lost).await,
             Admin::TransferLeadership { .. } => {
-                Err(Error::Refused("in eventual mode no node leads".into()))
+                Err(Error::refused(Fact::Misconfigured, "in eventual mode no node leads"))
             }
-            Admin::Snapshot => {
-                Err(Error::Refused("in eventual mode, nodes take snapshots by themselves".into()))
-            }
+            Admin::Snapshot => Err(Error::refused(
+                Fact::Misconfigured,
+                "in eventual mode, nodes take snapshots by themselves",
+            )),
             Admin::Backup { .. } | Admin::Reread { .. } | Admin::Lend { .. } => {
                 Err(rpc::other_mode(Mode::Eventual, Kind::Admin))
             }
@@ -226,5 +224,5 @@ pub(super) fn elsewhere(error: Error) -> Error {
 }
 
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    codec::decode(body).map_err(|e| Error::refused(Fact::Invalid, e.to_string()))
+    codec::decode(body).map_err(|e| Error::refused(Fact::OlderBuild, e.to_string()))
 }

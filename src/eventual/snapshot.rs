@@ -122,7 +122,11 @@ impl<R: Runtime> Eventual<R> {
         base: Base,
     ) -> Result<(), Error> {
         let store = snapshots.clone();
-        let built = R::aside(move || store.build(meta(&state, &base), state));
+        let before = self.snapshot();
+        let built = R::aside(move || {
+            let file = store.build(meta(&state, &base), state)?;
+            before.map_or(Ok(()), |before| before.give_way_to(&file)).map(|()| file)
+        });
         match built.await.and_then(|built| built) {
             Ok(file) => self.keep(file),
             Err(error) if is_full(&error) => {

@@ -54,7 +54,7 @@ impl UnreplicatedWrite {
     /// # Errors
     /// [`Error::Refused`] if it is none of this machine's.
     pub fn command<S: StateMachine>(&self) -> Result<S::Command, Error> {
-        payload::read(&self.command).map_err(|e| Error::Refused(e.to_string()))
+        payload::read(&self.command).map_err(Error::invalid)
     }
 
     /// What was answered, if the directory still says that. Long responses are not kept.
@@ -63,7 +63,7 @@ impl UnreplicatedWrite {
     /// As [`command`](Self::command).
     pub fn response<S: StateMachine>(&self) -> Result<Option<S::Response>, Error> {
         let response = self.response.as_ref().map(|response| payload::read(response));
-        response.transpose().map_err(|e| Error::Refused(e.to_string()))
+        response.transpose().map_err(Error::invalid)
     }
 }
 

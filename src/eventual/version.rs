@@ -44,7 +44,7 @@ impl<R: Runtime> Eventual<R> {
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         let version = self.version(deadline).await?;
-        command.encode(version.encoding).map_err(|unfit| Error::Refused(unfit.to_string()))
+        command.encode(version.encoding).map_err(Error::invalid)
     }
 
     /// The cluster's version.

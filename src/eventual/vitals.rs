@@ -15,21 +15,41 @@ use std::{
     time::Duration,
 };
 
+use super::stamp::Stamp;
 use crate::{
     facts::{Explained, Fact},
     health::{DISK_HANGS, hung_disk},
     runtime::{Instant, Runtime},
-    serve::snapshot_transfer,
+    serve::snapshot_transfer::Renewal,
     warnings::{Cause, Warnings},
 };
+
+/// What another member has promised.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Promises {
+    /// The last one that counts, and how many have counted.
+    pub(super) last: Stamp,
+    pub(super) count: u64,
+    /// Whether operations wait for a later one.
+    pub(super) is_awaited: bool,
+}
+
+impl Promises {
+    /// Whether one has come that is of use. A member whose clock is behind repeats its promise until there is a new operation. One
+    /// whose disk hangs repeats it while operations wait.
+    fn are_news_after(self, before: Self) -> bool {
+        self.last != before.last || self.count != before.count && !self.is_awaited
+    }
+}
 
 /// See the module.
 pub(super) struct Vitals<R: Runtime> {
     syncing: Mutex<Option<R::Instant>>,
-    /// For each member: how many of its promises had counted, and since when.
-    promised: Mutex<BTreeMap<u64, (u64, R::Instant)>>,
+    /// Each member's promises at the last look, and when one last was of use.
+    promised: Mutex<BTreeMap<u64, (Promises, R::Instant)>>,
     /// Whether the newest snapshot has to be written again.
     is_damaged: AtomicBool,
+    renewal: Renewal<R>,
     warnings: Warnings<R>,
 }
 
@@ -40,6 +60,7 @@ impl<R: Runtime> Vitals<R> {
             syncing,
             promised,
             is_damaged: AtomicBool::new(false),
+            renewal: Renewal::default(),
             warnings: Warnings::default(),
         }
     }
@@ -55,25 +76,24 @@ impl<R: Runtime> Vitals<R> {
         since.map_or(Duration::ZERO, |since| R::Instant::now() - since)
     }
 
-    /// For how long no promise of each member has counted, at most since the first call. Call it regularly.
+    /// For how long each member has promised nothing of use, at most since the first call. Call it regularly.
     pub(super) fn silent_for(
         &self,
-        counted: impl Iterator<Item = (u64, u64)>,
+        all: impl Iterator<Item = (u64, Promises)>,
     ) -> BTreeMap<u64, Duration> {
         let now = R::Instant::now();
         let mut promised = self.promised.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = |(node, count)| {
-            let same = promised.get(&node).filter(|(known, _)| *known == count);
-            (node, same.copied().unwrap_or((count, now)))
+        let since = |(node, promises): (u64, Promises)| {
+            let same = promised.get(&node).filter(|(before, _)| !promises.are_news_after(*before));
+            (node, (promises, same.map_or(now, |(_, since)| *since)))
         };
-        *promised = counted.map(since).collect();
+        *promised = all.map(since).collect();
         promised.iter().map(|(node, (_, since))| (*node, now - *since)).collect()
     }
 
     /// The newest snapshot is damaged on the disk.
     pub(super) fn found(&self, damage: &Explained) {
-        self.warnings.raise(Cause::Damaged, snapshot_transfer::renewed(damage));
-        self.is_damaged.store(true, Relaxed);
+        self.is_damaged.fetch_or(self.renewal.is_due(&self.warnings, damage), Relaxed);
     }
 
     /// Whether a new snapshot has to replace a damaged one. It says so once.
@@ -99,9 +119,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_member_is_silent_since_its_last_promise_or_since_the_start() {
         let vitals = Vitals::<TokioRuntime>::new();
-        vitals.silent_for([(2, 0), (3, 0)].into_iter());
+        let said = |last, count, is_awaited| Promises { last: Stamp(last), count, is_awaited };
+        vitals.silent_for((2..=5).map(|node| (node, said(0, 0, false))));
         TokioRuntime::sleep(Duration::from_secs(7)).await;
-        let silent = vitals.silent_for([(2, 0), (3, 5)].into_iter());
-        assert_eq!(silent, [(2, Duration::from_secs(7)), (3, Duration::ZERO)].into());
+        let (away, well) = (said(0, 0, true), said(9, 5, true));
+        let (clock_behind, disk_hangs) = (said(0, 5, false), said(0, 5, true));
+        let silent = vitals.silent_for((2..).zip([away, well, clock_behind, disk_hangs]));
+        assert_eq!(silent.values().map(Duration::as_secs).collect::<Vec<_>>(), [7, 0, 0, 7]);
     }
 }

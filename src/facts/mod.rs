@@ -121,7 +121,7 @@ facts! {
     53 DiskHangs "disk-hangs";
     /// Bytes on the disk are not what was written.
     54 Damaged "damaged";
-    /// The member's program cannot read an entry or a snapshot that another release wrote.
+    /// The member's program cannot read a request, an entry or a snapshot that another release wrote.
     55 Unreadable "unreadable";
 }
 
@@ -183,7 +183,9 @@ impl Fact {
 
     /// Whether a call fails again until an operator changes a setting.
     pub(crate) fn lasts(self) -> bool {
-        self.is_about_tls() || matches!(self, Self::OtherClusterName | Self::ShutOut)
+        // A clock, or a file that is read again, may cure a certificate that is not valid.
+        use Fact::{CertificateName, OneSidedTls, OtherClusterName, OtherSecret, ShutOut};
+        matches!(self, OtherSecret | OneSidedTls | CertificateName | OtherClusterName | ShutOut)
     }
 }
 

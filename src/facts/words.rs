@@ -58,7 +58,6 @@ const REFUSALS: &Table = &[
 const CALLS: &Table = &[
     ("nobody listens", Fact::NotListening),
     ("Connection refused", Fact::NotListening),
-    ("cannot find ", Fact::NameNotFound),
     ("failed to lookup address", Fact::NameNotFound),
     ("does not accept this one's secret or certificate", Fact::OtherSecret),
     ("it has another secret, or a certificate of another authority", Fact::OtherSecret),
@@ -70,13 +69,14 @@ const CALLS: &Table = &[
     ("an HTTP server answers there", Fact::NotANode),
     ("refused: ", Fact::Refused),
     ("the other side", Fact::HungUp),
+    ("cannot find ", Fact::NameNotFound),
 ];
 
 /// Why a request is refused.
 const REQUESTS: &Table = &[
     // What the service's own types say comes behind these, and may be anything.
-    ("not a command of this machine", Fact::Invalid),
-    ("not a query", Fact::Invalid),
+    ("not a command of this machine", Fact::Unreadable),
+    ("not a query", Fact::Unreadable),
     ("which does not know this command", Fact::OlderRelease),
     ("this command needs release", Fact::OlderRelease),
     ("; upgrade it first", Fact::OlderRelease),

@@ -49,6 +49,7 @@ fn the_words_of_an_error_say_what_its_code_says() {
 fn the_calls_of_older_builds_and_other_transports_are_understood() {
     let table = [
         ("refused: the caller is not node 1, as it says", Fact::Refused),
+        ("refused: cannot find node 1 in the list", Fact::Refused),
         ("refused: node 1 has too many connections", Fact::Full),
         ("refused: this is cluster \"a\", not \"b\"", Fact::OtherClusterName),
         ("refused: node 1 refuses node 2, which was removed", Fact::Removed),
@@ -93,7 +94,7 @@ fn the_refusals_of_older_builds_are_understood() {
         ),
         (
             "not a command of this machine: not decodable as C: unknown variant `still runs`",
-            Fact::Invalid,
+            Fact::Unreadable,
         ),
         ("node 9 is not a member; the members are [1, 2, 3]", Fact::NeverMember),
         ("another process runs as node 2", Fact::Replaced),

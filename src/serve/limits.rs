@@ -84,11 +84,12 @@ impl Admission {
     ) -> Result<(Proposal, Permit<'_>), Error> {
         self.fits("command", proposal.command())?;
         let proposal = proposal.limited(self.sessions_max, self.keys_max);
-        let refused = |reason: String| Err(Error::refused(Fact::Invalid, reason));
         match proposal.origin() {
             Origin::Open { .. } => {}
-            Origin::Agree(_) => return refused("only members propose a version".into()),
-            Origin::Begin { .. } => return refused("only members begin a leader's work".into()),
+            Origin::Agree(_) => return Err(Error::invalid("only members propose a version")),
+            Origin::Begin { .. } => {
+                return Err(Error::invalid("only members begin a leader's work"));
+            }
             Origin::Session { .. } | Origin::Once { .. } => {
                 // Read by position, a command whose type has changed since would be another one.
                 if encoding_of(proposal.command()) != version.encoding {
@@ -105,7 +106,10 @@ impl Admission {
                     }
                     Ok(_) => {}
                     Err(error) => {
-                        return refused(format!("not a command of this machine: {error}"));
+                        return Err(Error::refused(
+                            Fact::Unreadable,
+                            format!("not a command of this machine: {error}"),
+                        ));
                     }
                 }
             }

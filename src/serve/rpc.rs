@@ -231,9 +231,13 @@ pub(crate) fn asks_for(mine: Mode, body: &[u8]) -> Result<Question, Error> {
         )),
         (Mode::Eventual, Question::EventualStatus | Question::Why | Question::Outline)
         | (Mode::Strong, _) => Ok(asked),
-        (Mode::Eventual, _) => Err(Error::refused(
+        (Mode::Eventual, Question::Status) => Err(Error::refused(
             Fact::Misconfigured,
             "this node is in eventual mode: ask for its eventual_status",
+        )),
+        (Mode::Eventual, _) => Err(Error::refused(
+            Fact::Misconfigured,
+            "this node is in eventual mode, and only strong mode answers that",
         )),
     }
 }

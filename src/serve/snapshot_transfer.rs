@@ -19,7 +19,7 @@
 //!
 //! Does not: decide who needs a snapshot, install one, or resume a broken transfer.
 
-use std::{collections::BTreeMap, io, time::Duration};
+use std::{collections::BTreeMap, io, sync::PoisonError, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -38,6 +38,7 @@ use crate::{
     },
     storage::{Pieces, Receiving, SnapshotFile, Snapshots, is_full},
     transport::{CallError, Kind, Lane, Message, Peer, Transport},
+    warnings::{Cause, Warnings},
 };
 
 /// The reply to a [`Chunk`].
@@ -73,11 +74,34 @@ impl<E: Into<Error>> From<E> for Undelivered {
     }
 }
 
-/// The warning of a node that has found its snapshot damaged.
-pub(crate) fn renewed(damage: &Explained) -> String {
-    format!(
-        "the disk has changed this node's snapshot, so the node writes a new one from its state ({damage})"
-    )
+/// A snapshot that cannot be written again may fill the disk each time, so it is tried no more often.
+const RENEWAL: Duration = Duration::from_secs(60);
+
+/// When a node last replaced a damaged snapshot.
+#[derive(Debug)]
+pub(crate) struct Renewal<R: Runtime>(std::sync::Mutex<Option<R::Instant>>);
+
+impl<R: Runtime> Default for Renewal<R> {
+    fn default() -> Self {
+        Self(std::sync::Mutex::default())
+    }
+}
+
+impl<R: Runtime> Renewal<R> {
+    /// Warns of the damage. Says whether the node is to write a new snapshot now.
+    pub(crate) fn is_due(&self, warnings: &Warnings<R>, damage: &Explained) -> bool {
+        let text = format!(
+            "the disk has changed this node's snapshot, so the node writes a new one from its state ({damage})"
+        );
+        warnings.raise(Cause::Damaged, text);
+        let (mut last, now) =
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner), R::Instant::now());
+        let is_due = last.is_none_or(|last| now - last >= RENEWAL);
+        if is_due {
+            *last = Some(now);
+        }
+        is_due
+    }
 }
 
 /// Sends a snapshot, and returns what the receiver says.
@@ -124,7 +148,7 @@ pub(crate) async fn send<R: Runtime, T: DeserializeOwned>(
             }
             SnapshotReply::Next(next) => {
                 return Err(
-                    Error::Refused(format!("piece at {offset} answered with {next}")).into()
+                    Error::invalid(format!("piece at {offset} answered with {next}")).into()
                 );
             }
             SnapshotReply::Done(said) => return Ok(said),
@@ -246,4 +270,19 @@ impl Inbox {
 enum Step {
     Open(Receiving),
     Whole(SnapshotFile),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::{AsyncRuntime, TokioRuntime};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_damaged_snapshot_is_written_again_once_a_minute_at_most() {
+        let (renewal, warnings) = (Renewal::<TokioRuntime>::default(), Warnings::default());
+        let is_due = || renewal.is_due(&warnings, &Fact::Damaged.because("a checksum"));
+        assert_eq!([is_due(), is_due()], [true, false]);
+        TokioRuntime::sleep(RENEWAL).await;
+        assert!(is_due());
+    }
 }

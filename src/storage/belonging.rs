@@ -128,12 +128,12 @@ impl Belonging {
             Some(promised) if *promised == peers => {}
             Some(promised) => {
                 let others = list(promised);
-                return Err(Error::Refused(format!(
+                return Err(Error::invalid(format!(
                     "was to form a cluster with {others} before; if that is not wanted any more, start it on an empty \
                      directory"
                 )));
             }
-            None => return Err(Error::Refused("is part of a cluster already".into())),
+            None => return Err(Error::invalid("is part of a cluster already")),
         }
         self.keep::<R>(&disk, Kept { cluster, promised: Some(peers), ..kept }).await
     }

@@ -27,7 +27,7 @@ use std::{
     io::{self, Read, Seek, SeekFrom, Write},
     path::PathBuf,
     sync::{
-        Arc, Weak,
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -138,7 +138,7 @@ struct Lent {
 
 impl Drop for Lent {
     fn drop(&mut self) {
-        let Snapshots { disk, readers } = &self.snapshots;
+        let Snapshots { disk, readers, .. } = &self.snapshots;
         // The next start would do it.
         let _ = readers.take_away(&**disk, &self.name);
     }
@@ -167,6 +167,8 @@ impl Reading {
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
     readers: Readers,
+    /// Snapshots whose names come before this one were replaced by newer ones.
+    replaced: Arc<Mutex<String>>,
 }
 
 impl Snapshots {
@@ -188,7 +190,7 @@ impl Snapshots {
                 newest = Some(name);
             }
         }
-        let this = Self { disk, readers: Readers::default() };
+        let this = Self { disk, readers: Readers::default(), replaced: Arc::default() };
         let verify = |name| SnapshotFile::verify(&this, name, Reading::AtOnce);
         let current = newest.map(verify).transpose()?;
         Ok((this, current))
@@ -262,7 +264,17 @@ impl Snapshots {
         Ok(file)
     }
 
+    fn replaced(&self) -> MutexGuard<'_, String> {
+        self.replaced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn clear_before(&self, name: &str) -> io::Result<()> {
+        {
+            let mut replaced = self.replaced();
+            if **replaced < *name {
+                name.clone_into(&mut replaced);
+            }
+        }
         for other in self.disk.names()? {
             if other.starts_with("snapshot-") && *other < *name {
                 unless_gone(self.readers.take_away(&*self.disk, &other))?;
@@ -420,6 +432,16 @@ impl SnapshotFile {
         self::load(self.snapshots.disk.open(&self.name)?, self.bytes, reading, load)
     }
 
+    /// Removes the file, if this one was built at the same position. A start would take the one that was received.
+    pub(crate) fn give_way_to(&self, built: &SnapshotFile) -> io::Result<()> {
+        let Snapshots { disk, readers, .. } = &self.snapshots;
+        let are_files = self.is_written() && built.is_written();
+        match are_files && self.meta.last == built.meta.last && self.name != built.name {
+            true => unless_gone(readers.take_away(&**disk, &self.name)),
+            false => Ok(()),
+        }
+    }
+
     /// Removes the file, if it was received and not published.
     pub(crate) fn discard(&self) -> io::Result<()> {
         match self.name.starts_with(TEMPORARY) {
@@ -430,10 +452,22 @@ impl SnapshotFile {
 
     /// The bytes of the file from the start, to be sent. They can be read to the end even if a newer
     /// snapshot takes the file's place meanwhile.
+    ///
+    /// # Errors
+    /// `NotFound` if a newer one has taken its place before. [`Damage`] if it is missing otherwise.
     pub(crate) fn pieces(&self) -> io::Result<Pieces> {
-        let Snapshots { disk, readers } = &self.snapshots;
-        let (file, reader) = readers.open(&**disk, &self.name)?;
+        let Snapshots { disk, readers, .. } = &self.snapshots;
         let (path, left) = (disk.path(&self.name), self.bytes);
+        let (file, reader) = readers.open(&**disk, &self.name).map_err(|error| {
+            match error.kind() == io::ErrorKind::NotFound && self.name >= *self.snapshots.replaced()
+            {
+                true => {
+                    Damage { file: path.clone(), offset: 0, reason: "the file is missing".into() }
+                        .into()
+                }
+                false => error,
+            }
+        })?;
         let body = self.bytes.saturating_sub(TRAILER_BYTES);
         Ok(Pieces {
             file,

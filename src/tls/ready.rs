@@ -118,7 +118,7 @@ impl Ready {
         }
         let names = names(self.own.first().ok_or("there is no certificate")?)?;
         if !names.iter().any(|own| own == name) {
-            let names = names.join(", ");
+            let names = if names.is_empty() { "none".into() } else { names.join(", ") };
             return Err(format!(
                 "this node's certificate needs the DNS name {name}; it has: {names}"
             ));

@@ -134,8 +134,9 @@ fn certificate(reason: &CertificateError) -> Explained {
 
 fn ended(error: &io::Error, who: &str) -> Explained {
     match is_hang_up(error) {
-        true => Fact::HungUp
-            .because(format!("{who} ended the TLS handshake; perhaps it does not use TLS")),
+        true => Fact::HungUp.because(format!(
+            "{who} ended the TLS handshake; it may have too many callers, or no TLS"
+        )),
         false => Fact::Unknown.because(error.to_string()),
     }
 }

@@ -300,7 +300,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
 
     /// As [`warnings`](Self::warnings), each with its fact.
     fn warnings_explained(&self) -> Vec<Explained> {
-        self.warnings().into_iter().map(|text| Fact::CertificateInvalid.because(text)).collect()
+        self.warnings().into_iter().map(|text| Fact::Unknown.because(text)).collect()
     }
 
     /// Stops serving, and closes every connection. Calls under way end with an error at once.

@@ -21,7 +21,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         Cause::CopiedDisk => {
             "Stop the copy, and delete it. If a member has lost entries, replace it: `sixbells members replace`."
         }
-        Cause::Certificates => "Correct that. Files are read again within some seconds.",
+        Cause::Certificates => {
+            "Correct that. A file is read again within some seconds, and any other setting needs a restart."
+        }
+        Cause::BrokenLink => "Look at the names, routes and firewalls between them.",
         Cause::FullDisk => "Free room on that disk.",
         Cause::DamagedDisk => {
             "Look at that node's disk (`dmesg`, `smartctl`). If the disk is failing, replace the node: `sixbells members replace`."
@@ -77,11 +80,11 @@ pub(super) fn for_call(fact: Fact) -> Option<&'static str> {
         }
         Fact::OtherNode | Fact::OtherCluster | Fact::OtherClusterName | Fact::NotANode => {
             "Something else answers at that address. Compare the id, the cluster's name and the address with which each node was \
-             started."
+             started. If a new node waits there in the place of a lost one: `sixbells members replace`."
         }
         Fact::HungUp => {
             "Something accepts connections at that address, and closes them. If it is a proxy, see whether the node behind it runs. \
-             Otherwise look at the node's log."
+             Otherwise look at the node's log: it may have too many callers."
         }
         fact if fact.shows_life() => {
             "The node runs, and refuses the caller. Do what its reason says."

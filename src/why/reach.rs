@@ -89,7 +89,7 @@ pub(super) fn moved_apart(view: &View<'_>) -> Vec<Finding> {
     let evidence = view.astray.iter().filter_map(|node| {
         let report = view.report(*node)?;
         let expected = &report.status.voters.get(node)?.addr;
-        let here = report.moved_to.as_ref()?;
+        let here = report.moved_to.as_deref().unwrap_or("another address");
         Some(format!("node {node} is at {here}, and the members expect it at {expected}"))
     });
     let evidence: Vec<String> = evidence.collect();
@@ -98,7 +98,7 @@ pub(super) fn moved_apart(view: &View<'_>) -> Vec<Finding> {
     }
     let (who, have) = (nodes(&view.astray), if view.astray.len() == 1 { "has" } else { "have" });
     vec![finding(
-        Cause::NoMajority,
+        if view.leads.is_some() { Cause::BrokenLink } else { Cause::NoMajority },
         format!("{} {have} moved, and the members do not find each other.", capital(&who)),
         evidence,
         "Start each member again with the new addresses of all of them as its `peers`.",
@@ -221,7 +221,10 @@ pub(super) fn broken_links(view: &View<'_>) -> Vec<Finding> {
     let pairs: Vec<Finding> = pairs.collect();
     if pairs.len() > 2 {
         let summary = format!("{} links between members are broken.", pairs.len());
-        let evidence = pairs.into_iter().map(|pair| pair.summary).collect();
+        let evidence = pairs
+            .into_iter()
+            .flat_map(|pair| [pair.summary].into_iter().chain(pair.evidence))
+            .collect();
         findings.push(finding(Cause::BrokenLink, summary, evidence, next(&ids, &ids)));
         return findings;
     }
@@ -239,7 +242,12 @@ pub(super) fn member_down(view: &View<'_>) -> Vec<Finding> {
         return Vec::new();
     }
     let is_explained = |node: u64| {
-        view.lost.contains_key(&node) || view.stopped.contains_key(&node) || is_refusing(view, node)
+        // It may have moved, too.
+        let is_sought = view.leads.is_none() && !view.astray.is_empty();
+        is_sought
+            || view.lost.contains_key(&node)
+            || view.stopped.contains_key(&node)
+            || is_refusing(view, node)
     };
     let down =
         view.silent.keys().copied().filter(|node| view.is_member(*node) && !is_explained(*node));
@@ -264,6 +272,8 @@ pub(super) fn member_down(view: &View<'_>) -> Vec<Finding> {
             _ => format!("Node {node} does not answer. The others go on."),
         };
         let next = match fact {
+            // A replacement needs a majority.
+            Fact::NotListening if view.working() < view.majority() => "Start it again.",
             Fact::NotListening => "Start it again. If its disk is lost, replace it: `sixbells members replace`.",
             fact => advice::for_call(fact).unwrap_or(
                 "See whether its machine runs and can be reached. If its process runs, it hangs or is paused: restart it.",

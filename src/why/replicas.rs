@@ -26,7 +26,16 @@ pub(super) fn diagnose(
     replicas: &[EventualStatus],
     silent: &BTreeMap<u64, Silent>,
 ) -> Vec<Finding> {
-    let rules = [two_clusters, stopped, outdated, peers_differ, warned, clocks_apart, overload];
+    let rules = [
+        two_clusters,
+        stopped,
+        outdated,
+        not_a_member,
+        peers_differ,
+        warned,
+        clocks_apart,
+        overload,
+    ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rule| rule(replicas)).collect();
     findings.extend(away(replicas, silent));
     findings.sort_by_key(|finding| finding.cause);
@@ -90,8 +99,27 @@ fn outdated(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Whether a node is new, and a node that serves does not count it as a member.
+fn is_outside(node: &EventualStatus, replicas: &[EventualStatus]) -> bool {
+    let serves = |other: &&EventualStatus| other.waits_for.is_none() && !other.members.is_empty();
+    node.waits_for.is_some()
+        && replicas.iter().filter(serves).any(|other| !other.members.contains_key(&node.id))
+}
+
+fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
+    let outside = replicas.iter().filter(|replica| is_outside(replica, replicas));
+    let findings = outside.map(|replica| {
+        let summary = format!("Node {} waits to be added.", replica.id);
+        let evidence = vec!["the members do not list it".into()];
+        finding(Cause::NotAMember, summary, evidence, advice::for_cause(Cause::NotAMember))
+    });
+    findings.collect()
+}
+
 fn peers_differ(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let lists = replicas.iter().filter(|replica| !replica.members.is_empty());
+    let lists = replicas
+        .iter()
+        .filter(|replica| !replica.members.is_empty() && !is_outside(replica, replicas));
     let lists: Vec<(u64, BTreeSet<u64>)> =
         lists.map(|replica| (replica.id, replica.members.keys().copied().collect())).collect();
     if lists.windows(2).all(|pair| pair[0].1 == pair[1].1) {
@@ -132,10 +160,7 @@ fn clocks_apart(replicas: &[EventualStatus]) -> Vec<Finding> {
                 "ahead of",
                 "beyond `Config::clock_ahead_max`, it dates its writes by the other clocks",
             ),
-            false => (
-                "behind",
-                "its writes may be ordered before earlier ones of the others, and win against them",
-            ),
+            false => ("behind", "its writes may be ordered before earlier ones of the others"),
         };
         finding(
             Cause::ClocksApart,
@@ -184,7 +209,7 @@ fn away(replicas: &[EventualStatus], silent: &BTreeMap<u64, Silent>) -> Vec<Find
             false => (Cause::MemberDown, format!("Node {node} does not answer.")),
         };
         let next = advice::for_call(fact).unwrap_or(
-            "Start it again. If it is lost for good, remove it: `sixbells members remove`. If too few are left to agree on that: \
+            "Start it again. If it runs at a new address: `sixbells members add`. If it is lost for good, remove it: `sixbells members remove`. If too few are left to agree on that: \
              `sixbells members recover`.",
         );
         finding(cause, format!("{summary} {waits}"), vec![format!("node {node} at {addr}: {reason}")], next)
@@ -281,5 +306,9 @@ mod tests {
         replicas[0].members = [(1, "a".into()), (2, "b".into())].into();
         replicas[1].members = [(1, "a".into())].into();
         assert_eq!(causes(&replicas, &[]), [Cause::PeersDiffer]);
+        // Node 2 is new. The operator was told to restart all nodes.
+        replicas.swap(0, 1);
+        (replicas[0].id, replicas[1].id, replicas[1].waits_for) = (1, 2, Some(1));
+        assert_eq!(causes(&replicas, &[]), [Cause::NotAMember]);
     }
 }

@@ -85,6 +85,9 @@ pub struct Report {
     /// The leader whose messages reach it, although it cannot call that leader.
     #[serde(default)]
     pub follows: Option<u64>,
+    /// Whether it has no leader, and the address at which the members expect it does not lead to it.
+    #[serde(default)]
+    pub is_misplaced: bool,
     /// How it could go on alone, if it misses a majority that may be lost.
     #[serde(default)]
     pub recovery: Option<Recovery>,
@@ -185,6 +188,7 @@ impl Report {
             way_facts: BTreeMap::new(),
             last_facts: BTreeMap::new(),
             follows: None,
+            is_misplaced: false,
             recovery: None,
         }
     }

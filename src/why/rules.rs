@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use super::{
     Cause, Finding, Report, Second, Silent, advice, reach,
-    view::{View, capital, finding, show_ms},
+    view::{View, capital, finding, nodes, show_ms},
 };
 use crate::{
     facts::{Fact, words},
@@ -169,7 +169,10 @@ fn slow_disk(view: &View<'_>) -> Vec<Finding> {
             || longer(SLOW_SYNC_US) >= 3
     };
     let worst = |report: &Report| report.lately(NOW).filter_map(|second| second.sync_p99_us).max();
-    let findings = view.reports.iter().filter(slow).map(|report| {
+    let mut slow: Vec<&Report> = view.reports.iter().filter(slow).collect();
+    // One that hangs comes first.
+    slow.sort_by_key(|report| report.log_waits_us < STUCK_SYNC_US);
+    let findings = slow.into_iter().map(|report| {
         let id = report.status.id;
         let mut evidence = Vec::new();
         if report.log_waits_us >= STUCK_SYNC_US {
@@ -250,11 +253,11 @@ fn no_leader(view: &View<'_>) -> Finding {
     let said = view.reports.iter().map(|report| format!("{}", report.status));
     if view.voters.is_empty() {
         return finding(
-            Cause::NoLeader,
+            Cause::NotAMember,
             "This node belongs to no cluster yet.".into(),
             said.collect(),
             "Add it through a member: `sixbells members add ID HOST:PORT --at MEMBER`. If it is to form a cluster, start it with \
-             `peers`.",
+             `peers`. If it was a member and has lost its disk, replace it under a new id.",
         );
     }
     finding(
@@ -407,10 +410,20 @@ fn clocks_apart(view: &View<'_>) -> Vec<Finding> {
         return Vec::new();
     }
     let (behind, ahead) = (first.status.id, last.status.id);
+    let agrees_with_most = |one: &&Report| {
+        dated().filter(|other| (other.ahead_ms - one.ahead_ms).abs() < APART_MS).count() * 2
+            > dated().count()
+    };
+    let (most, odd): (Vec<&Report>, Vec<&Report>) = dated().partition(agrees_with_most);
+    let ids = |reports: &[&Report]| nodes(&reports.iter().map(|r| r.status.id).collect::<Vec<_>>());
+    let sides = (!most.is_empty() && !odd.is_empty()).then(|| {
+        format!("the dates on {} agree, and differ from that on {}", ids(&most), ids(&odd))
+    });
+    let effect = "reads and writes do not depend on dates; certificates and logs do, and timers if most dates are wrong";
     vec![finding(
         Cause::ClocksApart,
         format!("The date on node {ahead} is {} s ahead of that on node {behind}.", apart / 1_000),
-        vec!["reads and writes do not depend on dates; certificates and logs do, and timers if most dates are wrong".into()],
+        sides.into_iter().chain([effect.into()]).collect(),
         "See that both machines set their clocks, with chrony or another NTP client.",
     )]
 }
@@ -423,6 +436,9 @@ fn told(view: &View<'_>, found: &[Finding]) -> Vec<Finding> {
         }
         // A node without its data looks like one that is to form a cluster.
         Cause::PeersDiffer | Cause::NotAMember if !view.lost.is_empty() => true,
+        Cause::BrokenLink => found
+            .iter()
+            .any(|finding| matches!(finding.cause, Cause::BrokenLink | Cause::Certificates)),
         // A certificate that ends soon is another matter than one that is refused.
         Cause::Certificates => false,
         cause => found.iter().any(|finding| finding.cause == cause),
@@ -430,7 +446,14 @@ fn told(view: &View<'_>, found: &[Finding]) -> Vec<Finding> {
     let mut told: Vec<Finding> = Vec::new();
     for report in view.reports {
         for trouble in report.troubles.iter().filter(|trouble| !explained(trouble.cause)) {
-            let (id, summary) = (report.status.id, format!("{}.", capital(&trouble.text)));
+            let id = report.status.id;
+            let summary = match trouble.cause {
+                // These sentences do not name their node.
+                Cause::DamagedDisk | Cause::Connections | Cause::ReleasesDiffer => {
+                    format!("Node {id} warns: {}.", trouble.text)
+                }
+                _ => format!("{}.", capital(&trouble.text)),
+            };
             let said = format!("node {id} says so");
             match told.iter_mut().find(|finding| finding.cause == trouble.cause) {
                 Some(finding) if finding.summary == summary => finding.evidence.push(said),

@@ -517,3 +517,29 @@ fn the_advice_for_a_snapshot_that_does_not_arrive_follows_from_the_fact() {
         assert!(first(&reports, &[]).next.starts_with(advice), "{fact}");
     }
 }
+
+/// It listened on all addresses, at a new port. The operator was sent to the firewalls, or to a recovery.
+#[test]
+fn a_member_that_its_own_address_does_not_lead_to_has_moved() {
+    let mut reports = healthy();
+    unled(&mut reports[2..]);
+    reports[2].is_misplaced = true;
+    reports[2].heard.clear();
+    reports[..2].iter_mut().for_each(|report| fails(report, &[3], Fact::NotListening));
+    assert_eq!(causes(&reports, &[]), [Cause::BrokenLink]);
+    assert!(first(&reports, &[]).summary.starts_with("Node 3 has moved"));
+    fails(&mut reports[2], &[1, 2], Fact::NotListening);
+    let alone = why(&reports[2..], &[down(1), down(2)]).to_string();
+    assert!(alone.contains("the new addresses") && !alone.contains("recovery"), "{alone}");
+}
+
+/// The finding named the node with the right clock first.
+#[test]
+fn the_date_that_differs_from_most_is_named() {
+    let mut reports = healthy();
+    reports[2].ahead_ms = -3_600_000;
+    assert_eq!(
+        first(&reports, &[]).evidence[0],
+        "the dates on nodes 1 and 2 agree, and differ from that on node 3"
+    );
+}

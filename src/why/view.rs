@@ -27,7 +27,7 @@ pub(super) struct View<'a> {
     pub(super) leads: Option<u64>,
     /// Members that came back without their data, and what was said to that.
     pub(super) lost: BTreeMap<u64, String>,
-    /// Members that have moved, and do not find all others, while no node leads.
+    /// Members that have moved, and that the others do not find.
     pub(super) astray: Vec<u64>,
     /// Members that have stopped, and why. The processes of some have ended.
     pub(super) stopped: BTreeMap<u64, Explained>,
@@ -58,7 +58,12 @@ impl<'a> View<'a> {
         let mut heard = heard.filter(|leader| silent.contains_key(leader));
         let leads = leader.map(|report| report.status.id).or_else(|| heard.next());
         let astray = reports.iter().filter(|report| {
-            leads.is_none() && report.moved_to.is_some() && report.ways.values().any(Result::is_err)
+            let misses_others = leads.is_none() && report.ways.values().any(Result::is_err);
+            match report.moved_to {
+                Some(_) => misses_others,
+                // It cannot tell the others where it is.
+                None => report.is_misplaced,
+            }
         });
         let astray = astray.map(|report| report.status.id).collect();
         Self { reports, silent, voters, members, leader, leads, lost, astray, stopped }

@@ -34,10 +34,13 @@ fn causes(why: &Why) -> Vec<Cause> {
     why.findings.iter().map(|finding| finding.cause).collect()
 }
 
+fn snapshot(disk: &MemoryDisk) -> String {
+    disk.names().unwrap().into_iter().rfind(|name| name.starts_with("snapshot-")).unwrap()
+}
+
 /// Flips a bit in the middle of the snapshot.
 fn rot(disk: &MemoryDisk) {
-    let names = disk.names().unwrap();
-    let name = names.iter().rfind(|name| name.starts_with("snapshot-")).unwrap();
+    let name = &snapshot(disk);
     let mut bytes = Vec::new();
     disk.open(name).unwrap().read_to_end(&mut bytes).unwrap();
     let middle = bytes.len() / 2;
@@ -71,12 +74,13 @@ async fn a_disk_that_hangs_fails_the_probes() {
     eventually("all is well", || node.ready().is_ok() && node.status().warnings.is_empty()).await;
 }
 
-#[tokio::test(start_paused = true)]
+/// On the real clock: a replica without clients writes only as its date goes on.
+#[tokio::test]
 async fn a_disk_that_hangs_fails_the_probes_in_eventual_mode() {
     let trio = Trio::start(Config::default()).await;
     trio.remains[&2].log.hold();
-    pass(8).await;
-    assert!(trio.nodes[&2].ready().to_string().contains("the disk hangs"));
+    eventually("it says so", || trio.nodes[&2].ready().to_string().contains("the disk hangs"))
+        .await;
     assert_eq!(trio.nodes[&1].why().await.findings[0].cause, Cause::SlowDisk);
     trio.remains[&2].log.release();
     eventually("it is ready", || trio.nodes[&2].ready().is_ok()).await;
@@ -162,4 +166,23 @@ async fn a_clock_that_is_behind_is_named_in_eventual_mode() {
     trio.pay(1, 1).await.unwrap();
     let why = until_named(async || trio.nodes[&1].why().await, "NTP").await;
     assert_eq!(why.findings[0].summary, "The clock of node 2 is behind most others.");
+}
+
+/// Each backup of an idle cluster failed, without a warning. If the file was gone, the node looked for it without end.
+#[tokio::test]
+async fn a_backup_that_finds_the_snapshot_damaged_or_missing_has_it_written_again() {
+    let remove = |disk: &MemoryDisk| disk.remove(&snapshot(disk)).unwrap();
+    for harm in [rot, remove] {
+        let (dir, cluster) =
+            (tempfile::tempdir().unwrap(), Cluster::start(1, Config::default()).await);
+        let (node, file) = (cluster.node(cluster.leader().await), dir.path().join("backup"));
+        patiently(async || cluster.add(1, 1, 1).await).await;
+        eventually("the cluster has a time", || node.status().time.is_some()).await;
+        node.snapshot().await.unwrap();
+        harm(&cluster.remains[&1].disk);
+        let failed = node.backup(&file).await.unwrap_err();
+        assert!(failed.to_string().contains("damaged"), "{failed}");
+        assert_eq!(causes(&node.why().await), [Cause::DamagedDisk]);
+        patiently(async || node.backup(&file).await).await;
+    }
 }

@@ -213,6 +213,11 @@ async fn a_member_with_another_secret_or_without_tls_is_named_on_both_sides() {
     for node in cluster.nodes.iter().flatten() {
         eventually("it is ready", || node.ready().is_ok()).await;
     }
+    // `also_plain` fell back to plain text, so the others were said to differ in TLS.
+    let lenient = Tls::from(Secret::generate()).also_plain();
+    cluster.restart(2, Some(lenient)).await;
+    let why = cluster.nodes[2].as_ref().unwrap().why().await.to_string();
+    assert!(!why.contains("only one side uses TLS"), "{why}");
     for (tls, advice) in
         [(Some(Secret::generate().into()), "same secret"), (None, "same TLS settings")]
     {

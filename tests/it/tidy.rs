@@ -175,23 +175,38 @@ fn decisions_by_words(code: &str, reads_text: bool) -> Vec<String> {
     found.map(around).collect()
 }
 
+/// The code of a file of the library, without its tests. `None` for other files, and for those that may read errors.
+fn library_code(Source { path, text }: &Source) -> Option<&str> {
+    let is_test = ["_test.rs", "/tests", "/suite", "/guards.rs", "hostile.rs"]
+        .iter()
+        .any(|part| path.contains(part));
+    let counts = path.starts_with("src/") && !is_test && !READS_ERRORS.contains(&path.as_str());
+    text.split("mod tests {").next().filter(|_| counts)
+}
+
 /// With another prefix before a refusal, a recovery would have taken a living member for lost.
 #[test]
 fn no_text_of_an_error_decides_anything() {
     none_breaks(
         "decide by a `Fact`; what older builds say is read in src/facts/words.rs",
         |source| {
-            let Source { path, text } = source;
-            let is_test = ["_test.rs", "/tests", "/suite", "/guards.rs", "hostile.rs"]
-                .iter()
-                .any(|part| path.contains(part));
-            if !path.starts_with("src/") || is_test || READS_ERRORS.contains(&path.as_str()) {
-                return Vec::new();
-            }
-            let code = text.split("mod tests {").next().unwrap();
-            decisions_by_words(code, READS_TEXT.iter().any(|(file, _)| file == path))
+            let reads_text = READS_TEXT.iter().any(|(file, _)| *file == source.path);
+            decisions_by_words(library_code(source).unwrap_or_default(), reads_text)
         },
     );
+}
+
+/// A refusal without its code would be read by its words, and a user's text may be among them.
+#[test]
+fn every_refusal_names_its_fact() {
+    none_breaks("make it with `Error::refused` or `Error::invalid`", |source| {
+        let code =
+            library_code(source).filter(|_| source.path != "src/error.rs").unwrap_or_default();
+        let made = code
+            .lines()
+            .filter(|line| line.replace("Error::Refused(_)", "").contains("Error::Refused("));
+        made.filter(|line| !line.trim_start().starts_with("//")).map(str::to_owned).collect()
+    });
 }
 
 /// Each of these lines stood in the library.

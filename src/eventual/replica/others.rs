@@ -14,6 +14,7 @@ use super::{
         log::{Author, Operation, Vector},
         peer::Peer,
         stamp::Stamp,
+        vitals::Promises,
     },
     GIVEN_UP, Replica,
 };
@@ -129,9 +130,19 @@ impl Replica {
         self.peers.get(&node).is_some_and(|peer| peer.disk != 0 && peer.met != author)
     }
 
-    /// For each other member, how many of its promises have counted.
-    pub(crate) fn promises_counted(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.peers.iter().map(|(node, peer)| (*node, peer.counted))
+    /// What each other member has promised.
+    pub(crate) fn promises_counted(&self) -> impl Iterator<Item = (u64, Promises)> + '_ {
+        let awaited = self.holds_back().filter(|_| self.tail.len() > 0).map(|(node, _)| node);
+        self.peers.iter().map(move |(node, peer)| {
+            (
+                *node,
+                Promises {
+                    last: peer.promise,
+                    count: peer.counted,
+                    is_awaited: awaited == Some(*node),
+                },
+            )
+        })
     }
 
     /// Whether a member can be reached.
@@ -229,7 +240,7 @@ impl Replica {
         if *theirs == here && self.peers.contains_key(&node) {
             return Ok(());
         }
-        Err(Error::Refused(format!(
+        Err(Error::invalid(format!(
             "`peers` of node {node} are {theirs:?}, here they are {here:?}"
         )))
     }

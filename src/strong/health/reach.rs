@@ -45,6 +45,9 @@ const FRESH: Duration = Duration::from_secs(60);
 /// A warning needs calls to the leader to fail for all of this time. After one failure, a link pauses for up to a second.
 const MUTE: Duration = Duration::from_secs(3);
 
+/// How long a call to this node's own address is waited for.
+const OWN_WAIT: Duration = Duration::from_millis(500);
+
 /// The round trip to a member, or why it cannot be reached.
 type Way = Result<Duration, Explained>;
 
@@ -70,10 +73,7 @@ impl<R: Runtime> Strong<R> {
             self.warn_of_time_ahead(&mut time_ahead);
             let asked = self.ask_leader_whether_it_leads().await;
             let hears = self.vitals.catching_up.messages() > messages;
-            self.warn_if_mute(
-                asked.err().filter(|call| hears && !call.was_sent()),
-                &mut mute_since,
-            );
+            self.warn_if_mute(asked, hears, &mut mute_since);
             match self.living_leader() {
                 None => {
                     leads_since = None;
@@ -127,7 +127,7 @@ impl<R: Runtime> Strong<R> {
         }));
         let ways: BTreeMap<u64, Way> = ways.await.into_iter().collect();
         if self.living_leader().is_some() {
-            return;
+            return self.warnings.clear(Cause::NoLeader);
         }
         let majorities: Vec<_> =
             voters.iter().map(|voters| way_to_majority(voters, &ways)).collect();
@@ -147,15 +147,16 @@ impl<R: Runtime> Strong<R> {
             missing.join(", ")
         );
         let last = self.log.upgrade().and_then(|log| log.state().last);
-        let recovery = lost(&ways, self.moved_to().is_some()).zip(last);
+        let has_moved = self.moved_to().is_some() || self.is_misplaced().await;
+        let recovery = lost(&ways, has_moved).zip(last);
         let recovery = recovery.map(|(lost, last)| Recovery { lost, last });
-        let advice = match (&recovery, self.moved_to().zip(last)) {
+        let advice = match (&recovery, last.filter(|_| has_moved)) {
             (Some(order), _) => Some(format!(
                 "if they are lost for good and do not only fail to reach this node, see docs/recovery.md, and start one survivor \
                  with {RECOVER}{order}"
             )),
-            (None, Some((here, last))) => Some(format!(
-                "this node has moved to {here}, with a log up to {last}, and the others may have moved, too: start each member with \
+            (None, Some(last)) => Some(format!(
+                "this node has moved, with a log up to {last}, and the others may have moved, too: start each member with \
                  the new addresses of all of them as its `peers`"
             )),
             (None, None) => None,
@@ -164,14 +165,39 @@ impl<R: Runtime> Strong<R> {
         self.warnings.raise_advising(Cause::NoLeader, text, advice);
     }
 
-    /// Warns while this node hears its leader, and cannot connect to it. `failed` is the last such call.
-    fn warn_if_mute(&self, failed: Option<Unanswered>, since: &mut Option<R::Instant>) {
-        let now = R::Instant::now();
-        *since = failed.as_ref().map(|_| since.unwrap_or(now));
-        let lasting = failed.filter(|_| since.is_some_and(|since| now - since >= MUTE));
-        let text =
-            lasting.map(|call| format!("this node hears its leader, but cannot call it: {call}"));
-        self.warnings.set(Cause::Mute, text);
+    /// Warns while this node `hears` its leader, and cannot connect to it. That lasts until a call succeeds, whichever node leads.
+    fn warn_if_mute(
+        &self,
+        asked: Option<Result<(), Unanswered>>,
+        hears: bool,
+        since: &mut Option<R::Instant>,
+    ) {
+        match asked {
+            Some(Err(call)) if hears && !call.was_sent() => {
+                let now = R::Instant::now();
+                if now - *since.get_or_insert(now) >= MUTE {
+                    self.warnings.raise(
+                        Cause::Mute,
+                        format!("this node hears its leader, but cannot call it: {call}"),
+                    );
+                }
+            }
+            Some(Err(_)) | None if hears => {}
+            _ => {
+                *since = None;
+                self.warnings.clear(Cause::Mute);
+            }
+        }
+    }
+
+    /// Whether this node's address in the membership surely does not lead to it. A node that listens on all addresses cannot tell
+    /// otherwise that it has moved.
+    pub(super) async fn is_misplaced(&self) -> bool {
+        let me = self.identity.node;
+        let Some(member) = self.membership().get_node(&me).cloned() else { return false };
+        let own = Peer { addr: member.addr, node: Some(me), disk: None };
+        let way = R::timeout(OWN_WAIT, self.way_to(&own)).await;
+        matches!(way, Ok(Err(way)) if matches!(way.fact, Fact::NotListening | Fact::OtherNode))
     }
 
     /// The sets of voters, and their addresses. A majority of each set has to agree. Before the cluster has formed,

@@ -131,7 +131,9 @@ impl<R: Runtime> Strong<R> {
             }
             (node, way)
         });
-        let ways: BTreeMap<_, _> = join_all(ways).await.into_iter().collect();
+        let is_misplaced = async { self.living_leader().is_none() && self.is_misplaced().await };
+        let (ways, is_misplaced) = join(join_all(ways), is_misplaced).await;
+        let ways: BTreeMap<_, _> = ways.into_iter().collect();
         let follows = self.hears_uncalled_leader(&ways).await;
         let leads = matches!(self.leader(), Leader::Here);
         let members = self.membership();
@@ -147,6 +149,7 @@ impl<R: Runtime> Strong<R> {
             peers: self.belonging.peers.clone(),
             moved_to: self.moved_to().cloned(),
             follows,
+            is_misplaced,
             recovery: self.asked.offered().filter(|_| is_unled),
             fault_fact: status.fault.as_ref().map(|_| self.fault_fact()),
             heard: self.vitals.heard_lately(),

@@ -16,7 +16,10 @@ use std::{
     ops::RangeInclusive,
     sync::{
         Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicU32, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
     },
     time::Duration,
 };
@@ -151,9 +154,11 @@ impl<R: Runtime> Vitals<R> {
     /// Something is written to the log. [`logged`](Self::logged) ends that.
     pub(in crate::strong) fn logs(&self) -> u64 {
         let now = self.now_us();
-        if self.unsynced.fetch_add(1, Relaxed) == 0 {
+        // The time first, or a probe could take the idle time before this write for a wait.
+        if self.unsynced.load(Relaxed) == 0 {
             self.synced_us.store(now, Relaxed);
         }
+        self.unsynced.fetch_add(1, Release);
         now
     }
 
@@ -173,7 +178,7 @@ impl<R: Runtime> Vitals<R> {
 
     /// For how long the log has not written anything, although it should.
     pub(super) fn log_waits_us(&self) -> u64 {
-        match self.unsynced.load(Relaxed) {
+        match self.unsynced.load(Acquire) {
             0 => 0,
             _ => self.now_us().saturating_sub(self.synced_us.load(Relaxed)),
         }

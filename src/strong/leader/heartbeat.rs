@@ -187,17 +187,25 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// Asks the leader, if that is another node, whether a majority answers it. The error is that of the call.
-    pub(in crate::strong) async fn ask_leader_whether_it_leads(&self) -> Result<(), Unanswered> {
-        let Leader::There(leader, member) = self.leader() else { return Ok(()) };
+    /// Asks the leader, if that is another node, whether a majority answers it. The error is that of the call. `None`
+    /// while no leader is known.
+    pub(in crate::strong) async fn ask_leader_whether_it_leads(
+        &self,
+    ) -> Option<Result<(), Unanswered>> {
+        let (leader, member) = match self.leader() {
+            Leader::There(leader, member) => (leader, member),
+            Leader::Here => return Some(Ok(())),
+            Leader::Unknown => return None,
+        };
         let request = Message { kind: Kind::Status, request: versioned::ASK, body: Bytes::new() };
         let (to, patience) = (network::peer(leader, &member), self.config.append_timeout);
         // Whether one that does not answer lives, its beats tell.
-        let reply = self.transport.call_explained(0, &to, Lane::Control, request, patience).await?;
-        if let Ok(said) = versioned::read_reply::<Status>(&reply) {
-            self.pulse.hear(leader, said.term, said.leader == Some(leader));
-        }
-        Ok(())
+        let reply = self.transport.call_explained(0, &to, Lane::Control, request, patience).await;
+        Some(reply.map(|reply| {
+            if let Ok(said) = versioned::read_reply::<Status>(&reply) {
+                self.pulse.hear(leader, said.term, said.leader == Some(leader));
+            }
+        }))
     }
 
     /// How long a majority took to say yes.

@@ -78,7 +78,9 @@ pub(crate) fn not_lost(member: &Member, found: &Found, overruled: bool) -> Optio
     match found {
         Found::Answers { disk } if *disk == member.disk => Some("it answers"),
         Found::Silent(fact) if fact.shows_life() && !overruled && !planted(Bug::RefusalIsLoss) => {
-            Some("it refuses this node (look whether both have the same secret and cluster name)")
+            Some(
+                "it refuses this node (look whether both have the same secret and cluster name, and valid certificates)",
+            )
         }
         Found::Answers { .. } | Found::Silent(_) => None,
     }

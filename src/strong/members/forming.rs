@@ -107,7 +107,7 @@ impl<R: Runtime> Strong<R> {
                         continue;
                     }
                     let formed = self.raft.initialize(members).await;
-                    return formed.map_err(|e| Error::Refused(e.to_string()));
+                    return formed.map_err(Error::invalid);
                 }
             }
             R::sleep(poll).await;
@@ -276,7 +276,7 @@ impl<R: Runtime> Strong<R> {
             return Ok(());
         }
         if !same {
-            return Err(Error::Refused("has a different `peers` list".into()));
+            return Err(Error::invalid("has a different `peers` list"));
         }
         // Two clusters may list this node and use the same ids. Then the caller may not be the node that this node's
         // own peers name.
@@ -285,9 +285,9 @@ impl<R: Runtime> Strong<R> {
         {
             let there = self.ask(node, addr).await;
             let there =
-                there.map_err(|e| Error::Refused(format!("expects node {node} at {addr}: {e}")))?;
+                there.map_err(|e| Error::invalid(format!("expects node {node} at {addr}: {e}")))?;
             if there.disk != disk {
-                return Err(Error::Refused(format!(
+                return Err(Error::invalid(format!(
                     "has another node {node} in its `peers` list, at {addr}"
                 )));
             }

@@ -25,7 +25,7 @@ impl<R: Runtime> Strong<R> {
         deadline: R::Instant,
     ) -> Result<bool, Error> {
         if self.was_removed(node)? {
-            return Err(Error::Refused(format!(
+            return Err(Error::invalid(format!(
                 "id {node} belonged to an earlier member and is never used again; choose another"
             )));
         }
@@ -34,7 +34,7 @@ impl<R: Runtime> Strong<R> {
         let member = Member { addr: addr.to_owned(), disk: probe.disk };
         match self.membership().get_node(&node) {
             Some(known) if *known != member => {
-                return Err(Error::Refused(format!(
+                return Err(Error::invalid(format!(
                     "node {node} is already a member, with another address or disk ({})",
                     known.addr
                 )));
@@ -42,7 +42,7 @@ impl<R: Runtime> Strong<R> {
             Some(_) if self.is_voter(node) && !self.is_changing() => return Ok(false),
             Some(_) => {}
             None if probe.initialized => {
-                return Err(Error::Refused(format!(
+                return Err(Error::invalid(format!(
                     "node {node} already has a log, from another cluster or from an addition that was \
                      undone; start a new node with an empty data directory"
                 )));

@@ -111,7 +111,7 @@ impl<R: Runtime> Strong<R> {
                 let voters: Vec<u64> = membership.voter_ids().collect();
                 match voters.contains(&node) {
                     true if voters.len() == 1 => {
-                        Err(Error::Refused(format!("node {node} is the last voter")))
+                        Err(Error::invalid(format!("node {node} is the last voter")))
                     }
                     true => {
                         self.can_do_without(node).await?;
@@ -124,14 +124,14 @@ impl<R: Runtime> Strong<R> {
             }
             Admin::Replace { lost, node, addr } => {
                 if lost == node {
-                    return Err(Error::Refused(format!(
+                    return Err(Error::invalid(format!(
                         "node {node} cannot replace itself; start the new node under a new id"
                     )));
                 }
                 // Given again after it was carried out, the order is done.
                 let done = self.is_voter(node) && self.was_removed(lost)?;
                 if self.membership().get_node(&lost).is_none() && !done {
-                    return Err(Error::Refused(format!("node {lost} is not a member")));
+                    return Err(Error::invalid(format!("node {lost} is not a member")));
                 }
                 self.take_in(node, &addr, deadline).await?;
                 // Like every change, this applies to the members at the time when it is carried out.
@@ -143,11 +143,12 @@ impl<R: Runtime> Strong<R> {
                 self.change(ChangeMembers::Batch(vec![join, leave]), false, deadline).await
             }
             Admin::TransferLeadership { to } => self.hand_over(to, soon).await,
-            Admin::Recover { .. } => Err(Error::Refused(
-                "in strong mode, one survivor is started with SIXBELLS_RECOVER: see docs/recovery.md".into(),
+            Admin::Recover { .. } => Err(Error::refused(
+                Fact::Misconfigured,
+                "in strong mode, one survivor is started with SIXBELLS_RECOVER: see docs/recovery.md",
             )),
             Admin::Backup { .. } | Admin::Reread { .. } | Admin::Snapshot | Admin::Lend { .. } => {
-                Err(Error::Refused("this is for one node, not for the leader".into()))
+                Err(Error::invalid("this is for one node, not for the leader"))
             }
         }
     }
@@ -265,7 +266,7 @@ impl<R: Runtime> Strong<R> {
     async fn can_lead(&self, node: u64) -> Result<(), Error> {
         let member = self.membership().get_node(&node).filter(|_| self.is_voter(node)).cloned();
         let Some(member) = member else {
-            return Err(Error::Refused(format!("node {node} is not a voter")));
+            return Err(Error::invalid(format!("node {node} is not a voter")));
         };
         let deadline = R::Instant::now() + self.config.election_timeout.start;
         let way = R::timeout_at(deadline, self.way_to(&peer(node, &member))).await;

@@ -128,7 +128,7 @@ impl<R: Runtime> Strong<R> {
                 match self.ask_to_reread(node, command.clone(), deadline).await {
                     // A newer release has dropped the command, so waiting does not help.
                     Err(refused @ Error::Refused(_)) => {
-                        return Err(Error::refused(Fact::Invalid, refused.explained().text));
+                        return Err(Error::refused(Fact::Misconfigured, refused.explained().text));
                     }
                     Ok(_) => break,
                     // Not asked again before it answers again.

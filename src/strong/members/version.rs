@@ -39,7 +39,7 @@ impl<R: Runtime> Strong<R> {
     ) -> Result<Bytes, Error> {
         let version = self.version(deadline).await?;
         let encoded = command.encode(version.encoding);
-        let encoded = encoded.map_err(|unfit| Error::Refused(unfit.to_string()))?;
+        let encoded = encoded.map_err(Error::invalid)?;
         if command.release() <= version.release || version.encoding == Encoding::Bincode {
             return Ok(encoded);
         }

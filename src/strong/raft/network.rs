@@ -37,6 +37,7 @@ use crate::{
     codec,
     config::Config,
     error::Error,
+    facts::Fact,
     plant::{Bug, planted},
     runtime::Runtime,
     serve::{
@@ -173,7 +174,7 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
                 Undelivered::Failed(error) => error,
                 Undelivered::Damaged(damage) => {
                     shared.store.renew(&damage);
-                    Error::Unavailable(damage.text)
+                    Error::of(Error::Unavailable, damage)
                 }
             })
         };
@@ -183,7 +184,10 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
             Select2::Second(Ok(_)) => shared.vitals.sent(self.target),
             Select2::Second(Err(error)) => {
                 kept.not_taken(self.target);
-                shared.vitals.not_sent(self.target, error.fact().because(error.to_string()));
+                // Damage on this node has a warning of its own. Damage on the receiver comes as a refusal.
+                if !matches!((error, error.fact()), (Error::Unavailable(_), Fact::Damaged)) {
+                    shared.vitals.not_sent(self.target, error.fact().because(error.to_string()));
+                }
             }
         }
         match sent {

@@ -361,7 +361,7 @@ impl<R: Runtime> SharedState<R> {
 
     pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, Error> {
         let answer = self.ask_disk(|_, applier| applier.query(query))?;
-        answer.map_err(|e| Error::refused(Fact::Invalid, format!("not a query: {e}")))
+        answer.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
     }
 
     /// The number of an answer, and the answer if that is `wanted`. See [`Machine::news`].
@@ -378,9 +378,8 @@ impl<R: Runtime> SharedState<R> {
         };
         // Nobody else may suffer from a query that panics.
         let news = caught(|| Ok(self.ask_disk(look)));
-        let news =
-            news.map_err(|panicked| Error::refused(Fact::Invalid, panicked.to_string()))??;
-        news.map_err(|e| Error::refused(Fact::Invalid, format!("not a query: {e}")))
+        let news = news.map_err(Error::invalid)??;
+        news.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
     }
 
     /// The state as of now. Quick.

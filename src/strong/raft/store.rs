@@ -39,7 +39,7 @@ use crate::{
     metric,
     plant::{Bug, planted},
     runtime::{Instant as _, Runtime, spawn, yield_now},
-    serve::snapshot_transfer,
+    serve::snapshot_transfer::Renewal,
     status::Member,
     storage::{LogId, LogStore, SnapshotFile, Snapshots, is_full},
     strong::{
@@ -72,6 +72,7 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     writing: Arc<tokio::sync::Mutex<()>>,
     /// Held while a snapshot is taken.
     taking: Arc<tokio::sync::Mutex<()>>,
+    renewal: Arc<Renewal<R>>,
 }
 
 /// The snapshot of such a state, as long as openraft does not know that it is so far; and what it does know.
@@ -124,6 +125,7 @@ impl<R: Runtime> Clone for StateMachineStore<R> {
             awaited: self.awaited.clone(),
             writing: self.writing.clone(),
             taking: self.taking.clone(),
+            renewal: self.renewal.clone(),
         }
     }
 }
@@ -161,6 +163,7 @@ impl<R: Runtime> StateMachineStore<R> {
             awaited: Arc::default(),
             writing: Arc::default(),
             taking: Arc::default(),
+            renewal: Arc::default(),
         }
     }
 
@@ -214,7 +217,7 @@ impl<R: Runtime> StateMachineStore<R> {
             io::Result::Ok((file, next))
         });
         let (file, next) = read.await?.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => {
+            io::ErrorKind::InvalidData if Fact::of_io(&error) != Fact::Damaged => {
                 stop(format!("the state of another member cannot be read either ({error})"))
             }
             _ => self.vitals.disk_failed(error),
@@ -335,14 +338,22 @@ impl<R: Runtime> StateMachineStore<R> {
     }
 
     /// The newest snapshot is damaged on the disk. The state is whole, so a new one takes its place.
-    pub(super) fn renew(&self, damage: &Explained) {
-        self.warnings.raise(Cause::Damaged, snapshot_transfer::renewed(damage));
+    pub(in crate::strong) fn renew(&self, damage: &Explained) {
+        if !self.renewal.is_due(&self.warnings, damage) {
+            return;
+        }
         let store = self.clone();
         // A task of its own, because the transfer may be given up at any moment.
         spawn::<R>(async move {
             // A snapshot that is under way replaces it, too.
             let Ok(_alone) = store.taking.try_lock() else { return };
-            if let Err(error) = store.take_snapshot().await {
+            let damaged = store.current();
+            let renewed = async {
+                let built = store.take_snapshot().await?.snapshot;
+                R::blocking(move || damaged.map_or(Ok(()), |damaged| damaged.give_way_to(&built)))
+                    .await?
+            };
+            if let Err(error) = renewed.await {
                 tracing::error!(%error, "the damaged snapshot was not replaced");
             }
         });

@@ -191,7 +191,7 @@ impl<R: Runtime> Strong<R> {
                 rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Strong, kind)))
             }
             Kind::Hello | Kind::Welcome | Kind::Refused | Kind::Reply => {
-                rpc::reply::<()>(id, &Err(Error::Refused(format!("{kind:?} is not a request"))))
+                rpc::reply::<()>(id, &Err(Error::invalid(format!("{kind:?} is not a request"))))
             }
         }
     }
@@ -375,9 +375,9 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     codec::decode(body).map_err(|e| refused(&e))
 }
 
-/// What cannot be read is not carried out.
+/// What cannot be read is not carried out. A newer build may have sent it.
 pub(in crate::strong) fn refused(error: &CodecError) -> Error {
-    Error::refused(Fact::Invalid, error.to_string())
+    Error::refused(Fact::OlderBuild, error.to_string())
 }
 
 fn stopped(error: impl std::fmt::Display) -> Error {

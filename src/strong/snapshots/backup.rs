@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{applier::Applier, proposal::request_id, version::ClusterVersion},
     error::{Error, StartError},
-    facts::Explained,
+    facts::{Explained, Fact},
     machine::{Check, Erased},
     payload::place::Counted,
     plant::{Bug, planted},
@@ -99,12 +99,14 @@ impl Fetched {
             return Err(Error::Unavailable("the backup was interrupted; begin anew".into()));
         }
         let read = R::blocking(move || pieces.next(PIECE_BYTES).map(|bytes| (bytes, pieces)));
-        let (bytes, pieces) = read
-            .await
-            .and_then(|read| read)
-            .map_err(|e| Error::Unavailable(format!("read the snapshot: {e}")))?;
+        let (bytes, pieces) =
+            read.await.and_then(|read| read).map_err(|error| unreadable(&error))?;
         Ok(Self { used, pieces, at: offset, last: Piece { bytes, ..last } })
     }
+}
+
+fn unreadable(error: &io::Error) -> Error {
+    Error::of(Error::Unavailable, Explained::of_io(error).after("read the snapshot: "))
 }
 
 impl std::fmt::Debug for Fetched {
@@ -220,7 +222,21 @@ impl<R: Runtime> Strong<R> {
         offset: u64,
         lent: Option<LogId>,
     ) -> Result<Piece, Error> {
-        self.outgoing.piece::<R>(id, offset, self.begin_backup(lent)).await
+        let piece = self.outgoing.piece::<R>(id, offset, self.begin_backup(lent)).await;
+        if let Err(error) = &piece
+            && error.fact() == Fact::Damaged
+        {
+            self.store().await?.renew(&error.explained());
+        }
+        piece
+    }
+
+    async fn store(&self) -> Result<StateMachineStore<R>, Error> {
+        let store = self.raft.with_state_machine(|store: &mut StateMachineStore<R>| {
+            let store = store.clone();
+            Box::pin(async { store })
+        });
+        store.await.map_err(|e| Error::Stopped(e.to_string()))
     }
 
     async fn begin_backup(&self, lent: Option<LogId>) -> Result<(Backup, Pieces), Error> {
@@ -240,7 +256,6 @@ impl<R: Runtime> Strong<R> {
                 ready => break ready?,
             }
         }
-        let unreadable = |e: io::Error| Error::Unavailable(format!("read the snapshot: {e}"));
         loop {
             // One that holds the entry will do.
             if lent.is_none()
@@ -260,7 +275,7 @@ impl<R: Runtime> Strong<R> {
                 Ok(pieces) => return Ok((whole, pieces)),
                 // A newer one has just taken its place.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(unreadable(error)),
+                Err(error) => return Err(unreadable(&error)),
             }
         }
     }
@@ -273,13 +288,7 @@ impl<R: Runtime> Strong<R> {
         if file.is_written() {
             return Ok(Some(file));
         }
-        let store = self.raft.with_state_machine(|store: &mut StateMachineStore<R>| {
-            let store = store.clone();
-            Box::pin(async { store })
-        });
-        let store = store.await;
-        let store = store.map_err(|e| Error::Stopped(e.to_string()))?;
-        let written = store.written(file).await;
+        let written = self.store().await?.written(file).await;
         written.map(Some).map_err(|e| Error::Unavailable(format!("write a snapshot: {e}")))
     }
 
@@ -309,8 +318,7 @@ impl<R: Runtime> Strong<R> {
         let last = after_all(last);
         let failed = |e: io::Error| Error::Unavailable(e.to_string());
         let voters = vec![members.keys().copied().collect::<BTreeSet<u64>>()];
-        let membership =
-            Membership::new(voters, members).map_err(|e| Error::Refused(e.to_string()))?;
+        let membership = Membership::new(voters, members).map_err(Error::invalid)?;
         let membership = StoredMembershipOf::<Types<R>>::new(Some(to_raft::<R>(last)), membership);
         let state = State::<R>::of(applier, last, membership);
         let snapshots = self.inbox.snapshots().await.ok_or_else(stopped)?;

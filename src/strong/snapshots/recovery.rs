@@ -170,8 +170,8 @@ async fn look_for<R: Runtime>(transport: &dyn Transport, node: u64, addr: &str) 
             },
             Err(error) => fact = error.fact,
         }
-        // A name server may have failed for a moment.
-        if !matches!(fact, Fact::Unknown | Fact::NameNotFound) {
+        // A name server may have failed for a moment, or a proxy may have answered in the member's place.
+        if !matches!(fact, Fact::Unknown | Fact::NameNotFound | Fact::NotANode) {
             break;
         }
         // After a failure, a connection is refused for a moment without another try.

@@ -22,6 +22,7 @@ mod rows;
 use std::{
     collections::BTreeMap,
     fmt, io, mem,
+    panic::{self, AssertUnwindSafe},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -90,6 +91,18 @@ pub(crate) struct Opened {
     pub(super) state: Vec<u8>,
 }
 
+/// Reads from a file. `redb` trusts its pages, and panics at one that is damaged.
+fn unless_it_panics<T, E: Into<redb::Error>>(
+    read: impl FnOnce() -> Result<T, E>,
+) -> Result<T, redb::Error> {
+    match panic::catch_unwind(AssertUnwindSafe(read)) {
+        Ok(read) => read.map_err(Into::into),
+        Err(_panic) => Err(redb::Error::Corrupted(
+            "a page is not as it was written; replace this member".into(),
+        )),
+    }
+}
+
 impl Store {
     /// Opens a file. There is no state in a new one.
     pub(super) fn open(
@@ -99,12 +112,14 @@ impl Store {
         ends: &Arc<AtomicBool>,
     ) -> io::Result<(Arc<Self>, Option<Opened>)> {
         let backend = Backend::of(file.clone());
-        let database = Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend);
+        let database = unless_it_panics(|| {
+            Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend)
+        });
         let file = File::new(disk, file, name, temporary);
         let database = database.map_err(|e| file.failed(e))?;
         let (known, fault) = (Mutex::default(), OnceLock::new());
         let store = Self { database, known, fault, ends: ends.clone(), file };
-        let opened = store.read_state().map_err(|e| store.failed(e))?;
+        let opened = unless_it_panics(|| store.read_state()).map_err(|e| store.failed(e))?;
         let opened = opened.map(|bytes| store.opened(&bytes)).transpose()?;
         Ok((Arc::new(store), opened))
     }
@@ -164,7 +179,7 @@ impl Store {
             let name = number.to_string();
             Ok(self.database.begin_read()?.open_table(TableDefinition::new(&name))?)
         };
-        let table = open().map_err(|e| self.failed(e))?;
+        let table = unless_it_panics(open).map_err(|e| self.failed(e))?;
         Ok(Rows { table, store: self.clone(), number, save })
     }
 

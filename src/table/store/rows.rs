@@ -9,16 +9,11 @@
 //!
 //! Does not: change anything.
 
-use std::{
-    io,
-    ops::Bound,
-    panic::{self, AssertUnwindSafe},
-    sync::Arc,
-};
+use std::{io, ops::Bound, sync::Arc};
 
 use redb::{OwnedAccessGuard, OwnedRange, ReadOnlyTable, ReadableTableMetadata};
 
-use super::{Bytes, Store};
+use super::{Bytes, Store, unless_it_panics};
 use crate::facts::Explained;
 
 /// A value with its checksum.
@@ -52,16 +47,8 @@ fn broken(store: &Store, error: &io::Error) -> ! {
     panic!("{reason}")
 }
 
-/// Reads from the file. `redb` trusts its pages, and panics at one that is damaged.
 fn read<T, E: Into<redb::Error>>(store: &Store, read: impl FnOnce() -> Result<T, E>) -> T {
-    match panic::catch_unwind(AssertUnwindSafe(read)) {
-        Ok(read) => read.unwrap_or_else(|error| broken(store, &store.failed(error))),
-        Err(_panic) => damaged(store, "a page is not as it was written"),
-    }
-}
-
-fn damaged(store: &Store, reason: &str) -> ! {
-    broken(store, &store.file.damage(format!("{reason}; replace this member")).into())
+    unless_it_panics(read).unwrap_or_else(|error| broken(store, &store.failed(error)))
 }
 
 impl Rows {
@@ -101,7 +88,8 @@ impl StoredRow {
             .split_first_chunk()
             .is_some_and(|(crc, value)| u32::from_le_bytes(*crc) == checksum(&key, value));
         if !is_whole {
-            damaged(store, "the checksum of a row does not match");
+            let reason = "the checksum of a row does not match; replace this member";
+            broken(store, &store.file.damage(reason.into()).into());
         }
         Self { key, row }
     }

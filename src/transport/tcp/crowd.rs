@@ -78,7 +78,7 @@ fn warning(limit: Limit, Away { count, last, .. }: &Away) -> Explained {
             Fact::Full,
             format!("new clients are refused, because all {places} connections of `Config::connections_max` are in use"),
         ),
-        Limit::Members => (Fact::Full, "members are refused, because all their connections are in use".into()),
+        Limit::Members => (Fact::Full, "members are refused, because the limit on open files leaves too few connections for them".into()),
         Limit::Strangers => (
             Fact::Strangers,
             "new callers are turned away, because too many connect that have not proven who they are".into(),

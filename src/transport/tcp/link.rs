@@ -223,9 +223,16 @@ async fn connect(target: &Target) -> Result<Met, Explained> {
         Err(_) => Err(Fact::Unknown.because(format!("no TLS handshake within {CONNECT_WAIT:?}"))),
     };
     match connected {
-        Err(_) if encryption.takes_plain() => Ok(Met::plainly(reach(target).await?)),
+        Err(failed) if encryption.takes_plain() && may_be_plain(failed.fact) => {
+            Ok(Met::plainly(reach(target).await?))
+        }
         connected => connected,
     }
+}
+
+/// Whether a node whose TLS handshake failed so may have no TLS. A plain connection would hide a wrong secret or certificate.
+fn may_be_plain(fact: Fact) -> bool {
+    fact == Fact::OneSidedTls || !fact.is_about_tls()
 }
 
 async fn reach(target: &Target) -> Result<TcpStream, Explained> {
