@@ -20,6 +20,7 @@ use std::{
 
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
+use sixbells::facts::Fact;
 
 use crate::{
     nemesis::Link,
@@ -109,8 +110,8 @@ pub(super) enum Repeat {
 pub(super) struct Conditions {
     pub(super) links: Links,
     pub(super) cut: BTreeSet<Link>,
-    /// Where calls are refused.
-    pub(super) refused: BTreeSet<Link>,
+    /// Where calls are refused, and what the caller learns.
+    pub(super) refused: BTreeMap<Link, Fact>,
     pub(super) slow: BTreeMap<Link, Range<Duration>>,
     pub(super) counts: BTreeMap<Mishap, u64>,
 }

@@ -340,9 +340,8 @@ impl Wires {
         let serving = serving.filter(|serving| serving.host == host && world::is_alive(host));
         let serving = serving.ok_or_else(|| Fact::NotListening.because("nobody listens"))?;
         let Identity { cluster, node, disk, .. } = &serving.who;
-        if self.conditions.refused.contains(&letter.link) {
-            let text = "handshake: it has another secret, or a certificate of another authority";
-            return Err(Fact::OtherSecret.because(text));
+        if let Some(fact) = self.conditions.refused.get(&letter.link) {
+            return Err(refusal(*fact));
         }
         if *cluster != letter.cluster {
             let text = format!("this is cluster {cluster:?}, not {:?}", letter.cluster);
@@ -381,6 +380,19 @@ impl Answer {
         };
         Message { kind, request: 0, body: body.into() }
     }
+}
+
+/// What a caller is told on a link that refuses its calls.
+fn refusal(fact: Fact) -> Explained {
+    fact.because(match fact {
+        Fact::OtherSecret => {
+            "handshake: it has another secret, or a certificate of another authority"
+        }
+        Fact::OneSidedTls => "handshake: only one side uses TLS",
+        Fact::CertificateName => "handshake: its certificate lacks the name of its host",
+        Fact::NameNotFound => "the name of its host cannot be resolved",
+        fact => fact.name(),
+    })
 }
 
 /// Whether the transport promises an order on this lane.

@@ -32,6 +32,7 @@ use std::{
 };
 
 use sixbells::{
+    facts::Fact,
     storage::Identity,
     transport::{Kind, Lane, Service, Transport},
 };
@@ -194,12 +195,17 @@ impl SimNetwork {
 
     /// Calls over these links are refused: who is called there answers, and does not serve this caller.
     pub fn refuse(&self, links: impl IntoIterator<Item = Link>) {
-        self.wires().conditions.refused.extend(links);
+        self.refuse_because(Fact::OtherSecret, links);
+    }
+
+    /// Calls over these links fail with this fact. Replies to calls in the other direction still arrive.
+    pub fn refuse_because(&self, fact: Fact, links: impl IntoIterator<Item = Link>) {
+        self.wires().conditions.refused.extend(links.into_iter().map(|link| (link, fact)));
     }
 
     /// Calls over these links are served again.
     pub fn accept(&self, links: &[Link]) {
-        self.wires().conditions.refused.retain(|link| !links.contains(link));
+        self.wires().conditions.refused.retain(|link, _| !links.contains(link));
     }
 
     /// Mends every link that is cut, and lets nobody refuse a call any more.
