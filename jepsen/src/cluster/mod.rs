@@ -115,7 +115,7 @@ impl State {
 struct Member {
     address: SocketAddr,
     program: Lock<PathBuf>,
-    arguments: Vec<OsString>,
+    arguments: Lock<Vec<OsString>>,
     log: PathBuf,
     /// While this file exists, its disk is slow.
     slow: PathBuf,
@@ -167,7 +167,9 @@ impl Cluster {
             let member = Member {
                 address: addresses[id],
                 program: Lock::new(program.clone()),
-                arguments: arguments(*id, plan, timeouts, &name, folder, &addresses, &links),
+                arguments: Lock::new(arguments(
+                    *id, plan, timeouts, &name, folder, &addresses, &links,
+                )),
                 log: folder.node_log(*id),
                 slow: folder.slow_disk(*id),
                 process: Mutex::new(None),
@@ -200,6 +202,14 @@ impl Cluster {
     pub async fn upgrade(&self, node: u64) -> anyhow::Result<()> {
         let member = self.member(node)?;
         *member.program.lock().unwrap_or_else(PoisonError::into_inner) = this_program()?;
+        self.kill(node).await?;
+        Target::start(self, node).await
+    }
+
+    /// Restarts a node with one more option of the command `node`. It keeps that from now on.
+    pub(crate) async fn restart_with(&self, node: u64, option: String) -> anyhow::Result<()> {
+        let member = self.member(node)?;
+        member.arguments.lock().unwrap_or_else(PoisonError::into_inner).push(option.into());
         self.kill(node).await?;
         Target::start(self, node).await
     }
@@ -445,7 +455,8 @@ impl Target for Cluster {
         let log = log.with_context(|| format!("cannot open {}", member.log.display()))?;
         let program = member.program.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut command = Spawn::new(program);
-        command.args(&member.arguments).stdout(log.try_clone()?).stderr(log);
+        command.args(&*member.arguments.lock().unwrap_or_else(PoisonError::into_inner));
+        command.stdout(log.try_clone()?).stderr(log);
         *process = Some(Process::spawn(node, &mut command, &self.deaths)?);
         Ok(())
     }

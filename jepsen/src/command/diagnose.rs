@@ -2,40 +2,25 @@
 //!
 //! The input is a number of runs. Most are simulated; some have real processes. The output has one row for each fault.
 //!
-//! Invariant: a healthy cluster that is called ill fails the command, and so do too many wrong causes, and advice that does not help.
+//! Invariants
+//! - The defaults reach every fault.
+//! - Each of these fails the command: a healthy cluster that is called ill, a fault that is never named rightly, too many wrong
+//!   causes, and advice that does not help.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+mod real;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
-use sixbells::{LogEngine, Mode};
-use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Plan};
-use crate::nemesis::{Link, Target};
+use self::real::REAL;
+use super::BadArguments;
 use crate::report::Exit;
-use crate::sim::diagnosis::{Ailment, Course, treat};
+use crate::sim::diagnosis::{Ailment, Verdict, judge};
 use crate::sim::seeds;
-use crate::store::RunFolder;
 
 /// The right cause must come first this often, of 100 times.
 const RIGHT_PERCENT: u64 = 90;
-
-/// What real processes can have.
-const REAL: [Ailment; 6] = [
-    Ailment::Healthy,
-    Ailment::Down,
-    Ailment::Paused,
-    Ailment::MostDown,
-    Ailment::OneWay,
-    Ailment::CutOff,
-];
-
-/// How long real processes suffer before they are asked.
-const SUFFERS: Duration = Duration::from_secs(5);
-
-/// How long they may take to get well.
-const MENDS: Duration = Duration::from_secs(60);
 
 /// Inject known faults, count how often `why` names the right cause first, and try what the runbook says.
 #[derive(Debug, Args)]
@@ -44,7 +29,7 @@ pub(crate) struct DiagnoseArgs {
     #[arg(long, default_value_t = 200)]
     runs: u64,
     /// How many of them have real processes.
-    #[arg(long, default_value_t = 6)]
+    #[arg(long, default_value_t = REAL.len() as u64)]
     real: u64,
     /// The first seed.
     #[arg(long, default_value_t = 0)]
@@ -66,52 +51,66 @@ struct Row {
     wrong: Vec<String>,
 }
 
+impl DiagnoseArgs {
+    /// How many runs are simulated, and the faults of the real ones.
+    fn split(&self) -> Result<(u64, Vec<Ailment>), BadArguments> {
+        let is_wanted = |ailment: &Ailment| self.fault.is_none_or(|fault| fault == *ailment);
+        let faults = REAL.into_iter().filter(is_wanted).cycle();
+        let real: Vec<Ailment> =
+            faults.zip(0..self.real.min(self.runs)).map(|(fault, _)| fault).collect();
+        match self.fault.filter(|fault| !Ailment::ALL.contains(fault)) {
+            Some(fault) if real.is_empty() => Err(BadArguments(format!(
+                "only real processes can have \"{fault}\": give --real and --runs above 0"
+            ))),
+            Some(_) => Ok((0, real)),
+            None => Ok((self.runs - real.len() as u64, real)),
+        }
+    }
+}
+
 /// Runs the command.
 pub(crate) fn run(args: &DiagnoseArgs) -> anyhow::Result<Exit> {
-    let real = args.real.min(args.runs);
+    let (simulated, real) = args.split()?;
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
-    let last = args.seed + args.runs - real;
+    let seeds = args.seed..args.seed + simulated;
     let each = |seed: u64| Ailment::ALL[usize::try_from(seed).unwrap_or(0) % Ailment::ALL.len()];
     let ailment = |seed| args.fault.unwrap_or_else(|| each(seed));
-    let told = seeds::each(args.seed..last, jobs, |seed| treat(seed, ailment(seed)), |_, _| false);
+    let told = seeds::each(seeds, jobs, |seed| judge(seed, ailment(seed)), |_, _| false);
     let mut rows = BTreeMap::<(bool, Ailment), Row>::new();
-    for (seed, course) in told {
-        let course = course.map_err(|error| anyhow::anyhow!("seed {seed}: {error}"))?;
-        enter(&mut rows, (false, ailment(seed)), &format!("seed {seed}"), &course);
+    for (seed, verdict) in told {
+        let ailment = ailment(seed);
+        let verdict =
+            verdict.map_err(|error| anyhow::anyhow!("seed {seed}, {ailment}: {error}"))?;
+        rows.entry((false, ailment)).or_default().enter(&format!("seed {seed}"), &verdict);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    for (number, ailment) in (1..=real).zip(REAL.into_iter().cycle()) {
-        let course = runtime.block_on(suffer(ailment))?;
-        enter(&mut rows, (true, ailment), &format!("real run {number}"), &course);
+    for (number, ailment) in (1..).zip(real) {
+        let course = runtime.block_on(real::suffer(ailment))?;
+        let verdict = Verdict { named: ailment.judge(&course.why), course };
+        rows.entry((true, ailment)).or_default().enter(&format!("real run {number}"), &verdict);
     }
     Ok(show(&rows))
 }
 
 fn fault(name: &str) -> Result<Ailment, String> {
-    let named = Ailment::ALL.into_iter().find(|ailment| ailment.to_string() == name);
-    named.ok_or_else(|| {
-        format!("there are: {}", Ailment::ALL.map(|ailment| ailment.to_string()).join(", "))
+    let all: BTreeSet<Ailment> = Ailment::ALL.into_iter().chain(REAL).collect();
+    all.iter().copied().find(|ailment| ailment.to_string() == name).ok_or_else(|| {
+        let names: Vec<String> = all.iter().map(Ailment::to_string).collect();
+        format!("there are: {}", names.join(", "))
     })
 }
 
-fn enter(
-    rows: &mut BTreeMap<(bool, Ailment), Row>,
-    key: (bool, Ailment),
-    run: &str,
-    course: &Course,
-) {
-    let row = rows.entry(key).or_default();
-    row.runs += 1;
-    if key.1.is_named_by(&course.why) {
-        row.right += 1;
-    } else {
-        let first = course.why.findings.first();
-        let said = first.map_or("nothing".into(), |f| format!("{}: {}", f.cause, f.summary));
-        row.wrong.push(format!("{run}: {said}"));
-    }
-    match &course.mended {
-        Ok(()) => row.mended += 1,
-        Err(left) => row.wrong.push(format!("{run}, not mended: {left}")),
+impl Row {
+    fn enter(&mut self, run: &str, verdict: &Verdict) {
+        self.runs += 1;
+        match &verdict.named {
+            Ok(()) => self.right += 1,
+            Err(said) => self.wrong.push(format!("{run}: {said}")),
+        }
+        match &verdict.course.mended {
+            Ok(()) => self.mended += 1,
+            Err(left) => self.wrong.push(format!("{run}, not mended: {left}")),
+        }
     }
 }
 
@@ -130,75 +129,69 @@ fn show(rows: &BTreeMap<(bool, Ailment), Row>) -> Exit {
         );
         row.wrong.iter().for_each(|wrong| println!("    {wrong}"));
         ill += row.runs - row.mended;
-        match ailment {
-            Ailment::Healthy => alarms += row.runs - row.right,
-            _ => (runs, right) = (runs + row.runs, right + row.right),
+        match ailment.cause() {
+            None => alarms += row.runs - row.right,
+            Some(_) => (runs, right) = (runs + row.runs, right + row.right),
         }
     }
-    let percent = right * 100 / runs.max(1);
+    let percent = (right * 100).checked_div(runs).unwrap_or(100);
     println!(
         "the right cause came first in {percent} % of {runs} runs; {alarms} false alarms; the runbook did not help in {ill} runs"
     );
-    if percent >= RIGHT_PERCENT && alarms == 0 && ill == 0 { Exit::Valid } else { Exit::Invalid }
-}
-
-async fn suffer(ailment: Ailment) -> anyhow::Result<Course> {
-    let dir = std::env::temp_dir().join(format!("sixbells-diagnose-{}", std::process::id()));
-    let folder = RunFolder::create(&dir, "diagnose", 0, "cargo jepsen diagnose")?;
-    let plan = Plan { nodes: 3, mode: Mode::Strong, engine: LogEngine::Wal };
-    let cluster = Cluster::start(plan, &folder).await?;
-    let treated = async {
-        cluster.serves(Duration::from_secs(60)).await?;
-        inflict(&cluster, ailment).await?;
-        sleep(SUFFERS).await;
-        let why = cluster.why().await?;
-        mend(&cluster).await?;
-        let mended = is_well(&cluster).await.map_err(|error| error.to_string());
-        Ok(Course { why, mended })
-    };
-    let treated = treated.await;
-    cluster.kill_all().await;
-    std::fs::remove_dir_all(&dir)?;
-    treated
-}
-
-async fn inflict(cluster: &Cluster, ailment: Ailment) -> anyhow::Result<()> {
-    let link = |from, to| Link { from, to };
-    match ailment {
-        Ailment::Down => cluster.kill(1).await,
-        Ailment::Paused => cluster.pause(2).await,
-        Ailment::MostDown => {
-            cluster.kill(1).await?;
-            cluster.kill(3).await
-        }
-        Ailment::OneWay => cluster.block(&[link(1, 3)].into()).await,
-        Ailment::CutOff => {
-            cluster.block(&[link(1, 3), link(2, 3), link(3, 1), link(3, 2)].into()).await
-        }
-        _ => Ok(()),
+    let never = rows.iter().filter(|(_, row)| row.right == 0);
+    let never: Vec<String> = never.map(|((_, ailment), _)| ailment.to_string()).collect();
+    if !never.is_empty() {
+        println!("never named rightly: {}", never.join(", "));
+    }
+    if percent >= RIGHT_PERCENT && alarms == 0 && ill == 0 && never.is_empty() {
+        Exit::Valid
+    } else {
+        Exit::Invalid
     }
 }
 
-/// What the runbook says to all of [`REAL`]: start what is down, wake what is paused, and repair the network.
-async fn mend(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.heal().await?;
-    for node in cluster.nodes() {
-        cluster.resume(node).await?;
-        cluster.start(node).await?;
-    }
-    Ok(())
-}
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
 
-/// Waits until nothing is wrong any more, and a write succeeds through every member.
-async fn is_well(cluster: &Cluster) -> anyhow::Result<()> {
-    let deadline = Instant::now() + MENDS;
-    loop {
-        let why = cluster.why().await?;
-        if why.findings.is_empty() {
-            break;
-        }
-        anyhow::ensure!(Instant::now() < deadline, "after {} s: {why}", MENDS.as_secs());
-        sleep(Duration::from_millis(500)).await;
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: DiagnoseArgs,
     }
-    cluster.serves(MENDS).await.map(drop)
+
+    fn split(options: &[&str]) -> Result<(u64, Vec<Ailment>), BadArguments> {
+        Line::parse_from(["diagnose"].iter().chain(options)).args.split()
+    }
+
+    #[test]
+    fn the_defaults_reach_every_fault() {
+        let (simulated, real) = split(&[]).unwrap();
+        assert!(simulated >= Ailment::ALL.len() as u64);
+        assert_eq!(real, REAL);
+    }
+
+    #[test]
+    fn one_fault_runs_only_where_it_can() {
+        assert_eq!(split(&["--fault=all moved", "--runs=6"]).unwrap(), (6, Vec::new()));
+        let crowded = split(&["--fault=too many connections", "--real=1"]);
+        assert_eq!(crowded.unwrap(), (0, vec![Ailment::Connections]));
+        assert!(split(&["--fault=too many connections", "--real=0"]).is_err());
+    }
+
+    /// One fault in twenty was never named, and 95 % passed.
+    #[test]
+    fn a_fault_that_is_never_named_fails_and_so_does_a_false_alarm() {
+        let ends = |ailment, runs, right| {
+            let row = |runs, right| Row { runs, right, mended: runs, wrong: Vec::new() };
+            let rows =
+                [((false, Ailment::Down), row(99, 99)), ((false, ailment), row(runs, right))];
+            show(&rows.into())
+        };
+        assert_eq!(ends(Ailment::Mute, 2, 1), Exit::Valid);
+        assert_eq!(ends(Ailment::Mute, 1, 0), Exit::Invalid);
+        assert_eq!(ends(Ailment::Repeats, 2, 1), Exit::Invalid);
+    }
 }

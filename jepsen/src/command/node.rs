@@ -63,6 +63,9 @@ pub(crate) struct NodeArgs {
     /// catches up from a snapshot, which tests that path.
     #[arg(long, default_value_t = 100)]
     log_keep_entries: u64,
+    /// Number of connections of clients that the node accepts at once.
+    #[arg(long, default_value_t = Config::default().connections_max)]
+    connections_max: usize,
 }
 
 /// Runs the command.
@@ -82,7 +85,7 @@ impl NodeArgs {
             node: self.id,
             disk: 0,
             listen: own.context("a node needs itself among its peers")?.1.clone(),
-            connections_max: Config::default().connections_max,
+            connections_max: self.connections_max,
             client_frame_bytes_max: 2 * Config::default().command_bytes_max,
             routes: self.routes.iter().cloned().collect(),
         })
@@ -93,6 +96,7 @@ async fn serve(args: &NodeArgs) -> anyhow::Result<Exit> {
     let config = Config {
         snapshot_entries: args.snapshot_entries,
         log_keep_entries: args.log_keep_entries,
+        connections_max: args.connections_max,
         ..args.timeouts.set_in(Config::default())
     };
     let mut builder = Node::<Tested>::builder(args.id)

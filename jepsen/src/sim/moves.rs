@@ -44,7 +44,8 @@ impl<S: StateMachine> Cluster<S> {
         Some(())
     }
 
-    fn carry(&self, node: Host, until: Duration) {
+    /// Ends a node, and gives its host another address. It may be started after `until`.
+    pub(super) fn carry(&self, node: Host, until: Duration) {
         *self.moves().entry(node).or_default() += 1;
         self.power_off(node, until);
     }

@@ -1,12 +1,15 @@
 //! What can ail a cluster.
 //!
-//! Owns [`Ailment`], a fault with the cause that must be named.
+//! Owns [`Ailment`], a fault with the cause that must be named, and the words of the right advice.
 //!
 //! Does not: bring it about (`inflict`), or end it (`mend`).
 
 use std::fmt;
 
-use sixbells::{Why, why::Cause};
+use sixbells::{
+    Mode, Why,
+    why::{Cause, Finding},
+};
 
 /// What ails a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +60,7 @@ pub enum Ailment {
     LongSnapshot,
     /// Clients ask for more than the members take on.
     Crowd,
-    /// Clients send each command again and again, although it was carried out.
+    /// Answers come later than clients wait, so they send each command again and again.
     Impatience,
     /// A member comes back after much was written, and its disk is not the fastest.
     Latecomer,
@@ -65,11 +68,49 @@ pub enum Ailment {
     TwoClusters,
     /// A member lost its disk, and was started with itself as its only peer.
     FreshStart,
+    /// One member has another secret.
+    OtherSecret,
+    /// One member does not use TLS, and the others do.
+    OneSidedTls,
+    /// A member's certificate lacks the name of its host.
+    CertificateName,
+    /// One member cannot resolve the name of another one.
+    UnknownName,
+    /// A follower cannot call out, but it answers calls. It is the only one that is asked.
+    Mute,
+    /// All members have moved, and have their old `peers`.
+    AllMoved,
+    /// A removed member was started on an empty disk, with its old `peers`.
+    Outsider,
+    /// The leader's snapshot is damaged, and a follower needs it.
+    DamagedSnapshot,
+    /// A query finds a damaged row of a table.
+    DamagedRow,
+    /// A query finds a damaged page of a table.
+    DamagedPage,
+    /// The service's `tick` takes long.
+    SlowTick,
+    /// Clients repeat their keys after they have an answer, as they may.
+    Repeats,
+    /// Most dates were ahead, and were set back.
+    DatesSetBack,
+    /// The others run a newer program, and one member cannot read its entries.
+    NewerProgram,
+    /// Nothing, in eventual mode.
+    EventualHealthy,
+    /// A date is behind, in eventual mode.
+    EventualBehind,
+    /// A date is ahead, in eventual mode.
+    EventualAhead,
+    /// A node was restarted while the others are away, in eventual mode.
+    EventualAlone,
+    /// Clients use up `Config::connections_max`. Only real processes have connections.
+    Connections,
 }
 
 impl Ailment {
-    /// All of them.
-    pub const ALL: [Ailment; 27] = [
+    /// All that can be simulated. A new one comes last, so that a seed keeps its fault.
+    pub const ALL: [Ailment; 45] = [
         Self::Healthy,
         Self::Down,
         Self::Paused,
@@ -97,18 +138,40 @@ impl Ailment {
         Self::Latecomer,
         Self::TwoClusters,
         Self::FreshStart,
+        Self::OtherSecret,
+        Self::OneSidedTls,
+        Self::CertificateName,
+        Self::UnknownName,
+        Self::Mute,
+        Self::AllMoved,
+        Self::Outsider,
+        Self::DamagedSnapshot,
+        Self::DamagedRow,
+        Self::DamagedPage,
+        Self::SlowTick,
+        Self::Repeats,
+        Self::DatesSetBack,
+        Self::NewerProgram,
+        Self::EventualHealthy,
+        Self::EventualBehind,
+        Self::EventualAhead,
+        Self::EventualAlone,
     ];
 
     /// What must be named first. `None` if nothing may be.
     pub fn cause(self) -> Option<Cause> {
         match self {
-            Self::Healthy => None,
-            Self::Down | Self::Paused => Some(Cause::MemberDown),
-            Self::MostDown => Some(Cause::NoMajority),
-            Self::OneWay | Self::Pair | Self::CutOff => Some(Cause::BrokenLink),
+            Self::Healthy | Self::Repeats | Self::EventualHealthy => None,
+            Self::Down | Self::Paused | Self::EventualAlone => Some(Cause::MemberDown),
+            Self::MostDown | Self::AllMoved => Some(Cause::NoMajority),
+            Self::OneWay | Self::Pair | Self::CutOff | Self::UnknownName | Self::Mute => {
+                Some(Cause::BrokenLink)
+            }
             Self::SlowDisk | Self::StuckDisk => Some(Cause::SlowDisk),
             Self::SlowLinks => Some(Cause::SlowNetwork),
-            Self::WrongDate => Some(Cause::ClocksApart),
+            Self::WrongDate | Self::EventualBehind | Self::EventualAhead => {
+                Some(Cause::ClocksApart)
+            }
             Self::StrangeApply => Some(Cause::StateDiffers),
             Self::FullDisk => Some(Cause::FullDisk),
             Self::FailedSync => Some(Cause::NodeStopped),
@@ -123,12 +186,98 @@ impl Ailment {
             Self::Impatience => Some(Cause::RetryStorm),
             Self::Latecomer => Some(Cause::MemberBehind),
             Self::TwoClusters | Self::FreshStart => Some(Cause::TwoClusters),
+            Self::OtherSecret | Self::OneSidedTls | Self::CertificateName => {
+                Some(Cause::Certificates)
+            }
+            Self::Outsider => Some(Cause::NotAMember),
+            Self::DamagedSnapshot | Self::DamagedRow | Self::DamagedPage => {
+                Some(Cause::DamagedDisk)
+            }
+            Self::SlowTick => Some(Cause::SlowCode),
+            Self::DatesSetBack => Some(Cause::TimeAhead),
+            Self::NewerProgram => Some(Cause::ReleasesDiffer),
+            Self::Connections => Some(Cause::Connections),
         }
     }
 
-    /// Whether this answer is right: it names the cause first, or nothing if nothing is wrong.
+    /// The mode of the cluster that has it.
+    pub(super) fn mode(self) -> Mode {
+        match self {
+            Self::EventualHealthy
+            | Self::EventualBehind
+            | Self::EventualAhead
+            | Self::EventualAlone => Mode::Eventual,
+            _ => Mode::Strong,
+        }
+    }
+
+    /// Words that the first finding must have, in its summary or its next step.
+    fn words(self) -> &'static [&'static str] {
+        match self {
+            Self::OneWay | Self::Pair | Self::CutOff => &["firewalls"],
+            Self::StuckDisk => &["hangs"],
+            Self::Impatience => &["deadline"],
+            Self::OtherSecret => &["the same secret"],
+            Self::OneSidedTls => &["the same TLS settings"],
+            Self::CertificateName => &["the host of its address"],
+            Self::UnknownName => &["DNS"],
+            Self::Mute => &["cannot call", "DNS"],
+            Self::AllMoved => &["have moved", "new addresses"],
+            Self::Outsider => &["stop it"],
+            Self::DamagedSnapshot => &["snapshot-", "writes a new one"],
+            Self::DamagedRow | Self::DamagedPage => &["has stopped", "members replace"],
+            Self::SlowTick => &["`tick`"],
+            Self::DatesSetBack => &["half speed", "wait"],
+            Self::NewerProgram => &["cannot read", "a release that can"],
+            Self::EventualBehind => &["is behind", "NTP"],
+            Self::EventualAhead => &["is ahead", "NTP"],
+            Self::EventualAlone => &["Start it again"],
+            Self::Connections => &["connections_max"],
+            _ => &[],
+        }
+    }
+
+    /// Words that would mislead, wherever they stand in the answer. They are in lower case, and match any case.
+    fn wrong_words(self) -> &'static [&'static str] {
+        match self {
+            Self::OtherSecret | Self::OneSidedTls | Self::CertificateName | Self::UnknownName => {
+                &["firewall", "is paused", "recover"]
+            }
+            Self::Mute => &["recover", "no node leads"],
+            Self::AllMoved => &["recover"],
+            Self::Outsider => &["the same `peers`"],
+            Self::DamagedSnapshot => &["has room"],
+            Self::SlowTick => &["`apply` took"],
+            Self::NewerProgram => &["an older release wrote it"],
+            Self::EventualBehind | Self::EventualAhead => &["firewall"],
+            _ => &[],
+        }
+    }
+
+    /// Whether this answer is right: it names the cause first and gives the right advice, or nothing if nothing is wrong.
     pub fn is_named_by(self, why: &Why) -> bool {
-        why.findings.first().map(|finding| finding.cause) == self.cause()
+        self.judge(why).is_ok()
+    }
+
+    /// Says what is wrong with this answer, if anything is.
+    pub(crate) fn judge(self, why: &Why) -> Result<(), String> {
+        let Some(Finding { cause, summary, next, .. }) = why.findings.first() else {
+            return self.cause().map_or(Ok(()), |_| Err("nothing".into()));
+        };
+        if Some(*cause) != self.cause() {
+            return Err(format!("{cause}: {summary}"));
+        }
+        let said = format!("{summary} {next}");
+        if let Some(words) = self.words().iter().find(|words| !said.contains(**words)) {
+            return Err(format!("{words:?} is missing in: {said}"));
+        }
+        let all = why.to_string();
+        let has = |line: &str| {
+            let words =
+                self.wrong_words().iter().find(|words| line.to_lowercase().contains(**words))?;
+            Some(format!("{words:?} is wrong in: {}", line.trim()))
+        };
+        all.lines().find_map(has).map_or(Ok(()), Err)
     }
 }
 
@@ -162,6 +311,25 @@ impl fmt::Display for Ailment {
             Self::Latecomer => "a latecomer",
             Self::TwoClusters => "two clusters",
             Self::FreshStart => "a fresh start",
+            Self::OtherSecret => "another secret",
+            Self::OneSidedTls => "one without TLS",
+            Self::CertificateName => "a nameless certificate",
+            Self::UnknownName => "an unknown name",
+            Self::Mute => "one cannot call out",
+            Self::AllMoved => "all moved",
+            Self::Outsider => "a removed one returns",
+            Self::DamagedSnapshot => "a damaged snapshot",
+            Self::DamagedRow => "a damaged row",
+            Self::DamagedPage => "a damaged page",
+            Self::SlowTick => "a slow `tick`",
+            Self::Repeats => "repeated keys",
+            Self::DatesSetBack => "dates set back",
+            Self::NewerProgram => "a newer program",
+            Self::EventualHealthy => "eventual: none",
+            Self::EventualBehind => "eventual: date behind",
+            Self::EventualAhead => "eventual: date ahead",
+            Self::EventualAlone => "eventual: back alone",
+            Self::Connections => "too many connections",
         })
     }
 }

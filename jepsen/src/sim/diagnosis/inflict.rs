@@ -4,20 +4,23 @@
 //!
 //! Does not: wait for what follows from it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use rand::{RngExt, seq::IndexedRandom};
-use sixbells::runtime::AsyncRuntime;
+use sixbells::{Node, facts::Fact, runtime::AsyncRuntime};
 
-use super::{Ailment, Case, leads};
+use super::{Ailment, Case, leads, load::Habit};
 use crate::{
     machine::Command,
+    nemesis::Link,
     sim::{
         Host, SimRuntime,
         bug::Bug,
         disk::SimDisk,
         disks,
         liveness::eventually,
+        nemesis::both,
+        runtime::date,
         schism,
         world::{self, Stream},
     },
@@ -33,8 +36,20 @@ const STONE: Host = 960;
 /// Entries that a latecomer lacks.
 const WRITTEN: u64 = 3_500;
 
+/// How far most dates are ahead before they are set back. Twice this time mends it.
+const LEAP: Duration = Duration::from_secs(30);
+
+/// The date of all hosts where one is to fall behind. No simulated date can be behind its clock.
+pub(super) const TODAY: Duration = Duration::from_secs(3_600);
+
 const fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
+}
+
+/// How wrong a date is in eventual mode.
+fn error() -> Duration {
+    let seconds = world::draw(Stream::Nemesis, |rng| *[5, 60, 3_600].choose(rng).unwrap_or(&5));
+    Duration::from_secs(seconds)
 }
 
 impl Case {
@@ -57,10 +72,21 @@ impl Case {
             }),
             Ailment::Crowd => self.cluster.configure(|config| config.in_flight_max = 4),
             // They are repeated, and not too many.
-            Ailment::Impatience => self.cluster.configure(|config| config.in_flight_max = 4_096),
+            Ailment::Impatience | Ailment::Repeats => {
+                self.cluster.configure(|config| config.in_flight_max = 4_096);
+            }
             Ailment::Latecomer => self.cluster.configure(|config| {
                 (config.snapshot_entries, config.append_entries_max) = (1_000_000, 1);
             }),
+            // Only a snapshot that is ordered is written, so none replaces the damaged file by chance.
+            Ailment::DamagedSnapshot | Ailment::DamagedRow | Ailment::DamagedPage => {
+                self.cluster.configure(|config| {
+                    (config.snapshot_entries, config.log_keep_entries) = (1_000_000, 0);
+                });
+            }
+            // The member is to meet the entry, and not a snapshot that holds it.
+            Ailment::NewerProgram => self.cluster.configure(|c| c.snapshot_entries = 1_000_000),
+            Ailment::EventualBehind => self.nodes.iter().for_each(|n| world::set_date(*n, TODAY)),
             _ => {}
         }
     }
@@ -75,7 +101,7 @@ impl Case {
         match self.ailment {
             Ailment::Restarted => Duration::ZERO,
             Ailment::Latecomer => Duration::from_secs(3),
-            Ailment::Stumbling => Duration::from_secs(40),
+            Ailment::Stumbling | Ailment::AllMoved => Duration::from_secs(40),
             Ailment::HalfChange | Ailment::TwoClusters => Duration::from_secs(15),
             _ => Duration::from_secs(10),
         }
@@ -86,7 +112,7 @@ impl Case {
         let [node, other, ..] = nodes[..] else { return Err("there are too few nodes".into()) };
         let disk = cluster.disk(node).ok_or("it has no disk")?;
         match self.ailment {
-            Ailment::Healthy | Ailment::OtherPeers => {}
+            Ailment::Healthy | Ailment::OtherPeers | Ailment::EventualHealthy => {}
             Ailment::Down => cluster.kill(node, NEVER),
             Ailment::Paused => world::pause(node),
             Ailment::MostDown => {
@@ -143,12 +169,16 @@ impl Case {
                 self.write_keys().await?;
                 cluster.start(node).await;
             }
-            Ailment::Crowd => self.call(30, 1)?,
-            Ailment::Impatience => self.call(5, 4)?,
+            Ailment::Crowd => self.call(30, Habit::Once)?,
+            Ailment::Impatience => {
+                let disks = nodes.iter().filter_map(|node| cluster.disk(*node));
+                disks.for_each(|disk| self.tire(&disk, 40));
+                self.call(5, Habit::Impatient)?;
+            }
             Ailment::Latecomer => {
                 cluster.kill(node, NEVER);
                 self.write_much().await?;
-                self.tire(&disk);
+                self.tire(&disk, 80);
                 cluster.start(node).await;
             }
             Ailment::TwoClusters => {
@@ -158,11 +188,97 @@ impl Case {
                 cluster.network.heal();
             }
             Ailment::FreshStart => schism::forget(cluster, node).await,
+            Ailment::OtherSecret => self.disagree(node, Fact::OtherSecret),
+            Ailment::OneSidedTls => self.disagree(node, Fact::OneSidedTls),
+            Ailment::CertificateName => {
+                let calls = self.others(node).map(|from| Link { from, to: node });
+                cluster.network.refuse_because(Fact::CertificateName, calls);
+            }
+            Ailment::UnknownName => {
+                cluster
+                    .network
+                    .refuse_because(Fact::NameNotFound, [Link { from: node, to: other }]);
+            }
+            Ailment::Mute => self.mute(node, other).await?,
+            Ailment::AllMoved => self.move_all().await,
+            Ailment::Outsider => self.bring_back_removed(node, other).await?,
+            Ailment::DamagedSnapshot => self.damage_snapshot(other, node).await?,
+            Ailment::DamagedRow | Ailment::DamagedPage => self.damage_table(node).await?,
+            Ailment::SlowTick => self.let_tick().await?,
+            Ailment::Repeats => self.call(5, Habit::Repeats)?,
+            Ailment::DatesSetBack => self.leap_and_return().await?,
+            Ailment::NewerProgram => self.outdate(node, other).await?,
+            Ailment::EventualBehind => world::set_date(node, TODAY.saturating_sub(error())),
+            Ailment::EventualAhead => world::set_date(node, error()),
+            Ailment::EventualAlone => {
+                nodes.iter().for_each(|node| cluster.kill(*node, NEVER));
+                cluster.start(node).await;
+            }
+            Ailment::Connections => return Err("a simulated network has no connections".into()),
         }
         Ok(())
     }
 
-    fn others(&self, node: Host) -> impl Iterator<Item = Host> {
+    /// Makes this member the leader.
+    pub(super) async fn let_lead(&self, node: Host) -> Result<(), String> {
+        let led = async || {
+            let leader = self.cluster.leader()?;
+            if leader != node {
+                let order =
+                    |leader: Arc<Node<_>>| async move { leader.transfer_leadership(node).await };
+                self.cluster.ask(leader, order).await?.ok()?;
+            }
+            self.write(node).await.filter(|()| self.cluster.leader() == Some(node))
+        };
+        eventually(&format!("node {node} does not come to lead"), led).await
+    }
+
+    /// A member and the others refuse each other's calls.
+    fn disagree(&self, node: Host, fact: Fact) {
+        let others: Vec<Host> = self.others(node).collect();
+        self.cluster.network.refuse_because(fact, both(&[node], &others));
+    }
+
+    /// A follower resolves no name any more.
+    async fn mute(&self, node: Host, leader: Host) -> Result<(), String> {
+        self.let_lead(leader).await?;
+        let calls = self.others(node).map(|to| Link { from: node, to });
+        self.cluster.network.refuse_because(Fact::NameNotFound, calls);
+        Ok(())
+    }
+
+    /// Each member knows only its own new address.
+    async fn move_all(&self) {
+        self.nodes.iter().for_each(|node| self.cluster.carry(*node, Duration::ZERO));
+        self.start_missing().await;
+    }
+
+    /// A member is removed, and started again on an empty disk.
+    async fn bring_back_removed(&self, node: Host, leader: Host) -> Result<(), String> {
+        let cluster = &self.cluster;
+        self.let_lead(leader).await?;
+        eventually("a member is not removed", async || cluster.remove(node).await?.ok()).await?;
+        cluster.swap_disk(node, cluster.new_disk(node));
+        cluster.returns(node);
+        cluster.start(node).await;
+        Ok(())
+    }
+
+    /// Most dates are ahead until the cluster's time has followed them.
+    async fn leap_and_return(&self) -> Result<(), String> {
+        let most = || self.nodes.iter().take(self.nodes.len() / 2 + 1);
+        most().for_each(|node| world::set_date(*node, LEAP));
+        let has_leapt = |node: &Host| {
+            let time = self.cluster.status(*node).and_then(|status| status.time);
+            time.is_some_and(|time| time + Duration::from_secs(1) > date() + LEAP)
+        };
+        let followed = async || self.nodes.iter().all(has_leapt).then_some(());
+        eventually("the time does not follow most dates", followed).await?;
+        most().for_each(|node| world::set_date(*node, Duration::ZERO));
+        Ok(())
+    }
+
+    pub(super) fn others(&self, node: Host) -> impl Iterator<Item = Host> {
         self.nodes.iter().copied().filter(move |other| *other != node)
     }
 
@@ -212,10 +328,10 @@ impl Case {
         self.nodes.iter().for_each(|node| world::resume(*node));
     }
 
-    /// Makes a disk slow, but not so slow that it is to blame: a sync takes up to 80 ms.
-    fn tire(&self, disk: &SimDisk) {
+    /// Makes a disk slow, but not so slow that it is to blame: a sync takes up to `ms`.
+    fn tire(&self, disk: &SimDisk, ms: u128) {
         let usual = self.plan.sync.end.as_millis().max(1);
-        disk.slow(u32::try_from(80 / usual).unwrap_or(1));
+        disk.slow(u32::try_from(ms / usual).unwrap_or(1));
     }
 
     /// Makes the state larger.

@@ -9,9 +9,9 @@
 
 use std::time::Duration;
 
-use super::{Ailment, Case};
+use super::{Ailment, Case, inflict::TODAY, load::Habit};
 use crate::sim::{
-    cluster::address, disks, fault::Fault, liveness::eventually, nemesis, schism, world,
+    Host, cluster::address, disks, fault::Fault, liveness::eventually, nemesis, schism, world,
 };
 
 impl Case {
@@ -20,8 +20,18 @@ impl Case {
         let Some(node) = self.nodes.first().copied() else { return Ok(()) };
         match self.ailment {
             // Where there is no leader, to ask again is all there is to do.
-            Ailment::Healthy | Ailment::Restarted => {}
-            Ailment::Down | Ailment::MostDown | Ailment::FailedSync => self.start_missing().await,
+            // The leader replaces its damaged snapshot by itself, and the dates catch up with the time.
+            Ailment::Healthy
+            | Ailment::Restarted
+            | Ailment::EventualHealthy
+            | Ailment::Repeats
+            | Ailment::DamagedSnapshot
+            | Ailment::DatesSetBack => {}
+            // The service does less in a tick from now on.
+            Ailment::SlowTick => world::look_away(),
+            Ailment::Down | Ailment::MostDown | Ailment::FailedSync | Ailment::EventualAlone => {
+                self.start_missing().await;
+            }
             Ailment::Paused
             | Ailment::OneWay
             | Ailment::Pair
@@ -30,6 +40,12 @@ impl Case {
             | Ailment::StuckDisk
             | Ailment::SlowLinks
             | Ailment::WrongDate
+            | Ailment::OtherSecret
+            | Ailment::OneSidedTls
+            | Ailment::CertificateName
+            | Ailment::UnknownName
+            | Ailment::Mute
+            | Ailment::EventualAhead
             | Ailment::Latecomer => nemesis::heal(cluster, &self.plan.links),
             Ailment::StrangeApply => {
                 world::plant(None);
@@ -43,7 +59,11 @@ impl Case {
                 cluster.disk(node).ok_or("it has no disk")?.free();
                 self.start_missing().await;
             }
-            Ailment::EmptyDisk | Ailment::OlderDisk | Ailment::FreshStart => {
+            Ailment::EmptyDisk
+            | Ailment::OlderDisk
+            | Ailment::FreshStart
+            | Ailment::DamagedRow
+            | Ailment::DamagedPage => {
                 schism::replace(cluster, node).await?;
             }
             Ailment::TwoClusters => {
@@ -72,13 +92,35 @@ impl Case {
                 cluster.configure(|config| config.snapshot_timeout = Duration::from_secs(60));
                 nemesis::operate(cluster, &Fault::RollingRestart).await;
             }
-            Ailment::Crowd | Ailment::Impatience => self.hang_up(),
+            Ailment::Crowd | Ailment::Connections => self.hang_up(),
+            Ailment::Impatience => {
+                self.hang_up();
+                self.call(5, Habit::Patient)?;
+            }
+            Ailment::AllMoved => {
+                for node in &self.nodes {
+                    cluster.give_peers(*node, Some(self.nodes.clone()));
+                    self.restart(*node).await;
+                }
+            }
+            Ailment::Outsider => cluster.retire(node),
+            Ailment::NewerProgram => {
+                cluster.is_newer(node);
+                self.restart(node).await;
+            }
+            Ailment::EventualBehind => world::set_date(node, TODAY),
         }
         Ok(())
     }
 
+    /// Shuts a member down if it runs, and starts it.
+    pub(super) async fn restart(&self, node: Host) {
+        self.cluster.shut_down(node, world::now()).await;
+        self.cluster.start(node).await;
+    }
+
     /// Starts the members that do not run, with their disks.
-    async fn start_missing(&self) {
+    pub(super) async fn start_missing(&self) {
         for node in self.cluster.wanted() {
             self.cluster.start(node).await;
         }

@@ -10,9 +10,12 @@
 //! Does not: judge whether writes are safe; the other runs do.
 
 mod ailment;
+mod damage;
 mod inflict;
 mod load;
 mod mend;
+mod program;
+mod signs;
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,9 +25,10 @@ use sixbells::{Mode, Why, runtime::AsyncRuntime};
 pub use self::ailment::Ailment;
 use super::{
     Host, Links, SimRuntime,
-    cluster::Cluster,
+    cluster::{Beginning, Cluster},
     liveness::{eventually, within},
     plan::{Frame, Plan},
+    process::Running,
     world::{self, Settings, Stream, World},
 };
 use crate::{
@@ -44,6 +48,14 @@ pub struct Course {
     pub mended: Result<(), String>,
 }
 
+/// A course, and whether the cluster told the truth about it.
+#[derive(Clone, Debug)]
+pub(crate) struct Verdict {
+    pub(crate) course: Course,
+    /// What was wrong with `why`, the probes or the statuses, if anything was.
+    pub(crate) named: Result<(), String>,
+}
+
 /// A cluster, and what ails it.
 struct Case {
     ailment: Ailment,
@@ -51,6 +63,8 @@ struct Case {
     cluster: Arc<Cluster<Workbench>>,
     /// The members. The fault hits the first ones.
     nodes: Vec<Host>,
+    /// When the fault began.
+    inflicted: Duration,
 }
 
 /// Runs a cluster with this ailment, and asks what is wrong.
@@ -66,21 +80,29 @@ pub fn examine(seed: u64, ailment: Ailment) -> Result<Why, String> {
 /// # Errors
 /// If the cluster did not come to that.
 pub fn treat(seed: u64, ailment: Ailment) -> Result<Course, String> {
-    let frame = Frame { nodes: vec![3, 3, 5], faults: Vec::new(), ..Frame::of(Mode::Strong) };
+    judge(seed, ailment).map(|verdict| verdict.course)
+}
+
+/// As [`treat`], and also judges what the cluster said.
+pub(crate) fn judge(seed: u64, ailment: Ailment) -> Result<Verdict, String> {
+    let mode = ailment.mode();
+    let frame = Frame { nodes: vec![3, 3, 5], faults: Vec::new(), ..Frame::of(mode) };
     let drawn = Plan::draw(seed, &frame);
     let plan = Plan { links: Links::default(), ..drawn };
-    let settings = Settings { seed, shuffle: plan.shuffle, ..Settings::default() };
-    let (course, _) = World::run(settings, Case::run(ailment, plan));
-    course.map_err(|stop| stop.to_string())?
+    let observer = (ailment == Ailment::SlowTick).then(program::slow_ticks);
+    let settings = Settings { seed, mode, observer, shuffle: plan.shuffle, ..Settings::default() };
+    let (verdict, _) = World::run(settings, Case::run(ailment, plan));
+    verdict.map_err(|stop| stop.to_string())?
 }
 
 impl Case {
-    async fn run(ailment: Ailment, plan: Plan) -> Result<Course, String> {
-        let cluster = Cluster::new(&plan, None);
+    async fn run(ailment: Ailment, plan: Plan) -> Result<Verdict, String> {
+        let older = (ailment == Ailment::NewerProgram).then(program::older);
+        let cluster = Cluster::begin(&plan, None, Beginning { older, backup: None });
         let mut nodes = cluster.wanted();
         nodes.sort_by_cached_key(|_| world::draw(Stream::Nemesis, |rng| rng.random::<u64>()));
-        let case = Self { ailment, plan, cluster, nodes };
-        let cluster = &case.cluster;
+        let inflicted = Duration::ZERO;
+        let mut case = Self { ailment, plan, cluster: cluster.clone(), nodes, inflicted };
         case.prepare();
         for node in cluster.wanted() {
             let cluster = cluster.clone();
@@ -88,31 +110,45 @@ impl Case {
         }
         world::spawn_on(world::HARNESS, serve(cluster.clone()));
         if case.begins_well() {
-            let led = async || leads(cluster).then_some(());
+            let led = async || leads(&cluster).then_some(());
             within(Duration::from_secs(60), "there is no leader", led).await?;
             let calm = Duration::from_secs(2)..Duration::from_secs(8);
             SimRuntime::sleep(world::draw_duration(Stream::Nemesis, calm)).await;
         }
+        case.inflicted = world::now();
         case.inflict().await?;
         SimRuntime::sleep(case.suffers()).await;
-        let why = case.ask().await.ok_or("no member answered")?;
+        let why = case.ask(case.asked()).await.ok_or("no member answered")?;
+        let named = ailment.judge(&why).and_then(|()| case.shows_signs(&why));
         let mended = match case.mend().await {
             Ok(()) => case.is_well().await,
             undone => undone,
         };
-        Ok(Course { why, mended })
+        Ok(Verdict { course: Course { why, mended }, named })
     }
 
-    /// As the operator's tool does: every member is asked that answers.
-    async fn ask(&self) -> Option<Why> {
-        let asked: Vec<_> = self
-            .cluster
-            .wanted()
+    /// The members that the operator asks while the fault lasts.
+    fn asked(&self) -> Vec<Host> {
+        match self.ailment {
+            Ailment::Mute => self.nodes.iter().copied().take(1).collect(),
+            _ => self.cluster.wanted(),
+        }
+    }
+
+    /// Puts together what these members answer, as the operator's tool does.
+    async fn ask(&self, nodes: Vec<Host>) -> Option<Why> {
+        let asked: Vec<_> = nodes
             .into_iter()
             .map(|node| {
                 let cluster = self.cluster.clone();
                 SimRuntime::spawn(async move {
-                    cluster.ask(node, |node| async move { node.why().await }).await
+                    let why = |running| async move {
+                        match running {
+                            Running::Strong(node) => node.why().await,
+                            Running::Eventual(node) => node.why().await,
+                        }
+                    };
+                    cluster.ask_any(node, why).await
                 })
             })
             .collect();
@@ -125,9 +161,14 @@ impl Case {
 
     /// Writes through this member. `None` if that was not done.
     async fn write(&self, node: Host) -> Option<()> {
-        let command = Numbered { number: 0, command: Command::Nothing };
+        self.order(node, Command::Nothing).await
+    }
+
+    /// Writes this command through this member. `None` if that was not done.
+    async fn order(&self, node: Host, command: Command) -> Option<()> {
+        let command = Numbered { number: 0, command };
         let written =
-            self.cluster.ask(node, |node| async move { node.handle().write(command).await });
+            self.cluster.ask_any(node, |node| async move { node.handle().write(command).await });
         written.await?.ok().map(drop)
     }
 
@@ -137,7 +178,7 @@ impl Case {
         let well = async || {
             // Nobody asks all the time.
             SimRuntime::sleep(Duration::from_secs(2)).await;
-            let why = self.ask().await?;
+            let why = self.ask(self.cluster.wanted()).await?;
             said = why.findings.iter().map(|f| format!("{}: {} ", f.cause, f.summary)).collect();
             said.is_empty().then_some(())
         };
@@ -152,7 +193,11 @@ impl Case {
     }
 }
 
+/// Whether a majority follows a leader. In eventual mode, whether all nodes run.
 fn leads(cluster: &Cluster<Workbench>) -> bool {
+    if cluster.mode() == Mode::Eventual {
+        return cluster.wanted().into_iter().all(|node| cluster.is_up(node));
+    }
     let status = cluster.leader().and_then(|leader| cluster.status(leader));
     status.is_some_and(|status| status.leads_a_quorum(Duration::from_secs(1)))
 }
@@ -171,7 +216,9 @@ async fn serve(cluster: Arc<Cluster<Workbench>>) {
             let command = Numbered { number, command: Command::Nothing };
             // Whatever becomes of it.
             drop(
-                cluster.ask(leader, |node| async move { node.handle().write(command).await }).await,
+                cluster
+                    .ask_any(leader, |node| async move { node.handle().write(command).await })
+                    .await,
             );
         });
     }
@@ -185,8 +232,8 @@ mod tests {
     #[test]
     fn an_ailment_is_named_and_mended_and_health_is_not_called_one() {
         for (seed, ailment) in (0..).zip(Ailment::ALL).step_by(4) {
-            let Course { why, mended } = treat(seed, ailment).unwrap();
-            assert!(ailment.is_named_by(&why), "seed {seed}, {ailment}: {why}");
+            let Verdict { course: Course { why, mended }, named } = judge(seed, ailment).unwrap();
+            assert_eq!(named, Ok(()), "seed {seed}, {ailment}: {why}");
             assert_eq!(mended, Ok(()), "seed {seed}, {ailment}, was: {why}");
         }
     }

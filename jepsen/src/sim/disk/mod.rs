@@ -226,6 +226,19 @@ impl SimDisk {
         })
     }
 
+    /// Flips a bit of the newest snapshot. `None` if there is none.
+    pub(super) fn rot_snapshot(&self) -> Option<()> {
+        let mut drive = self.lock();
+        let newest =
+            drive.platter.names().filter(|name| snapshot(name).is_some()).max().cloned()?;
+        drive.platter.rot(|name| name == newest).map(drop)
+    }
+
+    /// Changes the bytes of the file with the rows of tables. `None` if there is none.
+    pub(super) fn rot_tables<T>(&self, change: impl FnOnce(&mut [u8]) -> T) -> Option<T> {
+        Some(change(&mut self.lock().platter.file(TABLES).ok()?.1.bytes))
+    }
+
     /// What a process reads in this file.
     #[cfg(test)]
     pub(super) fn read_all(&self, name: &str) -> Vec<u8> {
