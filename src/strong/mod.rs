@@ -4,9 +4,14 @@
 //!
 //! In: proposals and queries, of this process and of others. Out: outcomes and answers.
 //!
-//! Walk of a write: `Handle` encodes it -> `write` numbers it, and decides whether this node leads ->
-//! [`Strong::propose`] admits it -> `propose` hands it to openraft with what
-//! else waits -> `log` makes it durable, `network` sends it -> `state` applies it and answers.
+//! Walk of a write
+//! 1. `requests::write` takes the command from a `Handle`. It encodes the command, and numbers it in a session unless it has a key.
+//!    It proposes here or forwards to the leader, and retries.
+//! 2. On the leader, [`Strong::propose`] admits the proposal and queues it. Proposals of clients and of other members come in through
+//!    `requests::serve`; `requests::batching` admits and queues those that arrive together.
+//! 3. [`Strong::propose_submitted`] hands the queued proposals to openraft as one batch.
+//! 4. `raft::log` makes the entry durable. `raft::network` and `raft::replicate` send it to the other members.
+//! 5. `raft::store` applies the committed entry to `raft::state`, and answers.
 //!
 //! Invariants
 //! - An outcome is returned only after the entry was committed and applied here.
@@ -131,7 +136,7 @@ pub(crate) struct Strong<R: Runtime> {
     asked: Asked<R>,
     /// Held for each change of the members, so that none is carried out on members of a moment ago.
     changes: tokio::sync::Mutex<()>,
-    /// Held by whoever finds out about the version, so that it is proposed once.
+    /// Held by the task that agrees on the cluster's version, so that the version is proposed once.
     agreeing: tokio::sync::Mutex<()>,
     /// The release of each other member's program, as it last said, and whether one is not this node's.
     said: Mutex<BTreeMap<u64, Option<u32>>>,
@@ -140,12 +145,12 @@ pub(crate) struct Strong<R: Runtime> {
     outgoing: Outgoing,
     /// The state with which the cluster is to begin.
     restored: Mutex<Option<Restored>>,
-    /// Whoever has it last closes it, and that is not this.
+    /// Weak, because the last owner closes the log, and that must not be this struct.
     log: Weak<dyn LogStore>,
     closing: AtomicBool,
 }
 
-/// Who leads, as far as this node knows.
+/// The leader, as far as this node knows.
 enum Leader {
     Here,
     There(u64, crate::status::Member),
@@ -238,7 +243,7 @@ impl<R: Runtime> Strong<R> {
         self.watches.close();
     }
 
-    /// Whether it serves nobody any more.
+    /// Whether this node has stopped serving.
     pub(crate) fn is_closed(&self) -> bool {
         self.closing.load(Ordering::Relaxed)
     }

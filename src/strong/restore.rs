@@ -98,7 +98,7 @@ async fn an_acknowledged_write_survives_with_our_settings() {
     assert_eq!(power_cut().await, vec![expected.clone(), expected.clone(), expected]);
 }
 
-/// The same story with openraft's default must be seen to go wrong, or the test above proves nothing.
+/// With openraft's default, the power cut must make the machines diverge. Otherwise the test above proves nothing.
 #[tokio::test(start_paused = true)]
 async fn with_the_default_the_machines_diverge() {
     plant(Some(Bug::LeaderRestore));

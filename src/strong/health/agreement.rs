@@ -4,13 +4,13 @@
 //!
 //! In: new hashes. Out: a node that stops, with the reason.
 //!
-//! Who stops: a member that finds another hash on more members than its own. Of two that differ where
-//! no third has an opinion, nobody can say which is right: the one that does not lead stops, and if
-//! neither leads, both. So with three members the odd one stops, and the others go on.
+//! A member stops if it finds another hash on more members than its own. If two differ and no third has an opinion, there is no
+//! way to tell which is right: the one that does not lead stops, and if neither leads, both do. So with three members the odd one
+//! stops, and the others go on.
 //!
 //! Invariants
 //! - Only states after the same entry are compared. If two members run different releases of the service, or the types of their states
-//!   differ, a difference is logged, and stops nobody.
+//!   differ, a difference is logged, and stops neither member.
 //! - A node that stopped for this answers nothing any more, also no local reads.
 //!
 //! Does not: repair. A snapshot from another member would hide a bug that is still there.

@@ -58,7 +58,7 @@ impl<R: Runtime> Strong<R> {
         self.state.fail(reason);
         let ending = self.clone();
         runtime::spawn::<R>(async move {
-            // This comes first, so that the node calls nobody. The transport still answers.
+            // This comes first, so that the engine calls no other member. The transport still answers.
             if let Err(error) = ending.raft.shutdown().await {
                 tracing::warn!(%error, "the consensus engine did not end well");
             }

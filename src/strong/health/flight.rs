@@ -1,6 +1,6 @@
 //! The flight recorder: what this member did lately with the entries of its log, and when.
 //!
-//! Owns [`Flight`], a bounded list of [`Span`]s. An entry's way is put together from them when somebody asks for it, see
+//! Owns [`Flight`], a bounded list of [`Span`]s. An entry's way is put together from them on request, see
 //! [`trace`](super::trace). There is nothing to switch on before the night in which it is needed.
 //!
 //! Invariants

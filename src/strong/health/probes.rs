@@ -80,7 +80,7 @@ impl<R: Runtime> Strong<R> {
         metric::render() + &process::render()
     }
 
-    /// What probes say, for alerts. A service may have its own recorder, and nobody asks the node then.
+    /// Sets gauges to what the probes say, for alerts. Also called regularly: a service with its own recorder never asks for `metrics`.
     fn gauge_health(&self) {
         let flag = |good: bool| f64::from(u8::from(good));
         metric::ALIVE.set(flag(self.alive().is_ok()));

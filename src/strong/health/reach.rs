@@ -231,7 +231,7 @@ impl<R: Runtime> Strong<R> {
         Ok(took)
     }
 
-    /// Whether nobody listens any more where a member was.
+    /// Whether no process listens at a member's address any more.
     pub(in crate::strong) async fn is_gone(&self, peer: &Peer) -> bool {
         self.way_to(peer).await.is_err_and(|way| way.fact == Fact::NotListening)
     }

@@ -1,9 +1,9 @@
-//! What a member answers to whoever asks what is wrong, or where a request has been.
+//! A member's answers to two questions: what is wrong, and where a request has been.
 //!
 //! Owns the member's own [`Report`] and [`Sighting`], and the questions to all others.
 //!
 //! Invariants
-//! - Every question is answered within some seconds, whoever is down.
+//! - Every question is answered within some seconds, no matter which members are down.
 //! - Members of an older release are asked for what they know.
 //!
 //! Does not: judge; `why` and `trace` do.
@@ -200,7 +200,7 @@ impl<R: Runtime> Strong<R> {
     /// The round trip to a member in microseconds.
     async fn asks_whether_here(&self, to: &Peer) -> Result<u64, Explained> {
         let began = R::Instant::now();
-        // Whoever answers is there, also if its release does not know the question.
+        // Any reply shows that the member is there, even if its release does not know the question.
         let question = Question::Here(self.identity.node);
         self.question(to, &question, HERE_WAIT).await?;
         Ok(micros(R::Instant::now() - began))
@@ -218,7 +218,7 @@ impl<R: Runtime> Strong<R> {
         call.await.map_err(Unanswered::reason)
     }
 
-    /// Asks all members what is wrong. Whoever asks meanwhile gets the same answer.
+    /// Asks all members what is wrong. Callers that come meanwhile get the same answer.
     pub(crate) async fn why(&self) -> Why {
         let mut last = self.asked.why.lock().await;
         if let Some((at, why)) = last.as_ref()
@@ -369,7 +369,7 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// On the leader: names members that have been silent for long, before anybody misses them, and those without a vote.
+    /// On the leader: warns of members that have been silent for long, before the cluster needs them, and of members without a vote.
     pub(super) fn warn_of_silent(&self, leads_for: Duration) {
         let long = 4 * patience(&self.config);
         let silent: Vec<(u64, Option<Duration>)> = {
@@ -409,8 +409,8 @@ impl<R: Runtime> Strong<R> {
     }
 }
 
-/// The entry with a request, and how many commands that has. The newest entries are searched first, as long as somebody waits for
-/// that.
+/// Finds the entry with a request, and counts its commands. The newest entries are searched first. The search ends when the caller
+/// stops waiting, which drops `wanted`.
 fn search<R: Runtime>(
     log: &Weak<dyn LogStore>,
     request: RequestId,

@@ -60,7 +60,7 @@ impl<R: Runtime> Strong<R> {
             learners,
             lag: replication
                 .filter(|(node, _)| **node != self.identity.node)
-                // Of one that has not answered this leader yet, nobody knows.
+                // The lag of a member that has not answered this leader yet is unknown.
                 .filter_map(|(node, id)| Some((*node, lag(id.as_ref()?.index))))
                 .collect(),
             quorum_ack_age_ms: quorum_acked(&metrics).map(age_ms::<R>),

@@ -42,10 +42,10 @@ pub(in crate::strong) const LOOK: Duration = Duration::from_millis(500);
 /// Seconds that are kept.
 const SECONDS_MAX: usize = 120;
 
-/// Nobody has looked yet.
+/// The room on the disk has not been measured yet.
 const UNKNOWN: u64 = u64::MAX;
 
-/// How long somebody who called counts as heard.
+/// How long a member counts as heard after its call.
 const LATELY_US: u64 = 4_000_000;
 
 /// See the module.
@@ -167,7 +167,7 @@ impl<R: Runtime> Vitals<R> {
         self.note(Step::Logged, entries, from_us, now);
     }
 
-    /// The same for what is no entry, such as a vote.
+    /// Records the end of a write to the log, and returns the time. Called directly for what is no entry, such as a vote.
     pub(in crate::strong) fn synced(&self, from_us: u64) -> u64 {
         let now = self.now_us();
         self.unsynced.fetch_sub(1, Relaxed);
@@ -205,7 +205,7 @@ impl<R: Runtime> Vitals<R> {
         self.disk_fault.get().copied()
     }
 
-    /// Nobody knows what became of a command.
+    /// Counts a command whose outcome is unknown.
     pub(in crate::strong) fn failed(&self) {
         self.failed.fetch_add(1, Relaxed);
     }
@@ -226,7 +226,7 @@ impl<R: Runtime> Vitals<R> {
         self.heard().insert(node, self.now_us());
     }
 
-    /// Who did so lately.
+    /// The members that lately asked whether this one is there.
     pub(super) fn heard_lately(&self) -> Vec<u64> {
         let now = self.now_us();
         let mut heard = self.heard();

@@ -5,7 +5,7 @@
 //! In: the members' dates, and the time of entries that were applied. Out: a [`Time`] for each entry.
 //!
 //! Invariants
-//! - Most members' dates have reached the time that is given. So a wrong clock of one does no harm, whoever leads.
+//! - Most members' dates have reached the time that is given. So one wrong clock does no harm, even if it is the leader's.
 //! - It never goes back. If it was ahead, it runs at half speed until the dates have caught up.
 //! - Until a majority has said its date, time goes on from the last entry.
 //! - Time is given only once every member knows it.
@@ -132,7 +132,7 @@ impl Known {
 }
 
 impl<R: Runtime> Strong<R> {
-    /// The time for the next entry, if that is known without asking anybody.
+    /// The time for the next entry, if that is known without asking the other members.
     pub(in crate::strong) fn time_at_hand(&self) -> Option<Time> {
         let settled = self.state.time().is_some() && self.clock.is_settled();
         settled.then(|| self.clock.next(self.vitals.now_us()))

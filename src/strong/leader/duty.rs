@@ -113,7 +113,7 @@ impl<R: Runtime> Strong<R> {
     fn leads_in(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        // So long, the others wait at least before they elect somebody, less what it takes to notice it here.
+        // The followers wait at least this long before they elect a new leader. The time to notice the loss here is subtracted.
         let lease = self.config.election_timeout.end - self.config.heartbeat / 2;
         let lately = R::Instant::now() - lease;
         let leads = metrics.current_leader == Some(self.identity.node)

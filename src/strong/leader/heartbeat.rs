@@ -14,7 +14,7 @@
 //! - A leader of whom nothing was heard for as long as an election takes is none, and so is one that no majority
 //!   answers. It still beats, so its followers ask it.
 //!
-//! Does not: elect, or say what is wrong where nobody leads; `reach` does.
+//! Does not: elect, or explain why the cluster has no leader; `reach` explains that.
 
 use std::{
     pin::pin,
@@ -75,7 +75,7 @@ impl<R: Runtime> Pulse<R> {
     pub(in crate::strong) fn leader(&self, metrics: &RaftMetrics<Types<R>>) -> Option<u64> {
         let leader = metrics.current_leader?;
         let felt = self.felt();
-        // Where another one was elected a moment ago, nobody has felt for it yet.
+        // A leader that was elected a moment ago has not been checked yet. It counts as alive.
         let felt = felt.as_ref().filter(|f| (f.leader, f.term) == (leader, metrics.current_term));
         felt.is_none_or(|felt| felt.leads && R::Instant::now() < felt.at + self.patience)
             .then_some(leader)
@@ -133,7 +133,7 @@ pub(in crate::strong) fn round_trip_max(config: &Config) -> Duration {
     config.election_timeout.start.min(config.election_timeout.end / 2)
 }
 
-/// When a majority last answered this node, if it leads. Where it is one by itself, nobody does, and nobody has to.
+/// When a majority last answered this node, if it leads. A leader that is the only voter needs no answer, so for it that is now.
 pub(in crate::strong) fn quorum_acked<R: Runtime>(
     metrics: &RaftMetrics<Types<R>>,
 ) -> Option<R::Instant> {

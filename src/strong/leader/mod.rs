@@ -1,4 +1,4 @@
-//! Who leads, and what a leader does: it beats, gives time to entries, runs timers, and has a duty.
+//! Which member leads, and what a leader does: it beats, gives time to entries, runs timers, and has a duty.
 
 pub(super) mod clock;
 pub(super) mod duty;

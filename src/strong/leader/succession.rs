@@ -1,10 +1,10 @@
 //! A leader whose process has ended.
 //!
 //! A follower that hears nothing waits for the end of the leader's lease, and then for a random time, for the leader may only be slow, and
-//! the others may ask for votes as well. But if the leader's machine says that nobody listens there, its process has ended: no random
-//! time is needed. Of several that ask at once, [`Campaign`](crate::strong::Campaign) prefers one.
+//! the others may ask for votes as well. But if the leader's host says that no process listens at its address, the leader has ended: no
+//! random time is needed. Of several followers that ask at once, [`Campaign`](crate::strong::Campaign) prefers one.
 //!
-//! Invariant: nobody asks before the lease has ended by its own clock. The others refuse until it has by theirs.
+//! Invariant: no follower asks for votes before the lease has ended by its own clock. The others refuse until it has by theirs.
 //!
 //! Does not: vote, or decide who is better.
 
@@ -26,7 +26,7 @@ impl<R: Runtime> Strong<R> {
         if now < missed || now > late {
             return;
         }
-        // Whoever beats next waits for this, and a machine without power answers nothing.
+        // The call has a timeout: the next beat waits for it, and a host without power never answers.
         let gone = network::peer(leader, &member);
         if !matches!(R::timeout(self.config.heartbeat, self.is_gone(&gone)).await, Ok(true)) {
             return;

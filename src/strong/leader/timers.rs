@@ -1,4 +1,4 @@
-//! Timers: the machine does what is due, also if nobody sends a command.
+//! Timers: the machine does what is due, even if no command arrives.
 //!
 //! In: the time at which the machine next has something to do. Out: an entry that has only the time, if no other comes by then.
 //!

@@ -4,7 +4,7 @@
 //! and calls a member that has moved at its new address.
 //!
 //! Invariants
-//! - Only calls to a member, whose disk is known, are sent elsewhere. Who asks who is there gets an answer from there.
+//! - Only calls to a member whose disk is known are sent elsewhere. A call that asks which node is at an address goes to that address.
 //!
 //! Does not: decide whether a member has moved; [`moving`](super::moving) does. Nor survive the process: what is to last is in
 //! the membership.
@@ -29,7 +29,7 @@ use crate::{
 pub(crate) struct Addresses {
     inner: Arc<dyn Transport>,
     members: Mutex<BTreeMap<u64, Seen>>,
-    /// Whether anybody has moved: hardly ever.
+    /// Whether any member has moved: hardly ever.
     moved: AtomicBool,
 }
 

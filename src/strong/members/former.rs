@@ -6,13 +6,13 @@
 //! In: who answered, and what it said. Out: whether to begin anew, to believe a removal, to stop, or to refuse writes.
 //!
 //! Invariants
-//! - Who refuses lives, unless an operator says that a stranger has its address.
+//! - A member that refuses a call counts as alive, unless an operator says that a stranger has its address.
 //! - The other cluster serves if a former member, with its disk, belongs to it and follows a leader that a majority answers. A
 //!   caller's claim proves nothing, and who the voters are now, only they know.
 //! - Of two such clusters, a node that is still alone stops. If both have several members, both refuse writes until an
 //!   operator stops one.
 //!
-//! Does not: ask anybody; `schism` does.
+//! Does not: call other nodes; `schism` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use crate::{
     storage::Former,
 };
 
-/// What a node said of itself to somebody of another cluster.
+/// What a node said of itself to a node of another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Said {
     pub(crate) disk: u64,
@@ -73,7 +73,7 @@ pub(crate) enum Found {
 }
 
 /// Why a member is not lost, if it is not. The text continues a sentence that says so. `overruled`: an
-/// operator knows that whoever refuses there is somebody else.
+/// operator knows that the node that refuses at this address is not the member.
 pub(crate) fn not_lost(member: &Member, found: &Found, overruled: bool) -> Option<&'static str> {
     match found {
         Found::Answers { disk } if *disk == member.disk => Some("it answers"),
@@ -95,7 +95,7 @@ pub(crate) struct Opinion {
     pub(crate) removed: bool,
 }
 
-/// Who says that a member was removed, if it has to be believed.
+/// Which cluster says that a member was removed, if it has to be believed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removed {
     No,

@@ -265,7 +265,7 @@ impl<R: Runtime> Strong<R> {
             } else if !member
                 && let Some(different) = difference(node, &peers, &self.belonging.peers)
             {
-                // The same list would not help any more.
+                // The cluster has formed, so correcting the caller's `peers` list would not make it a member.
                 let text = format!("{different}, and is no member of this cluster");
                 self.warnings.raise_about(Cause::Peers(node), why::Cause::NotAMember, text);
             }

@@ -166,8 +166,8 @@ impl<R: Runtime> Strong<R> {
         Err(Error::refused(Fact::NeverMember, format!("node {node} {NO_MEMBER} {members:?}")))
     }
 
-    /// Refuses to remove a voter if a majority of the others does not answer. The change would be half done, and nobody could
-    /// write.
+    /// Refuses to remove a voter unless a majority of the others answers. The change would be half done, and the cluster could commit
+    /// no write.
     async fn can_do_without(&self, node: u64) -> Result<(), Error> {
         let deadline = R::Instant::now() + patience(&self.config);
         loop {
@@ -332,8 +332,8 @@ impl<R: Runtime> Strong<R> {
         self.membership().get_joint_config().len() > 1
     }
 
-    /// On the leader: members that answer and have caught up, but may not vote. Whoever adds them is about to change that, unless the
-    /// order broke off.
+    /// On the leader: members that answer and have caught up, but may not vote. The order that adds them is about to make them voters,
+    /// unless it broke off.
     pub(in crate::strong) fn await_votes(&self) -> Vec<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

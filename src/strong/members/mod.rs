@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, where each member is, and what all have agreed on.
+//! Which nodes belong to the cluster, where each member is, and what all have agreed on.
 //!
 //! `forming` begins a cluster, `membership` and `joining` change it, `moving` and `addresses` find members that have moved.
 

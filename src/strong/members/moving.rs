@@ -12,7 +12,7 @@
 //! - A caller is refused if the member was started again since, or runs elsewhere. Both sides say so.
 //! - The leader writes a new address into the membership, for later starts and for clients.
 //!
-//! Does not: recognise a copy while the member itself is gone. Then nobody can tell the two apart.
+//! Does not: recognise a copy while the member itself is gone. Then the other members cannot tell the two apart.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 

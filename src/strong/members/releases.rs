@@ -114,7 +114,7 @@ impl<R: Runtime> Strong<R> {
         {
             let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
             let members = self.membership();
-            // Who has left is not asked any more.
+            // A member that has left is not asked any more.
             said.retain(|node, _| members.get_node(node).is_some());
             self.is_mixed_now(&said);
             for (node, release) in said.iter().filter_map(|(node, said)| Some((*node, (*said)?))) {
@@ -196,7 +196,7 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// The same on this node.
+    /// Rereads a command with this node's release of the service. Refuses it if that release does not know the command.
     pub(in crate::strong) fn reread_here(&self, command: &[u8]) -> Result<Reread, Error> {
         let (node, release) = (self.identity.node, self.machine.release);
         let command = (self.machine.reread)(command).map_err(|e| {

@@ -90,14 +90,14 @@ impl Refusals {
         lock(&self.all).clone().map_or(Ok(()), |(why, _)| Err(Error::Unavailable(why)))
     }
 
-    /// The same for writes.
+    /// As [`may_read`](Self::may_read), but also fails while only writes are refused.
     pub(in crate::strong) fn may_write(&self) -> Result<(), Error> {
         if !self.any.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.may_read()?;
         if self.unaware.load(Ordering::Relaxed) {
-            // Whoever asks tries it again, here or elsewhere.
+            // The caller retries after this error, here or on another node.
             return Err(Error::NotLeader { leader: None });
         }
         lock(&self.writes).clone().map_or(Ok(()), |(why, _)| Err(Error::Unavailable(why)))
@@ -108,8 +108,8 @@ impl Refusals {
         self.led.fetch_or(now_us >= RESTART_US, Ordering::Relaxed);
     }
 
-    /// A recovered cluster says now that this node was removed. Returns whether it has to be believed: nobody else of this node's
-    /// cluster has turned up since the start.
+    /// A recovered cluster says now that this node was removed. Returns whether that has to be believed: it was first said at least
+    /// [`RESTART_US`] ago, and this node's cluster has shown no leader since the start.
     pub(in crate::strong) fn was_left(&self, now_us: u64) -> bool {
         let since = *lock(&self.left_behind_us).get_or_insert(now_us);
         !self.led.load(Ordering::Relaxed) && now_us - since >= RESTART_US
@@ -121,7 +121,7 @@ impl Refusals {
         self.any.store(true, Ordering::Relaxed);
     }
 
-    /// Whether everything is refused. Whoever says why has to go on saying it.
+    /// Whether everything is refused. The refusal lapses after [`SAID_US`], unless the node that caused it calls again.
     fn refuses_all(&self, now_us: u64) -> bool {
         let mut all = lock(&self.all);
         all.take_if(|(_, said_us)| now_us.saturating_sub(*said_us) > SAID_US);
@@ -134,8 +134,8 @@ impl Refusals {
         self.any.store(true, Ordering::Relaxed);
     }
 
-    /// Nobody else serves now. The other cluster may only be between two leaders, so writes are accepted again a while later. Says
-    /// whether they are.
+    /// Notes that no other cluster serves now. That cluster may only be between two leaders, so writes are accepted again a while later.
+    /// Returns whether they are.
     fn accept_writes(&self, now_us: u64) -> bool {
         let all = lock(&self.all);
         let mut writes = lock(&self.writes);

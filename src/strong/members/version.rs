@@ -1,6 +1,6 @@
 //! How a new cluster agrees on its [`ClusterVersion`], before the first command.
 //!
-//! In: whoever has something to propose, or a command to encode. Out: the version.
+//! In: callers that have something to propose, or a command to encode. Out: the version.
 //!
 //! Invariants
 //! - Nothing is proposed before the version is known.
@@ -76,7 +76,8 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// The same for whoever is to propose something here.
+    /// The cluster's version, for a caller that is about to propose here. If there is none yet, a leader agrees on one, and any other
+    /// node returns `NotLeader`. Fails while this node refuses writes.
     pub(in crate::strong) async fn version_to_propose(
         &self,
         deadline: R::Instant,
@@ -155,8 +156,9 @@ impl<R: Runtime> Strong<R> {
     async fn release_of_all(&self) -> Option<u32> {
         let now = self.releases().await;
         let said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        // Who has said nothing to this process is of a cluster that formed before it. Only releases of sixbells that know cluster
-        // numbers give them. Which release of the service it runs, nobody knows.
+        // If a member has said nothing to this process, the cluster formed before the process started. Only releases of sixbells that
+        // know cluster numbers give a cluster one; with a number, the member is taken to read versions. Its release of the service is
+        // unknown, and counts as 0.
         let silent = (self.belonging.cluster() != 0).then_some(0);
         let all = now
             .into_iter()

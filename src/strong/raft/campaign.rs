@@ -10,7 +10,7 @@
 //! - The better candidate is the one with the longer log, then with the higher term, then with the higher id. All nodes
 //!   compare alike, so of two candidates at most one gives way.
 //! - Votes are never refused here, only pre-votes. Safety is openraft's matter.
-//! - A node refuses nobody for longer than `Config::election_timeout.start` after it asked.
+//! - A node refuses other candidates for at most `Config::election_timeout.start` after it asked.
 //!
 //! Does not: decide when a node becomes a candidate; openraft does.
 

@@ -111,7 +111,7 @@ impl<R: Runtime> Network<R> {
         self.call_with(false, lane, kind, request, timeout).await
     }
 
-    /// The same; `held` as in [`rpc::member_request`].
+    /// As [`call`](Self::call), but with `held`: see [`rpc::member_request`].
     async fn call_with<Q: Serialize, A: DeserializeOwned>(
         &self,
         held: bool,

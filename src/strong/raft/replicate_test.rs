@@ -222,7 +222,7 @@ async fn a_reply_does_not_vouch_for_news_that_were_not_sent() {
         leader_commit: Some(id(committed)),
         ..request(2, 0)
     };
-    // Entry 2 is committed already: whoever waits for it need not wait for this reply.
+    // Entry 2 is committed already, so the news of its commit can wait: this reply is not the one that commits it.
     let mut bench = bench().await;
     bench.requests.send(request(0, 2)).unwrap();
     bench.requests.send(news(2)).unwrap();

@@ -36,7 +36,7 @@ pub(crate) fn raft_config(
         max_payload_entries: config.append_entries_max,
         max_append_entries: Some(config.append_entries_max),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
-        // Orders take no memory while they wait. With few places, the engine would wait for a save, and not answer anybody meanwhile.
+        // Orders take no memory while they wait. With a short channel, the engine would wait for a save, and answer no request meanwhile.
         state_machine_channel_size: Some(1 << 20),
         // Purges nothing by itself: `kept` decides.
         max_in_snapshot_log_to_keep: u64::MAX,

@@ -75,7 +75,7 @@ pub(crate) struct Facts<R: Runtime> {
     retired: Arc<BTreeSet<u64>>,
     pub(in crate::strong) sessions: usize,
     pub(in crate::strong) keys: usize,
-    /// The last one that was given to whoever works for the leader.
+    /// The last token that was given to a leader's duty; 0 if there is none.
     pub(in crate::strong) token: u64,
     /// Whether keys are kept for a time, and until when there is no room for more.
     pub(in crate::strong) keeps_keys: bool,
@@ -171,7 +171,7 @@ impl<R: Runtime> SharedState<R> {
         Self::open_on(Arc::default(), machine, snapshot)
     }
 
-    /// The same with a place for its tables.
+    /// The state before the first entry, or as of the snapshot. Its tables are kept in `saves`.
     pub(crate) fn open_on(
         saves: Arc<Saves>,
         machine: Box<dyn Machine>,
@@ -267,7 +267,7 @@ impl<R: Runtime> SharedState<R> {
         let _ = self.fault.set(reason);
     }
 
-    /// Lets go of the state if a part of it is on the disk: that is to be free for another node. Nobody looks at it any more.
+    /// Drops the state if a part of it is on the disk, so that another node can use the disk. Later looks at the state then fail.
     pub(in crate::strong) fn let_go(&self) {
         self.saves.end();
         if !self.saves.has_tables() {
@@ -304,7 +304,7 @@ impl<R: Runtime> SharedState<R> {
         }
     }
 
-    /// Waits while somebody holds the state for long, and for a place to query it. Otherwise each query would hold a thread meanwhile.
+    /// Waits during a long change of the state, and then for a place to query it. Otherwise each query would hold a thread meanwhile.
     pub(in crate::strong) async fn turn(&self) -> Place {
         while is_wary() {
             let changed = self.changed.notified();
@@ -344,7 +344,7 @@ impl<R: Runtime> SharedState<R> {
         Ok(hold(move || ask(applied, &reader)))
     }
 
-    /// The same, where the disk may fail. Then the node stops, and whoever asked is told why.
+    /// As [`ask`](Self::ask), but the disk may fail. Then the node stops, and the caller gets `Stopped` with the reason.
     fn ask_disk<T>(&self, ask: impl FnOnce(Option<LogId>, &Applier) -> T) -> Result<T, Error> {
         if !self.saves.has_tables() {
             return self.ask(ask);
@@ -376,7 +376,7 @@ impl<R: Runtime> SharedState<R> {
             let news = applier.news(query, &|digest| wanted(seen(digest)));
             news.map(|(digest, answer)| (seen(digest), answer))
         };
-        // Nobody else may suffer from a query that panics.
+        // A query that panics must not harm the watchers of other queries.
         let news = caught(|| Ok(self.ask_disk(look)));
         let news = news.map_err(Error::invalid)??;
         news.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
@@ -394,13 +394,13 @@ impl<R: Runtime> SharedState<R> {
         caught(|| self.look(timed).map_err(io::Error::other))
     }
 
-    /// The same for a snapshot. `None` while openraft does not know how far the state is.
+    /// Captures the state for a snapshot. `None` while openraft does not know how far the state is.
     pub(super) fn capture_known(&self) -> io::Result<Option<State<R>>> {
         let captured = self.capture()?;
         Ok((self.ahead.load(Ordering::Relaxed) == 0).then_some(captured))
     }
 
-    /// The same to be saved, if there are tables in it.
+    /// As [`capture_known`](Self::capture_known), but also seals the tables, if there are any, so that they can be saved.
     pub(super) fn seal_known(&self) -> io::Result<Option<(State<R>, Sealed)>> {
         let (captured, sealed) = self.saves.seal(|| self.capture_known());
         Ok(captured?.map(|captured| (captured, sealed)))
@@ -470,8 +470,7 @@ impl<R: Runtime> SharedState<R> {
         self.arrived.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state. After an error, and after a panic, which poisons the lock, nobody looks at it any
-    /// more, for it may be half changed.
+    /// Changes the state. After an error, or a panic, which poisons the lock, every look at the state fails: it may be half changed.
     fn change<T>(&self, change: impl FnOnce(&mut State<R>) -> io::Result<T>) -> io::Result<T> {
         caught(|| {
             hold(|| {
@@ -559,7 +558,7 @@ impl<R: Runtime> State<R> {
         Self { applied: Some(last), membership, ..Self::new(applier) }
     }
 
-    /// The same in a new cluster, to which these members never return.
+    /// Moves this state to a new cluster. The `others` are retired, so they can never return to it.
     pub(in crate::strong) fn alone(
         self,
         last: LogId,

@@ -65,10 +65,10 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     pub(crate) vitals: Arc<Vitals<R>>,
     pub(crate) clock: Arc<Clock>,
     pub(crate) history: Arc<History>,
-    /// Who has a state where this program cannot read an entry.
+    /// The members to ask for a snapshot if this program cannot read an entry.
     lenders: Option<Arc<Lenders>>,
     awaited: Arc<Mutex<Option<Awaited<R>>>>,
-    /// Held while a snapshot is written that somebody wants.
+    /// Held while the file of a snapshot is written on demand, to be sent.
     writing: Arc<tokio::sync::Mutex<()>>,
     /// Held while a snapshot is taken.
     taking: Arc<tokio::sync::Mutex<()>>,
@@ -167,7 +167,7 @@ impl<R: Runtime> StateMachineStore<R> {
         }
     }
 
-    /// The same with members to ask.
+    /// Sets the members to ask for a snapshot if this program cannot read an entry.
     pub(crate) fn beside(self, lenders: Lenders) -> Self {
         Self { lenders: Some(Arc::new(lenders)), ..self }
     }
@@ -552,7 +552,7 @@ fn resent(id: LogId, batch: &Batch, repeated: &[u64]) -> u64 {
     batch.proposals().enumerate().filter(is_resent).count() as u64
 }
 
-/// Answers what openraft proposed here and another member has applied. Its outcome is not known here, and whoever asks again gets it.
+/// Answers what openraft proposed here and another member has applied. The outcome is not known here; a retry of the command gets it.
 fn answer_none<R: Runtime>(responder: Option<ApplyResponder<Types<R>>>, batch: Option<&Batch>) {
     if let Some(responder) = responder {
         let count = batch.map_or(0, |batch| batch.proposals().count());

@@ -31,7 +31,7 @@ static HELD: Mutex<bool> = Mutex::new(false);
 static LET_GO: Condvar = Condvar::new();
 static FREED: AtomicBool = AtomicBool::new(false);
 
-/// How long it waits at most, so that whoever waits for it fails and does not hang.
+/// How long freeing a part blocks at most. So a test that wrongly waits for it fails, and does not hang.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// What states share, as those of a persistent map do.
@@ -119,7 +119,7 @@ async fn nobody_waits_until_a_replaced_state_is_freed() {
     }
 }
 
-/// A large snapshot that was replaced is removed step by step, which has to be begun by whoever replaced it.
+/// A large snapshot that was replaced is removed step by step. Both building and installing a snapshot have to start that.
 #[tokio::test]
 async fn of_what_a_snapshot_replaced_nothing_is_left() {
     let dir = tempfile::tempdir().unwrap();

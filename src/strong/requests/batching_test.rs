@@ -160,7 +160,7 @@ async fn each_is_answered_as_if_it_had_come_alone() {
     node.shutdown().await;
 }
 
-/// A leader that is cut off tells each when its own time is over that nobody knows; who can wait learns it.
+/// A leader that is cut off answers `Unknown` to each caller at that caller's own deadline. A caller that can wait gets the outcome.
 #[tokio::test(start_paused = true)]
 async fn the_impatient_do_not_hurry_the_patient() {
     let network = MemoryNetwork::default();
@@ -185,7 +185,7 @@ async fn the_impatient_do_not_hurry_the_patient() {
 }
 
 /// A leader that has lost its followers has a batch under way that is never applied, and what comes waits behind
-/// it. It leads no more, and must say so: whoever waited would be told `Unknown` for nothing.
+/// it. It leads no more, and must say so. Otherwise the waiting callers would be told `Unknown` for nothing.
 #[tokio::test(start_paused = true)]
 async fn who_waits_behind_what_hangs_is_refused_once_the_lease_is_over() {
     let network = MemoryNetwork::default();
@@ -196,7 +196,7 @@ async fn who_waits_behind_what_hangs_is_refused_once_the_lease_is_over() {
     let late = async {
         TokioRuntime::sleep(Duration::from_millis(700)).await;
         let began = <TokioRuntime as AsyncRuntime>::Instant::now();
-        // The first is due when it comes; the other one will be, with nothing to wake anybody up.
+        // The first request is due when it comes. The second becomes due later, with no event to wake the task that proposes.
         let behind = async {
             nodes[0].1.serve(one(3)).await;
             nodes[0].1.serve(one(4)).await;
@@ -304,7 +304,7 @@ async fn a_query_that_panics_loses_its_own_reply_alone() {
 }
 
 /// Another release wrote the second command of an entry. The first one of it was carried out by then: the state is
-/// between two entries' states, and nobody may see it.
+/// between two entries' states, and no query may see it.
 #[tokio::test(start_paused = true)]
 async fn half_an_entry_is_never_seen() {
     let network = MemoryNetwork::default();

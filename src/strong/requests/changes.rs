@@ -1,4 +1,4 @@
-//! Who follows the commands that are applied.
+//! Change streams: callers follow the commands that are applied.
 //!
 //! In: a position in the order of all commands. Out: the next ones, from this node or from another member.
 //!
@@ -56,7 +56,7 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// The same for a client. `None` if there is nothing new for a while.
+    /// As [`changes_here`](Self::changes_here), but for a client. `None` if there is nothing new for a while.
     ///
     /// # Errors
     /// `NotYet` if they are no longer kept here. The client asks the other members itself.

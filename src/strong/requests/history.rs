@@ -86,7 +86,8 @@ impl Entry {
         });
         let mut commands: Vec<_> = commands.collect();
         if let Some(last) = commands.last_mut() {
-            // Whoever knows the last one has missed nothing if the next entry is the first that is kept.
+            // The last command gets the position of the entry's end. So a reader that has seen it finds no gap if the next entry is
+            // the first that is kept.
             last.position = end_of(self.index);
         }
         commands
@@ -179,7 +180,7 @@ mod tests {
         }
     }
 
-    /// A search index that was behind went on without what it had missed, and nobody noticed.
+    /// A search index that was behind went on without what it had missed, and got no error.
     #[test]
     fn a_gap_is_an_error() {
         let history = History::default();

@@ -4,7 +4,7 @@
 //! write than before, and no answer would ever be in time. So a repeat joins the command that is under way.
 //!
 //! Owns [`Overdue`]. In: requests that were given up after they had been proposed, and what became of them. Out: an answer for
-//! whoever asks again.
+//! each repeat.
 //!
 //! Does not: remember answers. Once a command has been carried out, its session does.
 
@@ -28,7 +28,7 @@ use crate::{
 
 type Answer = Result<Outcome, Error>;
 
-/// By the request, whoever has asked for it again.
+/// For each overdue request, the repeats that wait for its answer.
 type Requests = BTreeMap<RequestId, Vec<oneshot::Sender<Answer>>>;
 
 /// See the module.
@@ -86,7 +86,8 @@ impl Overdue {
 }
 
 impl<R: Runtime> Strong<R> {
-    /// Nobody waits any more for any of these, which were submitted together. If they are under way, whoever asks again may.
+    /// The callers of all these requests, which were submitted together, have given up. If the requests were proposed, a task awaits
+    /// their outcomes for later repeats.
     pub(super) fn outlive(
         &self,
         overdue: Vec<(usize, RequestId)>,

@@ -1,10 +1,11 @@
 //! From proposals to log entries: what waits together is proposed together.
 //!
-//! Owns the queue of proposals, and the task that hands them to openraft as [`Batch`]es.
+//! Owns the queue of proposals, and the task that hands them to openraft as [`Batch`]es. Also owns [`Strong::propose`], which admits
+//! one proposal, queues it, and waits for its outcome until the deadline.
 //!
-//! In: proposals that were admitted, of this process and of clients. Out: an [`Outcome`] each.
+//! In: proposals of this process and of clients. Out: an [`Outcome`] each.
 //!
-//! When a batch is cut: at once while none is under way, so that a lone proposal waits for nobody. Otherwise
+//! When a batch is cut: at once while none is under way, so that a lone proposal does not wait. Otherwise
 //! when those that are have been applied, when a full batch waits, or [`PACE`] after the last one was cut. So
 //! batches grow with the load, as syncs do, and a sync and a round trip are paid for as many as come meanwhile;
 //! where they take longer than that, batches follow each other as in a pipeline, and a proposal waits for
@@ -18,7 +19,8 @@
 //! - What was submitted is proposed once, or answered with an error; when in doubt, with an indefinite one.
 //! - An outcome is given only after the entry was committed and applied here.
 //!
-//! Does not: admit, time out or retry. Whoever submits does.
+//! Does not: retry; `write` and the client do. The queue itself neither admits nor times out: [`Strong::propose`] does both for one
+//! proposal, and `batching` for requests that arrive together.
 
 use std::{
     collections::VecDeque,
@@ -95,8 +97,8 @@ struct Submission {
     answer: oneshot::Sender<Written>,
 }
 
-/// The submissions of one batch, until they are answered. Gone without an answer, openraft has ended: nobody can
-/// say whether it was logged.
+/// The submissions of one batch, until they are answered. If this is dropped without an answer, openraft has ended, and it is
+/// unknown whether the batch was logged.
 struct Answering {
     proposals: Arc<Proposals>,
     submissions: Vec<Submission>,
@@ -112,7 +114,7 @@ impl Proposals {
         self.enqueue(proposals, false, None, arrived_us).1
     }
 
-    /// The same with the time, once all members know that. There may be no proposal.
+    /// As [`submit`](Self::submit), but the batch gets a time. Call it only once all members know time. `proposals` may be empty.
     pub(in crate::strong) fn submit_timed(
         &self,
         proposals: Vec<Proposal>,
@@ -121,7 +123,7 @@ impl Proposals {
         self.enqueue(proposals, true, None, arrived_us).1
     }
 
-    /// The same for the entry in which a duty begins. It counts only in the term of that.
+    /// Submits the entry in which a duty begins, with a time. It counts only in the term of that duty.
     pub(in crate::strong) fn submit_beginning(
         &self,
         begin: Proposal,
@@ -131,7 +133,7 @@ impl Proposals {
         self.enqueue(vec![begin], true, Some(tenure), arrived_us).1
     }
 
-    /// The same, with the number of the submission; see [`has_cut`](Self::has_cut).
+    /// Puts proposals into the queue. Also returns the number of the submission; see [`has_cut`](Self::has_cut).
     pub(super) fn enqueue(
         &self,
         proposals: Vec<Proposal>,
@@ -191,7 +193,7 @@ impl Proposals {
             }
             queue.bytes -= next.bytes;
             let next = queue.waiting.pop_front().expect("invariant: there is a front");
-            // Whoever gave up was told that nobody knows; so it need not be.
+            // A caller that gave up was told that the outcome is unknown. So its proposals need not be logged.
             if !next.answer.is_closed() {
                 bytes += next.bytes;
                 submissions.push(next);
@@ -253,7 +255,7 @@ impl Answering {
                 Ok((id, outcomes)) => Ok((*id, outcomes.by_ref().take(proposals.len()).collect())),
                 Err(error) => Err(error.clone()),
             };
-            // Whoever has stopped waiting does not mind.
+            // The caller may have stopped waiting.
             let _ = answer.send(its);
         }
     }
@@ -374,7 +376,7 @@ impl<R: Runtime> Strong<R> {
         };
         let (keeps, full) = self.state.facts(|state| (state.keeps_keys, state.keys_full))?;
         let is_full = full.is_some_and(|until| self.clock.peek(self.vitals.now_us()) < until);
-        // Who repeats a command takes no room.
+        // A repeat of a known key takes no room.
         if is_full && !self.state.look(|state| state.knows_key(key))? {
             let (bytes, time) = (self.config.keys_bytes_max, self.config.keys_time);
             return Err(overloaded(
@@ -425,12 +427,12 @@ impl<R: Runtime> Strong<R> {
     }
 }
 
-/// That nobody knows yet what became of a proposal.
+/// The error for a caller whose deadline passed after its proposal was submitted.
 pub(super) fn late() -> Error {
     Error::Unknown("no majority answered in time".into())
 }
 
-/// That nobody waits any more for what was not proposed yet.
+/// The error for a caller whose deadline passed before its command was proposed.
 pub(in crate::strong) fn expired() -> Error {
     overloaded("expired", "the deadline passed before it was proposed")
 }

@@ -18,7 +18,7 @@ fn numbers(answering: &Answering) -> Vec<u128> {
 
 const ID: LogId = LogId { term: 1, index: 7 };
 
-/// A lone proposal waits for nobody; those that come while a batch is under way become one.
+/// A lone proposal is cut at once. Those that come while a batch is under way become one batch.
 #[test]
 fn what_waits_is_proposed_together_and_in_order() {
     let queue = Arc::new(Proposals::default());
@@ -62,7 +62,7 @@ fn a_submission_is_not_torn_apart_and_a_full_batch_does_not_wait() {
     assert!(queue.cut(true).is_none(), "nobody waits for it any more");
 }
 
-/// An engine that ends drops what it was given: nobody may wait for ever, or be told a definite error.
+/// An engine that ends drops what it was given. No caller may then wait for ever, or get a definite error.
 #[test]
 fn what_is_dropped_is_answered_with_nothing() {
     let queue = Arc::new(Proposals::default());

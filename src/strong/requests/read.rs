@@ -87,7 +87,7 @@ impl<R: Runtime> Strong<R> {
         Ok(answer)
     }
 
-    /// The same for a client.
+    /// As [`read_recent`](Self::read_recent), but for a client: the query is encoded already, and the client sets the deadline.
     pub(in crate::strong) async fn read_recent_for_client(
         &self,
         request: RequestId,

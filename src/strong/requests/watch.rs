@@ -1,12 +1,12 @@
-//! Queries that somebody watches.
+//! Watched queries: a watcher waits until the answer to its query changes.
 //!
-//! Owns [`Watches`], who waits for which answer to change, and the task that looks.
+//! Owns [`Watches`], the waiting watchers by query, and the task that looks for new answers.
 //!
 //! In: a query, and what its watcher knows. Out: the first other answer, of a state that is no older.
 //!
 //! Invariants
 //! - Equal queries are evaluated once after a change, however many watch them, and however often these come back.
-//! - A look follows each change of the state, so nobody misses the last answer.
+//! - A look follows each change of the state, so no watcher misses the last answer.
 //! - Looks come in short turns, each with a rest in proportion to it: watchers take a small part of the node's time at most.
 //!
 //! Does not: keep answers. A watcher says what it knows each time.
@@ -52,28 +52,28 @@ const REST_MAX: Duration = Duration::from_secs(1);
 /// How many clients' watchers may wait at once. All requests of clients have twice as many places.
 const CLIENTS_MAX: usize = 1 << 15;
 
-/// Who waits for news.
+/// The watchers that wait for news.
 #[derive(Debug)]
 pub(in crate::strong) struct Watches {
     queries: Mutex<Queries>,
     entered: Notify,
     clients: Places,
-    /// Held by whoever makes sure that a majority still answers.
+    /// Held by the watcher that makes sure, for all of them, that a majority still answers.
     asks: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Queries {
-    /// Nobody has looked since these entered.
+    /// Queries whose watchers came after the last look.
     entered: Waiting,
-    /// These had no news when somebody last looked.
+    /// Queries whose watchers had no news at the last look.
     settled: Waiting,
     closed: bool,
 }
 
 type Waiting = BTreeMap<Bytes, Group>;
 
-/// Who watches the same query.
+/// The watchers of one query.
 #[derive(Debug, Default)]
 struct Group {
     watchers: Vec<Watcher>,
@@ -99,7 +99,7 @@ impl Default for Watches {
 }
 
 impl Watches {
-    /// Whoever waits is told that the node has stopped.
+    /// Tells all waiting watchers that the node has stopped.
     pub(in crate::strong) fn close(&self) {
         *self.queries() = Queries { closed: true, ..Queries::default() };
     }
@@ -113,14 +113,14 @@ impl Watches {
         }
     }
 
-    /// Who has just entered, and if the state has `changed`, everybody.
+    /// Takes the watchers that have just entered. If the state has `changed`, takes all watchers.
     fn take(&self, changed: bool) -> Waiting {
         let mut queries = self.queries();
         let entered = mem::take(&mut queries.entered);
         if !changed {
             return entered;
         }
-        // These are more, so nobody moves them.
+        // There are more settled queries than entered ones, so the entered ones are moved.
         let mut all = mem::take(&mut queries.settled);
         for (query, group) in entered {
             all.entry(query).or_default().watchers.extend(group.watchers);
@@ -224,7 +224,7 @@ impl<R: Runtime> Strong<R> {
         told.await.unwrap_or_else(|_| Err(Error::Stopped("it was shut down or dropped".into())))
     }
 
-    /// The same for a client. `None` if there is nothing new for a while.
+    /// As [`watch_here`](Self::watch_here), but for a client. `None` if there is nothing new for a while.
     pub(in crate::strong) async fn watch_for_client(
         &self,
         request: RequestId,
@@ -268,7 +268,7 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// Refuses a position that nobody has reached: whoever knows it would wait until this cluster has come as far.
+    /// Refuses a position that this cluster has not reached. Otherwise the watcher would wait until the cluster has come as far.
     async fn check_position(
         &self,
         request: RequestId,
@@ -332,7 +332,7 @@ impl<R: Runtime> Strong<R> {
         let (now, answer) = match self.state.news(&query, &wanted) {
             Ok(found) => found,
             Err(error) => {
-                // Whoever has left does not mind.
+                // A watcher may have left meanwhile.
                 watchers.into_iter().for_each(|w| drop(w.tell.send(Err(error.clone()))));
                 return;
             }

@@ -1,6 +1,6 @@
 //! A write of this process, wherever the leader is.
 //!
-//! Owns the loop that a command of a [`Handle`](crate::Handle) runs in: who leads is asked, and whoever leads next, until
+//! Owns the loop that a command of a [`Handle`](crate::Handle) runs in. The loop asks the leader, and then each next leader, until
 //! there is an answer.
 //!
 //! In: commands, and `Config::request_timeout`. Out: responses, or one error for all attempts.
@@ -8,7 +8,7 @@
 //! Invariants
 //! - All attempts of a command have the same session and sequence, or the same key: none is a second effect.
 //! - A definite error is returned only if every attempt was definite.
-//! - Nobody is asked again while he may still answer: a leader that is slow has one attempt of each command to
+//! - A leader is not asked again while it may still answer: a slow leader has one attempt of each command to
 //!   carry out. So there is no budget, as a client needs one.
 //!
 //! Does not: propose; [`Strong::propose`] does.
@@ -146,8 +146,8 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// Asks a member for as long as it leads: of one that is cut off there may never be an answer, and whoever leads
-    /// next knows what became of the request. Boxed, not to make requests larger that need nobody else.
+    /// Waits for a member's answer as long as that member leads. A leader that is cut off may never answer, and the next leader knows
+    /// what became of the request. Boxed, so that the futures of requests that are served here stay small.
     pub(super) fn ask_leader<'a, T: DeserializeOwned + Send + 'a>(
         &'a self,
         id: u64,

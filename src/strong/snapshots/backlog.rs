@@ -1,14 +1,14 @@
 //! How much of a state's tables is in memory alone, and who waits for that.
 //!
 //! Owns [`Backlog`]. A save writes some ten thousand rows a second, and clients may write ten times as many. So a leader takes as many as it
-//! can save, and spreads them: each batch waits for a moment, and nobody for a whole save.
+//! can save, and spreads them: each batch waits for a moment, so that no write waits for a whole save.
 //!
 //! In: how much memory each entry has taken, and when saves begin and end. Out: whether one is due, and how long the next batch waits.
 //!
 //! Invariants
-//! - Without tables, nobody waits for anything; and with few changes neither.
+//! - No batch waits if the state has no tables, or if there are few changes.
 //! - A member that follows does not slow the others down. If it saves too slowly, it applies later than they do.
-//! - Where saves fail, nobody waits: the state stays in memory, as one without tables does.
+//! - If saves fail, no batch waits: the state stays in memory, as one without tables does.
 //!
 //! Does not: read a clock, or save.
 
@@ -35,7 +35,7 @@ const FULL_BYTES: u64 = 80 << 20;
 /// What a save is taken to write in a second, before there was one.
 const FIRST_RATE: u64 = 16 << 20;
 
-/// Nobody waits for less than this. A sleep would take longer.
+/// A pause shorter than this is skipped, because a sleep would take longer.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// How long a batch waits at most, in microseconds.

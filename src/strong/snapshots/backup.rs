@@ -2,8 +2,8 @@
 //!
 //! Owns [`Outgoing`], the backups that are being fetched, and [`Restored`], a state that no cluster has yet. It is in memory once.
 //!
-//! A backup is the snapshot of one member. Whoever writes the file fetches it in pieces: a client over the network, and
-//! the node itself in the same way.
+//! A backup is the snapshot of one member. A client fetches it in pieces over the network, and writes the file. A node that writes
+//! the file itself fetches the pieces in the same way.
 //!
 //! Invariants
 //! - A backup holds every write that was acknowledged before it was asked for.
@@ -116,7 +116,7 @@ impl std::fmt::Debug for Fetched {
 }
 
 impl Outgoing {
-    /// Lets go of those that nobody asks for any more. Each keeps a snapshot on the disk.
+    /// Drops the backups of which no piece was fetched for [`IDLE_SECONDS`]. Each keeps a snapshot on the disk.
     pub(in crate::strong) async fn tidy(&self) {
         self.0.lock().await.retain(|_, fetched| fetched.used.seconds() < IDLE_SECONDS);
     }
@@ -160,7 +160,7 @@ impl Outgoing {
     }
 }
 
-/// Who is told how much of how many bytes there is.
+/// A callback for progress. It gets the bytes written so far, and the total.
 pub(crate) type Progress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
 
 /// Fetches the piece that begins at an offset.

@@ -10,7 +10,7 @@
 //! - What is lent holds the entry, and nothing that was not committed: the lender has applied it.
 //! - It needs no leader: both upgraded members of three may wait for the third. Only of members of `e7ddf01` it does.
 //!
-//! Does not: wait for ever. If nobody lends, the node stops, and says what is missing.
+//! Does not: wait for ever. If no member lends a snapshot, the node stops, and says what is missing.
 
 use std::{fmt, sync::Arc, time::Duration};
 

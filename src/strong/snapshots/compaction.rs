@@ -33,7 +33,7 @@ use crate::{
 /// How soon to look again, where what is to be purged is in no snapshot yet.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The same where a save was to begin, and may not have.
+/// How soon to look again after a save was ordered: openraft may have ignored the order.
 const LOOK_SOON: Duration = Duration::from_millis(20);
 
 /// How long a shutdown waits for a save.
@@ -87,7 +87,7 @@ impl Compaction {
         }
     }
 
-    /// A snapshot of so many bytes is there, whoever asked for it.
+    /// Records a new snapshot of this size, whether or not this module ordered it.
     pub(in crate::strong) fn taken(&self, bytes: u64) {
         let mut counts = self.counts();
         counts.distance = bytes.max(counts.snapshot_bytes);
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!([due(100), due(149), due(1)], [false, false, true]);
         pace.taken(7_000);
         assert!(!due(500));
-        // The state has shrunk, and somebody took a snapshot of it by hand.
+        // The state has shrunk, and an operator took a snapshot of it.
         pace.taken(3);
         assert_eq!([due(99), due(1)], [false, true]);
     }

@@ -3,11 +3,11 @@
 //! Owns [`begin_anew`], which runs before the node takes part in anything.
 //!
 //! The survivor becomes the only member of a new cluster. It keeps every entry in its log, also those that were never
-//! committed: nobody can say any more whether they were.
+//! committed: the survivor cannot tell any more which ones were.
 //!
 //! Invariants
-//! - Nothing happens while one of the lost lives, as far as that can be known. Who refuses lives. If it turns out later that a
-//!   majority lives, `members::schism` ends this.
+//! - Nothing happens while a lost member is alive, as far as that can be known. A member that refuses a call counts as alive. If it
+//!   turns out later that a majority is alive, `members::schism` ends this.
 //! - It acts once: afterwards the lost are no members, and there is nothing to do.
 //! - The new cluster has a number of its own, and remembers the ids of all earlier members. So a disk that turns up again is
 //!   refused.

@@ -59,8 +59,8 @@ impl Retention {
     /// Of a log behind a snapshot up to this entry.
     pub(in crate::strong) fn new(config: &Config, snapshot: u64) -> Self {
         let first = Mark { index: snapshot, applied: 0 };
-        // Nobody knows how many bytes lie before it. Most of what may be kept, perhaps: else the log of a process that never
-        // lives long would grow for ever.
+        // The size of the log before the snapshot is unknown. It is taken to be most of what may be kept. Otherwise the log of a
+        // process that never lives long would grow for ever.
         let bytes = config.log_keep_bytes;
         let last = Mark { applied: if snapshot == 0 { 0 } else { bytes - bytes / 4 }, ..first };
         let before =
