@@ -90,7 +90,7 @@ impl Outcome {
 /// Begins a saved state that has a version. Without one, it begins with the number of sessions, which is never this.
 const VERSION: [u8; 8] = *b"terms\xff\xff\xff";
 
-/// The same of one that also has a time.
+/// Begins a saved state that also has a time.
 const TIMED: [u8; 8] = *b"timed\xff\xff\xff";
 
 /// Begins one that has given a token to the leader's work. Then comes one of the above, or none.
@@ -186,8 +186,8 @@ impl Applier {
         self.apply_opening(at, at, None, proposal)
     }
 
-    /// The same where `at` may change until the order is final: a session that the proposal opens is
-    /// called `session`, which does not. It was accepted at this time.
+    /// As [`apply`](Self::apply), but `at` may change until the order is final. A session that the proposal opens gets the id
+    /// `session`, which does not change. `accepted` is the time at which the proposal was accepted.
     pub(crate) fn apply_opening(
         &mut self,
         at: u64,
@@ -407,7 +407,7 @@ impl Applier {
         self.time.get_or_insert_default();
     }
 
-    /// The same for a log whose order is final from the beginning, as a backup has it.
+    /// Converts this state for a log whose order is final from the beginning, as a backup has it.
     pub(crate) fn into_final(self) -> Self {
         let release = self.release();
         let version = self.version.map(|version| ClusterVersion { release, ..version });
@@ -449,7 +449,7 @@ impl Applier {
         }
     }
 
-    /// The same without the machine.
+    /// Writes what comes before the machine in a saved state.
     pub(crate) fn save_head(&self, out: &mut dyn io::Write) -> io::Result<()> {
         if self.ages.is_known() {
             codec::write(&(AGES, &self.ages), out)?;
@@ -560,7 +560,7 @@ impl Applier {
     }
 }
 
-/// Somebody who reads a saved state.
+/// A callback that reads a saved state.
 pub(crate) type Look<'a> = &'a mut dyn FnMut(&mut dyn io::Read) -> io::Result<()>;
 
 /// What is said of the data of another service.
@@ -662,7 +662,7 @@ mod tests {
         }
     }
 
-    /// A lease was over, but nobody had ended it yet. So whoever asked first was refused.
+    /// A lease was over, but no tick had ended it yet. So the first client that asked for it was refused.
     #[test]
     fn what_is_due_is_done_once_and_before_any_command() {
         #[derive(Clone, Default, Serialize, Deserialize)]

@@ -37,7 +37,7 @@ pub(crate) const POSITION_BITS: u32 = 12;
 /// Second byte of a batch of several; that of a proposal is its kind.
 const SEVERAL: u8 = 3;
 
-/// The same of one with a time.
+/// Second byte of a batch with a time.
 const TIMED: u8 = 5;
 
 const LENGTH_BYTES: usize = 4;

@@ -15,7 +15,7 @@ use super::{
 pub enum Content {
     /// Nothing: a leader's first entry, with which it commits those before.
     Blank,
-    /// Who the members are from this entry on.
+    /// The members from this entry on.
     Membership {
         /// Those who vote. Two sets while a change is half done: a majority of each has to agree.
         voters: Vec<BTreeSet<u64>>,

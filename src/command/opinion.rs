@@ -1,9 +1,9 @@
-//! Who is wrong, if members hold different states after the same commands.
+//! Which member is wrong, if members hold different states after the same commands.
 //!
 //! Owns the rule of both modes. Of two opinions, the one that more members hold is right. If as many hold the other, one
 //! member decides: in strong mode the leader, in eventual mode the one with the lowest id.
 //!
-//! Does not: ask the members, or stop anybody.
+//! Does not: ask the members, or stop one.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! What is proposed, logged and sent: a command with its origin, as one run of bytes.
 //!
-//! Owns the layout. A proposal is encoded once, where it is made, and the same bytes stand in the
-//! client's frame, the leader's log, the followers' logs and the state machine's hands.
+//! Owns the layout. The command is encoded once, where the proposal is made, and its bytes stay as they are in the client's frame, the
+//! logs and the state machine's hands. The fields before it may change until it is logged: the node that a client calls sets the
+//! client's name ([`Proposal::signed`]), and the node that proposes sets the limits ([`Proposal::limited`], [`Proposal::keeping`]).
 //!
 //! ```text
 //! format u8 | kind u8 | request u128 | a u64 | b u64 | c u64 | key | client | command     (little-endian)
@@ -54,7 +55,7 @@ const BEGIN: u8 = 6;
 /// Set in a kind whose client is named. Only a cluster with certificates knows names, and all its members read this.
 const NAMED: u8 = 0x80;
 
-/// Who asks, so that a retry is recognised.
+/// Where a proposal comes from, so that a retry is recognised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin<'a> {
     /// Opens a session; the answer is its id. `sessions_max` sessions are kept. The limits, here and
@@ -160,7 +161,7 @@ impl Proposal {
         bytes.get(1).is_some_and(|kind| kind & NAMED != 0)
     }
 
-    /// The same, sent by this client, whatever it says itself.
+    /// Names `client` as the sender, in place of any name that the proposal had.
     pub(crate) fn signed(self, client: Option<&str>) -> Self {
         match client == self.client() {
             true => self,
@@ -173,7 +174,7 @@ impl Proposal {
         str::from_utf8(named(&self.0)??).ok()
     }
 
-    /// The same with the limits of the node that proposes it: a sender cannot shape the table of all.
+    /// Sets the limits of the proposing node, and clears `keep`: a sender must not shape the session table that all clients share.
     pub(crate) fn limited(self, sessions_max: u64, keys_max: u64) -> Self {
         let origin = match self.origin() {
             Origin::Open { .. } => Origin::Open { sessions_max },
@@ -221,7 +222,7 @@ impl Proposal {
         if kind(&self.0) == ONCE { Keep::from_word(word(&self.0, 2)) } else { None }
     }
 
-    /// The same with that.
+    /// Sets how long keys are to be kept. For `once` proposals only.
     pub(crate) fn keeping(self, keep: Keep) -> Self {
         let mut bytes = self.0.to_vec();
         bytes[34..HEADER_BYTES].copy_from_slice(&keep.to_word().to_le_bytes());
@@ -329,7 +330,7 @@ mod tests {
         }
     }
 
-    /// A client that asked for one session only would end those of everybody else.
+    /// A client that asked for one session only would end the sessions of all other clients.
     #[test]
     fn the_proposing_node_sets_the_limits() {
         let open = Proposal::new(7, Origin::Open { sessions_max: 1 }, b"");

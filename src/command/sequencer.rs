@@ -32,7 +32,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct SessionSlot {
     current: Arc<Mutex<Option<Arc<Session>>>>,
-    /// Held by whoever opens a session.
+    /// Held by the task that opens a session.
     opening: Arc<tokio::sync::Mutex<()>>,
     /// How often all sessions were forgotten.
     forgotten: Arc<AtomicU64>,
@@ -101,7 +101,7 @@ impl SessionSlot {
             drop(opening);
             Ok(ticket)
         };
-        // A task of its own, for callers may hang up. Each would leave a session behind that nobody uses.
+        // A task of its own, for callers may hang up. Each would leave an unused session behind.
         let opened: BoxFuture<'static, _> = Box::pin(opened.in_current_span());
         let opened = R::spawn(opened).await;
         opened.unwrap_or_else(|_| Err(Error::Unavailable("the caller's runtime has ended".into())))
@@ -120,7 +120,7 @@ impl SessionSlot {
     }
 }
 
-/// Nobody panics between two halves of a change.
+/// Ignores poisoning: no holder of these locks panics between two halves of a change.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(held.len() as u64, WINDOW, "then the window is full");
     }
 
-    /// An instant nobody waits for.
+    /// A deadline that the tests do not reach.
     fn late() -> <TokioRuntime as AsyncRuntime>::Instant {
         <TokioRuntime as AsyncRuntime>::Instant::now() + Duration::from_secs(60)
     }

@@ -60,8 +60,8 @@ pub(crate) enum Verdict {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Sessions {
     open: OrdMap<u64, Session>,
-    /// Each session by a time no later than its last use. It is brought up to date when somebody looks for
-    /// the one unused for longest, and not with each command.
+    /// Each session by a time no later than its last use. It is brought up to date when the table looks for
+    /// the session unused for longest, and not with each command.
     by_use: OrdMap<u64, u64>,
     keys: OrdMap<Bytes, (u64, Bytes)>,
     keys_by_age: OrdMap<u64, Bytes>,
@@ -192,7 +192,7 @@ impl Sessions {
         }
     }
 
-    /// The same, with places that count from 1. Their order is as before.
+    /// Renumbers the places from 1. Their order is as before.
     pub(crate) fn ranked(self) -> Self {
         let Self { open, by_use, keys, keys_by_age, keys_bytes } = self;
         let used = open.values().map(|session| session.used);
@@ -243,7 +243,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// The same after it was read from somewhere.
+    /// Counts the bytes of the keys anew, after the table was read: that count is not saved.
     pub(crate) fn counted(mut self) -> Self {
         self.keys_bytes = self.keys.iter().map(|(key, (_, response))| cost(key, response)).sum();
         self

@@ -1,7 +1,7 @@
 //! Hashes of a member's state, by how far it was then: equal operations must have led to equal states.
 //!
 //! Owns [`Hashes`]. A machine whose `apply` looks at a clock, draws a random number or iterates over a hash
-//! map answers differently on each member, and nobody would notice before a failover.
+//! map answers differently on each member, and clients would not notice before a failover.
 //!
 //! In: captured states. Out: hashes, which each mode compares in its own way.
 //!
@@ -41,7 +41,7 @@ const IN_TIME: u32 = 8;
 pub(crate) struct Hashes {
     /// A hash for each multiple of this; 0 is none.
     every: u64,
-    /// There is a new one, or nobody needs it any more.
+    /// Notified when a hash was attempted, and when the node closes.
     fresh: Notify,
     inner: Mutex<Inner>,
 }
@@ -114,7 +114,7 @@ impl Hashes {
         });
     }
 
-    /// The same, at once.
+    /// Hashes a state at once, on this thread.
     #[cfg(test)]
     pub(crate) fn hash_here(&self, index: u64, state: &Applier) {
         self.note(index, state.hash().expect("a state in memory"));

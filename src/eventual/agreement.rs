@@ -90,7 +90,7 @@ impl Opinions {
             if !all && most_hold(*mine, others) * 2 <= members {
                 continue;
             }
-            // The one with the lowest id, and whoever agrees with it.
+            // In a tie, the member with the lowest id wins, and so do the members that agree with it.
             let decides =
                 others.first_key_value().is_none_or(|(low, hash)| me < *low || hash == mine);
             if outvoted(*mine, others, decides).is_some() {
@@ -161,7 +161,7 @@ impl<R: Runtime> Eventual<R> {
 mod tests {
     use super::*;
 
-    /// The hash of one member differed, and whoever heard of it first stopped: often the two that were right.
+    /// The hash of one member differed, and the members that heard of it first stopped: often the two that were right.
     #[test]
     fn a_member_that_differs_stops_alone() {
         let own = BTreeMap::from([(100, 7)]);

@@ -36,7 +36,7 @@ impl Answer {
         }
     }
 
-    /// The same, if another release of the service answered: its type may have had fewer fields.
+    /// As [`is`](Self::is), but for an answer from another release of the service: its type may have had fewer fields.
     pub(crate) fn is_part_of(&self, outcome: &Outcome) -> bool {
         match (self, outcome) {
             (Self::Whole(Outcome::Response(before)), Outcome::Response(now)) => {

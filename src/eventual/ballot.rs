@@ -28,7 +28,7 @@ pub(crate) struct Motion {
     pub(super) after: Members,
     /// `None` asks what was accepted before, and for a promise to accept nothing of a lower ballot.
     pub(super) next: Option<Members>,
-    /// The members that are to be removed. Who reaches one of them says so before anybody has accepted anything.
+    /// The members that are to be removed. A voter that reaches one of them says so in the first phase, before any list is accepted.
     pub(super) gone: BTreeSet<u64>,
     /// The number of the cluster, or 0.
     pub(super) cluster: u64,

@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - Each is admitted, refused or timed out by itself, as if it had come alone.
-//! - Whoever has to wait for something of its own, operations that its token speaks of, is carried out alone.
+//! - A command that has to wait for operations that its token names is carried out alone.
 //!
 //! Does not: serve anything that it would not serve alone.
 

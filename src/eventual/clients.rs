@@ -92,7 +92,7 @@ impl Client {
         self.command = None;
     }
 
-    /// Waits no longer: nobody knows what becomes of the command.
+    /// Stops waiting. The outcome of the command counts as unknown.
     fn give_up(&mut self, told: &mut Told) {
         if self.command.take().is_some() {
             told.unknown += 1;

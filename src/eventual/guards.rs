@@ -190,8 +190,8 @@ fn what_is_not_durable_is_not_final() {
 }
 
 /// A node writes, its disk is lost, and it begins again on an empty one. What it wrote is at one other
-/// member by then, whose disk has stalled: nobody claims to have it, but a third must not think that
-/// nothing will come from before.
+/// member by then, whose disk has stalled. No digest claims the write, but the third member must not conclude that
+/// no earlier operation will come.
 #[test]
 fn what_is_on_its_way_to_a_disk_is_not_promised_away() {
     let [mut one, mut two, mut three] = replicas::<3>(10);
@@ -292,7 +292,7 @@ fn what_became_final_is_not_applied_again() {
     assert_eq!(alone.tail().work.applies, 1_000);
 }
 
-/// A snapshot that calls final what is before an operation that is here, and not in it: somebody broke a promise.
+/// The snapshot's frontier lies beyond an operation that this replica holds and the snapshot lacks. So a member broke its promise.
 #[test]
 fn a_snapshot_that_leaves_out_what_comes_before_its_end_is_refused() {
     let [mut one, _] = replicas::<2>(10);
@@ -488,7 +488,7 @@ impl StateMachine for Tally {
     }
 }
 
-/// Somebody put last night's copy of a directory back, and nobody was told what had been lost by that.
+/// An operator restored last night's copy of a directory, and the node did not report how many operations were lost.
 #[test]
 fn an_older_copy_says_how_much_it_has_lost() {
     let [_, mut two] = replicas::<2>(10);

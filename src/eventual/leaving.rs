@@ -24,7 +24,7 @@ impl<R: Runtime> Eventual<R> {
                 if let (Some(ceiling), Some(log)) = (replica.leave(), self.log()) {
                     log.save_ceiling(ceiling, Box::new(drop));
                 }
-                // A node that did not get to speak to anybody has not accepted anything either.
+                // A node that has not yet called every member has not accepted anything either.
                 let is_done = replica.is_handed_over() || replica.untried().is_some();
                 Ok((is_done, replica.is_alone()))
             })

@@ -40,7 +40,7 @@ use crate::{
     storage::{Done, LogId, LogStore, Record},
 };
 
-/// Who writes operations: a node, from one start to the next.
+/// The writer of operations: a node, from one start to the next.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -72,7 +72,7 @@ pub(super) mod pairs {
 /// One operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Operation {
-    /// Who accepted it.
+    /// The author that accepted it.
     pub(crate) author: Author,
     /// The author's how-manieth it is, from 1 and without gaps.
     pub(crate) sequence: u64,
@@ -82,7 +82,7 @@ pub(crate) struct Operation {
     pub(crate) payload: Bytes,
 }
 
-/// What became final, and with whom. It is durable before anybody is shown a final state.
+/// What became final, and with which members. It is durable before a reader sees a final state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finality {
     /// Nothing will come any more with a stamp up to this one.
@@ -113,7 +113,7 @@ pub(super) enum Entry {
     },
     Revoked(Revoked),
     Members(Members),
-    /// The same as `Told`, by a program of this release. This and what follows are in no logs of `3820a58` or before.
+    /// As `Told`, but with the release of the program that answered. This and what follows are in no logs of `3820a58` or before.
     Answered {
         release: u32,
         first: u64,
@@ -393,7 +393,7 @@ impl OperationLog {
         let revoked = held.revocations.number(revoked);
         revoked.iter().for_each(|revoked| held.revocations.add(revoked.clone()));
         drop(held);
-        // In this order: once it is final, nobody compares the answers any more.
+        // In this order: once an operation is final, the replica does not compare its answers again.
         let entries = revoked.into_iter().map(Entry::Revoked).chain([Entry::Finality(finality)]);
         self.push(&entries.collect::<Vec<_>>(), done);
     }
@@ -432,7 +432,7 @@ impl OperationLog {
     }
 
     /// Removes the operations at the front that are in this vector, once they are many: a durable
-    /// snapshot holds them, and nobody will ask for them. What stands between them goes, too.
+    /// snapshot holds them, and no peer will ask for them. What stands between them goes, too.
     pub(crate) fn purge(&self, forgotten: &Vector) {
         let mut held = self.held();
         let gone = |operation: &Option<(Author, u64)>| {
@@ -511,7 +511,7 @@ mod tests {
         assert_eq!(found.operations, [operation(1)]);
     }
 
-    /// Somebody put an older copy of the directory back. The node went on under a name that it had used before, and 50
+    /// An operator restored an older copy of the directory. The node went on under a name that it had used before, and 50
     /// acknowledged writes vanished, for the others had writes of these names.
     #[test]
     fn an_older_copy_of_a_disk_goes_on_under_another_name() {

@@ -1,4 +1,4 @@
-//! Who the members are, and how that changes while they run.
+//! The list of members, and how it changes while they run.
 //!
 //! Owns [`Members`], a list that an operator decided on, and its way to all nodes. Before the first change, the members
 //! are those in `peers`.
@@ -10,8 +10,8 @@
 //! - Promises count only between nodes with the same list. So nothing becomes final that a member has a say in.
 //! - The members of a list vote on the next one, see [`ballot`](super::ballot). So of two sides of a partition, one at most goes on
 //!   without the other. The other one accepts writes, and makes nothing final.
-//! - `recover` needs no vote. If the others live after all, a list that was voted for wins. Whoever is not in it stops, and says
-//!   why.
+//! - `recover` needs no vote. If the others live after all, a list that was voted for wins. A node that is not in that list stops,
+//!   and says why.
 //!
 //! Does not: take over what a removed node alone had accepted. Shut it down first if it runs: it hands that over.
 
@@ -35,13 +35,13 @@ use crate::{
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Members {
-    /// Random. 0 for what is in `peers`, and odd if somebody went on without a vote.
+    /// Random. 0 for the list in `peers`, and odd for a list that `recover` made without a vote.
     id: u64,
     /// The lists before this one.
     past: BTreeSet<u64>,
     /// Where they listen.
     pub(super) nodes: BTreeMap<u64, String>,
-    /// Who was removed, and where it listened.
+    /// The removed members, and where they listened.
     pub(super) removed: BTreeMap<u64, String>,
 }
 
@@ -71,7 +71,7 @@ impl Members {
         next
     }
 
-    /// The same, without a vote.
+    /// The next list, without the `lost` members. Its odd id says that there was no vote.
     fn after_all(&self, id: u64, lost: &BTreeSet<u64>) -> Self {
         let next = lost.iter().fold(self.next(id), |next, node| next.without(id, *node));
         Self { id: id | 1, ..next }
@@ -100,12 +100,12 @@ impl Members {
 }
 
 impl Members {
-    /// Whether somebody decided on this list without a vote.
+    /// Whether `recover` made this list, without a vote.
     pub(super) fn went_on_alone(&self) -> bool {
         self.id & 1 == 1
     }
 
-    /// Of two lists that do not follow each other: first the one that nobody went on to without a vote, since they parted.
+    /// Ranks two lists of which neither follows the other. A list ranks first if every change since they parted was voted for.
     fn weight_against(&self, other: &Self) -> impl Ord + use<> {
         let own = self.past.iter().chain([&self.id]);
         let mut own = own.filter(|id| **id != other.id && !other.past.contains(id));
@@ -140,7 +140,7 @@ pub(super) struct Known<R: Runtime> {
 }
 
 impl<R: Runtime> Known<R> {
-    /// Nobody is spoken to yet.
+    /// Starts without contacts to the other members.
     pub(super) fn of(members: Members) -> Self {
         Self { members, left_out: None, contacts: BTreeMap::new() }
     }
@@ -290,7 +290,7 @@ impl<R: Runtime> Eventual<R> {
         loop {
             let members = self.known().members.clone();
             let Some(wanted) = change(&members) else { return Ok(()) };
-            // What was decided on may be somebody else's list. Then this change comes after it.
+            // The vote may decide on another proposer's list. Then this change comes after it.
             match self.decide(&members, wanted, round).await? {
                 Decided::On(next) => self.go_by(next).await?,
                 Decided::Outbid(higher) if R::Instant::now() < deadline => {
@@ -358,7 +358,7 @@ impl<R: Runtime> Eventual<R> {
 /// What became of a vote.
 pub(super) enum Decided {
     On(Members),
-    /// Somebody proposes in this round.
+    /// Another proposer has a higher ballot, in this round.
     Outbid(u64),
 }
 

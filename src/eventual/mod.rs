@@ -1,8 +1,8 @@
 //! Eventual mode: apply, then agree on the order.
 //!
 //! Owns [`Eventual`], one replica with its disk and its peers: accepting, answering, and its faults.
-//! The same machine, commands, sessions, wire and client verbs as strong mode; what differs is when
-//! the order is agreed on. So a write needs nobody else, also in a partition, and what it is answered
+//! Machine, commands, sessions, wire and client verbs are those of strong mode. The modes differ in when
+//! the order is agreed on. So a write needs no other member, also in a partition, and what it is answered
 //! may turn out untrue: once the replicas have heard of each other, an operation that comes before it
 //! in the order may have taken the money. Then the answer is *revoked*.
 //!
@@ -19,7 +19,7 @@
 //! - After a fault (a failed disk, a panic in the machine, a state that differs from another's) nothing
 //!   is accepted, sent or answered any more.
 //!
-//! Does not: wait for anybody but its own disk.
+//! Does not: make a write wait for the other members' acknowledgements. It waits for this node's disk.
 
 mod agreement;
 mod answer;
@@ -138,9 +138,9 @@ pub(crate) struct Eventual<R: Runtime> {
     pub(crate) identity: Identity,
     pub(crate) config: Arc<Config>,
     known: Mutex<Known<R>>,
-    /// Held by whoever changes the members,
+    /// Held by the task that changes the members.
     changing: tokio::sync::Mutex<()>,
-    /// and by whoever votes.
+    /// Held while this node votes on a motion.
     voting: tokio::sync::Mutex<()>,
     /// Backups that are being fetched.
     outgoing: Outgoing,
@@ -433,7 +433,7 @@ impl<R: Runtime> Eventual<R> {
         })?
     }
 
-    /// The same, but a node that is new waits until it has heard from another one.
+    /// As [`read_local`](Self::read_local), but a new node waits until it has heard from another member.
     async fn read_soon(&self, query: &dyn Payload) -> Result<Bytes, Error> {
         let deadline = R::Instant::now() + self.config.request_timeout;
         loop {

@@ -218,7 +218,7 @@ impl<S: StateMachine> EventualNode<S> {
         Self { handle: Handle::new(running.control.clone()), running }
     }
 
-    /// The same node, spoken to with the types of another release of its machine. For the test kit: a client would do.
+    /// Gives this node the types of another release of its machine. For the test kit: a client would do.
     #[doc(hidden)]
     pub fn spoken_to_as<T: StateMachine>(self) -> EventualNode<T> {
         EventualNode::of(self.running)

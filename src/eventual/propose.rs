@@ -58,7 +58,7 @@ impl<R: Runtime> Eventual<R> {
         self.take_up(proposal, token, deadline).await
     }
 
-    /// The same for what was admitted.
+    /// As [`propose`](Self::propose), but for a proposal that was already admitted.
     pub(super) async fn take_up(
         &self,
         proposal: Proposal,
@@ -149,7 +149,7 @@ impl<R: Runtime> Eventual<R> {
             if result.is_ok() {
                 count.fetch_max(arrived, Ordering::Release);
             }
-            // Who has given up waiting does not need to know.
+            // The caller may have stopped waiting.
             let _ = durable.send(result);
         });
         if let Some(log) = self.log() {

@@ -7,7 +7,7 @@
 //!
 //! Invariants
 //! - The node that accepted a write knows what it answered, also after a restart. So it alone is asked.
-//! - "Final" is said only if the answer is as it was told. If nobody can know any more, that is an error.
+//! - "Final" is said only if the answer is as it was told. If the node can no longer tell, that is an error.
 //!
 //! Does not: compare answers. The replica does, when an operation becomes final.
 
@@ -134,7 +134,7 @@ impl<S: StateMachine> Receipt<S> {
     /// Nothing becomes final while a member is away, so this may take long.
     ///
     /// # Errors
-    /// After an error, it is safe to ask again. [`Error::Refused`] if nobody can know any more: the node's disk was lost,
+    /// After an error, it is safe to ask again. [`Error::Refused`] if the node can no longer tell: its disk was lost,
     /// or it has revoked 100,000 other answers since.
     pub async fn settled(&self) -> Result<Settled<S::Response>, Error> {
         Self::settle(&*self.engine, self.id).await

@@ -1,8 +1,8 @@
 //! A replica: what it holds, what it knows of the others, and what may become final.
 //!
-//! Owns the protocol, without disk, network or clock: whoever drives it brings those. Each replica
+//! Owns the protocol, without disk, network or clock: the caller supplies those. Each replica
 //! keeps all operations in the order in which they arrived, and sends each other one those that it
-//! lacks, in that order. So whoever holds an operation holds all that its author had seen before it
+//! lacks, in that order. So a replica that holds an operation holds all that its author had seen before it
 //! (Bayou's prefix property: causal order comes for free).
 //!
 //! In: proposals to be accepted here, operations and [`Digest`]s of others, and word of what is durable.
@@ -14,8 +14,8 @@
 //! - A replica that has never heard of every other member accepts nothing: it might stamp below a
 //!   frontier that it does not know of.
 //!
-//! What it takes for a proposal to be accepted is in [`accept`], and for an operation to become final in [`finality`]. Who
-//! the others are, and whether they can be reached, is in [`others`].
+//! What it takes for a proposal to be accepted is in [`accept`], and for an operation to become final in [`finality`].
+//! The other members, and whether they can be reached, are in [`others`].
 //!
 //! Does not: decide who is a member, or drop what it cannot order. A stamp from a clock far ahead is taken like any other.
 
@@ -118,7 +118,7 @@ pub(crate) struct Replica {
     peers: BTreeMap<u64, Peer>,
     /// How often another member's clock was read.
     measured: u64,
-    /// How often that was when this clock was set forward, if it was and nobody goes by it yet.
+    /// The value of `measured` when this clock was set forward. `None` unless the replica has yet to follow such a jump.
     measured_before: Option<u64>,
 }
 
@@ -277,7 +277,7 @@ impl Replica {
         usize::try_from(arrival.saturating_sub(self.forgotten)).unwrap_or(usize::MAX)
     }
 
-    /// Forgets what a durable snapshot holds and everybody else has, up to so many operations. Says what was ever
+    /// Forgets what a durable snapshot holds and every other member has, up to so many operations. Says what was ever
     /// forgotten, and whether there may be more.
     pub(crate) fn forget(&mut self, snapshot: &Vector, max: u64) -> (Vector, bool) {
         let enough = self.forgotten + max;
@@ -394,7 +394,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The same for what was answered at the member's address, and not said in a call from anywhere.
+    /// As [`hear`](Self::hear), but for a reply from the member's address. An incoming call could come from anywhere.
     pub(crate) fn hear_answer(&mut self, digest: Digest) -> Result<(), Fault> {
         if let Some(peer) = self.peers.get_mut(&digest.node) {
             peer.answers_as(digest.own.0);

@@ -7,7 +7,7 @@
 //! Invariants
 //! - Numbers grow by one, over restarts, too. An answer has one number.
 //! - A disk begins at a random high number, and an older copy of one goes on at another. So no number is given to two answers, and
-//!   whoever knows one of another disk is told.
+//!   a caller that asks with a number of another disk gets an error.
 //! - What was forgotten is never taken for true: see [`Revocations::forgotten`].
 //!
 //! Does not: know whether an operation is final.
@@ -135,7 +135,7 @@ impl Revocations {
         self.by_number.get(self.numbers.get(&(author, sequence))?)
     }
 
-    /// Whether an answer from that time may have been revoked, and nobody knows any more.
+    /// Whether an answer from that time may have been revoked, and the record of that dropped since.
     pub(crate) fn forgotten(&self, stamp: Stamp) -> bool {
         // They are numbered in their order.
         let first = self.by_number.first_key_value();

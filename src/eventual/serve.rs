@@ -5,7 +5,7 @@
 //! Invariants: every request is answered with a `Result`; what cannot be decoded is refused, and so is
 //! what a client of the other mode asks: it would take the answer for more than it is.
 //!
-//! Does not: forward. Whoever is asked answers.
+//! Does not: forward. The node that gets a request answers it.
 
 use std::{future::ready, sync::Arc, time::Duration};
 

@@ -41,7 +41,7 @@ use crate::{
 const PAUSE: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Who calls.
+/// What a calling node says of itself.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Greeting {
     mode: Mode,
@@ -50,7 +50,7 @@ pub(super) struct Greeting {
     members: Members,
 }
 
-/// Who answers.
+/// What a greeted node says of itself in reply.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Acquaintance {
     author: Author,
@@ -200,7 +200,7 @@ impl<R: Runtime> Eventual<R> {
     /// Fails if another process answers under this node's name.
     pub(crate) async fn check_name(&self, own: &str) -> Result<(), StartError> {
         let peer = Peer { addr: own.to_owned(), node: Some(self.identity.node), disk: None };
-        // Whoever is not reached there, or is another node, says nothing about this one.
+        // If the address does not answer, or another node does, that says nothing about this one.
         let Ok(Some(there)) = self.greet(&peer, PATIENCE).await else { return Ok(()) };
         let me = self.with(|replica| Ok(replica.author()));
         if me.is_ok_and(|me| me == there.author) || planted(Bug::CopyUnnoticed) {
@@ -281,7 +281,7 @@ impl<R: Runtime> Eventual<R> {
         }
         let others: Vec<_> = self.known().others().collect();
         for contact in others {
-            // Whoever does not answer is asked again.
+            // A member that does not answer is asked again.
             let _ = self.meet(contact.node, &contact.peer).await;
         }
     }

@@ -135,7 +135,7 @@ impl EventualStatus {
         }
     }
 
-    /// The same, with what is known outside the replica.
+    /// Adds what is known outside the replica.
     pub(super) fn with(
         self,
         config: &Config,

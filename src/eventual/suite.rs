@@ -243,7 +243,7 @@ impl World {
         }
     }
 
-    /// Everybody reaches everybody, long enough.
+    /// Heals all links, and lets every replica talk to every other one for long enough.
     pub(super) fn heal(&mut self) {
         self.cut.clear();
         let members = self.members.clone();
@@ -325,7 +325,7 @@ fn replicas_agree_whatever_happens_on_the_way() {
 }
 
 /// A clock that is far ahead would drag all stamps along for as long as it was ahead, and later sales would win. What was
-/// stamped so before anybody could tell stays, or the replicas would never agree.
+/// stamped so before the replica noticed stays, or the replicas would never agree.
 #[test]
 fn a_clock_that_jumps_ahead_does_not_take_the_stamps_along() {
     let hour = 3_600_000;
@@ -423,7 +423,7 @@ fn hash(replica: &mut Replica) {
     }
 }
 
-/// All answers are equal, and nobody would notice that the states are not.
+/// All answers are equal, so a client would not notice that the states differ.
 #[test]
 fn a_machine_that_is_not_deterministic_is_named() {
     let members: BTreeSet<u64> = [1, 2].into();

@@ -3,10 +3,10 @@
 //! Owns one task for each peer. It sends what the peer lacks, in order of arrival, with this replica's
 //! digest, and learns from the reply what the peer holds by then. Woken by what is accepted here;
 //! without that, it speaks every [`Config::heartbeat`](crate::Config::heartbeat), for promises make
-//! operations final, also where nobody writes.
+//! operations final, also while no client writes.
 //!
 //! Invariants
-//! - One message to a peer at a time, of a bounded size: a peer that is slow or away holds up nobody.
+//! - One message to a peer at a time, of a bounded size: a peer that is slow or away does not hold up the others.
 //! - What was taken up from a message is durable before it is answered.
 //!
 //! Does not: relay at once what it did not accept itself. The peer most likely hears it from its
@@ -64,8 +64,8 @@ impl<R: Runtime> Eventual<R> {
     /// Tells a member everything, as long as it is one.
     pub(super) async fn tell(self: Arc<Self>, contact: Arc<Contact>) {
         let (node, peer) = (contact.node, &contact.peer);
-        // Whoever may be away is greeted first: to make up all that it lacks, for nobody, and at each
-        // write again, would cost more than the writes.
+        // A member that may be away is greeted first. To collect all that it lacks in vain, and again at each
+        // write, would cost more than the writes.
         let mut there = false;
         let mut trouble = Trouble::<R>::default();
         while self.works().is_ok() && self.is_current(&contact) {
@@ -247,7 +247,7 @@ impl<R: Runtime> Eventual<R> {
     ) -> std::io::Result<()> {
         let (durable, saved) = oneshot::channel();
         let done = Box::new(move |result| {
-            // Who has stopped waiting has stopped.
+            // The caller may have stopped waiting.
             let _ = durable.send(result);
         });
         self.with(|_replica| {

@@ -15,7 +15,7 @@
 //! - States are kept along the tail, densely near its end and sparsely further back: as many as the
 //!   logarithm of its length.
 //! - What is at or below the frontier never changes: an operation that comes there is an error.
-//! - No operation is applied again for the final state alone, before somebody asks for that: most of them come to
+//! - No operation is applied again for the final state alone, before a caller asks for that state: most of them come to
 //!   lie before a kept state, which becomes the final one.
 //! - An operation that comes late is applied alone if the machine says that it may change places with those behind it. All
 //!   states and answers are then as after a replay.
@@ -62,7 +62,7 @@ pub(crate) enum TailError {
     /// A command that was applied before cannot be read any more.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// Somebody broke a promise, or lost what was durable.
+    /// A member broke its promise, or lost what was durable.
     #[error("an operation of {author} with stamp {stamp} came after all up to it were final")]
     TooLate { author: Author, stamp: Stamp },
 }
@@ -96,7 +96,7 @@ impl State {
         Ok(outcome)
     }
 
-    /// The same for one that came late, and may be applied alone.
+    /// As [`apply`](Self::apply), but for an operation that came late and may be applied alone.
     fn apply_late(&mut self, place: Place, proposal: &Proposal) -> Result<Outcome, CodecError> {
         let accepted = Time::from_millis(place.0.wall_ms());
         let outcome = self.applier.apply_late(number_of(place), accepted, proposal)?;

@@ -4,7 +4,7 @@
 //!
 //! In: each failed attempt. Out: one log line for each reason, and the newest reason for callers who wait.
 //!
-//! Invariant: what is over within a second is not logged, and stops nobody. It belongs to restarts and changes of members.
+//! Invariant: trouble that ends within a second is not logged, and does not stop the node. It belongs to restarts and changes of members.
 
 use std::time::Duration;
 

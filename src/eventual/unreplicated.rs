@@ -1,7 +1,7 @@
 //! Writes that only one data directory has.
 //!
-//! Owns [`unreplicated_writes`]: what a node had accepted when the others went on without it, and they never got. Somebody was told
-//! that it was done, and has to be told that it is not.
+//! Owns [`unreplicated_writes`]: what a node had accepted when the others went on without it, and they never got. Clients were told
+//! that these writes were done, and have to be told that they are not.
 //!
 //! In: the directory of a node that does not run. Out: its writes, oldest first. The directory is not changed.
 //!

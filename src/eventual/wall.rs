@@ -1,6 +1,6 @@
 //! The time of day on this node, without the jumps of its clock.
 //!
-//! Owns [`Wall`]. It goes on as time does. If somebody sets the clock, it follows once the replica says so (`sync` asks every
+//! Owns [`Wall`]. It goes on as time does. If the system clock is set, it follows once the replica says so (`sync` asks every
 //! heartbeat). So no stamp is given by a clock that has just jumped.
 //!
 //! Does not: say whether the clock is right. `offset` does.
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use crate::runtime::{Instant, Runtime};
 
-/// By how much a clock differs from what it was to show, if somebody has set it.
+/// A clock that differs by more than this from what it was to show counts as set.
 const STEP_MS: i64 = 20;
 
 /// See the module.

@@ -25,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 impl<R: Runtime> Eventual<R> {
     pub(crate) async fn why(&self) -> Why {
         if self.works().is_err() {
-            // It reaches nobody any more, and must not call the others down.
+            // A stopped replica reaches no member, and must not report the others as down.
             return Why::eventual(self.identity.node, vec![self.status()], BTreeMap::new());
         }
         let others: Vec<_> = self.known().others().collect();
@@ -57,7 +57,7 @@ impl<R: Runtime> Eventual<R> {
         metric::LOG_WAITS.set(self.vitals.log_waits().as_secs_f64());
         let warnings = self.vitals.warnings().count() + self.transport.warnings().len();
         metric::WARNINGS.set(warnings as f64);
-        // Nobody waits for these any more.
+        // The replica no longer waits for the promises of removed members.
         for node in self.known().members.removed.keys() {
             metric::PROMISE_AGE.set_for(&[("peer", &node.to_string())], 0.0);
         }

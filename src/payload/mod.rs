@@ -10,7 +10,7 @@
 //! Invariants
 //! - A value that is known not to come back as it was is not written. The error names the type, the field if it is known,
 //!   and what to change.
-//! - Whoever reads need not know the encoding.
+//! - A reader need not know the encoding.
 //!
 //! Does not: decide which encoding a cluster uses; its members agree on that.
 
@@ -101,7 +101,7 @@ fn advice(encoding: Encoding) -> &'static str {
     }
 }
 
-/// A value of the user's, before anybody knows in which encoding it is wanted.
+/// A value of the user's, before the encoding for it is known.
 pub(crate) trait Payload: Send + Sync {
     /// Its bytes.
     fn encode(&self, encoding: Encoding) -> Result<Bytes, Unfit>;
@@ -230,8 +230,8 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     read_within(bytes, STACK_BYTES)
 }
 
-/// The same for bytes that every node will read if this one does. What is nearly too deep here may be too deep for another
-/// build.
+/// As [`read`], but with half the stack, for bytes that every node will read if this one does. What is nearly too deep here may be
+/// too deep for another build.
 pub(crate) fn read_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     read_within(bytes, STACK_BYTES / 2)
 }
@@ -310,7 +310,7 @@ pub(crate) fn name_of(bytes: &[u8]) -> &str {
     name.and_then(|name| std::str::from_utf8(name).ok()).unwrap_or_default()
 }
 
-/// Stands for a response that cannot be written. Whoever reads it gets the reason.
+/// Stands for a response that cannot be written. Reading it fails with the reason.
 pub(crate) fn instead(unfit: &Unfit) -> Bytes {
     [&MARK[..], &[REASON], unfit.to_string().as_bytes()].concat().into()
 }

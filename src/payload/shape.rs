@@ -36,7 +36,7 @@ pub(super) struct Value {
     first: Option<Sort>,
 }
 
-/// The same as others get it.
+/// A [`Shape`] in the form that is sent to other members.
 pub(crate) type Outline = BTreeMap<String, BTreeSet<u32>>;
 
 /// The types of two programs, if they differ in something that both have: the first such place.
@@ -52,7 +52,7 @@ fn are_of_two_types(own: &BTreeSet<u32>, theirs: &BTreeSet<u32>) -> bool {
     theirs.difference(own).any(|known| {
         own.difference(theirs).any(|mine| match (mine / CONTENT, known / CONTENT) {
             (0, 0) => true,
-            // The same field may hold a number here and a text there. But no program writes one number in two widths.
+            // One field may hold a number here and a text there. But no program writes one number in two widths.
             (level, same) if level == same => {
                 let sorts = [mine % CONTENT, known % CONTENT];
                 let is = |one: Sort, other: Sort| {

@@ -149,7 +149,7 @@ pub(crate) fn shape<T: Serialize + ?Sized>(value: &T) -> Result<Shape, Failed> {
     }
 }
 
-/// The same for a state. It takes long, and nobody waits for it.
+/// As [`digest`], but for a state. That takes long and is not urgent, so the walk gives way to other threads now and then.
 pub(crate) fn digest_in_turns<T: Serialize + ?Sized>(
     value: &T,
     order: Order,
@@ -252,7 +252,7 @@ impl Walk {
         }
     }
 
-    /// The same that takes one byte, for there may be a list of them.
+    /// A value without parts that counts as one byte, for there may be a list of them.
     fn byte(&mut self, sort: Sort, bits: u64) {
         self.plain(sort, bits);
         self.bytes -= VALUE_BYTES - 1;

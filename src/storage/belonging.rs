@@ -5,11 +5,11 @@
 //! In: the peers that the user names, promises, and starts. Out: the [`Passport`] that the node shows at each connection.
 //!
 //! Invariants
-//! - The number of a start is durable before anybody sees it, and higher than that of every earlier start on this
+//! - The number of a start is durable before a peer sees it, and higher than that of every earlier start on this
 //!   disk. So of a directory and an older copy of it, the one that was started more often is known.
 //! - Where the disk is full, a start is not counted, and shows no number.
-//! - A promise to form a cluster is durable before anybody hears of it. It is made to one cluster; until that is formed, it
-//!   may go to another one with the same peers, for then who asked first has lost its disk.
+//! - A promise to form a cluster is durable before a peer hears of it. It is made to one cluster; until that is formed, it
+//!   may go to another one with the same peers, for then the node that asked first has lost its disk.
 //! - A directory of `bff0375` has no such file, and belongs to a cluster without a number.
 //!
 //! Does not: say who the node is. That never changes, and is in `identity`.
@@ -63,7 +63,7 @@ pub(crate) struct Belonging {
     pub(crate) addr: Option<String>,
     kept: Mutex<Kept>,
     former: Mutex<Option<Former>>,
-    /// Held by whoever changes the file. `None` once the node has stopped.
+    /// Held by the task that changes the file. `None` once the node has stopped.
     disk: tokio::sync::Mutex<Option<Arc<dyn Disk>>>,
     /// See [`Passport::start`]. 0 if this start is not durable.
     start: u64,
@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(started(&disk).await.cluster(), 7);
     }
 
-    /// Who asked first has lost its disk before the cluster was formed, and asks again under another number.
+    /// The node that asked first has lost its disk before the cluster was formed, and asks again under another number.
     #[tokio::test]
     async fn a_promise_goes_over_to_a_cluster_of_the_same_peers() {
         let belonging = started(&MemoryDisk::default()).await;

@@ -1,7 +1,7 @@
 //! What the kernel remembers of files, and a disk may not have.
 //!
 //! Owns [`forget`]. A failed sync leaves pages in the kernel's cache that never reached the disk, and marks them as if
-//! they had. Who reads them after a restart takes for durable what the next power cut destroys. So whatever is read at a
+//! they had. A node that reads them after a restart takes for durable what the next power cut destroys. So whatever is read at a
 //! start is read from the disk.
 //!
 //! Does not: mend anything. What is missing on the disk is found by checksums and witnesses.
@@ -32,7 +32,7 @@ fn named(what: &str, path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{what} {}: {error}", path.display()))
 }
 
-/// The same, for the directories in it, too.
+/// As [`forget`], but also for all subdirectories.
 pub(super) fn forget_all(dir: &Path) -> io::Result<()> {
     forget(dir)?;
     for entry in dir.read_dir()? {

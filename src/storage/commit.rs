@@ -10,7 +10,7 @@
 //!
 //! Invariants
 //! - No caller waits for the disk, unless it is 4,096 writes or 64 MiB behind: the queue is bounded, and that
-//!   says that the caller must slow down. Without the thread, nobody could end that wait, and there is none.
+//!   says that the caller must slow down. Without the writer thread, that wait could never end, so callers do not wait.
 //! - The first error, or panic, of the engine is final: its group and all that follows gets it, and
 //!   the writer thread ends. Nothing is retried.
 //! - Dropping the store writes what is queued and joins the thread, so the engine, and with it the
@@ -87,7 +87,7 @@ struct Queue {
     front: Front,
     failed: Option<Failure>,
     closing: bool,
-    /// Callers that wait for room: to tell nobody costs as much as to tell somebody.
+    /// How many callers wait for room. The writer skips the notification if there are none: it costs as much without a waiter.
     waiting: usize,
     /// Whether the writer thread waits for work, and has not been told of any.
     idle: bool,
@@ -264,7 +264,7 @@ impl Shared {
         }
     }
 
-    /// All that waits, if somebody waits for it and no other group is out.
+    /// All queued writes, if a caller waits for one of them and no other group is out.
     pub(super) fn take(&self) -> Option<Group> {
         self.lock().front.take(false)
     }
@@ -307,7 +307,7 @@ impl<E: Engine> Drop for GroupCommit<E> {
     }
 }
 
-/// A panic of the engine is an error like any other: nobody may wait for a thread that is gone.
+/// Turns a panic of the engine into an error: callers must not wait for a thread that is gone.
 pub(super) fn guard<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<&str>().map(ToString::to_string);

@@ -69,7 +69,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
         Ok(None)
     }
 
-    /// Bytes that can still be written. `None` if nobody knows.
+    /// Bytes that can still be written. `None` if the disk cannot tell.
     fn free(&self) -> Option<u64> {
         None
     }
@@ -121,7 +121,7 @@ impl OsDisk {
         Ok(Self { dir: dir.to_owned(), _lock: Some(held) })
     }
 
-    /// A directory that is there, and that no node has used: it may be somebody else's. Neither creates nor locks
+    /// A directory that is there, and that no node has used: it may belong to another program. Neither creates nor locks
     /// anything.
     pub(crate) fn unused(dir: &Path) -> Option<Self> {
         let unused = dir.is_dir() && !dir.join(lock::FILE).exists();
@@ -131,7 +131,7 @@ impl OsDisk {
 
 /// Creates a directory and those above it, if need be, and makes their names durable.
 pub(super) fn private_dir(dir: &Path) -> io::Result<()> {
-    // Who has to create one has to sync the name of it, which is in its parent. That of the directory itself may be left
+    // The name of each new directory has to be synced, and is in its parent. That of the directory itself may be left
     // from a start that was interrupted.
     let above = dir.ancestors().skip(1).take_while(|above| !above.as_os_str().is_empty());
     let missing = above.take_while(|above| !above.exists()).count();

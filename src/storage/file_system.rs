@@ -51,7 +51,7 @@ pub enum Opening {
     Whole,
     /// To read and change a file that is there, here and there.
     Existing,
-    /// The same, and it is created if it is not there.
+    /// As [`Existing`](Self::Existing), but the file is created if it is not there.
     Created,
     /// To write whole blocks of 4 KiB from memory that begins with one. The file is created if it is not there.
     Blocks,
@@ -194,8 +194,8 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Who reads names all that is wanted at once. What the kernel would read ahead of that, 128 KiB on most machines and
-/// some MiB on others, a sync would have to wait for.
+/// Opens a file without read-ahead: a reader asks for all that it wants at once. A sync would have to wait for what the kernel
+/// reads ahead, 128 KiB on most machines and some MiB on others.
 fn open(path: &Path, create: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(create).truncate(false).open(path)?;

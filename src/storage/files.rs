@@ -70,12 +70,12 @@ pub(super) struct Folder {
     pub(super) dir: PathBuf,
 }
 
-/// Who does the keeper's work.
+/// What drives the keeper's work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pace {
     /// A thread, as soon as there is some.
     Thread,
-    /// Whoever calls [`Keeper::step`].
+    /// The caller of [`Keeper::step`].
     Steps,
 }
 
@@ -229,7 +229,7 @@ impl Keeping {
         let next = next.map_err(|error| {
             io::Error::new(error.kind(), format!("make {}: {error}", growing.display()))
         });
-        // Nobody hears it when the log is closed.
+        // The receiver is gone once the log is closed.
         let _ = self.tell.send(next);
         // However often one is made, no more are there in the end.
         self.gone.remove_one();
@@ -359,7 +359,7 @@ impl Gone {
     }
 }
 
-/// Removes a file, or makes it the next one, unless somebody else has it under another name, as a copy that was made by
+/// Removes a file, or makes it the next one, unless it also has another name, as in a copy that was made by
 /// links: that would be overwritten. After an error it may be there still, or come back.
 pub(super) fn remove(Folder { files, dir }: &Folder, path: &Path) -> io::Result<()> {
     let spare = dir.join(SPARE);
@@ -368,7 +368,7 @@ pub(super) fn remove(Folder { files, dir }: &Folder, path: &Path) -> io::Result<
         false => files.rename(path, &spare),
     };
     match removed {
-        // Somebody may have tidied up.
+        // An operator may have removed the file already.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => files.sync_names(dir),
     }

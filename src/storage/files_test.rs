@@ -60,7 +60,7 @@ fn the_next_file_grows_with_the_log() {
         }
         assert_eq!(zeros(), due, "of part {parts}");
     }
-    // And at once, when somebody waits.
+    // The rest is made at once when the log waits for the file.
     let made = keeper.next().unwrap().path;
     assert!(fs::read(made).unwrap().iter().all(|byte| *byte == 0));
 }

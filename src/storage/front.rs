@@ -9,7 +9,7 @@
 //! - At most one group is out at a time.
 //! - A committed position that waits makes way for the next one: alone, they never fill the queue.
 //!
-//! Does not: lock, wait, call anybody, or decide on which thread a group is written.
+//! Does not: lock, wait, run callbacks, or decide on which thread a group is written.
 
 use std::{collections::VecDeque, mem, ops::Range};
 
@@ -38,7 +38,7 @@ struct Write {
 pub(super) struct Group {
     pub(super) ops: Vec<Op>,
     pub(super) dones: Vec<Done>,
-    /// Whether somebody waits for what is not durable yet.
+    /// Whether a caller waits for what is not durable yet.
     pub(super) sync: bool,
     /// Number of its last write.
     pub(super) upto: u64,
@@ -106,7 +106,7 @@ impl Front {
         self.evict();
     }
 
-    /// Whether a group is to be written now: somebody waits for it, or `all` is asked for, and none is out.
+    /// Whether a group is to be written now: a caller waits for it, or `all` is asked for, and none is out.
     pub(super) fn is_due(&self, all: bool) -> bool {
         let waits = all || self.queue.iter().any(|write| write.done.is_some());
         !self.out && !self.queue.is_empty() && waits

@@ -5,7 +5,7 @@
 //! - `lock` is held for as long as the engine lives, and taken before anything is read or cut.
 //! - `format` is one line: engine, format version, checksum. While a log is created it is called
 //!   `creating`, and renamed last. So log files without it are either our own that never promised
-//!   anything, which are removed, or somebody else's, which are refused.
+//!   anything, which are removed, or another program's, which are refused.
 //! - `witness` holds a number that grows with every sync: how far the log goes that was promised to
 //!   others. It is written after the sync and before the `Done`s, without a sync of its own. An
 //!   engine that finds less than its witness says has lost something acknowledged: damage, and
@@ -47,7 +47,7 @@ pub(super) struct Home {
     witness: Arc<dyn RandomAccessFile>,
     promised: u64,
     is_new: bool,
-    /// `None` where nobody else can come, as in a simulation.
+    /// `None` where no other process can open the directory, as in a simulation.
     _lock: Option<lock::Held>,
 }
 
@@ -55,7 +55,7 @@ impl Home {
     /// Locks the directory, creating it if need be, and reads what it says of itself.
     pub(super) fn open(dir: &Path, engine: LogEngine) -> Result<Self, StartError> {
         if !dir.join(lock::FILE).exists() {
-            // Nobody has used it, unless it is somebody else's: so nothing is made in it before this.
+            // No node has used the directory, but it may be another program's. So nothing is made in it before this check.
             Self::check_format(&OsFiles, dir, engine)?;
         }
         let context = |e| StartError::io(format!("open log directory {}", dir.display()), e);
@@ -64,7 +64,7 @@ impl Home {
         Self::open_in(Arc::new(OsFiles), dir, engine, Some(held))
     }
 
-    /// The same for a directory that is there and that nobody else uses.
+    /// As [`open`](Self::open), but takes no lock itself. The directory must exist, and no other log may use it.
     pub(super) fn open_in(
         files: Arc<dyn FileSystem>,
         dir: &Path,

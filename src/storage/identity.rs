@@ -34,7 +34,7 @@ pub struct Identity {
 
 impl Identity {
     /// The directory's identity; for a new directory, the one given, and `true`. Changes nothing: whatever else may
-    /// be wrong is looked at before a directory belongs to somebody for good.
+    /// be wrong is looked at before a directory belongs to a node for good.
     ///
     /// # Errors
     /// [`StartError::WrongIdentity`] when the directory belongs to another node or cluster, or holds
@@ -75,7 +75,7 @@ impl Identity {
         }
     }
 
-    /// The directory's identity, whoever that is.
+    /// The directory's identity, whichever node it names.
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Identity>, StartError> {
         whole::read(disk, FILE)
     }

@@ -32,7 +32,7 @@ pub(super) const FILE: &str = "lock";
 /// How long a lock may be held by who is about to let go of it.
 const LET_GO: Duration = Duration::from_secs(5);
 
-/// The same while its owner lives: one that was just told to end is no reason to refuse the next.
+/// How long to wait while the lock's owner lives: a process that was just told to end is no reason to refuse the next.
 const ENDING: Duration = Duration::from_millis(250);
 
 const PAUSE: Duration = Duration::from_millis(5);
@@ -53,7 +53,7 @@ impl Held {
         // Not truncated: it says who has it.
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(&path).map_err(context)?;
-        // Who may read it may lock it. That of a release before this one could be read by everybody.
+        // Any user that can read the file can lock it. An earlier release left it readable for all users.
         if let Err(error) = file.set_permissions(Permissions::from_mode(0o600)) {
             tracing::debug!(%error, file = %path.display(), "others may lock the directory");
         }
@@ -80,7 +80,7 @@ impl Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // So that whoever comes next waits for the rest of this process, if need be.
+        // Without an id in the file, the next process waits for the rest of this one, if need be.
         let _ = self.0.set_len(0);
     }
 }

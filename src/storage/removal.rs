@@ -4,10 +4,10 @@
 //! system that is mounted with `discard` has the disk discard what is not needed any more with its next commit, and
 //! every sync waits for that.
 //!
-//! In: names of snapshots that nobody needs. Out: room on the disk, after a while.
+//! In: names of snapshots that are no longer needed. Out: room on the disk, after a while.
 //!
 //! Invariants
-//! - Who has opened a snapshot reads it to its end: a file that is being read loses its name only, and goes at once
+//! - A reader that has opened a snapshot reads it to its end: a file that is being read loses its name only, and goes at once
 //!   when it has been read.
 //! - A file loses its name before it loses bytes, so half a snapshot is never taken for one.
 //!
@@ -51,7 +51,7 @@ impl Readers {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a file for somebody.
+    /// Opens a file, and counts its reader until the [`Reader`] is dropped.
     pub(super) fn open(
         &self,
         disk: &dyn Disk,
@@ -93,7 +93,7 @@ impl Drop for Reader {
     }
 }
 
-/// Removes all that was taken away, while others use the disk. Blocks. Ends when nobody else has the disk any more.
+/// Removes all that was taken away, while the node uses the disk. Blocks. Ends early once the disk's last owner has dropped it.
 pub(super) fn remove_all(disk: &Weak<dyn Disk>) -> io::Result<()> {
     if let Some(disk) = disk.upgrade() {
         disk.sync_names()?;
@@ -196,7 +196,7 @@ mod tests {
         assert!(OsDisk::open(dir.path()).is_ok(), "after {watch:?}");
     }
 
-    /// A disk on which somebody else removes every file just before.
+    /// A disk on which another task removes every file just before the caller does.
     #[derive(Debug, Default)]
     struct Shared(MemoryDisk);
 

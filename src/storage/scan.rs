@@ -40,7 +40,7 @@ pub(super) struct Scanned {
     pub(super) start: u64,
     /// Position after its last whole record.
     pub(super) end: u64,
-    /// Bytes behind that which are part of records never promised to anybody.
+    /// Bytes behind that which are part of records that were never acknowledged.
     pub(super) tail: Option<Tail>,
 }
 

@@ -13,7 +13,7 @@
 //! - the calls that open and walk the store are guarded against its panics, which are damage.
 //!
 //! Leaves of the store's tree hold up to 17 values and are rewritten whole; what is larger than
-//! 128 KiB goes to files of its own that nobody syncs. Hence the small values.
+//! 128 KiB goes to files of its own that are never synced. Hence the small values.
 //!
 //! Does not: give space back at once after a purge.
 
@@ -323,7 +323,7 @@ impl Sled {
     }
 
     fn put(&self, ops: &[Op]) -> io::Result<u64> {
-        // Held throughout: nobody may see an index that is ahead of the store.
+        // Held throughout: a reader must not see an index that is ahead of the store.
         let mut index = self.lock();
         let mut step = Step::new(std::mem::take(&mut *index));
         let mut bytes = 0;

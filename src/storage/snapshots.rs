@@ -102,7 +102,7 @@ pub(crate) struct SnapshotMeta {
     pub(crate) membership: Bytes,
 }
 
-/// Who made a snapshot.
+/// Which node made a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotOrigin {
     /// This node, from its own log.
@@ -129,7 +129,7 @@ pub(crate) struct SnapshotFile {
     _lent: Option<Arc<Lent>>,
 }
 
-/// Removes a file when nobody has it any more.
+/// Removes a lent file when the last clone of its [`SnapshotFile`] is dropped.
 #[derive(Debug)]
 struct Lent {
     snapshots: Snapshots,
@@ -147,7 +147,7 @@ impl Drop for Lent {
 /// How a snapshot is read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reading {
-    /// At a start: nobody waits for anything else.
+    /// At a start: no requests wait for the processor.
     AtOnce,
     /// Beside requests: others have the processor now and then.
     InTurns,
@@ -235,13 +235,13 @@ impl Snapshots {
         SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes: 0, _lent: None }
     }
 
-    /// Stands for a state that was saved with its tables. There is a file once somebody [wants](Self::lend) one.
+    /// Stands for a state that was saved with its tables. It has no file until [`lend`](Self::lend) writes one.
     pub(crate) fn saved(&self, meta: SnapshotMeta, received: bool) -> SnapshotFile {
         let origin = if received { SnapshotOrigin::Received } else { SnapshotOrigin::Built };
         SnapshotFile { meta, origin, ..self.none() }
     }
 
-    /// The same, once it is durable: snapshots up to there are not needed any more.
+    /// As [`saved`](Self::saved), but for a state that is durable. Takes away the snapshots up to there: they are not needed any more.
     pub(crate) fn replace_by_saved(
         &self,
         meta: SnapshotMeta,
@@ -253,7 +253,7 @@ impl Snapshots {
         Ok(saved)
     }
 
-    /// Writes a state for another node. The file goes when nobody has it any more.
+    /// Writes a state for another node. The file is removed when the last clone of the result is dropped.
     pub(crate) fn lend(&self, meta: SnapshotMeta, state: impl Saved) -> io::Result<SnapshotFile> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{TEMPORARY}lent-{}", COUNT.fetch_add(1, Ordering::Relaxed));
@@ -334,7 +334,7 @@ impl Snapshots {
         Ok(SnapshotFile { name, ..file })
     }
 
-    /// Removes what was taken away, if it takes long, where nobody waits for it.
+    /// Removes the files that were taken away and are slow to remove. A background task does it, so the caller does not wait.
     pub(crate) fn tidy<R: Runtime>(&self) {
         if !self.readers.take_left() {
             return;
@@ -367,7 +367,7 @@ impl Steady {
     }
 }
 
-/// Whoever takes the file's name next makes the log be purged.
+/// Makes a snapshot file durable. It has to be: once the file is published under its name, the log is purged.
 fn sync(file: &mut dyn DiskFile) -> io::Result<()> {
     if planted(Bug::SnapshotUnsynced) { Ok(()) } else { file.sync() }
 }

@@ -169,7 +169,7 @@ mod tests {
         assert_eq!(state.clip(&(0..100)), 8..8);
     }
 
-    /// The leader of a term was elected by others, after this node voted for somebody else.
+    /// The leader of a term was elected by others, after this node voted for another candidate.
     #[test]
     fn a_committed_vote_replaces_one_for_a_rival() {
         let mut state = LogState::default();

@@ -37,7 +37,7 @@ impl SteppedLog {
     /// Opens the log in a directory, or creates it. Its parent must be there. Each file of it has so many bytes.
     ///
     /// # Errors
-    /// As [`open_log`](super::open_log), but for [`StartError::Locked`]: nobody else may use the directory.
+    /// As [`open_log`](super::open_log), but never [`StartError::Locked`]: the caller must be the only user of the directory.
     pub fn open(
         files: Arc<dyn FileSystem>,
         dir: &Path,
@@ -54,7 +54,7 @@ impl SteppedLog {
         Ok(Self(GroupCommit::without_thread(opened, RECENT_BYTES)))
     }
 
-    /// Writes all that waits, without a sync. `None` if nobody waits for it, or another batch is not finished.
+    /// Writes all that is queued, without a sync. `None` if no caller waits for it, or another batch is not finished.
     pub fn begin(&self) -> Option<Batch> {
         let group = self.0.shared.take()?;
         let written = guard(|| self.0.engine.write(&group.ops, false));

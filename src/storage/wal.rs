@@ -38,7 +38,7 @@ use crate::{
     runtime::Stopwatch,
 };
 
-/// How large the first file of a log is at most: it is made while somebody waits for it.
+/// How large the first file of a log is at most: opening a new log waits until it is made.
 const FIRST_FILE_BYTES: u64 = 1 << 20;
 
 /// Records that are written by one call.

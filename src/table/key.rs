@@ -11,7 +11,7 @@
 //!
 //! Invariant: keys whose `Ord` was derived, and those of the standard library, sort as their bytes do.
 //!
-//! Does not: look at an `Ord` that somebody wrote by hand. [`Table`](super::Table) compares the two in debug builds.
+//! Does not: look at a hand-written `Ord`. [`Table`](super::Table) compares the two in debug builds.
 
 use std::fmt::Display;
 

@@ -107,7 +107,7 @@ impl Layers {
         Self { number: Some(number), ..Self::default() }
     }
 
-    /// The same with what its rows add up to.
+    /// A table of which only the number of rows and their sum were kept.
     pub(super) fn summed(all: Summed) -> Self {
         Self { len: all.count, sum: Sum::known(all.sum), ..Self::numbered(0) }
     }
@@ -178,7 +178,7 @@ impl Layers {
         }
     }
 
-    /// The same for all clones of a copy that is to be saved.
+    /// A number that all clones of a copy that is to be saved have in common.
     pub(super) fn identity(&self, own: usize) -> usize {
         self.live.as_ref().map_or(own, |live| live.as_ptr().addr())
     }

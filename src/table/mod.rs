@@ -15,7 +15,7 @@
 //!   it was saved makes no difference.
 //! - `apply` waits for a save only if far too much is in memory alone. It reads the disk for what it asks for, and for nothing else.
 //!
-//! Does not: read a value that nobody asks for, but for a sum of all rows after a start.
+//! Does not: read a value that the machine does not ask for, but for a sum of all rows after a start.
 
 mod key;
 mod layers;
@@ -98,7 +98,7 @@ use crate::{
 /// # What differs from a `BTreeMap`
 /// - **You get values, not references.** [`get`](Self::get) reads one from the disk, and the iterators do. So there is no `map[&key]`,
 ///   no `iter_mut` and no `values_mut`. [`get_mut`](Self::get_mut) and [`entry`](Self::entry) give a value that is written back when you
-///   let go of it: at the end of the block, or with `drop(value)`. Until then, nobody else has the table.
+///   let go of it: at the end of the block, or with `drop(value)`. Until then, it borrows the table mutably.
 /// - **A value is what it serializes to.** A field with `#[serde(skip)]` comes back as its default, on one member sooner than on another.
 ///   So `apply` must not look at such a field.
 /// - **Keys sort as they are written.** That is their order if `Ord` is derived, and for the types of the standard library but `Reverse`.
@@ -141,7 +141,7 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Value for 
     }
 }
 
-/// The value of a row. Whoever wrote it saw that it can be read, but a later release may have changed the type.
+/// The value of a row. The save checked that it can be read, but a later release may have changed the type.
 fn value_of<V: Clone + DeserializeOwned + 'static>(found: &Found) -> V {
     match found {
         Found::Here(value) => {
@@ -159,7 +159,7 @@ pub(crate) fn summing<T>(work: impl FnOnce() -> T) -> T {
     skimming(work).0
 }
 
-/// The same, and whether there were tables in what was read.
+/// As [`summing`], but also says whether there were tables in what was read.
 pub(crate) fn skimming<T>(work: impl FnOnce() -> T) -> (T, bool) {
     let (done, skimmed) = passing::during(Passing::Summing(Order::Any, false), work);
     (done, matches!(skimmed, Passing::Summing(_, true)))
@@ -224,7 +224,7 @@ where
         if let Some(change) = layers.changed(key) {
             return change.clone().map(|value| value_of(&Found::Here(value)));
         }
-        // Nobody waits for the disk but who asks.
+        // The lock is released first, so that only this caller waits for the disk.
         let rows = layers.rows.clone();
         drop(layers);
         rows?.get(key).map(|row| value_of(&Found::Stored(row)))
@@ -239,7 +239,7 @@ where
         write(&self.layers).put(key.into(), change, (more, moved), bytes);
     }
 
-    /// The key counts as it is read back, in whatever form somebody has it.
+    /// The key counts as it is read back, whatever form the caller gave it in.
     fn weigh(key: &[u8], value: &V) -> (u64, u64) {
         weigh(&key_of::<K>(key), value, Order::Counts)
     }
@@ -328,7 +328,7 @@ where
         Some(old)
     }
 
-    /// The same with the key.
+    /// Removes the value under a key, and returns the key and the value.
     pub fn remove_entry<Q: Ord + Serialize + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
     where
         K: Borrow<Q>,
@@ -607,7 +607,7 @@ where
         self.or_insert_with_key(|_| make())
     }
 
-    /// The same with a value that depends on the key.
+    /// Puts the value that `make` computes from the key there if there is none.
     pub fn or_insert_with_key(self, make: impl FnOnce(&K) -> V) -> ValueMut<'a, K, V> {
         let Self { key, mut place } = self;
         if place.value.is_none() {

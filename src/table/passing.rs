@@ -3,7 +3,7 @@
 //! Owns [`Passing`], which is set for one thread while a state is written, read or cloned.
 //!
 //! Invariants
-//! - Unless somebody says otherwise, a table is a map with all its rows. So snapshots, backups and hashes are those of a `BTreeMap`.
+//! - Unless a caller sets another mode, a table is a map with all its rows. So snapshots, backups and hashes are those of a `BTreeMap`.
 //! - A row is always read and written so, whatever is set: a table inside a row is a map.
 //!
 //! Does not: write anything.
@@ -26,7 +26,7 @@ pub(super) enum Passing {
     Sealing(Sealed),
     /// A number, for the rows are saved apart from the state.
     Root(Root),
-    /// The same is read again, and which numbers came already.
+    /// A table's number is read back, and its rows are in this store. The set has the numbers that came already.
     Opening(Arc<Store>, BTreeSet<u64>),
     /// A map is read, and its rows go to the disk at once.
     Filling(Filling),

@@ -8,7 +8,7 @@
 //! Invariants
 //! - The file is whole: another one takes its place in one step, and only with a state that is no older.
 //! - A state that was replaced meanwhile, by one that another member sent, is not saved any more. Nor is any once the node ends: then
-//!   nobody holds the disk.
+//!   no save may hold the disk.
 //! - Without a disk that has such files, tables stay in memory, and all is as with a `BTreeMap`.
 //!
 //! Does not: know when to save, or look at the log.
@@ -225,7 +225,7 @@ impl Saves {
             return Ok(false);
         }
         if let Some(old) = &*current {
-            // Who still reads it goes on. It is removed after that.
+            // Readers of the old file go on. It is removed after the last of them.
             let number = self.number.fetch_add(1, Ordering::Relaxed);
             old.store.rename(&format!("{TEMPORARY}{number}"))?;
         }
@@ -250,7 +250,7 @@ impl Saves {
         if sealed.tables == 0 || self.disk.strong_count() == 0 {
             return Ok(Done::Whole(state));
         }
-        // Before a look at `ends`: whoever ends the node looks at them the other way round.
+        // Set before `ends` is read: a node that shuts down sets `ends` first, and then reads `has_tables`.
         let had_tables = self.has_tables.swap(true, Ordering::SeqCst);
         let (last, current) = (head.meta.last, self.current().clone());
         let is_outdated = match (&sealed.store, &current) {

@@ -180,7 +180,7 @@ fn a_sample_has_some_of_the_rows() {
     assert!(some.len() < 2_000 && some[&7] == "order 7", "{}", some.len());
 }
 
-/// The node ends while its first save is under way. Then nobody may hold the disk.
+/// The node ends while its first save is under way. Then the save must not hold the disk.
 #[test]
 fn nothing_is_saved_once_the_node_ends() {
     let dir = tempfile::tempdir().unwrap();

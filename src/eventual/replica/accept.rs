@@ -37,7 +37,7 @@ impl Replica {
         Ok(answers.pop().expect("invariant: each proposal is answered"))
     }
 
-    /// The same for several, in this order.
+    /// Accepts several proposals, in this order. Each is acknowledged only once it is durable.
     pub(crate) fn accept_all(
         &mut self,
         proposals: Vec<Proposal>,

@@ -5,7 +5,7 @@
 //! it back.
 //!
 //! Invariants
-//! - [`Finality`] is durable before anybody is shown a final state. So what was final stays final, also over a restart.
+//! - [`Finality`] is durable before a reader sees a final state. So what was final stays final, also over a restart.
 //! - It names the disks of the members that took part. If the others went on without a disk, it is *retired*: they would
 //!   have to put its operations below what is final.
 //!
@@ -68,7 +68,7 @@ impl Replica {
         self.finality.retired.contains(&disk)
     }
 
-    /// Promises to give no stamp up to now, unless the date may be wrong: nobody else's clock was looked at yet.
+    /// Promises to give no stamp up to now. Does nothing until every member was called: the date may be wrong before clocks are compared.
     pub(crate) fn promise(&mut self, wall_ms: u64) {
         if self.untried().is_some() {
             return;

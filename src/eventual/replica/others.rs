@@ -2,7 +2,7 @@
 //!
 //! Owns who they are, whether they answer, how far their clocks are off, and whom this replica listens to.
 //!
-//! Invariant: nobody is listened to who waits for other members, or whom another process has replaced.
+//! Invariant: the replica ignores a member that goes by another list of members, and a process that another one has replaced.
 //!
 //! Does not: speak to them.
 
@@ -81,13 +81,13 @@ impl Replica {
             && self.peers.keys().all(|node| *node > self.me.node)
     }
 
-    /// Whether this node is new and has met nobody yet who could say what it has to know first.
+    /// Whether this node is new and has not yet met a member that could tell it what it has to know first.
     pub(crate) fn is_unmet(&self) -> bool {
         let is_met = |peer: &Peer| peer.disk != 0 || peer.failures == Some(0);
         self.is_new() && !self.peers.is_empty() && !self.peers.values().any(is_met)
     }
 
-    /// Whether a member is there with another disk than this one, so that somebody else calls under its name.
+    /// Whether a member answers with another disk than this one. Then the caller is another process under that member's name.
     pub(crate) fn runs_elsewhere(&self, node: u64, disk: u64) -> bool {
         let there = |peer: &Peer| peer.failures == Some(0) && peer.disk != 0 && peer.disk != disk;
         disk != 0 && self.peers.get(&node).is_some_and(there)
@@ -98,7 +98,7 @@ impl Replica {
         self.peers.get(&node).map(Peer::claims).unwrap_or_default()
     }
 
-    /// How many operations this node had accepted after its disk was copied, as far as others know, and nobody has any more.
+    /// How many operations this node accepted after its disk was copied, as far as others know, that no member holds any more.
     /// `None` if the disk is the newest that they have heard of.
     pub(crate) fn lost_by_older_copy(&self) -> Option<u64> {
         let later = |(author, _): &(&Author, &u64)| {
@@ -169,7 +169,7 @@ impl Replica {
         self.peers.get(&node).map_or(Stamp(0), Peer::promised).max(self.finality.upto)
     }
 
-    /// These are the members from now on. Whoever promised something promised it to the others before.
+    /// Sets the members. Earlier promises are forgotten: they were made under the old list.
     pub(crate) fn set_members(&mut self, members: &BTreeSet<u64>) {
         self.peers.retain(|node, _| members.contains(node));
         self.peers.values_mut().for_each(Peer::forget_promises);

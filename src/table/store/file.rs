@@ -28,7 +28,7 @@ const STEP_BYTES: usize = 16 << 20;
 /// Bytes that are freed at once.
 const FREED_BYTES: u64 = 4 << 20;
 
-/// A file that is removed when nobody uses it any more, unless it is kept.
+/// A file that is removed when its last user drops it, unless it is kept.
 pub(super) struct File {
     disk: Arc<dyn Disk>,
     content: Arc<dyn RandomAccessFile>,

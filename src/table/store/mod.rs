@@ -9,7 +9,7 @@
 //!
 //! Invariants
 //! - A save is one durable transaction: rows, state and position change together, or not at all.
-//! - Rows that nobody can read back are not written: then nothing of the save is.
+//! - Rows that cannot be read back are not written: then nothing of the save is.
 //! - A row is what was written, or an error: `redb` looks at its own checksums only after a crash.
 //! - A file that is not in use any more, or was never whole, goes with its store.
 //!

@@ -4,7 +4,7 @@
 //!
 //! Invariants
 //! - What is read is what was written: each row has a checksum, over its key, too.
-//! - Nobody goes on without what cannot be read, neither who applies a command nor who answers. So that is a panic, and
+//! - Neither a command nor a query goes on without a row that cannot be read. So that is a panic, and
 //!   [`fault`](super::Store::fault) has the reason.
 //!
 //! Does not: change anything.
