@@ -2,7 +2,7 @@
 //!
 //! Owns who they are, whether they answer, how far their clocks are off, and whom this replica listens to.
 //!
-//! Invariant: the replica ignores a member that goes by another list of members, and a process that another one has replaced.
+//! Invariant: the replica refuses a member that goes by another list of members, and a process that another one has replaced.
 //!
 //! Does not: speak to them.
 
