@@ -28,9 +28,9 @@ pub enum Command {
     },
     /// Moves money.
     Pay {
-        /// Whose money.
+        /// The account that pays.
         from: u64,
-        /// Who gets it.
+        /// The account that is paid.
         to: u64,
         /// How much.
         amount: u64,

@@ -6,8 +6,8 @@
 //! what is measured: staleness, session guarantees, reorderings.
 //!
 //! Invariants:
-//! - a revoked answer makes the run invalid, as a contradiction does in strong mode: somebody was told
-//!   what is not so. The worst is told first: of money, the largest payment that was called done;
+//! - a revoked answer makes the run invalid, as a contradiction does in strong mode: a client got an untrue
+//!   answer. The worst is told first: of money, the largest payment that was called done;
 //! - what was measured decides nothing.
 //!
 //! Does not: compare replicas ([`replicas`](crate::replicas)).
@@ -28,7 +28,7 @@ use crate::history::Clock;
 use crate::machine::{Command, Response, Workbench};
 use crate::report::Check;
 
-/// No answer turns out untrue. Nobody promises it in eventual mode.
+/// The check that no answer turns out untrue. Eventual mode does not promise that.
 pub const REVOCATION: &str = "revocation";
 /// How many revoked answers a report lists at most.
 const LISTED_MAX: usize = 20;
@@ -90,7 +90,7 @@ fn revocation(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> C
     Check { name: REVOCATION.to_owned(), verdict, details }
 }
 
-/// Who was told what, by which node, when, and what became of it. The node is the one that the client
+/// Says which process was told what, by which node, when, and what became of it. The node is the one that the client
 /// asks as long as it can be reached.
 fn told(operation: &Typed<Workbench>, revoked: &Revocation<Workbench>, clock: Clock) -> String {
     let Typed { process, node, returned, .. } = operation;
@@ -112,7 +112,7 @@ fn response(response: &Response) -> String {
     }
 }
 
-/// The amount of a payment that was called done and is refused in the end. Who pays himself loses nothing.
+/// The amount of a payment that was called done and is refused in the end. A payment from an account to itself does not count.
 pub fn overspent(revoked: &Revocation<Workbench>) -> Option<u64> {
     match &revoked.command {
         Command::Bank(bank::Command::Pay { from, to, amount })

@@ -84,7 +84,7 @@ impl Journal {
         }
     }
 
-    /// Whoever panicked while holding this left the list whole: each change is one step.
+    /// Ignores poisoning: each change is one step, so a thread that panicked with the lock left the list whole.
     fn lock(&self) -> MutexGuard<'_, Vec<Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -95,8 +95,8 @@ mod tests {
     use super::*;
     use crate::machine::{Answer, Command, Query, Response};
 
-    /// A failure that is kept would be looked for in vain; an unknown one that is dropped is found to
-    /// have happened though nobody did it.
+    /// If a failed write were kept, the checker would look for it in vain. If an unknown one were dropped, the checker would
+    /// find an effect that no operation explains.
     #[test]
     fn what_failed_is_left_out_and_what_is_unknown_stays() {
         let journal = Journal::new(&Recorder::new(2));

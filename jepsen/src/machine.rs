@@ -27,7 +27,7 @@ pub struct Workbench {
     #[serde(default)]
     lists: OrdMap<i64, Vector<i64>>,
     locks: OrdMap<i64, i64>,
-    /// Who borrowed what, and until when.
+    /// The holder of each lease, and when the lease ends.
     #[serde(default)]
     leases: OrdMap<i64, (i64, Time)>,
     set: OrdSet<i64>,
@@ -82,25 +82,25 @@ pub enum Command {
         /// The element.
         value: i64,
     },
-    /// Takes a lock that nobody holds.
+    /// Takes a lock, if it is free.
     Acquire {
         /// The lock.
         key: i64,
-        /// Who holds it from now on.
+        /// The new holder.
         owner: i64,
     },
     /// Gives a lock back.
     Release {
         /// The lock.
         key: i64,
-        /// Who must hold it.
+        /// The owner that must hold the lock.
         owner: i64,
     },
-    /// Borrows what nobody else has, or keeps it for longer.
+    /// Takes a lease that is free, or extends the owner's own.
     Borrow {
         /// The lease.
         key: i64,
-        /// Who has it from now on.
+        /// The holder from now on.
         owner: i64,
         /// For how long.
         ms: u64,
@@ -109,7 +109,7 @@ pub enum Command {
     GiveBack {
         /// The lease.
         key: i64,
-        /// Who must have it.
+        /// The owner that must hold the lease.
         owner: i64,
     },
     /// Does something at the bank.
@@ -178,7 +178,7 @@ pub enum Part {
 pub enum Response {
     /// It was done.
     Done,
-    /// A compare-and-set, or who wanted a lock, found this instead, and changed nothing.
+    /// A compare-and-set, or a command on a lock or a lease, found this instead, and changed nothing.
     Found(Option<i64>),
     /// What the bank says.
     Bank(bank::Response),
@@ -204,9 +204,9 @@ pub enum Query {
     Count(i64),
     /// The elements of a list.
     List(i64),
-    /// Who holds a lock.
+    /// The holder of a lock.
     Holder(i64),
-    /// Who has borrowed something.
+    /// The holder of a lease.
     Borrower(i64),
     /// Something about the bank.
     Bank(bank::Query),
@@ -229,7 +229,7 @@ pub enum Answer {
     Count(i64),
     /// The elements, in the order of their appends.
     List(Vec<i64>),
-    /// Who holds a lock.
+    /// The holder of a lock or a lease.
     Holder(Option<i64>),
     /// How much money.
     Money(u64),

@@ -1,4 +1,4 @@
-//! A mirror: somebody elsewhere who knows a cluster's state by its news alone.
+//! A mirror: a client that knows a cluster's state by its news alone.
 //!
 //! Owns [`Mirror`]. It watches the state. Beside that, it begins with a state, follows the changes from there, and now and then begins
 //! anew. In goes a client; out come the states that it saw, and the commands that it was told of, each with its place among all.
@@ -26,7 +26,7 @@ const CHANGES: usize = 20;
 /// How long it waits after an error.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What somebody was told who follows a cluster. Clones share it.
+/// What a client that follows a cluster was told. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Mirror(Arc<Mutex<Told>>);
 

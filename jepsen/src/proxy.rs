@@ -7,7 +7,7 @@
 //! the nemesis proves that a cut held something back.
 //!
 //! Invariants:
-//! - under [`Mode::Blackhole`] nothing gets through and nobody is told: connections are accepted and
+//! - under [`Mode::Blackhole`] nothing gets through and neither end gets an error: connections are accepted and
 //!   open ones stall. Bytes are not lost but held, as TCP would retransmit them, and delivered when
 //!   the link heals, which may be long after their sender gave up;
 //! - under [`Mode::Reset`] open and new connections end with a reset;
@@ -47,7 +47,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub enum Mode {
     /// It passes.
     Pass,
-    /// It disappears, as far as anybody can tell.
+    /// It seems to disappear: neither end gets data or an error.
     Blackhole,
     /// Connections are reset.
     Reset,
@@ -191,7 +191,7 @@ async fn connection(
         return client.set_zero_linger();
     }
     if let Mode::Delay(delay) = mode {
-        // Whoever dials has to wait for the other end's word.
+        // The dialer waits one round trip for the handshake.
         sleep(2 * delay).await;
     }
     let mut server = TcpStream::connect(target).await?;

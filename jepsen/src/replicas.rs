@@ -30,7 +30,7 @@ use crate::machine::{Command, Workbench};
 use crate::nemesis::Target;
 use crate::subject::{Answer, Question};
 
-/// What came of nodes that nobody writes to.
+/// The result of comparing the nodes after the writes have stopped.
 #[derive(Clone, Debug)]
 pub struct Rest {
     /// Whether they hold the same.
@@ -75,7 +75,7 @@ impl Rest {
             match acts.get(number) {
                 Some(Act::Write { command, .. }) => drop(machine.apply(command.clone())),
                 _ if *number >= PROBES => drop(machine.apply(Command::Nothing)),
-                // Nobody's command: the state shows it.
+                // No client sent this command. The comparison of the states shows that.
                 _ => {}
             }
         }
@@ -112,7 +112,7 @@ struct Standing {
     order: Vec<u64>,
 }
 
-/// Compares the nodes of a cluster that nobody writes to, as soon as they have caught up.
+/// Compares the nodes of a cluster that gets no more writes, as soon as they have caught up.
 ///
 /// # Errors
 /// If a client cannot be made.

@@ -1,8 +1,8 @@
 //! The machine under test, with a witness inside.
 //!
 //! Owns [`Subject`]: any user's machine, as the nodes replicate it, simulated or real. Each command carries
-//! a number, and the state carries how many commands made it and a hash of all of them, so that whoever
-//! judges can say which command was applied where, how often, and in which order.
+//! a number, and the state carries how many commands made it and a hash of all of them. So the oracles and
+//! checkers can say which command was applied where, how often, and in which order.
 //!
 //! In: numbered commands. Out: the machine's own responses; what a [`Witness`] is told of each command
 //! applied and of each state restored; and where it sees no log, the order of the commands.
@@ -23,7 +23,7 @@ use sixbells::{At, Encoding, Error, StateMachine, Time};
 
 use crate::digest::digest;
 
-/// Whoever looks on from outside, if anybody does.
+/// An observer outside the machine, which is told what the machine does. [`Unseen`] stands for none.
 pub trait Witness: Clone + Default + Send + Sync + 'static {
     /// A command was applied: this number, as the one at this position. `chain` is a hash of all commands
     /// and responses so far, in order.
@@ -61,7 +61,7 @@ pub trait Witness: Clone + Default + Send + Sync + 'static {
     }
 }
 
-/// Nobody: a node in a process of its own is asked what it holds.
+/// The witness that sees nothing. A node in a process of its own is asked what it holds instead.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unseen;
 
@@ -104,7 +104,7 @@ pub struct Subject<S: StateMachine, W: Witness = Unseen> {
     witness: PhantomData<W>,
 }
 
-/// Whether a state was read and nobody has used it yet.
+/// Whether a state was decoded, and no command, tick or query has used it yet.
 #[derive(Default)]
 struct Unused(AtomicBool);
 
@@ -180,7 +180,7 @@ impl<S: StateMachine> Answer<S> {
     /// What the machine said.
     ///
     /// # Errors
-    /// If this answers another question. Then nobody knows what the machine would have said.
+    /// If this answers another question. Then the machine's answer is unknown.
     pub fn of_machine(self) -> Result<S::Answer, Error> {
         match self {
             Answer::Machine(answer) => Ok(answer),

@@ -128,7 +128,7 @@ impl Trial {
         self.run_with(Timeouts::default(), folder, interrupted).await
     }
 
-    /// The same, with nodes that have other timeouts.
+    /// As [`run`](Self::run), but the nodes have other timeouts.
     ///
     /// # Errors
     /// As [`run`](Self::run).
@@ -141,8 +141,8 @@ impl Trial {
         self.run_upgrading(None, timeouts, folder, interrupted).await
     }
 
-    /// The same with nodes that begin with an older build of this program, if there is one. Under load, one after the
-    /// other is restarted with this one.
+    /// As [`run_with`](Self::run_with), but the nodes begin with an older build of this program, if there is one. Under load,
+    /// one after the other is restarted with this one.
     ///
     /// # Errors
     /// As [`run`](Self::run).
@@ -262,7 +262,7 @@ impl Trial {
         report.checks.push(Check { name, verdict, details: serde_json::Value::Null });
     }
 
-    /// The load beside the nemesis, until the time is over or somebody has died.
+    /// Runs the load beside the nemesis, until the time is over or a node has died.
     async fn break_under_load(
         &self,
         cluster: &Cluster,
@@ -430,7 +430,7 @@ fn deaths(cluster: &Cluster, folder: &RunFolder) -> Vec<Check> {
     deaths.iter().map(check).collect()
 }
 
-/// Panics that a node has lived through: a task is gone, and nobody noticed.
+/// Finds panics that a node has lived through: a task is gone, and only the node's log shows it.
 fn panics(nodes: u64, folder: &RunFolder) -> Vec<Check> {
     let panic = |node: u64| {
         let text = std::fs::read_to_string(folder.node_log(node)).unwrap_or_default();
@@ -479,7 +479,7 @@ async fn progress(recorder: &Recorder) {
     }
 }
 
-/// For whoever waits, and for the log.
+/// Writes a line to standard error for the user, and to the log.
 fn tell(line: &str) {
     eprintln!("{line}");
     tracing::info!("{line}");

@@ -143,7 +143,8 @@ impl Cluster {
         Self::start_from(this_program()?, plan, timeouts, folder).await
     }
 
-    /// The same with nodes of another build of this program. [`upgrade`](Self::upgrade) restarts them with this one.
+    /// As [`start_with`](Self::start_with), but the nodes run another build of this program.
+    /// [`upgrade`](Self::upgrade) restarts them with this one.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -428,7 +429,7 @@ impl Target for Cluster {
     }
 
     /// The leader of the latest term, because a leader that is cut off still calls itself leader. In eventual mode,
-    /// nobody leads. Then it is the first node that answers.
+    /// there is no leader, and the first node that answers stands in.
     async fn leader(&self) -> Option<u64> {
         let states = self.states().await;
         let leader = states.iter().filter_map(|(node, state)| match state {

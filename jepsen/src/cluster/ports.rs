@@ -1,7 +1,7 @@
 //! Ports for nodes, below those that the system gives to outgoing connections.
 //!
 //! A node that was killed must find its port free when it starts again. The system may give a port of its own range
-//! to any outgoing connection. Then the node could not listen, and the test would have a fault that nobody asked for.
+//! to any outgoing connection. Then the node could not listen, and the test would have an unplanned fault.
 //!
 //! Invariants:
 //! - The ports were free a moment ago, and all differ.

@@ -10,8 +10,8 @@ use sixbells::{AdminClient, Builder, Client, ClientConfig, StateMachine};
 #[cfg(not(feature = "tls"))]
 const MISSING: &str = "this build has no TLS: build it with the feature tls";
 
-/// Sees to it that this program can do TLS. If it cannot, and cargo runs it, it runs again in a build that can: so nobody else
-/// waits for that build.
+/// Sees to it that this program can do TLS. If it cannot, and cargo runs it, it runs again in a build that can. So only runs that
+/// need TLS wait for that build.
 pub(crate) fn provide() -> anyhow::Result<()> {
     #[cfg(not(feature = "tls"))]
     {
@@ -55,7 +55,7 @@ pub(crate) async fn connect<S: StateMachine>(
     Ok(Client::connect(addresses, config).await?)
 }
 
-/// Whoever operates the cluster.
+/// Connects the operator's client, over TLS if there is a secret.
 pub(crate) fn operate(
     secret: Option<&Path>,
     addresses: impl IntoIterator<Item = String>,

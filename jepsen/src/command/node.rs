@@ -145,7 +145,7 @@ async fn input_closed() {
     std::thread::spawn(move || {
         let mut ignored = [0; 64];
         while matches!(std::io::stdin().read(&mut ignored), Ok(1..)) {}
-        // If the node has stopped by itself, nobody waits for this message.
+        // If the node has stopped by itself, the receiver is gone.
         let _gone = closed.send(());
     });
     // An error means that the thread has ended, so nothing more can be read.

@@ -49,12 +49,12 @@ pub(super) fn example(side: &Side) -> String {
     }
 }
 
-/// Who pays himself loses nothing.
+/// The overspent amount, or 0. A payment from an account to itself loses nothing.
 fn weight(revocation: &Revocation<Workbench>) -> u64 {
     eventual::overspent(revocation).unwrap_or(0)
 }
 
-/// The node that accepted a command; the one that was asked first, where nobody saw it.
+/// The node that accepted a command. If the run did not record that, the node that the client asked first.
 fn accepted(side: &Side, number: u64) -> Option<String> {
     let seen = side.accepted.get(&number).map(ToString::to_string);
     let asked = || side.operations.iter().find(|o| o.number == number)?.node.clone();
@@ -127,7 +127,7 @@ fn object(command: &Command) -> Option<(&'static str, i64)> {
     match *command {
         Command::Write { key, .. } | Command::Cas { key, .. } => Some(("register", key)),
         Command::Acquire { key, .. } | Command::Release { key, .. } => Some(("lock", key)),
-        // Who pays himself takes nothing.
+        // A payment from an account to itself takes nothing.
         Command::Bank(bank::Command::Pay { from, to, .. }) if from != to => {
             Some(("account", i64::try_from(from).unwrap_or(i64::MAX)))
         }

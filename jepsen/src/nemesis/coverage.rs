@@ -6,7 +6,7 @@
 //! Invariants:
 //! - kills and pauses fired if they were installed: the target has seen the process gone;
 //! - a partition or a delay fired only if its links held something back until they were healed. Cutting links
-//!   that nobody uses proves nothing.
+//!   that carry no traffic proves nothing.
 
 use std::collections::BTreeMap;
 

@@ -53,7 +53,7 @@ const STATES: &[&str] = &[
     "power failed during a disk operation",
 ];
 
-/// The same where somebody leads.
+/// What a thorough sweep in strong mode must have seen, beside [`STATES`].
 const STRONG_STATES: &[&str] = &[
     "a leader was elected",
     "a log was truncated",
@@ -147,7 +147,7 @@ impl Case {
         run_from(older, &self.plan, &self.workload.suite(), planted.map(|planted| planted.bug), log)
     }
 
-    /// The same without the bug.
+    /// This case without its planted bug.
     pub fn without_bug(&self) -> Self {
         Self { planted: None, ..self.clone() }
     }

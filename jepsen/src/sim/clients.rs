@@ -80,7 +80,7 @@ impl<S: StateMachine> Caller<S> {
         if let Some(written) = older.and_then(|o| o.write(client.clone(), &command, key.clone())) {
             let written = written.await;
             if let Err(Error::Refused(reason)) = &written {
-                // The cluster protects itself. Whoever uses it is not served any more.
+                // The refusal protects the cluster, but the older client is no longer served. That fails the run.
                 let reason =
                     format!("refused a command of a client that was not upgraded: {reason}");
                 world::observe(&Observation::Failed { node: *node, reason, expected: false });
@@ -153,7 +153,7 @@ impl<S: StateMachine> Clients<S> {
         Caller { host, manner, clients, at: 0, token: Token::default(), older }
     }
 
-    /// The same clients, of whom nobody writes down what they do.
+    /// A copy of these clients whose operations stay out of the run's record.
     pub(super) fn unrecorded(&self) -> Self {
         Self { record: Record::default(), ..self.clone() }
     }

@@ -37,8 +37,8 @@ impl Clock {
     }
 
     /// The first global instant, `now` or later, at which this clock shows no less than `local`. Not
-    /// an instant earlier: whoever waits for a time looks at the clock when woken, and one that shows
-    /// a nanosecond too little would be asked again and again without time going on.
+    /// an instant earlier: a task that waits for a time reads the clock when it is woken. If the clock showed
+    /// a nanosecond too little, the task would be woken again and again without time going on.
     pub fn when(&self, now: Duration, local: Duration) -> Duration {
         let left = local.saturating_sub(self.local(now));
         if self.is_true() || left >= FOREVER {

@@ -91,7 +91,7 @@ pub struct Cluster<S: StateMachine> {
     lost: Mutex<Option<Host>>,
     beginning: Beginning<S>,
     backups: Mutex<Vec<Taken>>,
-    /// Who goes on without whom, when a majority is lost.
+    /// The survivor of a lost majority, and the members that it goes on without.
     survivor: Mutex<Option<(Host, Vec<Host>)>>,
     /// How often each host has got another address.
     moves: Mutex<BTreeMap<Host, u32>>,
@@ -118,7 +118,7 @@ impl<S: StateMachine> Cluster<S> {
         Self::begin(plan, bug, Beginning::default())
     }
 
-    /// The same, with something that is there from the beginning.
+    /// As [`new`](Self::new), but the cluster may begin with an older release or a backup.
     pub(super) fn begin(plan: &Plan, bug: Option<Bug>, beginning: Beginning<S>) -> Arc<Self> {
         let network = SimNetwork::new(plan.links.clone());
         let cluster = Self {
@@ -247,7 +247,7 @@ impl<S: StateMachine> Cluster<S> {
             excused: None,
             rotten: None,
             initial,
-            // Whoever joins later runs the newer one.
+            // A node that joins later runs the newer release.
             outdated: initial && self.beginning.older.is_some(),
             stable: 0,
         };
@@ -308,8 +308,8 @@ impl<S: StateMachine> Cluster<S> {
     /// How a node is started.
     pub(super) fn recipe(&self, node: Host) -> Recipe {
         let own = self.address_of(node);
-        // A cluster that began as one node has nobody who would tell it, on an empty disk, that it is
-        // there already. Its operator must not say that it forms one.
+        // A cluster that began as one node has no other initial member to tell that node, on an empty disk, that the cluster
+        // exists already. So its operator must not tell it to form one.
         let alone = self.plan.nodes == 1 && *self.lost() == Some(node);
         let mut peers = Vec::new();
         if self.is_initial(node) && !alone {

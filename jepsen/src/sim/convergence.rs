@@ -1,6 +1,6 @@
 //! Convergence: whether all replicas have come to rest, and whether on the same.
 //!
-//! In: a cluster that nobody writes to. Out: what each replica holds, once all of them hold as much. In eventual mode all
+//! In: a cluster that gets no more writes. Out: what each replica holds, once all of them hold as much. In eventual mode all
 //! operations are final by then, and it is also judged whether the replicas hold the same state.
 //!
 //! Invariant: that they have the same operations is their own word; what came of these is asked of

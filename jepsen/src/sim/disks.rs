@@ -4,7 +4,7 @@
 //! In: a cluster at rest, in which every node holds the same. Out: what a node did otherwise than `docs/eventual.md`
 //! promises. What became of the clients' commands is judged with all others.
 //!
-//! Does not: lose commands. Whoever writes alone on such a disk is heard in the end.
+//! Does not: lose commands. What a node accepts alone on such a disk reaches the others in the end.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use crate::{nemesis::Link, suite::Suite};
 /// How long it takes to put a copy back.
 const RESTORING: Duration = Duration::from_secs(3);
 
-/// A host that is nobody's.
+/// A host that belongs to no node or client. The copy of a disk runs on it.
 const SPARE: Host = 900;
 
 /// Carries out one of these faults, and looks at what the nodes do.

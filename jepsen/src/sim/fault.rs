@@ -89,7 +89,7 @@ pub enum Fault {
     DiskFull(Whom, u64),
     /// Syncs take this many times as long.
     SlowDisk(Whom, u32),
-    /// The disk answers nobody.
+    /// The disk stalls: its operations wait until the fault ends.
     Stall(Whom),
     /// A bit of what is on a host's disk flips while it is down; it must refuse to start, and is
     /// replaced.

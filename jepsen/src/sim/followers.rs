@@ -1,4 +1,4 @@
-//! Somebody at each node who follows the changes there, on a simulated cluster.
+//! A task for each node of a simulated cluster that follows the changes there.
 //!
 //! In: a cluster. Out: a [`Mirror`] that knows the commands of which they were told.
 //!
@@ -19,7 +19,7 @@ use crate::{
 /// How long one waits after an error, or for its node.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Lets somebody follow the changes at each of these nodes, until then.
+/// Starts a task for each node that follows the changes there, up to the time `until`.
 pub(super) fn begin<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     mirror: &Mirror,
@@ -51,7 +51,7 @@ pub(super) fn begin<S: StateMachine>(
                         mirror.is_told(count, change.command.number);
                         known = Some((count + 1, change.position));
                     }
-                    // Nobody keeps the next ones any more.
+                    // The node no longer keeps the next changes.
                     Some(Err(Error::Refused(_))) => known = None,
                     _ => SimRuntime::sleep(PAUSE).await,
                 }

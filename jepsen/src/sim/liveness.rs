@@ -60,7 +60,7 @@ pub(super) async fn serve<S: StateMachine>(
     serve_at(suite, clients, &cluster.wanted()).await
 }
 
-/// The same at these nodes.
+/// As [`serve`], but the client asks these nodes.
 pub(super) async fn serve_at<S: StateMachine>(
     suite: &Suite<S>,
     clients: &mut Clients<S>,

@@ -1,11 +1,11 @@
 //! Hosts that get new addresses, one or many at once.
 //!
-//! In: a cluster, and who moves. Out: what the members did not find out in time.
+//! In: a cluster, and which nodes move. Out: what the members did not find out in time.
 //!
 //! Invariants
 //! - a host that has moved never comes back to an address that it had;
-//! - a node always knows its own address. Those of the others it is told only if all move at once, for then nobody is left
-//!   who could say where they are.
+//! - a node always knows its own address. It is told those of the others only if all move at once, because then no member
+//!   is left at a known address to say where they are.
 //!
 //! Does not: tell clients. They know the addresses of the time when they began.
 
@@ -35,7 +35,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Ends a node, and has its disk started under another address after `until`. `None` if one has moved before, or clients would
-    /// know nobody any more.
+    /// no longer know the address of any node.
     pub(super) fn relocate(&self, node: Host, until: Duration) -> Option<()> {
         if !self.moves().is_empty() || self.began_with() < 3 {
             return None;

@@ -1,7 +1,7 @@
 //! The nemesis of a simulated cluster: carries faults out.
 //!
 //! In go the steps of a [`Plan`](super::plan::Plan); out come a broken cluster, and a count of what
-//! really happened: a fault that found nobody to hit is not counted.
+//! really happened: a fault that found no target is not counted.
 //!
 //! Invariants
 //! - each fault ends by itself, at its time. One of links takes back only what it did; one of a host
@@ -37,7 +37,7 @@ pub struct Episode {
 }
 
 /// Carries all steps out, each at its time after `start`, and returns when the last has ended, with
-/// those that found somebody to hit.
+/// those that found a target.
 pub async fn run<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     steps: &[Step],
@@ -94,7 +94,7 @@ pub(super) fn target<S: StateMachine>(cluster: &Cluster<S>, whom: Whom) -> Optio
     }
 }
 
-/// `None` if there was nobody to hit, or it was not done.
+/// `None` if the fault found no target, or was not carried out.
 async fn carry_out<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     fault: &Fault,
@@ -142,7 +142,7 @@ async fn carry_out<S: StateMachine>(
         Fault::WrongDate(whom, by) => {
             let node = target(cluster, whom)?;
             if cluster.all().into_iter().any(|other| world::date(other) > Duration::ZERO) {
-                // Most dates must be right, or nobody knows which are.
+                // Most dates must be right, or the nodes cannot tell which are.
                 return None;
             }
             world::set_date(node, by);

@@ -187,7 +187,7 @@ pub enum End {
     Ok,
     /// It definitely did not happen.
     Fail,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Info,
 }
 

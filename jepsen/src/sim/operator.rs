@@ -1,13 +1,13 @@
 //! The operator of a simulated cluster: changes its members, replaces what was lost, upgrades it and backs it up.
 //!
-//! In: requests, as somebody would type them. Out: what the leader made of them.
+//! In: requests, as a human operator would type them. Out: what the leader made of them.
 //!
 //! Invariants
 //! - at most one disk is lost or damaged at a time, and never one of fewer than three voters: no
 //!   system survives more;
 //! - a node that lost its disk never comes back under its id for long: it is replaced under a new one,
 //!   as its documentation asks for;
-//! - a node that was upgraded never goes back, and whoever joins runs the newer release.
+//! - a node that was upgraded never goes back, and a node that joins runs the newer release.
 //!
 //! Does not: break anything.
 
@@ -101,7 +101,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// A node that is refused is not asked for again: it may have learned from a leader that was
-    /// deposed before anybody else heard of it.
+    /// deposed before any other member heard of the node.
     fn give_up(&self, fresh: Host, asked: Option<&Result<(), Error>>) {
         if matches!(asked, Some(Err(Error::Refused(_)))) && !self.voters().contains(&fresh) {
             world::reach("a node was refused as a member");
@@ -137,7 +137,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Writes a backup through a node. `false` if that failed.
     pub(super) async fn back_up(&self, node: Host) -> bool {
         let (file, asked) = (Arc::new(Scratch::new()), world::now());
-        // The node may go on writing when nobody waits for it any more.
+        // The node may go on writing after the operator has stopped waiting.
         let target = file.clone();
         let written = self.ask_any(node, |running| async move { running.backup(&target.0).await });
         let Some(Ok(Backup { last, .. })) = written.await else { return false };

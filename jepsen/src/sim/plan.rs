@@ -71,7 +71,7 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// What is asked of the cluster once it is healed, in order.
     pub calm: Vec<Fault>,
-    /// Whether somebody follows the cluster by its news (see [`Mirror`](crate::mirror::Mirror)), each leader has a duty, and nodes
+    /// Whether a [`Mirror`](crate::mirror::Mirror) follows the cluster by its news, each leader has a duty, and nodes
     /// read what may be old. Only in strong mode.
     #[serde(default)]
     pub watched: bool,
@@ -111,7 +111,7 @@ pub enum Manner {
     Sticky,
     /// Another for each operation.
     Roaming,
-    /// The same, but carrying a token of what it has seen, in eventual mode.
+    /// As [`Roaming`](Self::Roaming), but the client carries a token of what it has seen, in eventual mode.
     Session,
 }
 
@@ -153,9 +153,9 @@ impl Default for Frame {
 }
 
 impl Frame {
-    /// The default in a mode. Where nobody leads and all members are given, there is no such thing as
-    /// adding one or handing the leadership over; and who loses a disk for good loses what it alone had
-    /// acknowledged, as is documented.
+    /// The default in a mode. Eventual mode has no leader and all its members are given, so its plans neither add a member
+    /// nor hand the leadership over. Nor do they lose a disk for good: the node would lose what it alone had acknowledged,
+    /// as is documented.
     pub fn of(mode: Mode) -> Self {
         let mut frame = Self { mode, ..Self::default() };
         if mode == Mode::Eventual {
@@ -168,7 +168,7 @@ impl Frame {
     }
 }
 
-/// More voters than anybody runs.
+/// The most nodes that a plan may have: more voters than clusters have in practice.
 const NODES_MAX: u64 = 9;
 const ACTIVE_MAX: Duration = Duration::from_secs(3_600);
 
@@ -280,7 +280,7 @@ impl Plan {
         }
     }
 
-    /// Refuses what no seed draws and no cluster can be: a plan may come from a file that somebody wrote.
+    /// Refuses what no seed draws and no cluster can be: a plan may come from a file that a user wrote.
     ///
     /// # Errors
     /// What is wrong with it.
@@ -409,7 +409,7 @@ mod tests {
         assert!(endings > 20, "{endings}");
     }
 
-    /// Else a command that is sent again may be applied again, and nobody is to blame.
+    /// Otherwise a command that is sent again may be applied again, without any bug in the library.
     #[test]
     fn no_key_is_forgotten_while_a_client_in_a_hurry_may_ask_again() {
         let plans = (0..2_000).map(|seed| Plan::draw(seed, &Frame::default()));

@@ -1,7 +1,7 @@
 //! A node's process on a simulated host, in either mode.
 //!
-//! Owns [`Running`]: one handle for both kinds of node, so that whoever breaks, watches and uses a
-//! cluster need not know which it is. In: an environment and a recipe. Out: the node's own answers.
+//! Owns [`Running`]: one handle for both kinds of node, so that the code that breaks, watches and uses a
+//! cluster need not know the mode. In: an environment and a recipe. Out: the node's own answers.
 //!
 //! Invariant: whatever runs here, runs on its host; the [`cluster`](super::cluster) sees to that.
 //!
@@ -44,7 +44,7 @@ pub(super) struct Recipe {
 }
 
 impl Recipe {
-    /// The same, for a machine.
+    /// Turns the recipe into a builder of a node with the machine `S`.
     pub(super) fn builder<S: StateMachine>(self) -> Builder<S> {
         let Self { node, listen, config, peers, backup, lost } = self;
         let builder = Node::builder(node).cluster(CLUSTER).listen(listen).config(config);

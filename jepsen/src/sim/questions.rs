@@ -34,7 +34,7 @@ impl<S: StateMachine> Cluster<S> {
         self.ask_any(node, |_running| ask(strong)).await
     }
 
-    /// The same in either mode.
+    /// As [`ask`](Self::ask), but for a node in either mode.
     pub async fn ask_any<T, A>(&self, node: Host, ask: impl FnOnce(Running<S>) -> A) -> Option<T>
     where
         T: Send + 'static,
@@ -87,8 +87,8 @@ impl<S: StateMachine> Cluster<S> {
         answer?.ok()
     }
 
-    /// The leader, by the word of the one in the highest term. Where nobody leads, the first that runs
-    /// stands in for it: what befalls a leader has to befall somebody.
+    /// The leader, by the word of the one in the highest term. In eventual mode, the first node that runs
+    /// stands in for it, so that a fault aimed at the leader has a target.
     pub fn leader(&self) -> Option<Host> {
         if self.mode() == Mode::Eventual {
             return self.wanted().into_iter().find(|node| self.is_up(*node));

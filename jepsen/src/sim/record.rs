@@ -34,7 +34,7 @@ pub(super) const CLIENTS: Host = 1_000;
 pub struct Entry<S: StateMachine> {
     /// Unique in the run; counted from 1.
     pub number: u64,
-    /// Who did it.
+    /// The process that performed it.
     pub process: u64,
     /// Which client that is, by its host.
     pub client: Host,

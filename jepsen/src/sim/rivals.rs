@@ -1,6 +1,6 @@
 //! Two groups of nodes that were one cluster: at most one of them acknowledges writes.
 //!
-//! In: the two groups, from when they can reach each other. Out: whether both acknowledged a write that somebody asked for after
+//! In: the two groups, from when they can reach each other. Out: whether both acknowledged a write that a client sent after
 //! they had had the time to notice each other.
 //!
 //! Does not: bring the groups apart, or choose one; `schism` does.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! In: a [`Plan`], a [`Suite`] and perhaps a planted bug. Out: an [`RunResult`], with the first violation;
-//! or a [`Story`], for whoever wants to look at all that happened.
+//! or a [`Story`], for a caller that wants to look at all that happened.
 //!
 //! In eventual mode there are no oracles on the way, but for a node that stops: what is promised is about
 //! the end, and judged there.
@@ -78,7 +78,7 @@ pub struct RunResult {
 pub struct Story<S: StateMachine> {
     /// Its hash, simulated time, steps, panics, and what was reached.
     pub traces: Traces,
-    /// The first thing that was wrong, before anybody looked at what clients saw.
+    /// The first violation during the run, before the checkers judged what clients saw.
     pub violation: Option<Violation>,
     /// What the clients did.
     pub entries: Vec<Entry<S>>,
@@ -207,7 +207,7 @@ pub fn run<S: StateMachine>(
     run_from(None, plan, suite, bug, log)
 }
 
-/// The same with a cluster that begins with an older release of the service, if there is one.
+/// As [`run`], but the cluster begins with an older release of the service, if there is one.
 pub fn run_from<S: StateMachine>(
     older: Option<Older<S>>,
     plan: &Plan,

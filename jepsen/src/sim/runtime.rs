@@ -4,8 +4,8 @@
 //! and randomness comes from the seed.
 //!
 //! Invariants
-//! - nothing here is chosen by anybody but the world: no tokio scheduler, no thread, no real clock;
-//! - a task that panics is noted, and whoever waits for it is told;
+//! - the world alone makes every choice here: no tokio scheduler, no thread, no real clock;
+//! - a task that panics is noted, and the task that awaits it is told;
 //! - blocking work takes time, and waits while the host's disk is stalled.
 //!
 //! Does not: run outside of a world. There, tasks are dropped and time stands still.

@@ -1,10 +1,11 @@
 //! Two clusters that were one: a node goes on alone, and the others live.
 //!
-//! In: a cluster at rest, and who goes on alone. Out: what nodes did otherwise than `docs/recovery.md` and `docs/runbook.md` promise.
+//! In: a cluster at rest, and the node that goes on alone. Out: what nodes did otherwise than `docs/recovery.md` and
+//! `docs/runbook.md` promise.
 //!
 //! Invariants
 //! - it is the last that happens in a run: two clusters are no longer Raft, and the oracles do not look;
-//! - nobody goes on alone while the others refuse it;
+//! - a node does not go on alone while the others refuse it;
 //! - of the two, at most one acknowledges writes once they can reach each other. `rivals` judges that;
 //! - as soon as an operator has stopped one, the other one serves.
 //!
@@ -107,7 +108,7 @@ fn divide<S: StateMachine>(cluster: &Cluster<S>, whom: Whom) -> Option<(Host, Ve
     (others.len() >= 2).then(|| (node, others.into_iter().collect()))
 }
 
-/// Nobody begins anew while the others refuse it. Then they do not any more, and it is started as ever.
+/// Checks that the node does not go on alone while the others refuse it. Then ends the refusal, and the node starts as usual.
 async fn refused<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     node: Host,

@@ -1,7 +1,7 @@
 //! Removals on both sides of a partition, in eventual mode.
 //!
 //! In: a cluster at rest. One node is cut off. The others remove it, and it wants to remove one of them. Out: what was not as
-//! `docs/eventual.md` promises: the smaller side removes nobody, and stops when it hears of its own removal.
+//! `docs/eventual.md` promises: the smaller side removes no member, and stops when it hears of its own removal.
 //!
 //! Afterwards the node is a member again, on an empty disk.
 //!

@@ -7,7 +7,7 @@
 //! - it is the last that happens in a run: what the survivor does is no longer Raft, and the oracles do not look;
 //! - what all members held, the survivor still holds, also what stood in its log alone and in no snapshot.
 //!
-//! Does not: lose writes. Whoever survives a cluster at rest has all of them.
+//! Does not: lose writes. The survivor of a cluster at rest has all of them.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ pub(super) async fn recover<S: StateMachine>(
         return Err(format!("the survivor held {:?}, and went on with {:?}", before[0], held[0]));
     }
     serve(cluster, suite, &mut clients.unrecorded()).await?;
-    // Somebody finds the disk of another one, and starts it.
+    // An operator finds the disk of a lost member, and starts it.
     cluster.returns(first);
     eventually("a lost member came back, and was not told that it was removed", async || {
         (!cluster.wanted().contains(&first)).then_some(())

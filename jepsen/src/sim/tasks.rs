@@ -7,7 +7,7 @@
 //! - timers of one instant fire in the order in which they were set;
 //! - a task of a host that is paused keeps its wakes until the host goes on.
 //!
-//! Does not: poll, or drop a future while anybody looks at the tables. Dropping runs foreign code.
+//! Does not: poll, or drop a future while the tables are borrowed. Dropping runs foreign code.
 
 use std::{
     cmp::Reverse,
@@ -32,7 +32,7 @@ pub(super) type Call = Box<dyn FnOnce() + Send>;
 /// Names a task or a timer.
 pub(super) type Id = u64;
 
-/// The wakes that nobody has answered yet, oldest first.
+/// The wakes that the executor has not handled yet, oldest first.
 #[derive(Debug, Default)]
 struct Wakes(Mutex<Vec<Id>>);
 
@@ -198,7 +198,7 @@ impl Tasks {
         }
     }
 
-    /// Wakes somebody at an instant, unless cancelled before.
+    /// Calls the waker at an instant, unless the timer is cancelled before.
     pub(super) fn wake_at(&mut self, at: Duration, waker: Waker) -> Id {
         self.set(at, Timer::Wake(waker))
     }

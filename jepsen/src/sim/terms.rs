@@ -37,7 +37,7 @@ pub enum Stop {
     Stalled,
     /// An observer has seen enough.
     Halted,
-    /// More steps than a run may take: somebody runs in circles.
+    /// More steps within one instant than a run may take: a task runs in circles.
     Endless,
 }
 

@@ -49,8 +49,8 @@
 //! # A good generator
 //! - Let clients meet: use few keys or few accounts. Operations that never touch the same thing are always
 //!   linearizable.
-//! - Write distinct values. A read that returns 1 says little if everybody writes 1.
-//! - Read about as often as you write. A wrong value that nobody reads is not noticed.
+//! - Write distinct values. A read that returns 1 says little if every client writes 1.
+//! - Read about as often as you write. A wrong value that no client reads is not noticed.
 //! - Let some commands be refused, for example by an empty account. Otherwise that path is not tested.
 //! - If the next operation depends on earlier answers, implement [`Generator`], and use [`Test::of`].
 //! - Take all randomness from the generator's argument. Otherwise the seed does not replay.
@@ -123,8 +123,8 @@ impl<S: StateMachine> Test<S> {
         Self::of(move || generator.clone())
     }
 
-    /// The same with a [`Generator`] for each client, which learns of the answers and the simulated time. So a client can give back
-    /// what it took.
+    /// As [`new`](Self::new), but each client has its own [`Generator`], which learns of the answers and the simulated time.
+    /// So a client can give back what it took.
     pub fn of<G: Generator<S> + 'static>(
         generator: impl Fn() -> G + Send + Sync + 'static,
     ) -> Self {
@@ -253,7 +253,7 @@ impl<S: StateMachine> Test<S> {
             panic!("{}", self.report(&shrink(&first, TRIES, |plan| oracle(plan) == *broken)));
         }
         let fired = fired.into_inner().unwrap_or_else(PoisonError::into_inner);
-        // Who asks for all kinds asks for an upgrade, too, and may have no older release.
+        // A test that asks for all kinds of fault asks for an upgrade, too, and may have no older release.
         let faults = &self.frame.faults;
         let possible =
             |kind: &&Kind| self.older.is_some() || **kind != Kind::Upgrade || faults.len() == 1;

@@ -105,7 +105,7 @@ fn write<S: StateMachine, M: StateMachine>(
     Some(Box::pin(async move { client.write_as::<Subject<M>>(key, older).await }))
 }
 
-/// The same value of another type, by the names of its fields.
+/// Converts a value to another type, by the names of its fields.
 fn translated<A: Serialize, B: DeserializeOwned>(value: &A) -> serde_json::Result<B> {
     serde_json::from_value(serde_json::to_value(value)?)
 }

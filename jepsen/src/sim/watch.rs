@@ -6,7 +6,7 @@
 //! Invariants: a receiver that waits is woken by the next change, or when the last sender is gone;
 //! waiters wake first come, first served.
 //!
-//! Does not: count receivers exactly. A value sent to nobody is an error, as in tokio.
+//! Does not: count receivers exactly. Sending without a receiver is an error, as in tokio.
 
 use std::{
     fmt,

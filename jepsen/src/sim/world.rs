@@ -43,7 +43,7 @@ use super::{
 /// The host that the harness itself runs on. It is never killed.
 pub const HARNESS: Host = 0;
 
-/// More steps than anybody has to take within one instant.
+/// The most steps within one instant. A sound run takes fewer.
 const STEPS_MAX: u64 = 1_000_000;
 
 /// The simulation of this thread.
@@ -256,7 +256,7 @@ fn end_host(host: Host) {
     with(|world| world.here = HARNESS);
 }
 
-/// Time since the simulation began, as nobody in it sees it.
+/// The true time since the simulation began. The hosts see only their own clocks.
 pub fn now() -> Duration {
     with(|world| world.now).unwrap_or_default()
 }
@@ -397,12 +397,12 @@ pub fn date(host: Host) -> Duration {
     with(|world| world.dates.get(&host).copied()).flatten().unwrap_or_default()
 }
 
-/// Until when a host's disk answers nobody.
+/// Until when a host's disk is stalled.
 pub fn disk_busy_until(host: Host) -> Duration {
     with(|world| world.disk_busy_until.get(&host).copied()).flatten().unwrap_or_default()
 }
 
-/// Lets a host's disk answer nobody for a while.
+/// Stalls a host's disk for a while: its operations wait.
 pub fn stall_disk(host: Host, lasting: Duration) {
     with(|world| {
         let until = world.now + lasting;
@@ -411,7 +411,7 @@ pub fn stall_disk(host: Host, lasting: Duration) {
 }
 
 /// Adds to the trace: what kind of thing happened, a number that tells it from others of its kind,
-/// and words, which are made only if somebody reads them.
+/// and words, which are made only if the trace is logged.
 pub fn trace(kind: &'static str, digest: u64, words: impl FnOnce() -> String) {
     let log = with(|world| {
         (world.now, world.here, kind, digest).hash(&mut world.hasher);

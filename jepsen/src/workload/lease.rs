@@ -1,9 +1,9 @@
-//! Leases: who borrowed something has it for a while, and then it is free again, also if nobody gives it back.
+//! Leases: a borrower holds one for a while. Then it is free again, even if the borrower does not give it back.
 //!
 //! In go operations on the leases of a [`Workbench`], as clients saw them; out come two verdicts: no lease has two holders, and
 //! none outlives its time. This judges by the clients' clock alone. The simulation also replays the machine.
 //!
-//! Invariant: what nobody knows the outcome of excuses, and never accuses.
+//! Invariant: an operation with an unknown outcome can excuse a violation, and never proves one.
 //!
 //! Does not: judge by less than [`APART`], for the cluster's time may be off by that.
 
@@ -59,7 +59,7 @@ impl Script for Leases {
 /// How many operations were judged, and what was wrong.
 type Judged = (usize, Option<String>);
 
-/// A lease that somebody may have, by the clients' clock.
+/// A lease that an owner may hold, by the clients' clock.
 #[derive(Clone, Copy)]
 struct Held {
     owner: i64,

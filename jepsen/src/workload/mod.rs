@@ -44,9 +44,9 @@ pub enum Workload {
     Set,
     /// Pay from account to account: no payment that was called done may be taken back.
     Bank,
-    /// Claim names: the first to ask for one gets it, and nobody else.
+    /// Claim names: only the first client to ask for one gets it.
     Claim,
-    /// Add to counters, which nobody reads before the end: a final sum, whatever the order.
+    /// Add to counters, which no client reads before the end: a final sum, whatever the order.
     Counter,
     /// Append to lists: all see one order.
     Append,
@@ -58,7 +58,7 @@ pub enum Workload {
     Txn,
     /// Write and read several registers in one transaction: strict serializable.
     Wr,
-    /// Append to lists, while somebody follows by news of changes: none may be missing. Only in strong mode.
+    /// Append to lists, while a client follows by news of changes: none may be missing. Only in strong mode.
     Watch,
     /// Put rows into tables on disk, and take them out: each must be linearizable. Only in strong mode.
     Table,
@@ -70,7 +70,7 @@ impl Workload {
         Self::of_seed_in(Mode::Eventual, seed)
     }
 
-    /// The same among those that a mode has.
+    /// The workload whose turn it is, among those that a mode has.
     pub fn of_seed_in(mode: Mode, seed: u64) -> Self {
         let all: Vec<_> = Self::value_variants().iter().filter(|w| w.is_for(mode)).collect();
         let count = all.len() as u64;
@@ -101,7 +101,7 @@ impl Workload {
         }
     }
 
-    /// Whether its commands lead to the same state and answer the same in any order, and nobody looks
+    /// Whether its commands lead to the same state and answer the same in any order, and no client reads
     /// on the way. Then an order that is agreed on late is as good as one agreed on before.
     pub fn commutes(self) -> bool {
         self == Workload::Counter

@@ -28,7 +28,7 @@ pub trait Script: Debug + Send + Sync {
         Vec::new()
     }
 
-    /// Whether somebody follows the cluster by its news meanwhile.
+    /// Whether a mirror follows the cluster by its news meanwhile.
     fn is_watched(&self) -> bool {
         false
     }
@@ -57,7 +57,7 @@ pub struct Evidence<'a> {
     pub clock: Clock,
     /// The history.
     pub operations: &'a [Operation],
-    /// The same in the machine's own types, without what definitely failed.
+    /// The history in the machine's own types, without what definitely failed.
     pub typed: &'a [Typed<Workbench>],
     /// The numbers of the commands in the order in which the nodes applied them; empty if that is not
     /// known.

@@ -1,4 +1,4 @@
-//! A set: everybody adds elements that nobody else adds; in the end all must be there.
+//! A set: each client adds elements that no other client adds; in the end all must be there.
 //!
 //! In go operations of [`SetWorkload`], out come requests, completions, a last read through each
 //! node, and two verdicts: nothing acknowledged was lost ([`set`]), and the reads on the way are

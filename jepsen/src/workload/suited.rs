@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - the judge looks at the typed operations, not at the history;
-//! - whoever looks for an order begins with those that are likely, and believes none that does not pass.
+//! - the search for an order begins with the likely ones, and accepts only an order that passes the replay.
 //!
 //! Does not: say what eventual mode promises; see [`eventual`](crate::eventual).
 

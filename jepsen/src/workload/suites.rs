@@ -80,7 +80,7 @@ fn with_tokens(
 
 const KEYS: i64 = 3;
 
-/// A value that nobody else writes.
+/// A random value that no other write uses.
 fn fresh(rng: &mut SmallRng) -> i64 {
     rng.random_range(0..i64::MAX)
 }
@@ -129,7 +129,7 @@ impl Generator<Workbench> for Additions {
     }
 }
 
-/// Asks for one name after the other, as everybody does.
+/// Asks for one name after the other. All clients ask for the same names.
 #[derive(Default)]
 struct Claims {
     name: i64,
@@ -173,7 +173,7 @@ impl Generator<Workbench> for Appends {
     }
 }
 
-/// Takes the lock, and gives it back: also after a request of which nobody knows whether it got it.
+/// Takes the lock, and gives it back: also after an attempt whose outcome is unknown.
 #[derive(Default)]
 struct Locks {
     owner: Option<i64>,

@@ -104,7 +104,7 @@ impl<const LISTS: bool> suite::Generator<Workbench> for Transfers<LISTS> {
     }
 
     fn next_at(&mut self, rng: &mut SmallRng, now: Time) -> Op<Workbench> {
-        // Short keys are easier to read, and after a day nobody uses the old ones.
+        // Short keys are easier to read, so they repeat after about a day. By then no client uses the old ones.
         let first = now.as_millis() / SECOND % 100_000 * KEYS;
         let mut parts = Vec::new();
         for _ in 0..rng.random_range(1..=PARTS_MAX) {

@@ -142,7 +142,7 @@ async fn the_same_seed_breaks_the_same_things() {
     assert_ne!(one[..common.min(other.len())], other[..common.min(other.len())]);
 }
 
-/// A cut that nobody noticed did not fire: here, links that carry no traffic.
+/// A cut that held nothing back did not fire: here, the links carry no traffic.
 #[tokio::test]
 async fn a_fault_that_never_fired_is_a_gap() {
     let fake = Fake { leader: Some(1), ..Fake::default() };

@@ -130,7 +130,7 @@ fn verdict_of<'a>(json: &'a serde_json::Value, name: &str) -> &'a str {
     check.unwrap_or_else(|| panic!("no check {name}: {json:#}"))["verdict"].as_str().unwrap()
 }
 
-/// The books are in order in the end, and still somebody was told what was not so.
+/// The books are in order in the end, and still a client got an untrue answer.
 #[test]
 fn an_eventual_bank_that_is_cut_in_two_takes_a_payment_back_and_keeps_what_it_promises() {
     let store = TempDir::new().unwrap();
@@ -163,7 +163,7 @@ fn a_strong_bank_takes_nothing_back() {
     assert_eq!(verdict_of(&json, "linearizable (bank)"), "valid");
 }
 
-/// Additions commute, so nobody can tell that their order was agreed on late: not even where nodes die.
+/// Additions commute, so no client can tell that their order was agreed on late: not even where nodes die.
 #[test]
 fn eventual_counters_lose_no_addition() {
     let store = TempDir::new().unwrap();

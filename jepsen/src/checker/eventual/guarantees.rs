@@ -6,10 +6,10 @@
 //! The terms are those of Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (PDIS
 //! 1994): read your writes, monotonic reads.
 //!
-//! Invariant: a guarantee is about which writes are in the state, not about values: a write of somebody
-//! else that comes later in the order may hide one's own in a register, and no guarantee is broken. So
-//! only writes count that no order refuses. And a write that a client repeated at another node may have been seen at its
-//! second place in the order, before the first one was known.
+//! Invariant: a guarantee is about which writes are in the state, not about values. Another process's write that comes later in
+//! the order may hide a process's own write in a register, and no guarantee is broken. So only writes count that no order
+//! refuses. And a write that a client repeated at another node may have been seen at its second place in the order, before the
+//! first one was known.
 //!
 //! Does not: judge whether a lapse was allowed. Without a token, it was.
 

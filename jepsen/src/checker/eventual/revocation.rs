@@ -4,7 +4,7 @@
 //! differs from the one that it has in that order, with both.
 //!
 //! A checker that looks only at the final state calls such a run clean: applying again refuses what
-//! cannot be, so the books are in order. What is wrong is what somebody was told, and acted on.
+//! cannot be, so the books are in order. The error is in the answer that a client got and acted on.
 //!
 //! Invariant: the machine says what an answer should have been; nothing here knows what it means.
 

@@ -6,7 +6,7 @@
 //!
 //! Invariants
 //! - values are written once, so a value names its write;
-//! - a write that the final order refused has no effect, and nobody can miss it;
+//! - a write that the final order refused has no effect, so no read can miss it;
 //! - a register shows its last write, and with it that all before it were seen; a set and a list show
 //!   each.
 //!
@@ -49,7 +49,7 @@ pub(super) enum Shown {
     Upto(Option<usize>),
     /// These.
     Each(BTreeSet<usize>),
-    /// A value that nobody wrote in the end: its write was revoked.
+    /// A value that no write of the final order produced: its write was revoked.
     Phantom,
 }
 

@@ -7,7 +7,7 @@
 //! the probability that a read is stale, by the time since the acknowledgement (t-visibility), and by
 //! how many versions (k-staleness).
 //!
-//! Does not: say what is too old. That is for whoever uses it.
+//! Does not: say what is too old. The caller decides that.
 
 use super::Sight;
 

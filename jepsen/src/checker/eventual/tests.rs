@@ -121,7 +121,7 @@ fn a_process_that_misses_its_own_write_or_what_it_saw_is_found() {
     let shown = [append(1, 8, 0), list(2, 7, 5, &[1]), list(3, 7, 9, &[])];
     let judged = guarantees(&Sight::new(&shown, &[1]), |operation| operation.process == 7);
     assert_eq!(judged.lapses, [Lapse { read: 2, write: 0, own: false }]);
-    // Somebody else's read may miss both.
+    // A read of a third process may miss both.
     let others = [append(1, 8, 0), list(2, 7, 5, &[1]), list(3, 6, 9, &[])];
     let judged = guarantees(&Sight::new(&others, &[1]), |_| true);
     assert!(judged.lapses.is_empty() && judged.judged == 0);

@@ -50,7 +50,7 @@ use crate::history::Clock;
 /// it did them.
 #[derive(Clone)]
 pub struct Typed<S: StateMachine> {
-    /// Who called.
+    /// The process that called it.
     pub process: u64,
     /// What the log calls it; unique in the run.
     pub number: u64,
@@ -58,7 +58,7 @@ pub struct Typed<S: StateMachine> {
     pub node: Option<String>,
     /// When it was called, on the history's clock.
     pub invoked: u64,
-    /// When it returned; `None` if nobody knows whether it happened.
+    /// When it returned; `None` if its outcome is unknown.
     pub returned: Option<u64>,
     /// What it did.
     pub act: Act<S>,
@@ -90,7 +90,7 @@ impl<S: StateMachine> Typed<S> {
         matches!(self.act, Act::Write { .. })
     }
 
-    /// Whether it is a read that says something: one without an answer did nothing to anybody.
+    /// Whether it is a read with an answer. A read without one has no effect and shows nothing.
     fn observes(&self) -> bool {
         self.returned.is_some() && matches!(self.act, Act::Read { answer: Some(_), .. })
     }
@@ -143,7 +143,7 @@ pub fn follow<S: StateMachine>(
     follow_at(operations, order, &Course::default(), clock)
 }
 
-/// The same, where it is known what the log told the machine.
+/// As [`follow`], but with the [`Course`]: what the log told the machine beside the commands.
 pub(crate) fn follow_at<S: StateMachine>(
     operations: &[Typed<S>],
     order: &[u64],

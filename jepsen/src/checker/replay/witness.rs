@@ -147,7 +147,7 @@ impl<'a, S: StateMachine> Witness<'a, S> {
         Ok(witness)
     }
 
-    /// The same log, with what it told the machine beside the writes.
+    /// Adds what the log told the machine beside the writes.
     pub(super) fn along(self, course: &'a Course) -> Self {
         Self { course: Cow::Borrowed(course), ..self }
     }

@@ -2,7 +2,7 @@
 //!
 //! Owns [`Bug`] and [`LogBug`]. Does not: know in which plans they show; the catalogue does.
 
-/// A mistake that somebody has made before.
+/// A known mistake that can be planted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// In the library.

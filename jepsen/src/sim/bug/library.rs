@@ -45,7 +45,7 @@ fn many_snapshots_and_retries(plan: &mut Plan) {
     plan.limits.sessions_max = 1_000;
 }
 
-/// Somebody follows the cluster by its news, of which each node soon keeps only the last.
+/// A mirror follows the cluster by its news, of which each node soon keeps only the last.
 fn followed(plan: &mut Plan) {
     many_snapshots(plan);
     busy(plan);
@@ -57,7 +57,7 @@ fn few_sessions(plan: &mut Plan) {
     plan.limits.sessions_max = 3;
 }
 
-/// Again and again, whoever leads falls asleep, and is cut off from the others before they elect one of
+/// Again and again, the leader falls asleep, and is cut off from the others before they elect one of
 /// them. It wakes up among clients, has heard of no election, and finds replies that came before.
 fn sleepers(plan: &mut Plan) {
     busy(plan);
@@ -74,7 +74,7 @@ fn sleepers(plan: &mut Plan) {
     plan.steps = (1_000..12_000).step_by(3_000).flat_map(round).collect();
 }
 
-/// Again and again, all lose their power, and whoever leads next is cut off from the others before it learns what was committed. It
+/// Again and again, all nodes lose power, and the next leader is cut off from the others before it learns what was committed. It
 /// goes on logging for its clients, until the others send it a snapshot that contradicts that. The leader after it is left alone.
 fn deposed(plan: &mut Plan) {
     busy(plan);
@@ -83,12 +83,12 @@ fn deposed(plan: &mut Plan) {
     plan.limits.election_timeout = Duration::from_millis(150)..Duration::from_millis(300);
     (plan.limits.snapshot_entries, plan.limits.log_keep_entries) = (1, 0);
     (plan.limits.append_entries_max, plan.limits.snapshot_chunk_bytes) = (8, 1 << 20);
-    // Whoever waits for the old leader soon asks the next one, but not before that is cut off no more.
+    // A client that waits for the old leader soon asks the next one, but not before that one's partition has ended.
     plan.limits.request_timeout = Duration::from_secs(2);
     plan.limits.append_timeout = Duration::from_millis(500);
     // So long does it take until the first entry of a leader is committed.
     plan.sync = Duration::from_millis(40)..Duration::from_millis(120);
-    // By then, somebody has just been elected.
+    // By the time of the cut, a leader has just been elected.
     let cut = Fault::Partition(Cut::Alone(Whom::Leader));
     let round = |at| [step(at, 200, Fault::Blackout), step(at + 800, 1_100, cut.clone())];
     plan.steps = (1_000..14_000).step_by(2_800).flat_map(round).collect();

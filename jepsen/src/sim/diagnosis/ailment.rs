@@ -52,7 +52,7 @@ pub enum Ailment {
     OtherPeers,
     /// The leader died in the middle of a change of the members.
     HalfChange,
-    /// Whoever leads stands still, again and again.
+    /// The current leader stands still, again and again.
     Stumbling,
     /// All members were restarted a moment ago.
     Restarted,

@@ -96,7 +96,7 @@ impl Case {
         self.ailment != Ailment::OtherPeers
     }
 
-    /// How long the fault lasts before somebody asks.
+    /// How long the fault lasts before the operator asks what is wrong.
     pub(super) fn suffers(&self) -> Duration {
         match self.ailment {
             Ailment::Restarted => Duration::ZERO,
@@ -306,7 +306,7 @@ impl Case {
         Ok(())
     }
 
-    /// Whoever leads stands still for long enough that another one is elected.
+    /// Pauses each leader for long enough that another one is elected.
     fn stumble(&self) {
         let (cluster, patience) = (self.cluster.clone(), 3 * self.plan.limits.election_timeout.end);
         world::boot(STONE);

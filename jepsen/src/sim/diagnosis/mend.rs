@@ -67,7 +67,7 @@ impl Case {
                 schism::replace(cluster, node).await?;
             }
             Ailment::TwoClusters => {
-                // Who joined the one that went on alone is the newest.
+                // The newest node is the one that joined the survivor.
                 cluster.wanted().into_iter().max().into_iter().for_each(|n| cluster.retire(n));
                 schism::replace(cluster, node).await?;
             }

@@ -44,7 +44,7 @@ const MENDS: Duration = Duration::from_secs(150);
 pub struct Course {
     /// What its members said was wrong.
     pub why: Why,
-    /// What was still wrong after somebody had done what the runbook says, if anything was.
+    /// What was still wrong after the operator had followed the runbook, if anything was.
     pub mended: Result<(), String>,
 }
 
@@ -75,7 +75,7 @@ pub fn examine(seed: u64, ailment: Ailment) -> Result<Why, String> {
     treat(seed, ailment).map(|course| course.why)
 }
 
-/// The same. Then does what the runbook says, and looks whether that has helped.
+/// As [`examine`], but then does what the runbook says, and looks whether that has helped.
 ///
 /// # Errors
 /// If the cluster did not come to that.
@@ -176,7 +176,7 @@ impl Case {
     async fn is_well(&self) -> Result<(), String> {
         let mut said = String::new();
         let well = async || {
-            // Nobody asks all the time.
+            // An operator pauses between questions.
             SimRuntime::sleep(Duration::from_secs(2)).await;
             let why = self.ask(self.cluster.wanted()).await?;
             said = why.findings.iter().map(|f| format!("{}: {} ", f.cause, f.summary)).collect();

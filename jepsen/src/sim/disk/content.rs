@@ -3,8 +3,8 @@
 //! Owns [`Content`]. In: writes, syncs that succeed or fail, power losses. Out: what a process reads.
 //!
 //! A disk writes whole sectors. Until a sync, it has any of the versions that each of them had since the last one. A
-//! sync that fails leaves it so, and the system believes that all was written: only whoever asks the disk anew sees what
-//! there is.
+//! sync that fails leaves it so, and the system believes that all was written. A process sees what the disk really has only
+//! when the file is read from the disk again.
 //!
 //! Does not: know the file's name, or whether there is room.
 

@@ -3,7 +3,7 @@
 //! Owns [`SimFiles`], the library's file system for one process of a host. In: what the real log does with its files, and
 //! the [`Lie`] of a planted bug. Out: the effect on the disk.
 //!
-//! Invariant: a process that has ended does nothing more, whoever still holds its files.
+//! Invariant: a process that has ended does nothing more, even if handles to its files still exist.
 //!
 //! Does not: take time.
 

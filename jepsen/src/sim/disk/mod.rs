@@ -13,7 +13,7 @@
 //!   a later sync does not bring them back, and says nothing;
 //! - a file that is made shorter is so for sure;
 //! - a disk whose power failed does nothing more until the next [`boot`](SimDisk::boot);
-//! - a bit that rots is one that was synced, so that whoever looks can know.
+//! - a bit that rots is one that was synced, so that a node that reads it can detect the damage.
 //!
 //! Does not: take time. The blocking work around it does, and the log, which asks how long.
 
@@ -192,7 +192,7 @@ impl SimDisk {
         (drive.platter.sync_fails, drive.platter.room) = (false, None);
     }
 
-    /// Whether a fault waits here for whoever writes next.
+    /// Whether a fault waits for the next writes: a sync that fails, or limited room.
     pub fn is_failing(&self) -> bool {
         let drive = self.lock();
         drive.platter.sync_fails || drive.platter.room.is_some()
@@ -212,12 +212,12 @@ impl SimDisk {
 
     pub(super) fn rot_at(&self) -> Option<(String, usize)> {
         let mut drive = self.lock();
-        // Names sort by position: an older snapshot that is still there is read by nobody.
+        // Names sort by position. A restart does not read an older snapshot that is still there.
         let newest = drive.platter.names().filter(|name| snapshot(name).is_some()).max().cloned();
         drive.platter.rot(|name| match name.contains('/') {
             // Of a log, what no process reads becomes its next file.
             true => name.ends_with(".wal") || name.ends_with("/format"),
-            // Of tables, a row is looked at when somebody asks for it.
+            // A row of a table is read only on demand, not by a restart.
             false => {
                 name != TABLES
                     && !name.starts_with("temporary")

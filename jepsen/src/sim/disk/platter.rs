@@ -167,7 +167,7 @@ impl Platter {
         Ok(())
     }
 
-    /// Whoever reads a file in this directory, or below it, reads the disk.
+    /// Drops the host's cache of the files in this directory and below it, so that reads show what the disk has.
     pub(super) fn forget(&mut self, dir: &str) {
         let below = |name: &&String| parent(name) == dir || name.starts_with(&format!("{dir}/"));
         let files: Vec<u64> =
@@ -206,7 +206,7 @@ impl Platter {
         let mut places = Vec::new();
         for name in names {
             let (_, content) = self.file(&name).ok()?;
-            // Behind the end of a log are zeros, which nobody has written.
+            // The zeros behind the end of a log were never written.
             let bytes = if name.contains('/') { content.used() } else { content.bytes.len() };
             let certain: Vec<usize> = (0..bytes).filter(|at| content.is_certain(*at)).collect();
             if !certain.is_empty() {

@@ -8,7 +8,7 @@
 //!
 //! Invariant: one sync is under way at a time, and serves all that was written when it began.
 //!
-//! [`LogBug`]s stand between the log and its disk, or its node, to show that somebody notices. More are in the library.
+//! [`LogBug`]s stand between the log and its disk, or its node, to show that the simulation notices them. More are in the library.
 //! Does not: judge.
 
 use std::{
@@ -56,7 +56,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Inner {
-    /// Who waits for the next batch: a bug may tell them too early.
+    /// The `Done`s that wait for the next batch. A planted bug may call them too early.
     waiting: Vec<Slot>,
     /// Whether there is a vote in it.
     votes: bool,
@@ -65,7 +65,7 @@ struct Inner {
     chore: bool,
 }
 
-/// A `Done`, until somebody calls it.
+/// Holds a `Done` until the log or a planted bug calls it.
 type Slot = Arc<Mutex<Option<Done>>>;
 
 fn tell(slot: &Slot, result: io::Result<()>) {

@@ -101,7 +101,7 @@ impl Lab {
         self.disk.boot();
     }
 
-    /// The same, and opens the log again.
+    /// As [`end`](Self::end), but then opens the log again.
     fn restart(&mut self, power: bool) -> Result<(), StartError> {
         self.end(power);
         self.log = SimLog::open(1, &self.disk, self.bug)?;
@@ -278,7 +278,7 @@ fn an_emptied_log_goes_on_where_it_was_purged_or_from_the_beginning() {
     });
 }
 
-/// Nobody may be told that something is there which the next power loss takes.
+/// An opened log must not report anything that the next power loss takes.
 #[test]
 fn what_an_opened_log_holds_survives_every_power_loss_from_then_on() {
     let mut found = BTreeSet::new();

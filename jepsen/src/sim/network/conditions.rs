@@ -5,7 +5,7 @@
 //! long it takes.
 //!
 //! Invariants:
-//! - whatever befalls a message is counted, and counted when it does: a cut link that nobody used and
+//! - whatever befalls a message is counted, and counted when it does: a cut link that no message used and
 //!   a duplicate that never arrived are not evidence;
 //! - all that is random comes from [`Stream::Network`].
 //!
@@ -66,7 +66,7 @@ pub enum Mishap {
     CutBothWays,
     /// Sent over a link that was made slow.
     Slow,
-    /// Refused: nobody listens there, or somebody else.
+    /// Refused: no node listens at the address, or the one there is not the one meant or rejects the caller.
     Refused,
     /// Its connection was reset before there was a reply.
     Reset,

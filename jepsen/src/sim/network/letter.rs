@@ -56,7 +56,7 @@ const UNREAD: Range<Duration> = Duration::ZERO..Duration::from_millis(1);
 /// A request under way.
 #[derive(Clone)]
 pub(super) struct Letter {
-    /// Who waits for the answer; `None` for a duplicate.
+    /// The call that waits for the answer; `None` for a duplicate.
     pub(super) call: Option<u64>,
     pub(super) link: Link,
     pub(super) to: Peer,
@@ -270,7 +270,7 @@ impl SimNetwork {
         }
     }
 
-    /// An answer arrives. At a host that is paused, it waits until somebody reads it.
+    /// An answer arrives. At a host that is paused, it waits until the host resumes and reads it.
     fn finish(&self, call: u64, link: Link, answer: Answer) {
         let stopped = self.wires().conditions.stops(link);
         if stopped {
@@ -336,7 +336,7 @@ impl Wires {
     fn check(&self, letter: &Letter) -> Result<(), Explained> {
         let host = letter.link.to;
         let serving = self.serving.get(&letter.to.addr);
-        // A host may be dead before anybody has pulled its plug.
+        // A host may be dead before the harness has unplugged it.
         let serving = serving.filter(|serving| serving.host == host && world::is_alive(host));
         let serving = serving.ok_or_else(|| Fact::NotListening.because("nobody listens"))?;
         let Identity { cluster, node, disk, .. } = &serving.who;

@@ -56,11 +56,11 @@ pub struct SimNetwork {
 #[derive(Default)]
 struct Wires {
     conditions: Conditions,
-    /// Where an address leads, whether anybody serves there or not.
+    /// The host that each address leads to, whether or not a node serves there.
     hosts: BTreeMap<String, Host>,
     plugs: BTreeMap<Host, Vec<Open>>,
     serving: BTreeMap<String, Serving>,
-    /// The calls that wait for an answer. Whoever takes one out of here decides how it ends.
+    /// The calls that wait for an answer. The code that removes a call from here decides how it ends.
     waiting: BTreeMap<u64, Waiting>,
     calls: u64,
     /// When the last request of an in-order lane arrives.
@@ -77,7 +77,7 @@ struct Serving {
     open: Open,
     /// What waits for its turn, by caller. Bounded by what callers send: the layers above bound that.
     queues: BTreeMap<(Host, Lane), Queue>,
-    /// Requests of clients, of kinds that the service shares, that nobody has read yet.
+    /// Requests of clients, of kinds that the service shares, that the node has not read yet.
     unread: BTreeMap<Kind, Vec<Letter>>,
 }
 
@@ -102,7 +102,7 @@ impl SimNetwork {
         network
     }
 
-    /// The transport of a node on a host. It serves at `addr`, as `who` and as nobody else.
+    /// The transport of a node on a host. It serves at `addr`, and only under the identity `who`.
     pub fn node(&self, host: Host, addr: impl Into<String>, who: &Identity) -> Arc<dyn Transport> {
         self.plug(host, addr.into(), who.cluster.clone(), Some(who.clone()))
     }
@@ -208,7 +208,7 @@ impl SimNetwork {
         self.wires().conditions.refused.retain(|link, _| !links.contains(link));
     }
 
-    /// Mends every link that is cut, and lets nobody refuse a call any more.
+    /// Mends every link that is cut, and ends all refusals that were set on links.
     pub fn heal(&self) {
         let mut wires = self.wires();
         wires.conditions.cut.clear();
@@ -244,7 +244,7 @@ impl SimNetwork {
         drop(broken);
     }
 
-    /// How often each thing has befallen a message. A fault between two equal counts hit nobody.
+    /// How often each mishap has befallen a message. A fault between two equal counts hit no message.
     pub fn counts(&self) -> BTreeMap<Mishap, u64> {
         self.wires().conditions.counts.clone()
     }

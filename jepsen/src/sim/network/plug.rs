@@ -51,7 +51,7 @@ struct Call {
 
 impl Call {
     async fn answer(mut self) -> Answer {
-        // Whoever ends a call without a word has broken its connection.
+        // A sender that is dropped without an answer means a broken connection.
         (&mut self.answer).await.unwrap_or(Answer::Broke)
     }
 }
@@ -96,7 +96,7 @@ impl Plug {
         Some(Call { network: self.network.clone(), id: call, answer: answered })
     }
 
-    /// Who calls, as the node itself says it.
+    /// The caller's identity, as the node itself states it.
     fn caller(&self, to: &Peer) -> Caller {
         let own = {
             let wires = self.network.wires();

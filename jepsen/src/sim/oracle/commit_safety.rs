@@ -11,8 +11,8 @@
 //!   or of any that was ever written after it; of every set, if that is joint;
 //! - a log that went into a snapshot counts as holding what was in it, a learner's disk does not
 //!   count, and a disk thrown away since counts for what it held then;
-//! - only what is committed may be purged or put into a snapshot, and nobody truncates what he found
-//!   committed, unless a snapshot on his disk has it.
+//! - only what is committed may be purged or put into a snapshot. A node never truncates what it found
+//!   committed, unless a snapshot on its disk has it.
 //!
 //! Does not: compare machines.
 

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - following the winner of a term after voting for a loser is right: [`Vote`] is ordered so;
-//! - a vote that was written, but of which nobody was told that it is durable, binds the process that
+//! - a vote that the log wrote, but did not report as durable, binds the process that
 //!   wrote it and not the next one.
 //!
 //! Does not: ask whether the leader's log is complete.

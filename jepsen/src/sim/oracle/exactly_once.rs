@@ -20,7 +20,7 @@ use super::{
     Ledger, Oracle,
 };
 
-/// Sees commands that took effect twice, that had failed, or that nobody sent.
+/// Sees commands that took effect twice, that had failed, or that no client sent.
 #[derive(Debug, Default)]
 pub(super) struct ExactlyOnce {
     sent: BTreeSet<u64>,

@@ -122,7 +122,7 @@ impl Image {
         self.purged(id.index) || self.entry(id.index).is_some_and(|held| held.term == id.term)
     }
 
-    /// The same, the content of the entry included.
+    /// As [`covers`](Self::covers), but also compares the hash of the entry's content.
     pub fn covers_content(&self, id: LogId, hash: u64) -> bool {
         self.purged(id.index) || self.entry(id.index) == Some(Held { term: id.term, hash })
     }

@@ -120,7 +120,7 @@ impl Account {
 
     fn truncate(&mut self, last: Option<LogId>) {
         self.write(Write::Truncate(last));
-        // What the node takes back itself, nobody has to keep for it.
+        // The node's promise no longer covers entries that it truncates itself.
         let keep = self.log.state().last;
         if self.promised.last.map(|id| id.index) > keep.map(|id| id.index) {
             self.promised.last = keep;

@@ -38,7 +38,7 @@ impl Oracle for Monotonicity {
         match seen {
             Observation::Started { node, state, .. } => {
                 let account = ledger.account(*node);
-                // Whoever restores the state may do so before the log is opened.
+                // A node may restore its state before it opens its log.
                 if account.is_some_and(Account::alive) {
                     self.forget(*node);
                 }

@@ -1,6 +1,6 @@
 //! Order: the one sequence of commands that the machines have agreed on.
 //!
-//! Owns [`Order`]. Who applies the k-th command first says what the k-th command is; whether the
+//! Owns [`Order`]. The first node to apply the k-th command defines what the k-th command is; whether the
 //! others agree is for the oracles to judge.
 //!
 //! In: commands and restored states, by position. Out: what is at a position, and where a command is.

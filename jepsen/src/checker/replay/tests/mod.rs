@@ -149,7 +149,7 @@ fn operation<S: StateMachine>(who: u64, (invoked, returned): (u64, u64), act: Ac
     Typed { process: who, number: who, node: None, invoked, returned, act }
 }
 
-/// Nobody knows what became of it.
+/// Makes the operation's outcome unknown.
 fn unknown<S: StateMachine>(mut operation: Typed<S>) -> Typed<S> {
     operation.returned = None;
     operation

@@ -169,7 +169,7 @@ fn a_crashed_write_may_happen_late_or_never() {
     let after = read(3, (30, 40), Get, Some(1));
     assert_proven(&[crashed.clone(), before.clone(), after.clone()], &[1]);
     assert_proven(&[crashed.clone(), before.clone()], &[]);
-    // The log does not know it, but somebody saw it.
+    // The write is not in the log, but a read saw it.
     let (log, all) = sentences(judge(&[crashed, before, after], &[]));
     assert!(
         log.ends_with("but no state that the log led to answers so; the answer was None"),

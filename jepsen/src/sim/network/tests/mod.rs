@@ -173,10 +173,10 @@ fn where_nobody_listens_a_request_is_refused_after_a_while() {
         let lab = Lab::new(Links { delay: ms(20, 30), ..Links::default() }).await;
         assert_eq!(reason(lab.call_to(&peer(9)).await), "not sent: nobody listens");
         assert!(ms(40, 60).contains(&world::now()), "{:?}", world::now());
-        // Killed, and nobody has told the network yet.
+        // The host is killed, but not yet unplugged from the network.
         world::kill(2);
         assert_eq!(reason(lab.call_to(&peer(2)).await), "not sent: nobody listens");
-        // Without the way back, nobody hears that it was refused.
+        // Without the way back, the caller does not hear of the refusal.
         lab.network.cut(2, 1);
         assert_eq!(reason(lab.call_to(&peer(2)).await), "lost: timed out");
         assert_eq!(lab.count(Mishap::Refused), 3);
