@@ -4,7 +4,7 @@
 //! cargo run -p sixbells-checker --example foreign
 //! ```
 //! Jepsen writes a `history.edn`: one map an event, with a process that *invokes* a function and
-//! then completes it with `:ok`, `:fail` (it certainly did not happen) or `:info` (nobody knows).
+//! then completes it with `:ok`, `:fail` (it certainly did not happen) or `:info` (the outcome is unknown).
 //! From there it is three steps:
 //! 1. read the text; what is no event is refused with its line, what is of no interest is counted;
 //! 2. pair the events into operations;

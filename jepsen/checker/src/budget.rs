@@ -72,8 +72,7 @@ impl Budget {
         Self { time, deadline, bytes_max, bytes: 0, steps: 0, steps_max, explanation }
     }
 
-    /// The same, but once a violation is found, at most this long goes into making its explanation
-    /// shorter; 5 s unless it is said. The verdict does not change.
+    /// Limits the time spent on shortening the explanation of a violation. The default is 5 s. The verdict does not change.
     pub fn explaining_for(self, explanation: Duration) -> Self {
         Self { explanation, ..self }
     }

@@ -7,7 +7,7 @@
 //! Invariants every slice of calls keeps, or the verdict is worth nothing:
 //! - calls that definitely did not happen are left out;
 //! - the calls of one process stand in the order in which it made them;
-//! - `returned` is `None` exactly if nobody knows whether the call happened: such a call is
+//! - `returned` is `None` exactly if the call's outcome is unknown: such a call is
 //!   concurrent with everything after it, for ever, and its output does not count;
 //! - times come from one clock that does not run backwards. Calls of different processes that touch
 //!   at one instant are concurrent: a clock that is too coarse must not invent an order. One process
@@ -17,7 +17,7 @@
 /// One call and its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call<I, O> {
-    /// Who called.
+    /// The process that made the call.
     pub process: u64,
     /// What was asked.
     pub input: I,
@@ -25,9 +25,9 @@ pub struct Call<I, O> {
     pub output: Option<O>,
     /// When it was called, on the history's clock.
     pub invoked: u64,
-    /// When it returned; `None` if nobody knows whether it happened.
+    /// When it returned; `None` if its outcome is unknown.
     pub returned: Option<u64>,
-    /// At which index of a replicated log it took effect or was read, if somebody says so. It is
+    /// The index of a replicated log at which it took effect or was read, if the history gives one. The index is
     /// verified, never trusted.
     pub log_index: Option<u64>,
 }

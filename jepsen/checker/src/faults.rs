@@ -6,7 +6,7 @@
 //! - ours: one event a step, whose `result` is `installed`, `healed`, `skipped` or `failed`;
 //! - Jepsen's pairs: `:start-partition` and `:stop-partition`, `:kill` and `:start`, `:pause` and
 //!   `:resume`, each written down twice, when it was asked for and when it was done;
-//! - anything else: a moment that is named, since nobody knows what ends it.
+//! - anything else: a named moment, since the checker cannot tell which event ends it.
 //!
 //! Invariants:
 //! - a band is never too short: it begins when its fault was asked for, and ends when its end was

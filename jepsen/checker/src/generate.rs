@@ -127,7 +127,7 @@ impl Shape {
         seed: 1,
     };
 
-    /// The same by five clients with five values, and compare-and-set.
+    /// As [`UNIQUE`](Self::UNIQUE), but with five clients, five values and compare-and-set.
     pub const FIVE: Self = Self { values: Some(5), mix: [40, 30, 30], clients: 5, ..Self::UNIQUE };
 
     /// The events of a history of this shape.

@@ -27,7 +27,7 @@ use crate::{Explanation, Verdict};
 /// What a check that could not be decided counts as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Undecided {
-    /// An error: somebody has to look. Unknown is never green.
+    /// An error, which the user has to look into. Unknown is never green.
     #[default]
     Error,
     /// A failure, like an invalid history.
@@ -170,7 +170,7 @@ fn suite(out: &mut String, report: &Report, cases: &[Case], count: &Count) {
         }
     }
     out.push_str("    </properties>\n");
-    // Nobody measured each check, but one alone took all the time there was.
+    // Checks are not timed one by one. A report's only check gets the time of the whole report.
     let time = match (report.took, cases) {
         (Some(took), [_]) => format!(" time=\"{:.3}\"", took.as_secs_f64()),
         _ => String::new(),

@@ -68,7 +68,7 @@ struct Shared<I, O> {
 #[repr(align(128))]
 struct Line<T>(T);
 
-/// The calls of one client. Usually, nobody else takes the lock before the test ends.
+/// The calls of one client. Usually, only that client takes the lock before the test ends.
 type Journal<I, O> = Line<Mutex<Vec<Entry<I, O>>>>;
 
 #[derive(Clone, Debug)]

@@ -108,7 +108,7 @@ pub struct Report {
     pub seed: Option<u64>,
     /// The command that repeats a run.
     pub replay: Option<String>,
-    /// How long running and judging took, where somebody measured it.
+    /// How long running and judging took, if the caller measured it.
     pub took: Option<Duration>,
 }
 
@@ -165,7 +165,7 @@ impl Report {
         self.words_in(Ink::Plain)
     }
 
-    /// The same, in colour where the ink has any.
+    /// As [`words`](Self::words), but in colour if the ink has any.
     pub fn words_in(&self, ink: Ink) -> String {
         let mut out = String::new();
         let mut line = |text: String| out += &(text + "\n");

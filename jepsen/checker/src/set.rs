@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //! - *lost*: acknowledged, and missing from a read that began later;
-//! - *unexpected*: read by anybody, though nobody tried to add it, or its add failed;
-//! - *recovered*: an add that nobody knew about, found in a final read. It may also be absent;
+//! - *unexpected*: returned by any read, though no client tried to add it, or its add failed;
+//! - *recovered*: an add whose outcome was unknown, found in a final read. It may also be absent;
 //! - if no read has or had to have an acknowledged element, the verdict is unknown: losses could not have been seen;
 //! - with neither an acknowledged add nor a read there is nothing to judge: unknown, not valid.
 //!
@@ -32,7 +32,7 @@ pub struct SetReport {
     pub attempted: usize,
     /// Adds acknowledged.
     pub acknowledged: usize,
-    /// Adds that nobody knows about.
+    /// Adds whose outcome is unknown.
     pub unknown: usize,
     /// Final reads that succeeded.
     pub final_reads: usize,

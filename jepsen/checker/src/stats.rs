@@ -30,7 +30,7 @@ pub struct FunctionStats {
     pub ok: usize,
     /// How many definitely did not.
     pub fail: usize,
-    /// How many nobody knows about.
+    /// How many have an unknown outcome.
     pub info: usize,
     /// How long the successful ones took.
     pub latency: Option<Latency>,

@@ -2,7 +2,7 @@
 //!
 //! In go words and what they mean, out come the same words, with the codes of ECMA-48 around them if
 //! [`Ink::Colour`] was chosen. [`Ink::of_stdout`] chooses it if standard output is a terminal that
-//! knows colours and nobody said `NO_COLOR` (<https://no-color.org>).
+//! knows colours and the user has not set `NO_COLOR` (<https://no-color.org>).
 //!
 //! Invariants:
 //! - without colour a text is what it was, byte by byte: programs read it;
@@ -31,7 +31,7 @@ pub enum Tone {
     Good,
     /// Something is.
     Bad,
-    /// Nobody knows.
+    /// It is unknown whether something is wrong.
     Doubtful,
     /// A heading.
     Strong,

@@ -48,7 +48,7 @@ impl Node {
     fn send(&self, dest: &Json, body: &Json) {
         let message = json!({ "src": self.name, "dest": dest, "body": body });
         let mut out = stdout().lock();
-        // Nobody hears it if the output is closed.
+        // If the output is closed, the tester is no longer listening.
         let _unheard = writeln!(out, "{message}").and_then(|()| out.flush());
     }
 
@@ -154,7 +154,7 @@ impl Node {
             }
             "txn" => {
                 let mut operations = body["txn"].clone();
-                // Who works on an old copy loses what was written since.
+                // A transaction that works on an old copy loses what was written since.
                 self.requests += 1;
                 let old = self.objects.clone();
                 let forgets = self.has_bug && self.requests.is_multiple_of(5);

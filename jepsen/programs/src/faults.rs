@@ -92,7 +92,7 @@ impl Faults {
             Fault::Pause => Step::Pause(node),
             Fault::Delay => Step::Delay,
             Fault::Partition => {
-                // Nobody knows who leads here.
+                // The tester does not know which node leads.
                 let shapes = Shape::ALL.into_iter().filter(|shape| *shape != Shape::Primaries);
                 let shapes: Vec<Shape> = shapes.collect();
                 let shape = *shapes.choose(&mut self.rng)?;

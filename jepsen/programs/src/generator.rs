@@ -6,7 +6,7 @@
 //! Registers: the workers are divided into groups. A group works on one key until each of its
 //! workers has done its share of the operations, then goes to its next key. Keys are short lived,
 //! because the cost of checking grows steeply with the operations of a key, and with those of its
-//! operations that nobody knows about. Sets: each worker adds elements that nobody else adds.
+//! operations whose outcome is unknown. Sets: each worker adds elements that no other worker adds.
 //!
 //! Invariants:
 //! - a worker's sequence of keys, functions and written values depends on seed and worker number
@@ -144,7 +144,7 @@ impl RegisterWorker {
     }
 }
 
-/// Adds unique elements to one set; everybody reads it in the end.
+/// Adds unique elements to one set; every worker reads it in the end.
 #[derive(Clone, Copy, Debug)]
 pub struct SetWorkload {
     /// The run's seed.

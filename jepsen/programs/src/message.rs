@@ -58,7 +58,7 @@ impl Message {
         self.body.get("in_reply_to").and_then(Json::as_i64)
     }
 
-    /// The answer to it. Nobody waits for one if it has no `msg_id`.
+    /// The reply to this message. Without a `msg_id`, the sender waits for no reply.
     pub(crate) fn reply(&self, mut body: Body) -> Self {
         if let Some(id) = self.body.get("msg_id") {
             body.insert("in_reply_to".to_owned(), id.clone());

@@ -3,7 +3,7 @@
 //! Owns [`Node`]: its process, and the lines that go in and out. In: lines, and what is done to it. Out: lines, and how it ended.
 //!
 //! Invariants
-//! - Nobody waits for a program: what it does not read yet is kept for it, and what it says is read when it is there.
+//! - The tester never blocks on a program: input that it does not read yet is kept for it, and its output is read when it is there.
 //! - Its standard error goes to a file, so that it never blocks there.
 //! - A node and all that it started end with it, and at the latest when this is dropped.
 //!
@@ -138,7 +138,7 @@ impl Node {
     pub(crate) fn read(&mut self, lines: &mut Vec<String>) -> bool {
         let Some(running) = &mut self.running else { return false };
         let mut piece = vec![0; PIECE];
-        // Who never stops to talk must not keep others from being heard.
+        // A node that never stops writing must not keep the tester from reading the others.
         for _ in 0..PIECES_MAX {
             match running.stdout.read(&mut piece) {
                 Ok(0) => return false,
@@ -217,7 +217,7 @@ impl Node {
         let Some(running) = &self.running else { return };
         let group = i32::try_from(running.child.id()).ok().and_then(Pid::from_raw);
         if let Some(group) = group {
-            // Who is gone already needs no signal.
+            // A process group that is gone already needs no signal.
             let _gone = kill_process_group(group, signal);
         }
     }

@@ -107,7 +107,7 @@ impl Options {
         self.clients_of(usize::from(self.node_count))
     }
 
-    /// The same for so many nodes.
+    /// How many clients there are for this many nodes.
     pub(crate) fn clients_of(&self, nodes: usize) -> Result<usize, BadArguments> {
         let Some(text) = &self.concurrency else {
             return Ok(nodes * self.workload().clients_per_node());

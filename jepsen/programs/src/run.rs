@@ -64,7 +64,7 @@ const BUSY_MAX: Duration = Duration::from_secs(60);
 enum End {
     /// A program did what none may do.
     Broken(String),
-    /// Nobody can tell.
+    /// The test can have no verdict: a program did not keep to the rules of simulated time.
     Unclear(String),
     Interrupted,
 }
@@ -347,7 +347,7 @@ impl Test<'_> {
             } else if let Some(place) = self.places.get(&message.dest) {
                 self.lines += 1;
                 let node = &mut self.nodes[*place];
-                // Who has not begun yet hears nothing but what it asked for.
+                // A node that is not ready yet gets only `init` and replies.
                 if node.is_ready || message.kind() == "init" || message.in_reply_to().is_some() {
                     node.write(&message.line(self.lines));
                 }

@@ -4,7 +4,8 @@
 //!
 //! Invariants
 //! - `lin-kv` answers from the newest state.
-//! - `seq-kv` may answer what changes nothing from an older state, but nobody goes back. A change sees the newest one.
+//! - `seq-kv` may answer a request that changes nothing from an older state, but never from one older than its sender has seen.
+//!   A change sees the newest state.
 //! - `lww-kv` has two replicas that hear of each other later. The newest write wins.
 //! - `lin-tso` counts from 0.
 //!

@@ -130,7 +130,7 @@ impl RunFolder {
     }
 }
 
-/// Makes a folder that nobody else made; returns it relative to the root, and in full.
+/// Makes a folder that no other run made; returns it relative to the root, and in full.
 fn make_unique(root: &Path, name: &str, time: &str) -> io::Result<(PathBuf, PathBuf)> {
     for attempt in 1..=SAME_TIME_MAX {
         let folder = if attempt == 1 { time.to_owned() } else { format!("{time}-{attempt}") };
@@ -146,7 +146,7 @@ fn make_unique(root: &Path, name: &str, time: &str) -> io::Result<(PathBuf, Path
     Err(io::Error::new(io::ErrorKind::AlreadyExists, reason))
 }
 
-/// Replaces the link by renaming a new one over it, so that nobody ever finds it missing.
+/// Replaces the link by renaming a new one over it, so that a reader never finds it missing.
 fn point_latest(root: &Path, relative: &Path) -> io::Result<()> {
     let unique = relative.to_string_lossy().replace('/', "_");
     let fresh = root.join(format!(".latest-{unique}"));

@@ -1,6 +1,6 @@
 //! The time of a test, in nanoseconds since it began.
 //!
-//! Owns [`Time`]: that of the machine, or one that moves on only when nobody has anything to do.
+//! Owns [`Time`]: that of the machine, or a simulated one that moves on only when all programs are idle.
 
 use std::time::{Duration, Instant};
 

@@ -47,7 +47,7 @@ struct Found {
     question: Option<String>,
 }
 
-/// For the verdict alone: a short explanation may take longer than it, and nobody waits for one here.
+/// A budget for the verdict alone. Shortening an explanation may take longer than the verdict, so the benchmark skips it.
 fn budget() -> Budget {
     Budget::new(Duration::from_secs(60), 1 << 30).explaining_for(Duration::ZERO)
 }

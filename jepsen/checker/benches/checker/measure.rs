@@ -47,7 +47,7 @@ pub(crate) fn measure(mut judge: impl FnMut() -> Verdict) -> Measured {
     measure_with(|| (judge(), ()))
 }
 
-/// The same, where a judge hands back what else it made: what that takes to be dropped does not count.
+/// As [`measure`], but the judge also returns what else it made. The time to drop that does not count.
 pub(crate) fn measure_with<T>(mut judge: impl FnMut() -> (Verdict, T)) -> Measured {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();

@@ -22,7 +22,7 @@ use crate::measure::{Word, shown};
 const CAP: Duration = Duration::from_secs(20);
 /// How much address space it may have. A gigabyte of it is stack: stateright recurses per call.
 const KIBIBYTES: u32 = 5 << 20;
-/// How long it may compute, whoever waits for it: longer than [`CAP`] on two cores.
+/// A peer's limit of processor time, which holds even if the benchmark no longer waits for it. Longer than [`CAP`] on two cores.
 const SECONDS: u32 = 60;
 
 /// Those that are compared, in the order of the columns.

@@ -20,7 +20,7 @@ pub(crate) struct Row {
 pub(crate) enum Kind {
     /// Registers, from calls that were read.
     Calls(Shape),
-    /// The same, on a clock of 1 ms.
+    /// Registers, from calls that were read, on a clock of 1 ms.
     Coarse(Shape),
     /// Registers, from EDN in memory.
     Text(Shape),

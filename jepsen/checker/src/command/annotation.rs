@@ -1,4 +1,4 @@
-//! Annotations: what a GitHub workflow shows beside the file, without anybody's action.
+//! Annotations: messages that a GitHub workflow shows beside the file, without a separate action in the workflow.
 //!
 //! In goes what is to be said of a history, out comes a workflow command, one line.
 

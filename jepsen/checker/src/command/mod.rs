@@ -51,7 +51,7 @@ pub fn run<C: Parser>(command: impl FnOnce(&C) -> anyhow::Result<Exit>) -> ExitC
     let cli = match C::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // This fails only if the pipe is closed. Then nobody can read an error.
+            // This fails only if the pipe is closed. Then an error could not reach the user either.
             let _unheard = error.print();
             // `--help` is not an error.
             let exit = if error.use_stderr() { Exit::BadArguments } else { Exit::Valid };

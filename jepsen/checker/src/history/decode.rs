@@ -5,8 +5,7 @@
 //!
 //! Invariants:
 //! - whatever the bytes hold, they unpack to no more than [`UNPACKED_BYTES_MAX`];
-//! - what is no character in UTF-16 becomes a byte that is none in UTF-8, so that whoever reads the text finds it,
-//!   and names its line.
+//! - invalid UTF-16 becomes a byte that is invalid in UTF-8, so that the reader of the text finds it and names its line.
 
 use std::borrow::Cow;
 use std::io::Read;

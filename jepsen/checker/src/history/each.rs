@@ -1,12 +1,12 @@
 //! Reads a history operation by operation, as they end.
 //!
-//! Owns [`each`]. In: a file or its bytes, and who takes operations. Out: what he made of them, and what was left out. Memory holds what is
-//! in flight, not what happened: a history of a million transactions has more values than fit into it.
+//! Owns [`each`]. In: a file or its bytes, and a closure that takes operations. Out: what the closure made of them, and what was left out.
+//! Memory holds what is in flight, not what happened: a history of a million transactions has more values than fit into it.
 //!
 //! Invariants
 //! - What is taken is the operations of [`Operations`], each once.
-//! - Whatever is amiss or rare (an array of events, a packed file, a fault) is read again as a whole, which has the words for it. So whoever
-//!   takes begins anew then.
+//! - Input that is faulty or rare (an array of events, a packed file) is read again by the reader of whole files, which words the errors.
+//!   The closure then starts over, with a fresh state from `begin`.
 
 use std::fs::File;
 use std::io::Read;

@@ -22,7 +22,7 @@ const EVENT_BYTES_MAX: usize = 128;
 
 const _: () = assert!(size_of::<Event>() <= EVENT_BYTES_MAX);
 
-/// Who acts.
+/// The process that an event belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Process {
     /// A logical client thread: it has at most one operation in flight.
@@ -83,7 +83,7 @@ pub struct Event {
     pub index: u64,
     /// Nanoseconds since the test began, from a monotonic clock. Foreign histories may lack it.
     pub time: Option<u64>,
-    /// Who acts.
+    /// The process that acts.
     pub process: Process,
     /// What the event says about its operation.
     pub event_type: EventType,
@@ -115,7 +115,7 @@ impl Event {
         self.details.as_ref()?.request.as_deref()
     }
 
-    /// Why it failed, or why nobody knows.
+    /// Why the operation failed, or why its outcome is unknown.
     pub fn error(&self) -> Option<&str> {
         self.details.as_ref()?.error.as_deref()
     }
@@ -128,7 +128,7 @@ pub struct Details {
     pub node: Option<SmolStr>,
     /// The id under which the node logged the request, where known.
     pub request: Option<SmolStr>,
-    /// Why it failed, or why nobody knows.
+    /// Why the operation failed, or why its outcome is unknown.
     pub error: Option<SmolStr>,
 }
 

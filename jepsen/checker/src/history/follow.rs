@@ -83,7 +83,7 @@ impl Follower {
         }
     }
 
-    /// The same for events whose time is in this field.
+    /// Sets the field that holds the time of each event.
     pub fn with_times_in(self, time_field: TimeField) -> Self {
         Self { time_field, ..self }
     }
@@ -225,7 +225,7 @@ impl Follower {
 pub struct News {
     /// The events that were completed.
     pub events: Vec<Event>,
-    /// The file is shorter than it was, so somebody writes a new history: these events are its
+    /// The file is shorter than it was, so its writer has begun a new history: these events are its
     /// first, and all before them are void.
     pub restarted: bool,
     /// There is more to read already.
@@ -252,7 +252,7 @@ impl Tail {
         Self { path: path.to_owned(), format, follower, offset: 0 }
     }
 
-    /// The same for events whose time is in this field.
+    /// Sets the field that holds the time of each event.
     pub fn with_times_in(self, time_field: TimeField) -> Self {
         Self { follower: self.follower.with_times_in(time_field), ..self }
     }

@@ -24,7 +24,7 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// The event for somebody who knows nothing of the others; `None` if its process has a name.
+    /// The event, for a caller that reads it without the rest of the history; `None` if its process has a name.
     pub(super) fn alone(self, position: u64, skipped: &mut Skipped) -> Option<Event> {
         let Self { who, event, index, key, early, others } = self;
         skipped.unknown_keys += others.len() as u64;

@@ -1,8 +1,8 @@
 //! Histories: what clients asked, what they were answered, and when.
 //!
 //! A history is a list of [`Event`]s in the order in which they happened. A process *invokes* an operation. Later it
-//! *completes* the operation with `ok`, `fail` (it definitely did not happen) or `info` (nobody knows). [`pairing`]
-//! turns events into [`Operation`]s for the checkers.
+//! *completes* the operation with `ok`, `fail` (it definitely did not happen) or `info` (the outcome is unknown).
+//! [`pairing`] turns events into [`Operation`]s for the checkers.
 //!
 //! - [`recorder`] records a history while a test runs.
 //! - [`file`](mod@file) reads a history in any format. An error names file, line and reason. Large files are read in

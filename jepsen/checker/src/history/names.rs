@@ -16,13 +16,13 @@ use smol_str::SmolStr;
 
 use super::Process;
 
-/// The numbers that names get. Whoever has one of them as a number in a file is numbered like a name.
+/// The numbers that names get. A process whose number in the file lies in this range is renumbered like a name.
 const NUMBERS: Range<u64> = 1 << 52..1 << 53;
 
 /// What stands in front of a process in every message.
 const PROCESS: &str = "process ";
 
-/// Who acts, as a file says it.
+/// The process of an event, as a file gives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Who {
     Known(Process),

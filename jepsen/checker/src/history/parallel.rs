@@ -1,8 +1,8 @@
 //! Reads a large text in pieces, on all cores.
 //!
-//! In go bytes from wherever they come, a parser and somebody who takes [`Batch`]es; the batches
+//! In go bytes from any source, a parser and a closure that takes [`Batch`]es (the taker); the batches
 //! arrive in the order of the text, with absolute lines and positions. The text is cut while it
-//! is read, where [`Cuts`] says: nobody holds all of it.
+//! is read, where [`Cuts`] says: the reader never holds all of it.
 //!
 //! Why a cut cannot change what is read: a piece counts only if its parser reached its end cleanly,
 //! outside of forms, strings and comments. The first piece begins where the text does; if all pieces
@@ -94,7 +94,7 @@ pub(super) fn read(
     })
 }
 
-/// The part of a text that nobody has read yet.
+/// The part of a text that no thread has read yet.
 struct Rest<R> {
     text: R,
     /// The number of the next piece.
@@ -179,7 +179,7 @@ impl<R: Read + Send> Work<'_, R> {
             batch.bytes = bytes.len();
             let parsed = str::from_utf8(&bytes)
                 .is_ok_and(|text| (self.parser)(text, piece, &mut batch).is_ok());
-            // Nobody listens any more once another piece has failed.
+            // The receiver is dropped once another piece has failed.
             if sender.send((number, parsed.then_some(batch))).is_err() {
                 break;
             }

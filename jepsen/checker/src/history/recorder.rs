@@ -36,7 +36,7 @@ pub enum Completion {
     Ok(Value),
     /// It definitely did not happen, for this reason.
     Fail(String),
-    /// It may have happened; this is why nobody knows.
+    /// It may have happened. The text says why the outcome is unknown.
     Info(String),
 }
 

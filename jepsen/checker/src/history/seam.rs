@@ -12,7 +12,7 @@
 //! - however a text was cut, the events are the same, and so is the first fault;
 //! - either all operations name a key in a field of its own, or none does: otherwise it is unknown which object
 //!   the others are about;
-//! - whoever has a name and invokes something is a client. Who only speaks, as Jepsen's setup does, is left out
+//! - a named process that invokes an operation is a client. One that only logs `info` events, as Jepsen's setup does, is left out
 //!   and counted. These are never operations that happened, so no verdict becomes better without them;
 //! - the earliest time is that of the first piece with times. Where a later piece has an earlier one, joining fails, and
 //!   the text must be joined as one piece.
@@ -72,7 +72,7 @@ impl Seam {
         Ok(())
     }
 
-    /// Gives processes with names their numbers, and tells where somebody spoke who is no client.
+    /// Gives named processes their numbers. Returns the positions of the `info` events of those that have invoked nothing so far.
     fn join_names(&mut self, batch: &mut Batch) -> Vec<usize> {
         let mut speakers = Vec::new();
         if batch.names.is_empty() {

@@ -128,7 +128,7 @@ impl<'a> Sorting<'a> {
         [self.over, self.after].map(|at| self.by_f.get(at).copied())
     }
 
-    /// Where none can come next, each block that is left has another one before it: whoever goes back comes round.
+    /// Finds a cycle when no block can come next. Each block that is left then has another one before it, so a walk backwards comes round.
     fn cycle(&mut self) -> Vec<Step> {
         let [least, second] = self.least();
         let mut held_by: Vec<Option<u32>> = vec![None; self.placed.len()];

@@ -106,7 +106,7 @@ fn renamed(decision: Decision, places: &[u32]) -> Decision {
 struct Instants<'a> {
     spans: Vec<Span>,
     before: &'a BTreeMap<u32, u32>,
-    /// The same the other way round.
+    /// The inverse of `before`: by call, the next call of its process, where time does not order the two.
     after: BTreeMap<u32, u32>,
     /// By the rank at which calls begin there.
     passages: Map<u64, Vec<Passage>>,

@@ -1,6 +1,6 @@
 //! Every algorithm against a judge that walks over all permutations, and against each other.
 //!
-//! A checker is the one part of a test kit that nobody checks. `SIXBELLS_SEED=7 cargo test -p
+//! No other part of a test kit checks the checker. `SIXBELLS_SEED=7 cargo test -p
 //! sixbells-checker differential` replays one seed.
 //! `SIXBELLS_LONG=1` judges many more histories.
 
@@ -128,7 +128,7 @@ fn budget() -> Budget {
 
 type Step = fn(&u64, &(u64, u64), Option<&u64>) -> Option<u64>;
 
-/// The same register as a model of which nothing is known. What a call that happened observed is its
+/// The register as a model whose structure the checker does not know. What a call that happened observed is its
 /// answer, which can be forgotten.
 fn opaque() -> Spec<u64, (u64, u64), u64, Step> {
     fn step(state: &u64, &(expects, writes): &(u64, u64), saw: Option<&u64>) -> Option<u64> {
@@ -206,7 +206,7 @@ fn is_unique(touches: &[Touch]) -> bool {
     there.windows(2).all(|pair| pair[0] != pair[1])
 }
 
-/// The same calls as those of a model.
+/// Turns touches into calls of the [`opaque`] model.
 fn history_of(touches: &[Touch]) -> Vec<Call<(u64, u64), u64>> {
     let call = |(process, touch): (u64, &Touch)| {
         let Touch { observes, writes, invoked, returned } = *touch;

@@ -3,15 +3,15 @@
 //! In goes the small contradiction that was found, and the object's whole history; out comes a sentence such as "process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 2's
 //! write of 18 had finished 12 ms before that read began", and the operations concerned by time.
 //!
-//! The sentence is picked from the contradictions that people meet: a value that nobody wrote, one
+//! The sentence is picked from the contradictions that people meet: a value that no call wrote, one
 //! that was read before it was written, one that was overwritten, one that was consumed twice, one
 //! that came back. What fits none of them is listed without an argument.
 //!
 //! Invariants:
 //! - each sentence is by itself a proof: the operations it names cannot be ordered, whatever the
 //!   others did;
-//! - writers are looked for in the whole object, not in the contradiction, so "nobody wrote" is true
-//!   of the history.
+//! - writers are looked for in the whole object, not in the contradiction, so the claim that a value was never written
+//!   is true of the history.
 
 use std::fmt;
 
@@ -65,7 +65,7 @@ pub(super) struct Story<'a> {
     pub(super) members: &'a [u32],
     /// Those that contradict each other, by their position among the members.
     pub(super) core: &'a [u32],
-    /// Why they do, if whoever found them said so.
+    /// Why they do, if the algorithm that found them gave a reason.
     pub(super) argument: &'a [Piece],
 }
 
@@ -95,7 +95,7 @@ struct Argument {
 
 /// How a value came to be there for the last time.
 enum LastWritten {
-    /// Nobody wrote it: the object began with it.
+    /// No call wrote it: the object began with it.
     Initially,
     /// The last of its writers to return, and when.
     By(Member, u64),
@@ -162,7 +162,7 @@ impl Story<'_> {
         }
     }
 
-    /// A value that nobody wrote, or only later.
+    /// The argument that the observed value was never written, or only later.
     fn unwritten(&self, observer: Member) -> Option<Argument> {
         let value = self.effect(observer).observes?;
         if value == self.record.initial_value() {
@@ -410,7 +410,7 @@ impl Story<'_> {
         format!("process {process} {verb} ({node}{interval}{index})")
     }
 
-    /// The same, with what was broken at the time.
+    /// As [`subject`](Self::subject), but with the faults that were in force during the call.
     fn listed(&self, entry: Member) -> String {
         let Facts { invoked, returned, .. } = entry.call;
         let end = returned.unwrap_or(u64::MAX);

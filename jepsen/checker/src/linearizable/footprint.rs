@@ -1,8 +1,7 @@
 //! How much memory a container takes, for the budget.
 //!
-//! A container that is full moves into one twice as large, and for that moment holds both. Whoever
-//! charges only what is there has overdrawn before it knows: so what the next growth will take is
-//! counted as soon as it is near.
+//! A container that is full moves into one twice as large, and for that moment holds both. A search that charged only
+//! the present size would overdraw the budget before it noticed. So the next growth is counted as soon as it is near.
 
 /// What an allocation costs besides what it holds.
 pub(crate) const ALLOCATION_BYTES: usize = 16;

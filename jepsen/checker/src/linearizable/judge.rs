@@ -54,7 +54,7 @@ enum Decided {
     Violation(Violation),
 }
 
-/// Calls that contradict each other, and why if whoever found them said so.
+/// Calls that contradict each other, and the reason if the algorithm that found them gave one.
 struct Violation {
     core: Vec<u32>,
     argument: Vec<Piece>,

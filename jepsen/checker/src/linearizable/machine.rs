@@ -27,7 +27,7 @@ pub(super) trait States {
     /// How much memory they take.
     fn bytes(&self) -> usize;
 
-    /// Forgets them: nobody asks any more.
+    /// Forgets the states. The search asks for no more steps after this.
     fn end(&mut self);
 }
 
@@ -109,7 +109,7 @@ impl<'a> Machine<'a> {
         self.deeds[class as usize]
     }
 
-    /// Gives back what it took from the budget: nobody asks it any more.
+    /// Gives back what the machine took from the budget. The search asks for no more steps after this.
     pub(super) fn end(&mut self, budget: &mut Budget) {
         if let Some(model) = &mut self.model {
             budget.give(std::mem::take(&mut model.charged));

@@ -12,8 +12,8 @@
 //! | [`Method::Frontier`] | registers whose values repeat; refuting any model | `O(n)` times a factor exponential in `p` at worst |
 //! | [`Method::Search`] | finding an order for any model | exponential at worst |
 //!
-//! Before that, failed calls and crashed reads are dropped (they did nothing to anybody), objects are
-//! set apart (linearizability is local), and crashed writes of values that nobody observes are
+//! Before that, failed calls and crashed reads are dropped (they changed no state), objects are
+//! set apart (linearizability is local), and crashed writes of values that no call observes are
 //! dropped. The smallest objects come first, under one budget.
 //!
 //! Invariants:

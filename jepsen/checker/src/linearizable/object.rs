@@ -5,7 +5,7 @@
 //! - one call precedes another exactly if it returned *before* the other was invoked: where a clock
 //!   was too coarse to tell, its times are replaced by ranks that can.
 
-/// The end of a call that nobody knows about: it is concurrent with everything after its start.
+/// The end of a call whose outcome is unknown: it is concurrent with everything after its start.
 pub const NEVER: u64 = u64::MAX;
 
 /// The calls of one object.
@@ -24,7 +24,7 @@ pub struct ObjectCall<'a, I, O> {
     pub output: Option<&'a O>,
     /// When it began.
     pub invoked: u64,
-    /// When it ended; [`NEVER`] if nobody knows whether it happened.
+    /// When it ended; [`NEVER`] if its outcome is unknown.
     pub returned: u64,
 }
 
@@ -49,7 +49,7 @@ impl<I, O> ObjectCall<'_, I, O> {
 }
 
 impl<'a, I, O> Object<'a, I, O> {
-    /// The same calls, each with another view of its input.
+    /// Returns these calls with `view` applied to each input.
     pub fn map<J>(&self, view: impl Fn(&'a I) -> &'a J) -> Object<'a, J, O> {
         let calls = self.calls.iter().map(|call| ObjectCall {
             input: view(call.input),

@@ -1,5 +1,5 @@
 //! Contradictions that need no search, of registers whose values repeat: a value that was overwritten for
-//! good, and one that was observed before anybody wrote it.
+//! good, and one that was observed before any call wrote it.
 //!
 //! If every writer of `v` had returned when `c` began, and `c` left or saw another value and had returned
 //! when `r` began, then `r` cannot observe `v`: it stands behind `c`, and `c` behind every writer of `v`. Most

@@ -48,7 +48,7 @@ pub(super) fn run(
             break Err(Exhausted::Room);
         }
         let others = wide.as_ref().map_or(u64::MAX, Frontier::spent);
-        // Whoever took the fewest steps goes on, for a few times as long as the others did so far.
+        // The search that has taken fewer steps goes next. Its turn is a few times as long as all its turns so far.
         let turn = others.min(spent).saturating_mul(GROWTH).saturating_add(first);
         let mut tried = match &mut wide {
             Some(frontier) if others < spent => frontier.attempt(turn, budget),

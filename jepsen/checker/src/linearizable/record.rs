@@ -15,7 +15,7 @@ use crate::call::Call;
 use crate::datum::Datum;
 use crate::model::{Effect, Model, Words};
 
-/// Who made a call, and when.
+/// The process that made a call, and the call's times.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts {
     pub(super) process: u64,
@@ -49,7 +49,7 @@ impl Placed {
 
 /// A history and its model. Calls by their position in the history, objects by their number.
 pub(super) trait Record {
-    /// Who made the call, and when.
+    /// The process that made the call, and the call's times.
     fn facts(&self, call: u32) -> Facts;
 
     /// Whether the call changes nothing.
@@ -83,7 +83,7 @@ pub(super) trait Record {
     /// A value in words.
     fn value_words(&self, value: Datum) -> String;
 
-    /// How to say that nobody brought a value about.
+    /// The words that say that no call produced this value.
     fn unwritten_words(&self, value: Datum) -> String;
 
     /// A call in words.

@@ -2,7 +2,7 @@
 //!
 //! 1. [`zones`] where written values are unique;
 //! 2. what is [`obvious`] where they repeat;
-//! 3. the [`race`] of two searches, after crashed writes of values that nobody observes are
+//! 3. the [`race`] of two searches, after crashed writes of values that no call observes are
 //!    dropped: an order with one remains an order without it.
 //!
 //! Every order that is found is replayed.

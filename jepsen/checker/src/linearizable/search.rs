@@ -332,7 +332,7 @@ impl<'a, 'm> Search<'a, 'm> {
         budget.give(self.charged);
         self.charged = visited + self.remembered;
         budget.take(self.charged)?;
-        // The other half is for whoever races against this search.
+        // The other half is for the frontier, which races against this search.
         match self.charged > budget.bytes_max() / 2 {
             true => Err(Exhausted::Memory(budget.bytes_max())),
             false => Ok(()),

@@ -50,7 +50,7 @@ pub(super) fn core(touches: &[Touch], initial: u64, core: Vec<u32>) -> Vec<u32> 
         let mut part: Vec<Touch> = rest.iter().map(|call| touches[*call as usize]).collect();
         let there: BTreeSet<u64> = part.iter().map(|touch| touch.writes).collect();
         for touch in &mut part {
-            // Somebody who is not among these wrote what it saw. That is no contradiction.
+            // A call outside this part wrote the value that this one saw. That is no contradiction.
             if written.contains(&touch.observes) && !there.contains(&touch.observes) {
                 touch.observes = NOTHING;
             }

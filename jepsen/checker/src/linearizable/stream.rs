@@ -51,7 +51,7 @@ type CallOf<M> = Call<<M as Model>::Input, <M as Model>::Output>;
 struct Followed<M: Model> {
     /// Calls to come, by no order.
     waiting: Vec<CallOf<M>>,
-    /// Calls that nobody knows about, then those in flight behind the last walk.
+    /// Crashed calls, then those in flight behind the last walk.
     left: Vec<CallOf<M>>,
     /// By configuration: its state.
     states: Vec<M::State>,
@@ -84,12 +84,12 @@ impl<M: Model> Stream<M> {
         Self { model, keys, objects, batch: BATCH, exact: true, judged: 0, returned }
     }
 
-    /// The same, but an object is judged as soon as so many of its calls wait: sooner, at a higher price.
+    /// Judges an object as soon as this many of its calls wait. Smaller batches give a verdict sooner, but cost more.
     pub fn in_batches_of(self, calls: usize) -> Self {
         Self { batch: calls.max(1), ..self }
     }
 
-    /// The same from now on.
+    /// As [`in_batches_of`](Self::in_batches_of), but for a stream that is already in use.
     pub(crate) fn judge_in_batches_of(&mut self, calls: usize) {
         self.batch = calls.max(1);
     }

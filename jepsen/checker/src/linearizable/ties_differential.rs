@@ -153,7 +153,7 @@ fn alone(calls: &Calls, replay: &str) -> [(&'static str, Option<bool>); 2] {
 
 type Step = fn(&Datum, &RegisterInput, Option<&Datum>) -> Option<Datum>;
 
-/// The same registers as a model of which nothing is known.
+/// The registers as a model whose structure the checker does not know.
 fn opaque() -> Keyed<Spec<Datum, RegisterInput, Datum, Step>> {
     let step: Step = |state, input, saw| Register::with_cas().step(state, input, saw);
     let reads = |input: &RegisterInput| matches!(input, RegisterInput::Read);
@@ -238,7 +238,7 @@ fn a_process_that_goes_by_another_object_in_no_time_keeps_its_order() {
     assert!(!verdict(&calls));
 }
 
-/// A call that nobody knows about ends nothing: what its process did before still comes first.
+/// A crashed call does not end the order of its process: what the process did before still comes first.
 #[test]
 fn a_process_that_goes_on_after_a_crash_keeps_its_order() {
     let calls = [write(1, 1, 7, 0, Some(5)), write(1, 1, 8, 5, None), read(1, 1, None, 5, 9)];
@@ -246,7 +246,7 @@ fn a_process_that_goes_on_after_a_crash_keeps_its_order() {
 }
 
 /// Process 1's second write may not be put into the past with the first of process 2: its own read has
-/// not been yet. That read needs two writes in a row, of which nobody sees the first.
+/// not been yet. That read needs two writes in a row, of which no read sees the first.
 #[test]
 fn two_writes_in_a_row_of_one_instant_are_seen_in_their_order() {
     let (first, second) = (write(2, 1, 1, 3, Some(3)), write(2, 1, 4, 3, Some(3)));
@@ -286,7 +286,7 @@ fn two_reads_of_one_process_see_a_value_that_is_there_for_a_moment() {
     assert!(judged(&calls) && says.iter().all(|(_, says)| *says == Some(true)), "{says:?}");
 }
 
-/// Nobody else wrote 7, but one of the two searches lets a crashed call come before its process made
+/// No other process wrote 7, but one of the two searches lets a crashed call come before its process made
 /// it; the other one is kept busy by writes in any order.
 #[test]
 fn a_read_of_what_its_own_process_wrote_later_is_not_believed() {

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - times are those of the history plus one, so that zero is before everything;
 //! - a touch that neither observes nor writes does not exist, nor does a crashed one that only
-//!   observes: nobody can tell whether it happened.
+//!   observes: no other call shows whether it happened.
 
 use crate::datum::Datum;
 use crate::model::Effect;
@@ -23,7 +23,7 @@ pub(super) struct Touch {
     pub(super) writes: u64,
     /// When it began.
     pub(super) invoked: u64,
-    /// When it ended; [`NEVER`](super::NEVER) if nobody knows whether it happened.
+    /// When it ended; [`NEVER`](super::NEVER) if its outcome is unknown.
     pub(super) returned: u64,
 }
 

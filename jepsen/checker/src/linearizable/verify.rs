@@ -1,4 +1,4 @@
-//! Replays an order: whoever found it, it is believed only if it holds.
+//! Replays an order. The checker believes an order only if it holds, whichever algorithm found it.
 //!
 //! An order holds if it has every call that happened once, no call stands behind one that it returned
 //! before, and every answer is what the model gives. One pass, `O(n)`.

@@ -1,7 +1,7 @@
 //! Zones: registers whose written values are unique, in near-linear time.
 //!
 //! Gibbons and Korach, "Testing Shared Memories", SIAM J. Comput. 26(4), 1997, section 4.1, decide
-//! this for reads and writes. Here with compare-and-sets and with calls that nobody knows about:
+//! this for reads and writes. Here with compare-and-sets and with crashed calls, whose outcome is unknown:
 //!
 //! 1. A value that is read, written by a call that happened, or consumed by a compare-and-set that
 //!    is itself needed, is *required*: its one writer did happen. Crashed writers of all other
@@ -34,7 +34,7 @@ use super::touch::{NOTHING, Touch};
 /// What zones find. Calls by their position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Zones {
-    /// This order explains all, and leaves out crashed calls that nobody observed.
+    /// This order explains all, and leaves out crashed calls whose value no call observed.
     Order(Vec<u32>),
     /// These calls contradict each other, given who wrote the values.
     Contradiction(Vec<u32>),
@@ -278,8 +278,8 @@ fn conflict(blocks: &[Block]) -> Result<(), Zones> {
     Ok(())
 }
 
-/// The calls, and for those that nobody knows about what shows that they happened: a read of their
-/// value, or a compare-and-set that consumed it and is itself known or shown to have happened.
+/// The calls, and for each crashed one the evidence that it happened: a read of its value, or a compare-and-set
+/// that consumed the value and is itself known or shown to have happened.
 fn with_observers(touches: &[Touch], mut calls: Vec<u32>, scratch: &Scratch) -> Vec<u32> {
     let Scratch { clusters, owners, .. } = scratch;
     let mut known: BTreeSet<u32> = calls.iter().copied().collect();

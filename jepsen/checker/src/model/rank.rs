@@ -11,7 +11,7 @@
 //! Invariants:
 //! - a call of rank r is compared with the latest invocation of all lower ranks only, so the pass is
 //!   linear after the sort: O(n log n), or O(n) where the ranks came sorted;
-//! - calls without a rank are left out: whoever gives the ranks answers for that.
+//! - calls without a rank are left out: the caller, which gives the ranks, must make sure that this is sound.
 
 use crate::linearizable::Object;
 

@@ -40,13 +40,13 @@ impl Register {
         Self { cas: true, ..Self::plain() }
     }
 
-    /// The same, but it begins with this value instead of nil.
+    /// Makes the register begin with this value instead of nil.
     pub fn beginning_with(mut self, initial: &Value) -> Self {
         self.initial = self.dictionary.datum(initial);
         self
     }
 
-    /// The same, but a read of nil says nothing, as in Knossos. Otherwise it says that the initial value was there.
+    /// Makes a read of nil say nothing, as in Knossos. By default such a read says that the initial value was there.
     pub fn with_nil_unknown(self) -> Self {
         Self { nil_unknown: true, ..self }
     }

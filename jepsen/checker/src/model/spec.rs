@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use super::Model;
 
 /// The sequential specification that a closure is: a state, what was asked and what was answered
-/// (nothing, if nobody knows) go in; the next state comes out, or nothing if that cannot be.
+/// (nothing, if the answer is unknown) go in; the next state comes out, or nothing if that cannot be.
 ///
 /// ```
 /// use sixbells_checker::model::Spec;
@@ -42,18 +42,18 @@ impl<S, I, O, F: Fn(&S, &I, Option<&O>) -> Option<S>> Spec<S, I, O, F> {
         }
     }
 
-    /// The same, told which calls leave every state as it is: that makes the search faster.
+    /// Says which calls leave every state as it is. That makes the search faster.
     pub fn reading(self, read_only: fn(&I) -> bool) -> Self {
         Self { read_only, ..self }
     }
 
-    /// The same, told about how many bytes a state holds, for states that own more than their own size,
-    /// such as maps: the memory budget goes by it.
+    /// Says about how many bytes a state holds. The memory budget goes by it. Use it for states that own more than
+    /// their own size, such as maps.
     pub fn sized(self, state_bytes: fn(&S) -> usize) -> Self {
         Self { state_bytes, ..self }
     }
 
-    /// The same, called so in explanations.
+    /// Sets the name that explanations use for the object.
     pub fn named(self, name: &'static str) -> Self {
         Self { name, ..self }
     }

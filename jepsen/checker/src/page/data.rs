@@ -21,7 +21,7 @@ use crate::faults::Band;
 use crate::history::{Clock, Operation, Outcome, Value};
 use crate::nodes::NodeLane;
 
-/// How long one text may be. A set that is read with all its elements is long; nobody reads more.
+/// How long one text may be. A read of a whole set is long, and a user would not read more of it than this.
 const TEXT_CHARS_MAX: usize = 2000;
 
 /// How many nodes have a row. Rows of nodes do not scroll, and a picture has a largest size.

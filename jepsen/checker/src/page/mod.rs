@@ -66,7 +66,7 @@ pub enum Finding {
     Valid,
     /// Something does.
     Invalid,
-    /// Nobody can say.
+    /// The checker could not decide.
     Unknown,
 }
 

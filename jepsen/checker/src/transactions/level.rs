@@ -17,7 +17,7 @@ pub enum Cycle {
     G0,
     /// Each overwrote or read the last one: circular information flow.
     G1c,
-    /// The same, but one read what another had still to overwrite: read skew.
+    /// As [`G1c`](Self::G1c), but one transaction read what another had still to overwrite: read skew.
     Single,
     /// Several of them did, and no two in a row: a long fork.
     Nonadjacent,
@@ -58,7 +58,7 @@ pub enum Fault {
     IncompatibleOrder,
     /// Versions of a key that each come before the other.
     CyclicVersions,
-    /// A read of what nobody wrote.
+    /// A read of a value that no transaction wrote.
     GarbageRead,
 }
 

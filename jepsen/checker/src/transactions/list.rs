@@ -1,7 +1,7 @@
 //! Which append to a list came first.
 //!
-//! The longest read of a list is its order, and each other read is the begin of it. Appends that nobody read came after that, in an
-//! order that nobody knows.
+//! The longest read of a list is its order, and each other read is a prefix of it. Appends that no read saw came after that, in an
+//! unknown order.
 //!
 //! In: a [`Record`]. Out: the faults that this shows, which transactions happened, and their [`Edges`].
 
@@ -21,7 +21,7 @@ pub(super) fn analyse(record: &mut Record) -> (Edges, Vec<bool>, Vec<Edge>) {
     faults(record, &happened);
     let mut edges = Edges::among(record.txns.len());
     let mut again = Edges::among(record.txns.len());
-    // By key: who appended what nobody read, and who read all there was.
+    // By key: the transactions whose append no read saw, and those that read the whole list.
     let mut unread: Vec<Vec<u32>> = vec![Vec::new(); record.keys.len()];
     let mut full: Vec<Vec<u32>> = vec![Vec::new(); record.keys.len()];
     for (txn, _, ops) in record.all().filter(|(txn, ..)| happened[*txn as usize]) {
@@ -103,7 +103,7 @@ fn place(record: &mut Record) {
     }
 }
 
-/// Whether a transaction happened: it says so, or somebody saw what it wrote.
+/// Whether each transaction happened: it completed with `ok`, or it crashed and a read saw one of its appends.
 fn happened(record: &Record) -> Vec<bool> {
     let mut happened: Vec<bool> =
         record.txns.iter().map(|txn| txn.outcome == Outcome::Ok).collect();
@@ -178,8 +178,8 @@ fn faults(record: &mut Record, happened: &[bool]) {
     }
 }
 
-/// The versions of the lists to which several appended what nobody read, and the edges among all that is known of them. Nobody knows in which
-/// order those came, and with snapshots none of them may run beside another.
+/// The versions of the lists with several appends that no read saw, and the edges among all that is known of them. The order of
+/// those appends is unknown, and with snapshots none of their transactions may run beside another.
 pub(super) fn versions(record: &Record, happened: &[bool]) -> Option<(Vec<Versions>, Vec<Edge>)> {
     let first = || Versions { all: vec![Version::default()] };
     let mut versions: Vec<Versions> = record.keys.iter().map(|_| first()).collect();

@@ -10,7 +10,7 @@
 //! - *Invalid* is proved by the transactions that are named.
 //! - *Valid* is proved, too: no cycle over lists, whose order is known; an order that was replayed over registers. What cannot be proved
 //!   is unknown.
-//! - A transaction that crashed may have happened. If somebody saw a write of it, all of it did.
+//! - A transaction that crashed may have happened. If a read saw one of its writes, all of it did.
 //!
 //! Does not: check predicates, as in `select .. where`.
 
@@ -236,7 +236,7 @@ impl Known {
         }
         let (versions, known) = match versions {
             Some(versions) => (Some(versions), Vec::new()),
-            // With snapshots, it counts which of two appends came first though nobody read them.
+            // With snapshots, it counts which of two appends came first, even if no read saw them.
             None if matches!(level.cycles, Cycle::Single | Cycle::Nonadjacent) => {
                 list::versions(record, &self.happened)
                     .map_or((None, Vec::new()), |(versions, known)| (Some(versions), known))

@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - What a transaction read counts if it is `ok`; what a failed or crashed one read says nothing.
-//! - Each value is written to a key once. Otherwise nobody can tell whose a read saw, and the verdict is unknown.
+//! - Each value is written to a key once. Otherwise the checker cannot tell which write a read saw, and the verdict is unknown.
 //!
 //! Does not: know which version of a key came first; `list` and `register` do.
 
@@ -34,7 +34,7 @@ const TOLD_MAX: usize = 4;
 pub(super) struct Txn {
     pub(super) process: u64,
     pub(super) invoked: u64,
-    /// [`NEVER`] if nobody knows whether it happened.
+    /// [`NEVER`] if its outcome is unknown.
     pub(super) returned: u64,
     /// The position of its invocation in the history.
     pub(super) index: usize,
@@ -71,7 +71,7 @@ impl Kind {
     }
 }
 
-/// Who wrote a value.
+/// The transaction that wrote a value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Writer {
     pub(super) txn: u32,
@@ -115,7 +115,7 @@ pub(super) struct Record {
     pub(super) keys: Vec<Datum>,
     pub(super) writers: Map<(u32, Datum), Writer>,
     pub(super) lists: Vec<List>,
-    /// What somebody read in a list where the longest read has something else, and who did.
+    /// By key and element: the first transaction that read the element after its read departed from the longest one.
     pub(super) strays: Map<(u32, Datum), u32>,
     pub(super) seen: Vec<Seen>,
     /// Why nothing can be said.
@@ -184,7 +184,7 @@ impl Record {
     pub(super) fn push(&mut self, operation: &Operation) -> Result<(), String> {
         let Operation { process, invoked, returned, index, outcome, input, value, .. } = operation;
         let is_ok = *outcome == Outcome::Ok;
-        // Without a value, nobody knows what it read.
+        // A completion without a value does not say what the transaction read.
         let has_read = is_ok && *value != Value::Nil;
         let said = if has_read { value } else { input };
         let parts = said.items().ok_or_else(|| {

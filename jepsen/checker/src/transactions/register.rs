@@ -2,7 +2,7 @@
 //!
 //! | known | because | at levels |
 //! |---|---|---|
-//! | the first state comes before all | nobody writes nil | all |
+//! | the first state comes before all | no transaction writes nil | all |
 //! | what a transaction read comes before what it then wrote | otherwise it read from the future | above read committed |
 //! | what a process saw or wrote comes before what it sees or writes next | a session does not go back | with sessions |
 //! | the same for one that had ended before the other began | so is real time | strong ones |
@@ -28,7 +28,7 @@ pub(super) struct Versions {
 
 #[derive(Debug, Default)]
 pub(super) struct Version {
-    /// Nobody, for the first state.
+    /// The transaction that wrote it; `None` for the first state.
     pub(super) writer: Option<u32>,
     /// Others that read it.
     pub(super) readers: Vec<u32>,
@@ -42,7 +42,7 @@ struct Touch {
     last: u32,
 }
 
-/// Which transactions happened: they say so, or somebody saw what they wrote.
+/// Whether each transaction happened: it completed with `ok`, or it crashed and another transaction read one of its writes.
 pub(super) fn happened(record: &Record) -> Vec<bool> {
     let mut happened: Vec<bool> =
         record.txns.iter().map(|txn| txn.outcome == Outcome::Ok).collect();
@@ -127,7 +127,8 @@ fn place_of(places: &Map<(u32, Datum), u32>, op: &Op) -> Option<u32> {
     if op.value == Datum::NIL { Some(0) } else { places.get(&(op.key, op.value)).copied() }
 }
 
-/// Who read from whom. Without snapshots or a serial order, any order of the writes fits that has no cycle with these.
+/// The edges from writers to their readers. Without snapshots or a serial order, any order of the writes fits that has no cycle
+/// with these.
 pub(super) fn reads(record: &Record, happened: &[bool], with_later: bool) -> Edges {
     let mut edges = Edges::among(record.txns.len());
     for (txn, _, ops) in record.all().filter(|(txn, ..)| happened[*txn as usize]) {

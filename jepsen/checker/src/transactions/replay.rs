@@ -33,7 +33,7 @@ pub(super) enum Replay {
     Explained,
     /// There is none: whichever write came first, there is such a cycle. With transactions between which it is, and how.
     Impossible(Cycle, Vec<u32>, &'static str),
-    /// Nobody knows.
+    /// The search found no order, and no proof that there is none.
     Unsure,
 }
 

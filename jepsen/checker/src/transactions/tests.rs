@@ -107,7 +107,7 @@ fn made(rng: &mut SmallRng, workload: Workload) -> Vec<Made> {
             1 => Outcome::Fail,
             _ => Outcome::Ok,
         };
-        // Nobody goes on after a crash.
+        // A process makes no more calls after a crash.
         let process = if outcome == Outcome::Info { 100 + number } else { process };
         all.push(Made {
             process,
@@ -227,7 +227,8 @@ fn has_order(left: &[Made], state: &[Vec<i64>; KEYS], order: Order, workload: Wo
 /// A transaction that runs, the state that it sees, and the keys that others have written since it began.
 type Under = (Made, [Vec<i64>; KEYS], Vec<usize>);
 
-/// The same with snapshots: each reads what was committed when it began, and none that ran beside it wrote to the same keys.
+/// As [`has_order`], but with snapshots: each transaction reads what was committed when it began, and none that ran beside it wrote
+/// to the same keys.
 fn has_snapshots(
     left: &[Made],
     running: &[Under],
@@ -361,8 +362,8 @@ fn what_is_allowed_hides_nothing() {
     assert_eq!(found.anomalies, [Anomaly::Cycle(Cycle::Single, Order::None)], "{found:?}");
 }
 
-/// Whether some order of all transactions, of which each keeps to who read from whom, is one that the definition allows: who saw a write of a
-/// key, directly or over others, must not read one from before it.
+/// Whether the definition allows some order of all transactions that puts each writer before its readers. A transaction that saw a
+/// write of a key, directly or (if `is_causal`) through others, must not read an earlier write of that key.
 fn has_weak_order(all: &[Made], is_causal: bool) -> bool {
     let count = all.len();
     let wrote = |at: usize, key: usize| {
@@ -428,7 +429,7 @@ fn has_weak_order(all: &[Made], is_causal: bool) -> bool {
     })
 }
 
-/// The same for the levels that have no such order: read atomic and causal, over registers.
+/// Compares the verdicts for read atomic and causal, over registers, with a walk over all orders. These levels have no serial order.
 #[test]
 fn weak_levels_keep_to_their_definitions() {
     let only = std::env::var("SIXBELLS_SEED").ok().map(|seed| seed.parse().unwrap());

@@ -1,7 +1,7 @@
 //! Read atomic and causal consistency, by their definitions (Biswas and Enea, OOPSLA 2019).
 //!
-//! A transaction that saw another one must not read what that one has overwritten: of a key that both it and somebody else wrote, the write that was
-//! read is the later one. Read atomic says so of those that it read from, and causal consistency also of all that came before these.
+//! If transaction T saw transaction A, T must not read what A has overwritten. So if A wrote a key and T read it from B, then B's
+//! write is the later one. Read atomic says so of each A that T read from, and causal consistency also of all that came before these.
 //!
 //! In: a [`Record`] without other anomalies. Out: whether some order of the writes fits. That is decided exactly, unless there are too many processes.
 
@@ -63,7 +63,7 @@ pub(super) fn check(
     })
 }
 
-/// Who read, a writer of the key that it saw, and the writer whose value it read.
+/// A reader, a writer of the key that the reader saw, and the writer whose value it read.
 type Sight = (u32, u32, Option<u32>);
 
 /// The writes of a session to a key: their places in the session, and the transactions.

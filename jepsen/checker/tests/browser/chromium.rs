@@ -38,7 +38,7 @@ pub(crate) struct Tab {
     socket: WebSocket<TcpStream>,
     session: Option<String>,
     sent: u64,
-    /// Errors on the page's console, and exceptions that nobody caught.
+    /// Errors on the page's console, and uncaught exceptions.
     pub(crate) errors: Vec<String>,
     /// The addresses of all requests.
     pub(crate) requests: Vec<String>,
@@ -269,7 +269,7 @@ fn start(program: &Path, profile: &Path) -> (Browser, String) {
         Some(line.ok()?.strip_prefix("DevTools listening on ")?.trim().to_owned())
     });
     let address = told.expect("the browser says where it listens");
-    // Nobody may be stopped by a full pipe.
+    // Drains the browser's standard error, so that a full pipe cannot block the browser.
     std::thread::spawn(move || {
         lines.for_each(drop);
         drop(silent);

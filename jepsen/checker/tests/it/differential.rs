@@ -1,6 +1,6 @@
 //! The search for linearizations against an independent judge.
 //!
-//! A checker is the one part of a test kit that nobody checks. So it is compared with a plain walk
+//! No other part of a test kit checks the checker. So it is compared with a plain walk
 //! over all permutations, on thousands of small random histories.
 //!
 //! `SIXBELLS_SEED=7 cargo test -p sixbells-checker --test it differential` replays one seed.

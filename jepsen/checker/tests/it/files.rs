@@ -53,7 +53,7 @@ fn every_input_that_was_kept_is_read_or_refused() {
         println!("{:?}", String::from_utf8_lossy(&bytes));
         let history = History::from_bytes("h", &bytes, Format::Auto);
         let operations = Operations::from_bytes("h", &bytes, Format::Auto);
-        // Whoever pairs events may find more that is wrong with them.
+        // Pairing the events may find more faults than reading them did.
         assert!(history.is_ok() || operations.is_err());
         count += 1;
     }
@@ -207,8 +207,8 @@ fn a_history_that_begins_before_time_0_keeps_its_order() {
     assert!(matches!(register(text), Verdict::Invalid { .. }));
 }
 
-/// Two clients' files, one after the other. The second begins before the first, so whoever follows them cannot know when
-/// the first began.
+/// Two clients' files, one after the other. The second begins before the first, so a follower that reads them in pieces cannot
+/// know the earliest time while it reads the first.
 #[test]
 fn times_before_0_keep_their_order_in_files_that_were_joined() {
     let text = r#"{"process": 0, "type": "invoke", "f": "read", "time": -70}

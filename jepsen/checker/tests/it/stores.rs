@@ -21,15 +21,15 @@ enum Store {
     Healthy,
     /// Writes are there at once, and those of two transactions mix.
     WritesAtOnce,
-    /// The same, but who writes has the list for itself until it ends. Who aborts takes its writes back.
+    /// Writes are there at once, but a writer locks the list until it ends. A transaction that aborts takes its writes back.
     ReadsUncommitted,
     /// Each read sees what is committed by then.
     ReadsCommitted,
-    /// Reads see the moment at which the transaction began. Only who wrote the same is refused.
+    /// Reads see the moment at which the transaction began. A commit is refused only if a concurrent one wrote the same key.
     Snapshots,
-    /// The same at two sites, which hear of each other later.
+    /// Snapshots at two sites, which hear of each other's commits later.
     TwoSites,
-    /// Who only reads may see an old moment.
+    /// A read-only transaction may see an old moment.
     OldReads,
     /// Some commits are forgotten.
     Forgets,

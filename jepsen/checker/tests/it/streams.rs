@@ -159,7 +159,7 @@ fn call(process: u64, input: RegisterInput, saw: i32, from: u64, to: Option<u64>
 }
 
 /// A write that began in the instant in which a read of its value ended is concurrent with it, also if
-/// nobody knew of it yet.
+/// the stream had not been given the write yet.
 #[test]
 fn what_ends_at_the_horizon_waits_for_what_begins_there() {
     let mut stream = Stream::new(Keyed::kv()).in_batches_of(1);

@@ -71,7 +71,7 @@ fn written(element: i64) -> String {
     format!("{begin}{element};")
 }
 
-/// The same history as the model reads it.
+/// Turns a plain history into calls of the model.
 fn modelled(mut model: AppendList, text: bool, plain: &Plain) -> Told<AppendList> {
     let value = |element: i64| match text {
         true => Value::Text(written(element)),
@@ -118,7 +118,7 @@ fn list(rng: &mut StdRng) -> Told<AppendList> {
 
 fn text(rng: &mut StdRng) -> Told<AppendList> {
     let mut told = modelled(AppendList::text(), true, &plain(rng));
-    // A read that ends within an element, or has letters that nobody wrote.
+    // A read that ends within an element, or has letters that no append wrote.
     if rng.random_bool(0.1) {
         let torn = ["x", "y", "x0;y", "q", "yx1;x"][rng.random_range(0..5)];
         let seen = told.model.seen(&Value::Text(torn.to_owned())).expect("text");
@@ -145,7 +145,7 @@ fn a_growing_string_is_judged_as_every_order_would() {
     assert_eq!(tally.undecided, 0);
 }
 
-/// The model forgets lists that nobody read. A list that forgets nothing must agree with it.
+/// The model forgets lists that no read saw. A list that forgets nothing must agree with it.
 #[test]
 fn the_model_is_a_list() {
     let naive = Spec::new(Vec::new(), |list: &Vec<i64>, input: &Option<i64>, seen| match input {
@@ -234,7 +234,7 @@ fn single_transactions_are_read_and_others_are_sent_to_elle() {
     assert_eq!(model.key_words(&reading.key).as_deref(), Some("\"x\""));
 }
 
-/// Whether `ab` was appended at once, which nobody knows, or letter by letter.
+/// The read may have seen the crashed append of `ab`, or the appends of `a` and `b`.
 #[test]
 fn a_string_that_falls_into_elements_in_two_ways_is_left_to_the_search() {
     let mut model = AppendList::text();

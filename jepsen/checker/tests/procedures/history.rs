@@ -1,4 +1,4 @@
-//! Histories made up: when calls began, took effect and ended, before anybody said what they did.
+//! Histories made up: when calls began, took effect and ended. Each test adds what the calls did.
 //!
 //! Clients call one after the other; each call takes effect at a moment between its start and its
 //! end. A working object that answers at those moments makes a legal history of them. The clock is

@@ -4,7 +4,7 @@
 //! no theorem and no effect; that it does not go twice from the same calls in the same state is all
 //! its wit, so a history of ten calls is about as much as it bears.
 //!
-//! [`replays`] judges an order that somebody else found.
+//! [`replays`] judges an order that the code under test found.
 
 use sixbells_checker::linearizable::ObjectCall;
 use sixbells_checker::model::Model;

@@ -1,4 +1,4 @@
-//! Locks held by two at once, released by nobody or twice, and tokens out of order.
+//! Locks held by two at once, released while free or twice, and tokens out of order.
 //!
 //! A working lock decides which calls there are; then calls are dropped, turned round or moved in
 //! time, or all of them are noise, and procedure and judge are compared. The same for a lock with
@@ -92,7 +92,7 @@ fn fenced(rng: &mut StdRng) -> Told<FencedMutex> {
             _ => spoil_time(rng, &mut calls[at]),
         }
     }
-    // Now and then an acquire whose token nobody wrote down, which the procedure does not cover.
+    // Now and then an acquire whose token was not recorded, which the procedure does not cover.
     let covered = !rng.random_bool(0.02);
     if !covered {
         let input = FencedInput::Acquire;
@@ -167,7 +167,7 @@ fn what_counting_cannot_explain_is_told_from_the_last_idle_moment() {
     assert_eq!(contradicting(&held), [0, 1, 2, 3, 4, 5, 6, 7]);
 }
 
-/// One acquire that nobody knows about can have got one of two tokens that nobody else got.
+/// One crashed acquire can have got only one of two tokens that no other acquire got.
 #[test]
 fn crashed_acquires_are_counted_against_the_tokens_they_may_have_got() {
     let call = |input, invoked, returned| Made { input, output: None, invoked, returned };

@@ -88,7 +88,7 @@ fn a_queue_is_judged_as_every_order_would() {
     tally.says_much();
 }
 
-/// One dequeue that nobody knows about can have taken one of two elements left behind, so it and both
+/// One crashed dequeue can have taken one of two elements left behind, so it and both
 /// belong to the argument.
 #[test]
 fn crashed_dequeues_are_counted_against_what_they_may_have_taken() {

@@ -4,7 +4,7 @@
 //!
 //! Invariants
 //! - An error counts as a failure only if its code says that nothing happened, or if the node was not there to hear.
-//! - Late answers are ignored: who asked has gone.
+//! - Late answers are ignored: the client that asked has given up.
 
 use serde_json::Value as Json;
 use sixbells_checker::history::{Completion, Details, EventType, Process};
@@ -45,7 +45,7 @@ impl Client {
 }
 
 impl Test<'_> {
-    /// How long a client waits. Who tests registers often would wait too long otherwise: each lost answer makes a verdict harder.
+    /// How long a client waits. Clients of `lin-kv` give up sooner, or they would wait too long: each lost answer makes a verdict harder.
     fn patience(&self) -> u64 {
         match self.options.workload() {
             Name::LinKv => seconds(f64::max(1.0, self.options.latency / 1e3 * 10.0)),
@@ -136,7 +136,7 @@ impl Test<'_> {
         }
     }
 
-    /// When somebody will have waited for long enough.
+    /// The earliest time at which the wait for an answer ends, for a client or for the tester itself.
     pub(super) fn deadline(&self) -> u64 {
         let clients =
             self.clients.iter().filter_map(|client| Some(client.flight.as_ref()?.deadline));

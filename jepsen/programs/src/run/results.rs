@@ -166,7 +166,7 @@ impl Test<'_> {
         Ok(report)
     }
 
-    /// Whether enough requests succeeded, if somebody asked.
+    /// Whether enough requests succeeded, if the user gave `--availability`.
     fn availability(&self, ok: usize, all: usize) -> Option<Check> {
         let wanted = self.options.availability?;
         let [count, of] = [ok, all].map(|count| u32::try_from(count).unwrap_or(u32::MAX));

@@ -34,7 +34,7 @@ pub(super) struct File {
     /// The port that nodes dial each other by.
     links: Option<String>,
     start: Vec<String>,
-    /// The same for the first node, if it begins in another way.
+    /// The command that starts the first node, if it differs from `start`.
     start_first: Option<Vec<String>>,
     #[serde(default = "second")]
     pub(super) timeout_ms: u64,
@@ -148,7 +148,7 @@ impl File {
         }
     }
 
-    /// Who has not seen a value yet cannot expect one, and writes instead. So does everybody where there is no compare-and-set.
+    /// Turns a compare-and-set into a write if its client has seen no value to expect yet, or if the system has no compare-and-set.
     pub(super) fn possible(&self, asked: Invocation) -> Invocation {
         let has_cas = self.cas.is_some() || self.client.is_some();
         match asked.argument.as_pair() {
@@ -252,7 +252,7 @@ impl Request {
                 .unwrap_or(text),
             false => text,
         };
-        // What is no number was written by nobody, and is judged like that.
+        // Clients write only numbers. So any other text is judged as a value that was never written.
         Ok(text.parse().map_or(Value::Text(text), Value::Int))
     }
 }

@@ -1,8 +1,9 @@
 //! Links between nodes, which can be cut.
 //!
-//! Owns [`Links`]: for each node a port that the others dial. In: who runs, and which links are cut. Out: what they say to each other, or nothing.
+//! Owns [`Links`]: for each node a port that the others dial. In: which nodes run, and which links are cut. Out: what the nodes
+//! say to each other, or nothing.
 //!
-//! A node announces one address to all, so one port is dialled by many. Who dials is the owner of the socket, as Linux tells it.
+//! A node announces one address to all, so one port is dialled by many. The dialling node is the owner of the socket, as Linux tells it.
 //!
 //! Invariants
 //! - What a cut link holds back is kept, as TCP would send it again, and arrives when the link heals.
@@ -106,7 +107,7 @@ fn accept(listener: &TcpListener, node: u64, target: u16, state: &Arc<State>) {
 }
 
 fn connect(dialled: &TcpStream, dialler: SocketAddr, node: u64, target: u16, state: &Arc<State>) {
-    // Who has only begun may not be known yet.
+    // A node that has just started may not be known yet.
     let from = (0..OWNER_TRIES).find_map(|_| {
         let owner = owner(dialler.port(), state);
         if owner.is_none() {
@@ -161,9 +162,9 @@ fn copy(mut from: TcpStream, to: TcpStream, link: Option<Link>, state: &Arc<Stat
         }
     }
     drop(under_way);
-    // It ends when all is delivered, or nobody is there.
+    // The writer ends when all is delivered, or when the receiving node is gone.
     let _ended = writer.join();
-    // Who is gone has closed it already.
+    // A node that is gone has closed the connection already.
     let _closed = from.shutdown(Shutdown::Both);
 }
 
@@ -188,7 +189,7 @@ fn deliver(
             break;
         }
     }
-    // Who is gone has closed it already.
+    // A node that is gone has closed the connection already.
     let _closed = to.shutdown(Shutdown::Both);
 }
 
@@ -240,7 +241,7 @@ pub(super) fn members(process: u32) -> Vec<u32> {
 mod tests {
     use super::*;
 
-    /// Who dials is this process itself, which is told to be node 1.
+    /// The test's own process dials, and is registered as node 1.
     #[test]
     fn a_cut_link_holds_back_and_a_slow_one_is_late() {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

@@ -29,7 +29,7 @@ type Offsets = BTreeMap<String, u64>;
 #[derive(Debug, Default)]
 pub(super) struct Logs {
     sent: i64,
-    /// By key: what somebody asked to send.
+    /// By key: the messages that clients asked to send.
     wanted: BTreeSet<(String, String)>,
     /// By key and offset.
     messages: BTreeMap<(String, u64), Json>,
@@ -37,7 +37,7 @@ pub(super) struct Logs {
     acknowledged: Vec<(String, u64)>,
     consumers: BTreeMap<usize, Consumer>,
     polls: Vec<Poll>,
-    /// The highest that somebody has asked to commit.
+    /// By key: the highest offset that a client has asked to commit.
     asked: Offsets,
     committed: Offsets,
     /// Commits without an answer, by number.
@@ -86,7 +86,7 @@ impl Logs {
         }
     }
 
-    /// A message and its place, as somebody was told.
+    /// Records a message and its offset, as a client was told them.
     fn learn(&mut self, key: &str, offset: u64, message: &Json) {
         let before = self.messages.insert((key.to_owned(), offset), message.clone());
         if let Some(before) = before.filter(|before| before != message) {
@@ -138,7 +138,7 @@ impl Logs {
         }
         let is_wrong = self.wrong.is_some();
         let consumer = self.consumers.entry(client).or_default();
-        // Who is told nonsense may be told so for ever.
+        // A consumer that got a wrong answer may get wrong answers for ever.
         (consumer.next, consumer.is_done) = (next, is_last || ends && is_wrong);
         Ok(())
     }

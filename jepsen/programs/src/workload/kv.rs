@@ -41,7 +41,7 @@ impl Workload for Registers {
         let invocation = self.workers[client].next_operation();
         let key = invocation.key.unwrap_or(0);
         let (f, argument) = match (invocation.f, &invocation.argument) {
-            // Who has not seen a value yet cannot expect one.
+            // A client that has not seen a value yet cannot expect one.
             ("cas", Value::Vector(pair)) if pair.first() == Some(&Value::Nil) => {
                 ("write", pair.get(1).cloned().unwrap_or_default())
             }
@@ -79,7 +79,7 @@ impl Workload for Registers {
         Ok(told)
     }
 
-    /// A key that nobody wrote is no failure: it may be one that was lost.
+    /// A read of a key that does not exist counts as a read of nil, not as a failure: the key may have been lost.
     fn refused(&self, asked: &Asked, code: i64) -> Option<Value> {
         let (key, _) = asked.value.as_pair()?;
         (asked.f == "read" && code == 20).then(|| Value::pair(key.clone(), Value::Nil))

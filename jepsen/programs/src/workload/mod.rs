@@ -4,7 +4,7 @@
 //!
 //! Invariants
 //! - An answer has the fields that belong to it and no others: else the program is told so.
-//! - What nobody answered may have happened.
+//! - A request without an answer may have taken effect.
 //!
 //! Does not: send anything, or know about time.
 
@@ -58,7 +58,7 @@ impl Name {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// How many clients each node has, if nobody says otherwise. Who wants to see a contradiction needs two.
+    /// How many clients each node has without `--concurrency`. `lin-kv` needs two to show a contradiction.
     pub(crate) fn clients_per_node(self) -> usize {
         if self == Name::LinKv { 2 } else { 1 }
     }

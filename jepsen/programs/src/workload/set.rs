@@ -1,7 +1,7 @@
 //! `broadcast` and `g-set`: each element reaches all nodes in the end.
 //!
-//! In: elements that are added once, and reads. Out: what the last reads lack, what nobody added, and how long it took until every read showed
-//! an element.
+//! In: elements that are added once, and reads. Out: what the last reads lack, what was read but never added, and how long it took
+//! until every read showed an element.
 //!
 //! Invariant: only the last reads can say that something is lost, for before them it may be under way.
 
@@ -32,7 +32,7 @@ pub(super) struct Elements {
 #[derive(Clone, Copy)]
 struct Element<'a> {
     by: &'a Operation,
-    /// When it was there: somebody was told so, or read it.
+    /// When it was first known to be there: its add was acknowledged, or a read returned it.
     known: u64,
     /// When a read that began later still lacked it.
     missed: Option<u64>,

@@ -8,7 +8,7 @@
 //! the checker cannot be asked. Both are given our models as their specification, which they step
 //! through in their own way, and each key apart.
 //!
-//! It has no time limit: whoever starts it does.
+//! It has no time limit of its own: the benchmark that starts it sets one.
 
 #[path = "../../checker/bank.rs"]
 mod bank;
@@ -142,7 +142,7 @@ impl<M: Model> SequentialSpec for Stepped<M> {
     type Op = M::Input;
     type Ret = Option<M::Output>;
 
-    /// Calls in flight alone: nobody knows their answer, and a compare-and-set may find another value.
+    /// Only for calls in flight. Their answer is unknown, and a compare-and-set may find another value.
     fn invoke(&mut self, input: &M::Input) -> Option<M::Output> {
         if let Some(next) = self.model.step(&self.state, input, None) {
             self.state = next;

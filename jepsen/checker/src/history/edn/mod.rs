@@ -12,7 +12,7 @@
 //! - nesting is bounded by [`DEPTH_MAX`], so hostile input cannot exhaust the stack;
 //! - nothing is silently rounded: a number that does not fit is a symbol with its text;
 //! - it works on bytes, and never stops within a character: every byte it stops at is ASCII, or was
-//!   looked at as a character. Lines are counted only when somebody asks for one.
+//!   looked at as a character. Lines are counted only when the caller asks for a line number.
 //!
 //! It does not interpret tags, and it knows nothing of operations: that is `jepsen`.
 

@@ -1,7 +1,7 @@
 //! Random histories, and random ways to write them down and to spoil them.
 //!
 //! In goes a random number generator, out come values, events and texts. The histories are well
-//! formed; the texts are EDN as nobody would write it: blanks, comments and discards everywhere,
+//! formed; the texts are legal but contorted EDN: blanks, comments and discards everywhere,
 //! strings that hold brackets and line feeds, keys in any order and keys that mean nothing.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -72,7 +72,7 @@ pub fn read(form: Value, position: u64, skipped: &mut Skipped) -> Result<Option<
     Ok(find(form)?.alone(position, skipped))
 }
 
-/// What stands for an index or a time that nobody set.
+/// Stands for an index or a time that was never set.
 const UNSET: i64 = -1;
 
 /// Reads an event from its form, and words what is wrong with it.
@@ -151,7 +151,7 @@ fn time(value: Option<Value>) -> Result<(Option<u64>, Option<u64>), String> {
     }
 }
 
-/// Jepsen's records hold an index and a time even where nobody set them.
+/// Whether an index or a time was set. Jepsen's records hold both fields even if they were not.
 fn known(number: &Value) -> bool {
     *number != Value::Int(UNSET)
 }
@@ -251,7 +251,7 @@ impl<'a> EventReader<'a> {
                     if error.unfinished && self.closing.is_none() && batch.may_end_early() =>
                 {
                     self.edn.rewind(start);
-                    // Whoever wrote it was killed meanwhile. What it was to say, nobody was told.
+                    // The writer was killed in the middle of this event, so the event was never reported.
                     if !self.edn.leave_last_line() {
                         return Err(error);
                     }

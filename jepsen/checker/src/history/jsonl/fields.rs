@@ -132,7 +132,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     }
 }
 
-/// Any error will do: nobody reads it.
+/// Any error will do: the caller discards its message.
 fn amiss<E: Error>() -> E {
     E::custom("amiss")
 }

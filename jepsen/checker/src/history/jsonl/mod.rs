@@ -161,7 +161,7 @@ fn holds_large_float(value: &Value) -> bool {
     }
 }
 
-/// The same JSON, with integers that do not fit in 64 bits as EDN.
+/// Rewrites the integers of `json` that do not fit in 64 bits as EDN, and keeps the rest.
 fn exact(json: &str) -> String {
     // Between quotes, once what is escaped is out of the way, stand strings.
     let outside = json.replace("\\\\", "  ").replace("\\\"", "  ");

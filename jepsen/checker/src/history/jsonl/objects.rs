@@ -35,8 +35,8 @@ struct Amiss {
     unfinished: bool,
 }
 
-/// Where the text goes on behind half an object, if that is what it begins with. Whoever wrote it was killed meanwhile, so nobody
-/// was told what it was to say. The next file may begin on the same line.
+/// Where the text goes on behind half an object, if it begins with one. The writer was killed in the middle of that event, so the
+/// event was never reported. The next file may begin on the same line.
 pub(in crate::history) fn behind_half_a_line(text: &str, is_followed: bool) -> Option<usize> {
     let line = text.lines().next()?;
     let next = |at: &usize| serde_json::from_str::<fields::Fields>(&line[*at..]).is_ok();

@@ -36,7 +36,7 @@ pub enum Outcome {
     Ok,
     /// It definitely did not happen.
     Fail,
-    /// Nobody knows.
+    /// It may or may not have happened.
     Info,
 }
 
@@ -75,7 +75,7 @@ pub struct Operation {
     pub value: Value,
     /// When it was called, on the history's [`Clock`].
     pub invoked: u64,
-    /// When it returned; `None` if nobody knows whether it happened.
+    /// When it returned; `None` if its outcome is unknown.
     pub returned: Option<u64>,
     /// How it ended.
     pub outcome: Outcome,
@@ -97,7 +97,7 @@ impl Operation {
         self.details.as_ref()?.request.as_deref()
     }
 
-    /// Why it failed, or why nobody knows.
+    /// Why the operation failed, or why its outcome is unknown.
     pub fn error(&self) -> Option<&str> {
         self.details.as_ref()?.error.as_deref()
     }
@@ -136,7 +136,7 @@ impl Operation {
         }
     }
 
-    /// Says that nobody will ever complete it.
+    /// Marks the operation as one that will never be completed: its value is its argument.
     pub fn give_up(&mut self) {
         self.value.clone_from(&self.input);
     }

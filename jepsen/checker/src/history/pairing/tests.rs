@@ -1,6 +1,6 @@
 //! Pairing, story by story.
 //!
-//! What becomes of operations that nobody completed, which clock their times are on, and which histories
+//! What becomes of operations that were never completed, which clock their times are on, and which histories
 //! are refused.
 
 use rand::rngs::SmallRng;
@@ -62,7 +62,7 @@ fn histories_that_cannot_be_are_refused_where_they_go_wrong() {
     }
 }
 
-/// Each client wrote a file of its own, and somebody put them one behind the other.
+/// Each client wrote a file of its own, and the files were concatenated.
 #[test]
 fn times_say_the_order_wherever_the_events_stand() {
     let seeds = match std::env::var("SIXBELLS_SEED") {

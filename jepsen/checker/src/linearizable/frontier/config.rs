@@ -2,7 +2,7 @@
 //!
 //! Of the calls in flight, `fresh` ones are still to be ordered; `optional` ones are writes that may
 //! already count as overwritten, unseen, or may yet be ordered for effect; all others are done. Of the
-//! calls that nobody knows about, `used` says how many of each kind took effect: one bit each, from
+//! crashed calls, `used` says how many of each kind took effect: one bit each, from
 //! the bottom of the kind's range up, so that "at most as many of each" is "a subset".
 
 use std::hash::{Hash, Hasher};
@@ -17,7 +17,7 @@ pub(super) struct Config<const L: usize, const N: usize> {
     pub(super) fresh: Bits<L>,
     pub(super) optional: Bits<L>,
     pub(super) used: Bits<N>,
-    /// How many calls that nobody knows about took effect so far.
+    /// How many crashed calls took effect so far.
     pub(super) uses: u32,
     /// The last step of the way here.
     pub(super) step: u32,

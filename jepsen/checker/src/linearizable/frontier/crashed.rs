@@ -1,4 +1,4 @@
-//! The calls that nobody knows about, by kind.
+//! The crashed calls, whose outcome is unknown, by kind.
 //!
 //! Those of one class are alike, so all that counts is how many of them took effect. A kind may be
 //! *counted*, one bit a call in a configuration; or it is taken to be available without end, which
@@ -21,7 +21,7 @@ pub(super) struct Kind {
     pub(super) calls: Vec<u32>,
     /// Where its bits begin, if it is counted.
     pub(super) base: Option<usize>,
-    /// After this event nobody can observe what it writes.
+    /// After this event no call can observe what it writes.
     pub(super) useful_until: u32,
 }
 

@@ -7,7 +7,7 @@
 //!
 //! 1. *Eager reads*: a read that agrees with the state is ordered at once.
 //! 2. *Absorption*: a write puts all writes in flight into the past, unseen, if they like.
-//! 3. *Use*: two writes in a row are not tried unless somebody saw the first.
+//! 3. *Use*: two writes in a row are not tried unless a call observed the first.
 //! 4. *Symmetry*: of equal calls in flight the one that returns first goes first; a crashed one goes
 //!    after those that are known to have happened.
 //! 5. *Dominance*: a configuration is dropped if another can do all that it can (see `config`).

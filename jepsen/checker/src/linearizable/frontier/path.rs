@@ -37,7 +37,7 @@ pub(super) struct Steps {
     swept: usize,
 }
 
-/// How many steps are kept before it is worth looking for those that nobody needs.
+/// How many steps are kept before it is worth sweeping out those that no configuration needs.
 const SWEEP_MIN: usize = 1 << 18;
 
 impl Steps {
@@ -124,7 +124,7 @@ pub(super) struct Path<'a> {
 
 impl Path<'_> {
     /// The calls in an order that the way amounts to. Within a step, what is not in the way stands as
-    /// early as it can: reads as soon as their state is there, and a write that nobody saw right
+    /// early as it can: reads as soon as their state is there, and a write that no call observed right
     /// before the next write.
     pub(super) fn order(
         &self,
@@ -211,7 +211,7 @@ impl Path<'_> {
             let mut gap = effects.partition_point(|(_, event)| *event < began);
             let number = number(at);
             if let Some(first) = self.before.get(&number) {
-                // A read does not fit between a write that nobody saw and the next one.
+                // A read does not fit between an unobserved write and the next write.
                 let passed = reads && unseen.iter().any(|(_, unseen)| unseen == first);
                 gap = gap.max(gaps[*first as usize].unwrap_or(0) + usize::from(passed));
             }

@@ -108,7 +108,7 @@ impl<const L: usize> Window<L> {
     }
 
     /// The calls that wait for another, and those that are waited for: where they stand matters even
-    /// if nobody sees them.
+    /// if no call observes them.
     pub(super) fn bound(&self) -> &Bits<L> {
         &self.bound
     }

@@ -146,7 +146,7 @@ impl<'a> Growing<'a> {
         unread.map(|append| (rank, append)).collect()
     }
 
-    /// A read of something that nobody appended.
+    /// The contradiction of a read that saw an element that was never appended.
     fn invented(&self, read: u32, before: usize, letter: Datum) -> Contradiction {
         let what = match self.list.text {
             true => format!("what it has after the first {before} letters"),

@@ -11,7 +11,7 @@
 //!
 //! Invariants:
 //! - what reads saw is kept as [`Prefixes`], so the model does not grow with their total length;
-//! - so is the state: a list that is no beginning of anything anybody read will stay one, whatever is
+//! - so is the state: a list that is not a prefix of any read's result never becomes one, whatever is
 //!   appended, so all such lists are one state. It holds for the reads that *this* model read, and
 //!   for them only: read all before the first step.
 
@@ -29,7 +29,7 @@ use prefixes::Prefixes;
 /// A read of a longer list is told by its length and its end.
 const SHOWN_MAX: usize = 8;
 
-/// The same for a string, in characters.
+/// A read of a string with more characters than this is told by its length and its end.
 const SHOWN_TEXT_MAX: usize = 60;
 
 /// A list, or many under their keys.

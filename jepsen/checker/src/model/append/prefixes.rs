@@ -56,7 +56,7 @@ impl Prefixes {
         self.node(prefix).depth
     }
 
-    /// The list with one element more, if somebody read that.
+    /// The list with one element more, if the result of a read begins with that list.
     pub(super) fn longer(&self, prefix: Prefix, letter: Datum) -> Option<Prefix> {
         let first = self.node(prefix).first?;
         match self.node(first).letter == letter {
@@ -65,7 +65,7 @@ impl Prefixes {
         }
     }
 
-    /// The list of these elements, from now on one that somebody read.
+    /// Records that a read returned these elements, and returns their list.
     pub(super) fn insert(&mut self, letters: impl Iterator<Item = Datum>) -> Prefix {
         letters.fold(Prefix::EMPTY, |prefix, letter| {
             self.longer(prefix, letter).unwrap_or_else(|| self.grow(prefix, letter))

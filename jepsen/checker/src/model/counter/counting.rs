@@ -5,7 +5,7 @@
 //! there is no order.
 //!
 //! Theorem: this finds an order if there is one. Proof: the count only rises, so a read of the count so far has to come
-//! before the next add, and disturbs nobody. Adds are alike, so that let an order begin as built so far and go on with
+//! before the next add, and changes no count. Adds are alike, so that let an order begin as built so far and go on with
 //! the add y, while x is taken here. If x stands later in it, exchange the two: nothing left precedes x, and y ends no
 //! earlier than x, so it precedes nothing that x, in its old place, did not. If x does not stand in it, it crashed, and
 //! so did y: put x for y. The order ends with the last known call; crashed adds that were not needed did not happen.

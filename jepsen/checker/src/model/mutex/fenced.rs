@@ -8,7 +8,7 @@
 //! [`super::fence`] decides it in O(n log n).
 //!
 //! Invariants:
-//! - after an acquire that crashed, nobody knows the token that holds the lock. That is one state, not
+//! - after an acquire that crashed, the token that holds the lock is unknown. That is one state, not
 //!   one for each token: the release that names it tells, if it is greater than all before.
 
 use super::fence;
@@ -29,23 +29,23 @@ pub enum FencedInput {
     Release(i64),
 }
 
-/// Who holds a [`FencedMutex`], and what later tokens must exceed.
+/// The holder of a [`FencedMutex`], and what later tokens must exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FencedState {
-    /// Who holds it.
+    /// The holder of the lock.
     pub holder: Holder,
     /// The greatest token that is known to have been handed out.
     pub last: Option<i64>,
 }
 
-/// Who holds a [`FencedMutex`].
+/// The holder of a [`FencedMutex`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Holder {
     /// It is free.
     Nobody,
     /// This token.
     Token(i64),
-    /// A token greater than those known, which nobody was told.
+    /// A token greater than those known. The history has no answer that names it.
     Unknown,
 }
 

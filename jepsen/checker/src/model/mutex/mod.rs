@@ -1,4 +1,4 @@
-//! A lock: whoever acquires it holds it until it is released.
+//! A lock: after an acquire, it is held until it is released.
 //!
 //! Operations: `acquire` (`lock`) and `release` (`unlock`), each of which is `ok` only if it took
 //! effect. As with Jepsen, a lock does not know who holds it: acquires and releases alternate, and

@@ -43,7 +43,7 @@ struct Sorted<'a, 'b> {
     dequeues: Vec<(Datum, u32)>,
     /// Dequeues that found nothing.
     empty: Vec<u32>,
-    /// Dequeues that nobody knows about, by invocation.
+    /// Dequeues whose outcome is unknown, by invocation.
     crashed: Vec<u32>,
     /// Enqueues of elements that no known dequeue has, by their end.
     untaken: Vec<u32>,

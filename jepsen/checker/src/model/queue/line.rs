@@ -49,7 +49,7 @@ impl Line {
         self.chunks.first().map(|chunk| chunk[self.gone])
     }
 
-    /// The same with this one at the end.
+    /// A copy of the line with `element` at the end.
     pub(super) fn with(&self, element: Datum) -> Self {
         let mut next = self.clone();
         match next.chunks.last_mut().filter(|last| last.len() < CHUNK_MAX) {
@@ -67,7 +67,7 @@ impl Line {
         next
     }
 
-    /// The same without the first; none waits where none did.
+    /// A copy of the line without its first element. An empty line stays empty.
     pub(super) fn without_first(&self) -> Self {
         let mut next = self.clone();
         let Some(first) = self.chunks.first() else { return next };

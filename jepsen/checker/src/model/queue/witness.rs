@@ -5,7 +5,7 @@
 //! Out comes an order. That it can always be built proves the theorem:
 //!
 //! 1. An element is *free* at an empty moment p if its dequeue may have begun and its enqueue not
-//!    ended by p: both go to p itself, behind the dequeues that found nothing, and disturb nobody.
+//!    ended by p: both go to p itself, behind the dequeues that found nothing, and affect no other call.
 //!    Any other element lies, as a whole, before p or after it, since at p it was not surely there.
 //!    So the empty moments cut the history into stretches: a call of one can take effect before the
 //!    moment at which the stretch ends, and precedes no call of the stretches before.
@@ -18,7 +18,7 @@
 //!
 //! Invariants:
 //! - an enqueue cannot take effect after its dequeue ends, nor a dequeue before its enqueue begins:
-//!   whoever makes an [`Element`] cuts its moments so. Then d(a) -> e(b) implies e(a) -> e(b), which
+//!   the caller cuts the moments of each [`Element`] so. Then d(a) -> e(b) implies e(a) -> e(b), which
 //!   is why the sort need not look at it.
 //!
 //! Complexity: O(n log n).

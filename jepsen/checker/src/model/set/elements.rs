@@ -46,7 +46,7 @@ impl Elements {
         chunk.is_some_and(|chunk| chunk.binary_search(&element).is_ok())
     }
 
-    /// The same with this one, which may be there already.
+    /// A copy of the set with `element`, which may be there already.
     pub(super) fn with(&self, element: Datum) -> Self {
         let mut next = self.clone();
         if self.chunks.is_empty() {
@@ -69,7 +69,7 @@ impl Elements {
         next
     }
 
-    /// The same without this one, which may not be there.
+    /// A copy of the set without `element`, which may not be there.
     pub(super) fn without(&self, element: Datum) -> Self {
         let mut next = self.clone();
         let at = self.chunk_of(element);

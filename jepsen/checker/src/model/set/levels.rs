@@ -191,7 +191,7 @@ fn difference(greater: &[Datum], smaller: &[Datum]) -> Result<Vec<Datum>, (Datum
     }
 }
 
-/// A read of an element that nobody added.
+/// The contradiction of a read that saw an element that was never added.
 fn invented(read: u32, element: &str) -> Contradiction {
     let argument = vec![Piece::Subject(read), format!(", but nobody added {element}").into()];
     Contradiction { calls: vec![read], argument }
