@@ -1,4 +1,4 @@
-//! Decoding what anybody may have written, whatever the type and the encoding.
+//! Decoding of untrusted bytes, whatever the type and the encoding.
 //!
 //! Owns [`Careful`], which stands between a type and its decoder, and passes everything on but two things:
 //!
@@ -17,7 +17,7 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-/// How much stack the decoding of a value may take. Threads have 2 MiB, unless somebody says otherwise.
+/// How much stack the decoding of a value may take. Threads have 2 MiB, unless the program sets another size.
 pub(crate) const STACK_BYTES: usize = 1 << 20;
 
 /// How many elements are believed, and after how much stack only half as many.

@@ -108,7 +108,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     decode_within(bytes, STACK_BYTES)
 }
 
-/// The same with so much stack.
+/// As [`decode`], but the decoding may take `stack_bytes` of stack.
 pub(crate) fn decode_within<T: DeserializeOwned>(
     bytes: &[u8],
     stack_bytes: usize,
@@ -149,7 +149,7 @@ fn io_error(error: bincode::ErrorKind) -> io::Error {
     }
 }
 
-/// Input whose length nobody knows. bincode would take memory for a text before it is there.
+/// Input whose length is not known in advance. bincode would take memory for a text before it is there.
 struct Arriving<'r> {
     input: &'r mut dyn Read,
     buffer: Vec<u8>,
@@ -253,7 +253,7 @@ mod tests {
         }
     }
 
-    /// A command with a list in a list, and so on, ended the process of whoever decoded it.
+    /// A command with a list in a list, and so on, ended the process that decoded it.
     #[test]
     fn what_is_nested_too_deeply_is_refused() {
         #[derive(Debug, Serialize, serde::Deserialize)]

@@ -1,4 +1,4 @@
-//! The methods that users call: write, read, read locally.
+//! The methods that users call: write, read, read locally, watch, and follow changes.
 //!
 //! Owns [`Handle`]. It hands commands and queries to an [`Engine`], which encodes them. That is this node's own
 //! consensus or, inside a [`Client`](crate::Client), connections to a cluster.
@@ -6,7 +6,7 @@
 //! In: commands and queries for the user's machine. Out: its responses and answers, or an [`Error`] that says whether
 //! the command may have run.
 //!
-//! Invariants: a command is encoded once, and its response is decoded once, here.
+//! Invariant: a response is decoded once, here. A command is not encoded here: the engine chooses the encoding.
 //!
 //! Does not: retry, queue, or know which engine it has.
 
@@ -62,7 +62,7 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
         Box::pin(async { Err(only_strong()) })
     }
 
-    /// The same error, with the reason if one is known here.
+    /// Adds the reason to an error, if this engine knows one.
     fn explained(&self, error: Error) -> Error {
         error
     }
@@ -96,7 +96,7 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
 /// println!("after adding 3: {}", counter.write(3).await?);
 /// println!("now: {}", counter.read(()).await?);
 ///
-/// // The same key twice: the command runs once, and both calls return its response.
+/// // Two calls with one key: the command runs once, and both calls return its response.
 /// counter.write_once("payment-17", 5).await?;
 /// counter.write_once("payment-17", 5).await?;
 /// # Ok(())

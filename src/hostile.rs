@@ -6,8 +6,8 @@
 //!
 //! Invariants
 //! - A decoder neither panics nor hangs, and takes no memory far beyond its input.
-//! - A value that was decoded is the same after it was encoded and decoded again. Whoever runs a decoder here checks that.
-//! - A checksum keeps nobody out, for anybody can compute it. So bytes are tried as they are, and with checksums that fit.
+//! - A value that was decoded is the same after it was encoded and decoded again. The code that runs a decoder here checks that.
+//! - A checksum stops no attacker, for an attacker can compute it too. So bytes are tried as they are, and with checksums that fit.
 //!
 //! Not part of the API: `tests/fuzz` needs it.
 
@@ -345,7 +345,7 @@ impl StateMachine for Keeper {
     }
 }
 
-/// The same value in both encodings.
+/// One `Rich` value, written in each of the two encodings.
 fn rich_values() -> Vec<Vec<u8>> {
     let text = || "text".to_owned();
     let loose = Loose {

@@ -18,7 +18,7 @@ use crate::{
     node::Control,
 };
 
-/// Who leads, as a node knows it.
+/// The term and its leader, as a node knows them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leadership {
@@ -28,7 +28,7 @@ pub struct Leadership {
     pub leader: Option<u64>,
 }
 
-/// The changes of who leads. See [`Node::leadership`](crate::Node::leadership).
+/// The changes of leadership. See [`Node::leadership`](crate::Node::leadership).
 pub struct LeadershipChanges {
     node: Arc<dyn Control>,
     last: Option<Leadership>,
@@ -39,7 +39,8 @@ impl LeadershipChanges {
         Self { node, last: None }
     }
 
-    /// First who leads now, then each change. `None` once the node has stopped. Whoever asks late misses steps, never the last one.
+    /// Returns the current leadership first, then each change. `None` once the node has stopped. A slow caller misses changes in
+    /// between, but never the last one.
     pub async fn next(&mut self) -> Option<Leadership> {
         let next = self.node.leadership_after(self.last).await?;
         self.last = Some(next);

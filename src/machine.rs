@@ -412,7 +412,7 @@ impl<S: StateMachine> Machine for Typed<S> {
 
     fn apply(&mut self, command: &[u8], at: &At) -> Result<Bytes, CodecError> {
         let response = self.0.apply_at(payload::read(command)?, at);
-        // It has run, so whoever asked is told why there is no response.
+        // The command has run. So if its response cannot be encoded, the caller gets the reason instead.
         let written = payload::write(&response, payload::encoding_of(command));
         Ok(written.unwrap_or_else(|unfit| payload::instead(&unfit)))
     }

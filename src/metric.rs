@@ -26,7 +26,7 @@ const SECONDS: [f64; BUCKETS] = [
     5.0, 10.0,
 ];
 
-/// The same for things that are counted.
+/// Upper bounds of a histogram of counts.
 const NUMBERS: [f64; BUCKETS] = [
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0, 8_192.0,
     16_384.0, 32_768.0,
@@ -395,7 +395,7 @@ mod tests {
         }
     }
 
-    /// A service has the recorder of one version, and nobody tells it that the library uses the other.
+    /// A service has the recorder of one version, and would get no warning if the library used the other.
     #[test]
     fn recorders_of_both_versions_get_every_value() {
         use metrics_exporter_next::PrometheusBuilder as Newer;

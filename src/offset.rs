@@ -1,6 +1,6 @@
 //! How far another member's clock is from this one.
 //!
-//! Owns [`Offset`], measured as NTP does it (RFC 5905): whoever answers read its clock between the question and the answer, so
+//! Owns [`Offset`], measured as NTP does it (RFC 5905). The other member read its clock between the question and the answer, so
 //! the estimate is wrong by half a round trip at most.
 //!
 //! Invariants
@@ -53,7 +53,7 @@ impl Offset {
         self.ahead_ms - self.error_ms
     }
 
-    /// How far the other clock is ahead at least; less than 0 if it is behind, and 0 if nobody can say.
+    /// How far the other clock is ahead at least. Less than 0 if it is behind, and 0 if the difference is within the estimate's error.
     pub(crate) fn surely_ahead_ms(&self, wall_ms: u64) -> i64 {
         let sure = self.ahead_ms.saturating_abs() - self.error_at(wall_ms.cast_signed());
         self.ahead_ms.signum() * sure.max(0)
@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(offset.surely_ahead_ms(NOW + 5 + 100_000), -3_599_900);
     }
 
-    /// Nobody else is there to be asked.
+    /// No other member is there to be asked, so the correction must count without a new measurement.
     #[test]
     fn a_clock_that_was_corrected_is_right_at_once() {
         let hour = 3_600_000;

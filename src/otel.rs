@@ -65,7 +65,7 @@ pub(crate) fn arrives(request: RequestId, flags: u8) {
     }
 }
 
-/// The trace of whoever calls.
+/// The trace id of the caller's current span, as a request id.
 pub(crate) fn current() -> Option<RequestId> {
     let context = Span::current().context();
     let span = context.span();
@@ -93,7 +93,7 @@ pub(crate) fn join(span: &Span, request: &Message) {
         true,
         TraceState::default(),
     );
-    // A span that nobody records has no parent.
+    // This fails for a span that is not recorded, which needs no parent.
     let _ = span.set_parent(Context::new().with_remote_span_context(parent));
 }
 

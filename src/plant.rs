@@ -1,7 +1,7 @@
 //! The switch for planted bugs: a test kit that has never found one proves nothing.
 //!
 //! Owns [`Bug`], the list of what can be planted, and `planted`, which the one line that carries a
-//! bug asks. Each bug is planted in one place: one that somebody has made before, and that is
+//! bug asks. Each bug is planted in one place. It is a mistake that programmers have made before, and that is
 //! easily made again there.
 //!
 //! Invariants
@@ -11,7 +11,7 @@
 //!   thread, and many of them side by side in one process.
 //!
 //! Does not: plant what lies outside the library (a log that does not sync, a network that lies) or in the
-//! user's machine. Whoever brings those plants there.
+//! user's machine. The test code that supplies such a part plants the bug in it.
 
 /// What can be planted. Each says what goes wrong, and so what has to be noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ pub enum Bug {
     AgeIgnored,
     /// A backup begins with what this member happens to hold.
     BackupAtOnce,
-    /// Whoever follows the changes is not told that some are no longer kept.
+    /// A reader of the change stream is not told that some changes are no longer kept.
     ChangesMissed,
     /// A node asks another one for the changes that it lacks, but for the first of them.
     ChangesSkipped,
@@ -39,7 +39,7 @@ pub enum Bug {
     CommittedTooFar,
     /// A log believes what the kernel remembers of its files, which a failed sync may have left there alone.
     CacheBelieved,
-    /// In eventual mode, nobody looks whether another process runs under a node's name.
+    /// In eventual mode, a node does not notice that another process runs under its name.
     CopyUnnoticed,
     /// In eventual mode, a restarted node takes the next name after the one on its disk, which may be an older copy.
     CountedIncarnation,
@@ -67,7 +67,7 @@ pub enum Bug {
     LeavesAtOnce,
     /// A leader that restarts goes on in its old term: openraft's default.
     LeaderRestore,
-    /// A leader answers reads for as long as it believes in its lease, and asks nobody.
+    /// A leader answers reads for as long as it believes in its lease, and does not ask a majority.
     LeaseRead,
     /// A linearizable read is answered at once, from the state as it is here.
     LocalRead,
@@ -97,7 +97,7 @@ pub enum Bug {
     PurgeEarly,
     /// A read learns how far the leader had committed, but does not wait until the state is there.
     ReadPointSkipped,
-    /// Who refuses a node counts as lost when that is to go on as a survivor.
+    /// A member that refuses a survivor's calls counts as lost, though it is alive.
     RefusalIsLoss,
     /// A member does what its own release does, whatever the others run.
     ReleaseAhead,
@@ -112,7 +112,7 @@ pub enum Bug {
     SaveAheadOfLog,
     /// The log is purged for a save that is not durable yet.
     SaveUnsynced,
-    /// Nobody looks whether another cluster serves that was once the same.
+    /// A node does not look whether another cluster serves that was once the same as its own.
     SchismUnnoticed,
     /// A snapshot takes its name before its bytes are synced, whether it was built or received.
     SnapshotUnsynced,
@@ -134,7 +134,7 @@ pub enum Bug {
     TearIsDamage,
     /// A log takes a torn record for a whole one.
     TornTailAccepted,
-    /// Who is to take the leadership over is not asked to.
+    /// The leader does not ask the chosen member to take the leadership over.
     TransferForgotten,
     /// A log that was cut has its old end again after a restart.
     TruncateForgets,

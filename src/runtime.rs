@@ -39,7 +39,7 @@ const NICE: i32 = 10;
 /// The shortest possible sleep. The kernel turns it into some 60 microseconds.
 const TURN: Duration = Duration::from_micros(1);
 
-/// The longest pause after a piece of work on a disk, because somebody waits for the whole.
+/// The longest pause after a piece of work on a disk. The caller waits for all pieces, and so for all pauses.
 const REST_MAX: Duration = Duration::from_millis(50);
 
 /// How many threads may wait for slow code of the user's, or for a disk, at once.
@@ -167,10 +167,10 @@ thread_local! {
     pub(crate) static WAYS_GIVEN: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// A task that nobody waits for. Behind a pointer, so that the machinery around tasks is compiled once.
+/// A detached task. Behind a pointer, so that the machinery around tasks is compiled once.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Runs a task that nobody waits for. It ends by itself, or with the runtime.
+/// Runs a detached task. It ends by itself, or with the runtime.
 pub(crate) fn spawn<R: Runtime>(task: impl Future<Output = ()> + Send + 'static) {
     let task: Task = Box::pin(task);
     drop(R::spawn(task));
@@ -239,7 +239,7 @@ impl Drop for Threads {
     }
 }
 
-/// Spawns tasks that nobody waits for, all on the runtime of the first one.
+/// Spawns detached tasks, all on the runtime of the first one.
 #[derive(Debug, Default)]
 pub(crate) struct Spawner(OnceLock<tokio::runtime::Handle>);
 

@@ -9,8 +9,8 @@
 //! - While the user's code is quick, it costs two counters, and the spare thread sleeps.
 //! - Once it has held all threads for [`LOOK`], in one piece or in many, the spare one goes on with everything else.
 //! - At most [`SLOW_MAX`] slow queries run at once. Each takes a thread.
-//! - For [`WARY`] after that, whoever runs the user's code first gives its place to another thread. So any number of slow pieces
-//!   may run at once.
+//! - For [`WARY`] after that, a thread gives its place to another thread before it runs the user's code. So any number of slow
+//!   pieces may run at once.
 //!
 //! Does not: end what is slow, or name it. In a simulation, and on threads that are not a node's, it does nothing.
 
@@ -115,7 +115,7 @@ impl Spare {
     /// What the spare thread does. It needs a thread more than the node is to have.
     pub(crate) async fn stand_by(self: Arc<Self>) {
         loop {
-            // Whoever is queued behind this on the same thread goes first.
+            // Tasks that are queued behind this one on the same thread go first.
             yield_now().await;
             if !self.is_needed() {
                 return;

@@ -337,7 +337,7 @@ mod tests {
         Sighting { node, entry, commands: 2, majority: 2, steps: steps.collect() }
     }
 
-    /// Node 3 is slow, but nobody waits for it. Node 2's disk is what the request waited for.
+    /// Node 3 is slow, but the majority does not need it. The request waited for node 2's disk.
     #[test]
     fn the_slow_step_is_one_that_the_request_had_to_wait_for() {
         let leader = sighting(

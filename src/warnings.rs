@@ -28,7 +28,7 @@ pub(crate) const REMINDER: Duration = Duration::from_secs(10 * 60);
 /// A warning about what another node said ends after this time, unless it is raised again.
 const FADES: Duration = Duration::from_secs(10);
 
-/// The same for one about the user's code, or about damage that was repaired.
+/// A warning about the user's code, or about damage that was repaired, ends after this time, unless it is raised again.
 const FADES_LATER: Duration = Duration::from_secs(60);
 
 /// What a warning is about. Each cause has one sentence at a time.
@@ -191,7 +191,7 @@ impl<R: Runtime> Warnings<R> {
         self.current().values().map(Warning::whole).collect()
     }
 
-    /// The same, each with what it is about.
+    /// All current sentences, each with what it is about.
     pub(crate) fn troubles(&self) -> Vec<(why::Cause, String)> {
         self.current().values().map(|warning| (warning.about, warning.whole())).collect()
     }

@@ -31,7 +31,7 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// Whether whoever knows this wants to know `now`.
+    /// Whether `now` is news to a watcher that has seen `self`.
     pub(crate) fn is_before(self, now: Seen) -> bool {
         self.position < now.position && self.digest != now.digest
     }
@@ -68,8 +68,8 @@ impl<S: StateMachine> Watch<S> {
 
     /// First the current answer, which includes every write that was acknowledged before. Then it waits for each new one.
     ///
-    /// It never goes back, also if another node answers. Whoever asks late misses answers, never the last one. You may drop this
-    /// future, as `tokio::select!` does, and miss nothing.
+    /// It never goes back, also if another node answers. A slow caller misses answers in between, but never the last one. You may
+    /// drop this future, as `tokio::select!` does, and miss nothing.
     ///
     /// # Errors
     /// After an error, ask again: the watch goes on from where it was. `Refused` if it cannot, such as in eventual mode.
@@ -201,7 +201,7 @@ pub(crate) fn given_up(gap: &str, silent: &[impl fmt::Debug], members: usize) ->
 mod tests {
     use super::*;
 
-    /// Whoever is told `Refused` begins anew, and never learns what it has missed.
+    /// A reader of changes that is told `Refused` begins anew, and never learns what it has missed.
     #[test]
     fn a_node_that_is_cut_off_does_not_give_up() {
         let refuses = |silent: &[u64], members| {

@@ -106,8 +106,8 @@ enum Command {
     },
     /// List the writes that only this data directory has, in eventual mode. The node must not run.
     ///
-    /// The others have gone on without them, so whoever sent them has to be told. If the node was removed, start it once before: it
-    /// hears what the others have, and stops.
+    /// The others have gone on without them, so the clients that sent them have to be told. If the node was removed, start it once
+    /// before: it hears what the others have, and stops.
     Unreplicated {
         /// The data directory.
         #[arg(long, value_name = "DIR")]
@@ -183,7 +183,7 @@ fn main() -> ExitCode {
     let done = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(run(&cli)));
     match done {
         Ok(code) => ExitCode::from(code),
-        // Whoever read the output has enough of it.
+        // The program that read the output, such as `head`, has closed the pipe.
         Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("sixbells: {}", show::harmless(&error.to_string()));
@@ -387,7 +387,7 @@ impl Cli {
 mod tests {
     use super::*;
 
-    /// Somebody sends a backup whose cluster has a name that clears the screen.
+    /// An attacker sends a backup whose cluster has a name that clears the screen.
     #[test]
     fn names_from_outside_are_printed_without_escape_sequences() {
         let shown = show::harmless("cluster \"\x1b[2Jbank\x07\" up to entry 3.9\n");

@@ -1,6 +1,6 @@
 //! What the terminal shows: the table of members, and progress.
 //!
-//! Does not: ask anybody.
+//! Does not: ask the members.
 
 use std::{
     fmt::Write as _,
@@ -60,7 +60,7 @@ fn table<const N: usize>(head: [&str; N], mut rows: Vec<(u64, [String; N])>) -> 
     out
 }
 
-/// The same in eventual mode, where nobody leads.
+/// The table of members in eventual mode, which has no leader.
 fn replicas(why: &Why) -> String {
     const HEAD: [&str; 7] =
         ["node", "address", "state", "final", "not final", "revoked", "waits for"];
@@ -135,7 +135,7 @@ impl Progress {
         let percent = now * 100 / all.max(1);
         if std::io::stderr().is_terminal() && self.shown.swap(percent + 1, Relaxed) != percent + 1 {
             let mut out = std::io::stderr().lock();
-            // Nobody misses it.
+            // Progress that cannot be shown is no reason to fail.
             let _ = write!(out, "\r{} of {} MiB, {percent} %", now >> 20, all >> 20);
             let _ = out.flush();
         }

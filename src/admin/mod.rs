@@ -63,7 +63,7 @@ pub(crate) trait Shown: Send + Sync + 'static {
     fn trace(&self, request: u128) -> BoxFuture<'_, Option<Trace>>;
 }
 
-/// The hosts under which people know this node. An IP address and `localhost` need no entry: nobody else can own them.
+/// The hosts under which people know this node. An IP address and `localhost` need no entry: a foreign web site cannot own them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names(BTreeSet<String>);
 
@@ -96,7 +96,7 @@ pub(crate) fn bind(addr: String, names: Names) -> Result<Bound, StartError> {
     bound.map(|bound| Bound(bound, names)).map_err(|source| StartError::Bind { addr, source })
 }
 
-/// An address that nobody else can take, and its names.
+/// A listener that is bound already, so that no other process can take its address, and the names of that address.
 pub(crate) struct Bound(std::net::TcpListener, Names);
 
 /// Serves until the threads are dropped.
@@ -125,7 +125,7 @@ async fn accept(listener: TcpListener, names: Arc<Names>, node: Arc<dyn Shown>) 
         let (node, names) = (node.clone(), names.clone());
         callers.push_back(TokioRuntime::spawn(async move {
             let served = http::serve(stream, async |asked| answer(&node, &names, asked).await);
-            // Whoever is slow, or gone, gets no answer.
+            // A caller that is slow, or gone, gets no answer.
             let _ = TokioRuntime::timeout(CALL_MAX, served).await;
         }));
         // A probe must not wait for callers that say nothing.

@@ -92,7 +92,7 @@ impl AdminClient {
         Self::new(&addrs, cluster.into(), None)
     }
 
-    /// The same for a cluster with TLS. It needs a credential with the right to administer, see
+    /// As [`connect`](Self::connect), but for a cluster with TLS. It needs a credential with the right to administer, see
     /// [`Secret::credential`](crate::Secret::credential), or a certificate that was granted it.
     ///
     /// # Errors
@@ -163,7 +163,7 @@ impl AdminClient {
                 // An older release knows its status only.
                 let reply = self.ask(addr, &Question::Status, STATUS_WAIT).await?;
                 let status: Status = versioned::read_reply(&reply)?;
-                // It has asked nobody, so the others are asked from here.
+                // That node has not asked the other members, so they are asked from here.
                 let others = status.voters.iter().chain(&status.learners);
                 let others =
                     others.filter(|(node, _)| **node != status.id).map(|(node, member)| {
@@ -190,7 +190,7 @@ impl AdminClient {
             read_named::<Trace>(&self.ask(addr, &Question::TraceAll(id), TRACE_WAIT).await?)
         }));
         let (told, failed): (Vec<_>, Vec<_>) = told.await.into_iter().partition(Result::is_ok);
-        // Whoever reaches most members knows most.
+        // The node that reached the most members has the fullest trace.
         let most = told.into_iter().flatten().max_by_key(|trace| trace.rows.len());
         let unasked = || Error::Unavailable("no address was given".into());
         most.ok_or_else(|| failed.into_iter().find_map(Result::err).unwrap_or_else(unasked))
@@ -212,7 +212,7 @@ impl AdminClient {
         or_nothing(self.remove_member(node).await)
     }
 
-    /// The same for people, who mistype: an id that never was a member is an error.
+    /// As [`remove`](Self::remove), but an id that never was a member is an error. This suits operators, who may mistype.
     ///
     /// # Errors
     /// `Refused` for such an id, and for the last voter.

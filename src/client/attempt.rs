@@ -97,7 +97,7 @@ struct Tries {
     account: Account,
     course: Course,
     backoff: Backoff,
-    /// Whether a retry costs nothing: who waits for news is no load.
+    /// Whether a retry costs nothing: a request that waits for news is no load.
     free: bool,
 }
 
@@ -112,7 +112,7 @@ impl<R: Runtime> Remote<R> {
         self.find(request, deadline).await.map(|(answer, _)| answer)
     }
 
-    /// The same. Says who answered, too.
+    /// As [`carry_out`](Self::carry_out), but also returns the address that answered.
     pub(super) async fn find<T>(
         &self,
         request: &Request<'_, T>,
@@ -229,7 +229,7 @@ impl<R: Runtime> Remote<R> {
                 (Kind::Read, _) => candidates.will_do(&to.addr, now),
                 _ => {}
             }
-            // Who is asked for a status has just said who the members are.
+            // The answer to a status request has just listed the members.
             request.id != versioned::ASK && candidates.are_due(now)
         };
         if due && self.config.mode == Mode::Strong {
@@ -276,7 +276,7 @@ impl<R: Runtime> Remote<R> {
         })
     }
 
-    /// Names the setting that has ended an attempt: what was left of it means nothing to anybody.
+    /// Names the setting that has ended an attempt. The time that was left of it would mean nothing to the user.
     fn late(&self, to: &Peer, error: &Unanswered, timeout: Duration) -> Unanswered {
         let whole = timeout == self.config.attempt_timeout;
         let setting = if whole { "attempt_timeout" } else { "deadline" };

@@ -9,8 +9,8 @@
 //!     \--------------------------------- the connection works ----------------------------------/
 //! ```
 //!
-//! In: who failed and who worked, and the time since the client was made. Out: who may be asked. What a failure is,
-//! the owner says: one of two counts messages that could not be sent, the other nodes that say nothing to anybody.
+//! In: which addresses failed and which worked, and the time since the client was made. Out: which may be asked. The owner defines
+//! a failure. It has two sets of breakers: one counts messages that could not be sent, the other nodes that answer no request at all.
 //!
 //! Invariants
 //! - A slow reply or an error opens no breaker. It says that the node is there; to stop asking it would move its
@@ -29,7 +29,7 @@ const FAILURES_MAX: u32 = 3;
 /// How long a breaker opens at first. A node that restarts is back in the picture soon.
 const OPEN_MIN: Duration = Duration::from_millis(100);
 
-/// How long it opens at most. A probe each 2 s costs nobody anything.
+/// How long a breaker opens at most. A probe every 2 s costs the client and the node next to nothing.
 const OPEN_MAX: Duration = Duration::from_secs(2);
 
 /// After this long without an outcome, another caller may probe.
@@ -96,7 +96,7 @@ impl Breakers {
         self.0.remove(addr);
     }
 
-    /// Whom to dial if nobody may be dialled: not to ask anybody would turn a doubt into an outage.
+    /// The address to dial if no breaker permits a call. To dial none would turn a doubt into an outage.
     pub(super) fn least_recently_failed<'a>(
         &self,
         addrs: impl Iterator<Item = &'a str>,
@@ -186,7 +186,7 @@ mod tests {
         assert!(breakers.permits(A, ms(now + 2_000)), "closed by the probe");
     }
 
-    /// The caller that probed was cancelled: nobody will ever report the outcome.
+    /// The caller that probed was cancelled, so the outcome is never reported.
     #[test]
     fn a_probe_without_an_outcome_is_given_up() {
         let mut breakers = opened(0);

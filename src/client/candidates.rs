@@ -1,15 +1,15 @@
 //! Whom to ask next.
 //!
-//! Owns [`Candidates`], what a client and its clones know of the cluster (who leads, who is who, who
-//! cannot be reached, who is silent), and [`Course`], the way of one request through it. Which cluster that is, and
-//! who belongs to it, is in [`Members`].
+//! Owns [`Candidates`], what a client and its clones know of the cluster (the leader, the node at each address, the addresses
+//! that are unreachable or silent), and [`Course`], the way of one request through it. Which cluster that is, and
+//! which members it has, is in [`Members`].
 //!
 //! In: how attempts ended. Out: an address, and how to go on ([`Next`]).
 //!
 //! Invariants
-//! - There is always somebody to ask. Breakers only change the order; if all are open, the
+//! - There is always an address to ask. Breakers only change the order; if all are open, the
 //!   address that failed least recently is next.
-//! - Within a round, nobody is asked twice, but the leader after a node has named it. Who takes requests and
+//! - Within a round, no address is asked twice, except the leader's after a node has named it. A node that takes requests and
 //!   does not answer is asked last, but for one request now and then.
 //! - A request follows at most [`REDIRECTS_MAX`] such hints: two nodes that name each other must not
 //!   keep it going.
@@ -49,15 +49,15 @@ pub(super) struct Candidates {
     /// Which node listens at which of them, as far as learned. Members may know each other by
     /// addresses that cannot be reached from here.
     nodes: BTreeMap<u64, String>,
-    /// Who leads, or who answered while that is not known; in eventual mode, who answered last.
+    /// The leader's address. While the leader is unknown, that of a node that answered. In eventual mode, that of the last to answer.
     leader: Option<String>,
-    /// Who cannot be reached.
+    /// Addresses that cannot be reached.
     breakers: Breakers,
-    /// Who was asked and said nothing. It may lead all the same, so a node's word on that is followed.
+    /// Addresses that took a request and did not answer. Such a node may lead all the same, so a hint that names it is followed.
     silent: Breakers,
-    /// When somebody last answered.
+    /// When each address last answered.
     heard: BTreeMap<String, Duration>,
-    /// Who belongs to the cluster.
+    /// The members of the cluster.
     members: Members,
 }
 
@@ -74,9 +74,9 @@ pub(super) struct Course {
     redirects: u32,
     /// The leader's id and address as a node named them, if that address is not a configured one.
     foreign: Option<(u64, String)>,
-    /// Those that refuse this client until somebody changes a setting.
+    /// Addresses that refuse this client until an operator changes a setting.
     hopeless: BTreeSet<String>,
-    /// Whether an address led to another cluster, and nobody has looked into that yet.
+    /// Whether an address led to another cluster, and this request has not looked into that yet.
     misled: bool,
 }
 
@@ -89,7 +89,7 @@ pub(super) enum Next {
     Follow,
     /// Ask the next candidate, without a pause.
     AtOnce,
-    /// The same, and it is no retry: nobody has answered yet, and nothing speaks against that candidate.
+    /// As `AtOnce`, but it does not count as a retry: no node has answered yet, and nothing speaks against that candidate.
     First,
     /// Ask again after a pause.
     Pause,
@@ -128,7 +128,7 @@ impl Candidates {
         }
     }
 
-    /// Everybody who may be asked.
+    /// All addresses that may be asked.
     pub(super) fn all(&self) -> Vec<String> {
         self.given_and_learned().map(str::to_owned).collect()
     }
@@ -148,7 +148,7 @@ impl Candidates {
         addr
     }
 
-    /// Somebody to ask who was not asked in this round and whose breaker permits it; the silent ones last.
+    /// An address that was not asked in this round and whose breaker permits a call. Silent ones come last.
     fn unasked(&self, course: &Course, now: Duration) -> Option<&str> {
         let reachable =
             |addr: &&str| !course.asked.contains(*addr) && self.breakers.permits(addr, now);
@@ -156,7 +156,7 @@ impl Candidates {
         best.or_else(|| self.order(course).find(reachable))
     }
 
-    /// Whether somebody was not asked in this round and will answer, as far as is known.
+    /// Whether `addr` was not asked in this round and will answer, as far as is known.
     fn answers(&self, course: &Course, addr: &str, now: Duration) -> bool {
         let permitted = self.breakers.permits(addr, now) && self.silent.permits(addr, now);
         permitted && !course.asked.contains(addr)
@@ -454,8 +454,8 @@ mod tests {
         assert_eq!(next[4..], [Next::Pause, Next::Pause]);
     }
 
-    /// Eventual mode: a node that cannot accept now says nothing about the others, and whoever could is
-    /// asked first from then on. Only when all were asked there is a reason to wait.
+    /// Eventual mode: a node that cannot accept now says nothing about the others. The node that did accept is
+    /// asked first from then on. Only when all were asked is there a reason to wait.
     #[test]
     fn where_anyone_may_answer_the_others_are_asked_at_once() {
         let (mut all, mut course) = (three(), Course::new(Aim::Anyone));
@@ -507,8 +507,8 @@ mod tests {
         assert_eq!(all.pick(&mut Course::new(Aim::Nearest), ms(100)), "b", "the others do not");
     }
 
-    /// Whatever happened before, there is somebody to ask; a breaker is passed over only while
-    /// somebody better is left, and if nobody is, the choice is whose failure is longest ago.
+    /// Whatever happened before, there is an address to ask. An address with an open breaker is passed over only while
+    /// a better one is left. If none is, the address whose failure is longest ago is chosen.
     #[test]
     fn the_last_candidate_is_never_removed() {
         for seed in 0..200 {

@@ -34,8 +34,8 @@ pub struct ClientConfig {
     pub deadline: Duration,
 
     /// The longest time for one attempt. The node is told how much time it has. An attempt is shorter if the deadline
-    /// is nearer. Default 1 s, at most `deadline`. Whoever watches gives each node the whole `deadline`. So does a write in strong mode, as
-    /// long as the node says within this time that it still leads: it is slow, and nobody else could do better.
+    /// is nearer. Default 1 s, at most `deadline`. A watch gives each node the whole `deadline`. So does a write in strong mode, as
+    /// long as the node says within this time that it still leads: it is slow, and no other node could do better.
     ///
     /// Too small: a slow answer comes too late, and another node is asked in vain. Too large: one node that hangs uses up the whole
     /// deadline.

@@ -4,7 +4,7 @@
 //!
 //! Invariants
 //! - A command is sent in the cluster's encoding alone.
-//! - Nobody has got a command while its encoding is looked for, so each error is definite then.
+//! - No node has got a command while its encoding is looked for, so each error is definite then.
 //!
 //! Does not: encode; the value does.
 
@@ -129,7 +129,7 @@ impl<R: Runtime> Remote<R> {
         }
     }
 
-    /// The first answer that anybody gives, and who gave it.
+    /// The first answer from any node, and the address of that node.
     async fn first<T>(
         &self,
         request: &Request<'_, T>,

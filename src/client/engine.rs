@@ -14,7 +14,7 @@
 //!   effect.
 //! - A command that got no session was not sent; whatever became of the session, its error is
 //!   definite.
-//! - A command in a session is not sent to another cluster, where that session may be somebody else's.
+//! - A command in a session is not sent to another cluster, where that session may be another client's.
 //! - Every wait ends at the deadline.
 //!
 //! Does not: know types (`Client` does), or whom to ask (`Candidates` does). What is different in
@@ -90,13 +90,13 @@ pub(super) struct Remote<R: Runtime> {
     born: R::Instant,
     pub(super) slot: SessionSlot,
     in_flight: Places,
-    /// Who waits for news.
+    /// Places for the watches and change streams that wait for news.
     pub(super) watching: Places,
     /// In eventual mode, up to when this client was answered.
     clock: Mutex<Token>,
     candidates: Mutex<Candidates>,
     budget: Mutex<Budget>,
-    /// Who has said lately that it leads, and until when that counts.
+    /// The address of the node that said lately that it leads, and until when that counts.
     pub(super) led: tokio::sync::Mutex<Option<(String, R::Instant)>>,
     pub(super) encoding: Known,
 }
@@ -140,7 +140,7 @@ impl<R: Runtime> Remote<R> {
         .await
     }
 
-    /// The same without that bound, for what may wait long.
+    /// Runs a request that may wait long. It is counted like any other, but `in_flight_max` does not bound it.
     pub(super) async fn counted<T>(
         &self,
         op: &'static str,
@@ -194,7 +194,7 @@ impl<R: Runtime> Remote<R> {
             let response = self.propose(id, aim, &proposal, Outcome::into_response, deadline).await;
             match &response {
                 Err(Error::SessionExpired) => self.slot.expired(&ticket),
-                // Nobody has it yet, and another cluster has taken this one's place.
+                // The command had no effect, and another cluster has taken this one's place.
                 Err(error) if error.is_definite() && cluster != 0 && has_moved() => continue,
                 _ => {}
             }
@@ -216,7 +216,7 @@ impl<R: Runtime> Remote<R> {
         Box::pin(self.slot.ticket::<R>(deadline, me.open_session(id, deadline))).await
     }
 
-    /// Opens a session. Harmless if done twice: the one that nobody uses is crowded out in time.
+    /// Opens a session. Harmless if done twice: the unused session is crowded out in time.
     async fn open_session(
         self: Arc<Self>,
         id: RequestId,

@@ -16,7 +16,7 @@
 //!   taken: the number is read before the clock, and the clock is set before the number is given back.
 //! - A command that was sent under one session is sent under another only if no attempt had an effect.
 //!
-//! Does not: keep the tokens; whoever holds a session does.
+//! Does not: keep the tokens. Each session with guarantees keeps its own.
 
 use bytes::Bytes;
 

@@ -74,7 +74,7 @@ trait RemoteEngine: Engine + SessionEngine + Receipts {
     /// The status of the node at `addr`, or of the node that the next request would go to.
     fn status(&self, addr: Option<String>) -> BoxFuture<'_, Result<Status, Error>>;
 
-    /// The same for a node in eventual mode.
+    /// As [`status`](Self::status), but of a node in eventual mode.
     fn eventual_status(&self, addr: Option<String>)
     -> BoxFuture<'_, Result<EventualStatus, Error>>;
 

@@ -13,7 +13,7 @@ use crate::{
     transport::{Kind, Message, Peer, Unanswered},
 };
 
-/// Whoever listens there.
+/// The peer at this address, whatever its node id and its disk.
 pub(super) fn peer(addr: impl Into<String>) -> Peer {
     Peer { addr: addr.into(), node: None, disk: None }
 }
@@ -47,13 +47,13 @@ pub(super) fn addresses(typed: &[String]) -> Result<Vec<String>, StartError> {
 /// Whom a request is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Aim {
-    /// The leader, or whoever may know it.
+    /// The leader, or a node that may know it.
     Leader,
-    /// The same, but only in the cluster with this number: no other one knows the session. 0 is any.
+    /// As `Leader`, but only in the cluster with this number: no other one knows the session. 0 is any.
     Within(u64),
     /// The first address that can be reached.
     Nearest,
-    /// Eventual mode: whoever answered last, or else anyone who can.
+    /// Eventual mode: the node that answered last, or else any node that can answer.
     Anyone,
 }
 

@@ -18,7 +18,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::ClientConfig;
 
-/// A permission to retry that nobody used is gone after this long: a quiet hour must not pay for a
+/// An unused permission to retry is gone after this long: a quiet hour must not pay for a
 /// storm. The number is Finagle's, as are the budget's defaults.
 const TOKEN_LIFE_SECONDS: u64 = 10;
 

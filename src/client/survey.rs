@@ -4,7 +4,7 @@
 //!
 //! Invariants
 //! - Before a client's first command, each address that it was given is known to lead to its cluster, or did not answer.
-//! - The question is rare: at the start, every few seconds of use, when somebody unknown leads, and when another cluster is
+//! - The question is rare: at the start, every few seconds of use, when an unknown node leads, and when another cluster is
 //!   where this one was.
 //!
 //! Does not: decide. `members` does.
@@ -71,7 +71,7 @@ impl<R: Runtime> Remote<R> {
                     candidates.will_do(&addr, now);
                     return Some((answer, addr));
                 }
-                // Who refuses makes room for the next one.
+                // This attempt failed, so the next address is asked at once.
                 Ok(Some((addr, None))) => drop(silent.remove(&addr)),
                 Err(_elapsed) if R::Instant::now() < deadline => {}
                 Ok(None) | Err(_) => return None,
@@ -111,7 +111,7 @@ impl<R: Runtime> Remote<R> {
             .ok_or_else(|| Error::Unavailable("the client's cluster does not answer".into()))
     }
 
-    /// Asks everybody, for another cluster is where this one was. `true` if the client follows that one now.
+    /// Asks all known addresses, for another cluster is where this one was. `true` if the client follows that one now.
     ///
     /// # Errors
     /// As [`meet`](Self::meet).
@@ -134,7 +134,7 @@ impl<R: Runtime> Remote<R> {
         let addr = addr.to_owned();
         spawn::<R>(async move {
             let deadline = R::Instant::now() + me.config.attempt_timeout;
-            // If there is no answer, somebody will be asked later.
+            // If there is no answer, a later request causes another look.
             if let Ok(met) = me.met(&addr, deadline).await {
                 drop(me.learn(&[met]));
             }
@@ -162,7 +162,7 @@ impl<R: Runtime> Remote<R> {
         let mut candidates = self.candidates();
         let moved = candidates.choose(&seen, now)?;
         if moved {
-            // Another cluster may have a session of the same number, which is somebody else's.
+            // The other cluster may have given this session's number to another client.
             self.slot.forget();
         }
         candidates.learn(met, now);

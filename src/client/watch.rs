@@ -5,7 +5,7 @@
 //! Invariants
 //! - A node is asked again and again, for a while each time. It says that there is nothing new only if it still hears from a
 //!   majority. So a client does not wait at a node that is cut off.
-//! - Who waits leaves room for other requests: see [`WATCHES_MAX`].
+//! - Watches and change streams that wait leave room for other requests: see [`WATCHES_MAX`].
 //!
 //! Does not: remember anything. The watcher says what it knows each time.
 
@@ -29,7 +29,7 @@ use crate::{
     watch::{Applied, News, Seen, given_up, only_strong},
 };
 
-/// Who waits at once. A node takes twice as many requests from one client before it reads no more.
+/// How many watches and change streams may wait at once. A node takes twice as many requests from one client before it reads no more.
 pub(super) const WATCHES_MAX: usize = 512;
 
 /// How many nodes are given time to answer before the caller is told that none does.
@@ -51,7 +51,7 @@ impl<R: Runtime> Remote<R> {
         loop {
             let told = self.until_told("changes", Question::Changes { from }).await;
             let Err(Error::NotYet(gap)) = told else { return told };
-            // `None`: somebody keeps them all, and there is nothing new yet.
+            // `None`: another node keeps all the changes, and there is nothing new yet.
             if let Some(told) = Box::pin(self.changes_of_others(gap, from)).await? {
                 return Ok(told);
             }

@@ -225,7 +225,7 @@ impl Explained {
         Fact::of_io(error).because(error.to_string())
     }
 
-    /// The same fact, with these words before its sentence.
+    /// Puts these words before the sentence, and keeps the fact.
     pub(crate) fn after(self, words: impl fmt::Display) -> Self {
         self.fact.because(format!("{words}{}", self.text))
     }

@@ -111,14 +111,14 @@ impl<S: StateMachine> Builder<S> {
     /// [`EventualNode::add`].
     ///
     /// A node on an empty disk first asks the other initial members whether the cluster exists. If it does, the node
-    /// is refused. But the first node of a cluster that began with one node has nobody to ask. Never start it again
+    /// is refused. But the first node of a cluster that began with one node has no other member to ask. Never start it again
     /// on an empty disk with its old peers, because it would form a second cluster.
     pub fn peers<A: Into<String>>(mut self, peers: impl IntoIterator<Item = (u64, A)>) -> Self {
         let mut listed = BTreeSet::new();
         for (id, addr) in peers {
             let addr = addr.into();
             let (again, before) = (!listed.insert(id), self.setup.peers.insert(id, addr.clone()));
-            // The same list may be given again.
+            // A second call may repeat a member, at the same address.
             if let Some(before) = before.filter(|before| again || *before != addr) {
                 self.twice = Some(format!(
                     "peers: node {id} is listed twice, at {before} and at {addr}; give each member an id of its own"
@@ -170,8 +170,8 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Serves HTTP at this address, for people, probes and Prometheus: `/livez`, `/readyz`, `/metrics`, `/status`, `/why`,
-    /// and a page at `/`. It changes nothing, but whoever reaches it can read all that. So use loopback, or a network that
-    /// you trust.
+    /// and a page at `/`. It changes nothing, but any caller that reaches the address can read all that. So use loopback, or a
+    /// network that you trust.
     ///
     /// If your service has an HTTP server, [`Node::ready`], [`Node::alive`], [`Node::metrics`] and [`Node::why`] are the
     /// same.
@@ -183,7 +183,7 @@ impl<S: StateMachine> Builder<S> {
     /// A name under which people ask at the address of [`admin`](Self::admin), such as that of a proxy before it. Call this again
     /// for each one.
     ///
-    /// Without this, the status and the page are shown to whoever asks for an IP address, `localhost`, this machine's name, or the
+    /// Without this, the status and the page are shown only to requests for an IP address, `localhost`, this machine's name, or the
     /// host of a member. Under other names, a web page from elsewhere could read them through a browser. Probes and metrics are
     /// served under every name.
     pub fn admin_name(mut self, name: impl Into<String>) -> Self {

@@ -81,7 +81,7 @@ impl<S: StateMachine> Node<S> {
         Self { handle: Handle::new(running.control.clone()), running }
     }
 
-    /// The same node, spoken to with the types of another release of its machine. For the test kit: a client would do.
+    /// Gives this node the types of another release of its machine. For the test kit: a client would do.
     #[doc(hidden)]
     pub fn spoken_to_as<T: StateMachine>(self) -> Node<T> {
         Node::of(self.running)
@@ -114,7 +114,7 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// What is wrong with the cluster, and what to do about it. Asks all members, and takes up to 3 s if one is down. The answer
-    /// may be half a second old, for whoever asks at the same time gets the same.
+    /// may be half a second old, for callers that ask at the same time share one answer.
     pub async fn why(&self) -> Why {
         self.running.control.why().await
     }
@@ -177,7 +177,7 @@ impl<S: StateMachine> Node<S> {
         self.backup_with(path, |_, _| {}).await
     }
 
-    /// The same. `progress` is told how many bytes there are, and how many there will be.
+    /// As [`backup`](Self::backup), but `progress` is told how many bytes there are, and how many there will be.
     ///
     /// # Errors
     /// As [`backup`](Self::backup).
@@ -223,7 +223,7 @@ impl<S: StateMachine> Node<S> {
         }
     }
 
-    /// Who leads, and each change of it.
+    /// The current leader, and each change of leadership.
     pub fn leadership(&self) -> LeadershipChanges {
         LeadershipChanges::new(self.running.control.clone())
     }

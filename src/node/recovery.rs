@@ -31,15 +31,15 @@ use crate::{
 /// See [`recover`].
 pub(crate) struct Recovered<R: Runtime> {
     pub(crate) identity: Identity,
-    /// Whether the directory belongs to nobody yet.
+    /// Whether the directory belongs to no node yet.
     pub(crate) is_new: bool,
     pub(crate) snapshots: Snapshots,
     pub(crate) snapshot: Option<SnapshotFile>,
     pub(crate) state: Arc<SharedState<R>>,
 }
 
-/// Finds out who this is and what it had reached, and refuses to go on if anything is missing. Gives the directory to
-/// nobody: [`settle`] does.
+/// Finds out which node this is and what it had reached, and refuses to go on if anything is missing. It does not claim a new
+/// directory for the node: [`settle`] does.
 pub(crate) fn recover<R: Runtime>(
     machine: Erased,
     wanted: Identity,
@@ -174,7 +174,7 @@ pub(crate) fn cut_conflict(log: &dyn LogStore, kept: LogId) -> io::Result<()> {
     cut.recv().map_err(io::Error::other)?
 }
 
-/// An identity without its log: somebody deleted what the node has promised. The log's format file
+/// Refuses an identity without its log: what the node has promised was deleted. The log's format file
 /// is durable before the identity is written.
 pub(crate) fn require_log(dir: &Path) -> Result<(), StartError> {
     if dir.join(LOG_FORMAT_FILE).is_file() {

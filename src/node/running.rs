@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The last handles of what must be gone before the data directory is free again. (Weak ones would
-/// not do: they see that nobody holds the log before it is closed.)
+/// not do: their count reaches 0 before the log is closed.)
 pub(crate) struct Held(Mutex<Option<Stored>>);
 
 type Stored = (Arc<dyn LogStore>, Arc<dyn Disk>);
@@ -44,7 +44,7 @@ impl Held {
         Self(Mutex::new(Some((log, disk))))
     }
 
-    /// Waits until nobody else holds them, and closes them.
+    /// Waits until no other task holds the log and the disk, and closes them.
     pub(crate) async fn release<R: Runtime>(&self) {
         let Some((log, disk)) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() else {
             return;
@@ -241,7 +241,7 @@ pub(crate) struct Running<C: Close + ?Sized = dyn Control, H = Held> {
     pub(crate) control: Arc<C>,
     /// What is let go when it is shut down.
     pub(super) held: H,
-    /// Its own, unless it was started in somebody else's environment, and on a runtime of theirs.
+    /// The node's own threads. `None` if it was started in the caller's environment, and on the caller's runtime.
     threads: Option<Threads>,
     /// What serves HTTP.
     admin: Option<Threads>,
@@ -252,7 +252,7 @@ impl<C: Close + ?Sized, H> Running<C, H> {
         Self { control, held, threads: None, admin: None }
     }
 
-    /// The same, seen at an address.
+    /// Serves the node's admin page at `bound`, if there is such an address.
     pub(crate) async fn shown(mut self, bound: Option<Bound>) -> Result<Self, StartError>
     where
         Seen<C>: Shown,
@@ -264,7 +264,7 @@ impl<C: Close + ?Sized, H> Running<C, H> {
         Ok(self)
     }
 
-    /// The same, living on these threads.
+    /// Hands the node the threads that it runs on. They end when it is dropped.
     pub(crate) fn on(mut self, threads: Threads) -> Self {
         self.threads = Some(threads);
         self

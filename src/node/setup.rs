@@ -1,7 +1,7 @@
 //! Setting a node up, whatever machine it replicates: the wiring diagram in code.
 //!
-//! Owns [`Setup`], which puts the environment, the consensus engine and the state together. Whoever wants
-//! to know what talks to what reads [`Setup::strong`].
+//! Owns [`Setup`], which puts the environment, the consensus engine and the state together.
+//! [`Setup::strong`] shows what talks to what.
 //!
 //! ```text
 //!   Handle ---> Strong ---> openraft ---> Log ---------> LogStore (wal, sled, memory)
@@ -86,10 +86,10 @@ impl fmt::Debug for Environment {
 /// Boxed, for what an `async fn` does is compiled wherever it is waited for.
 type Starting<T> = BoxFuture<'static, Result<T, StartError>>;
 
-/// The same, for a thread that waits for it itself: the compiler does not see that others could.
+/// As [`Starting`], but not `Send`, because the compiler cannot prove that it is. The thread that makes it waits for it.
 type StartingHere<T> = LocalBoxFuture<'static, Result<T, StartError>>;
 
-/// Who a node is, where its data and its peers are, and its limits.
+/// A node's id, where its data and its peers are, and its limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) id: u64,
@@ -115,7 +115,7 @@ pub(crate) struct Setup {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lost {
     pub(crate) nodes: BTreeSet<u64>,
-    /// Those of them at whose address somebody else answers, as an operator knows.
+    /// Lost members at whose address another process answers, as an operator has confirmed.
     strangers: BTreeSet<u64>,
     /// Where the log of the survivor ends that this was said to.
     ends: Option<LogId>,
@@ -522,7 +522,7 @@ async fn open_disk(
 ) -> Result<(Arc<dyn Disk>, Arc<dyn LogStore>), StartError> {
     let path = dir.clone();
     let opened = TokioRuntime::blocking(move || {
-        // The identity is looked at first: the directory may be somebody else's, and then nothing is made in it.
+        // The identity is looked at first: the directory may be another node's, and then nothing is made in it.
         if let Some(unused) = OsDisk::unused(&path) {
             Identity::look(&unused, wanted.clone())?;
         }

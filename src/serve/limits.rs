@@ -2,7 +2,7 @@
 //!
 //! Owns [`Admission`], the bounds on requests and bytes under way, and the two refusals: [`fits`] for what is too large,
 //! [`overloaded`] for what comes at a bad time. A request beyond a bound is refused at once, with a definite error. A queue
-//! would only make everybody wait until their deadlines pass.
+//! would only make all callers wait until their deadlines pass.
 //!
 //! Invariant: what is admitted never exceeds `Config::in_flight_max` requests and
 //! `Config::in_flight_bytes_max` bytes, the latter counted in whole KiB.

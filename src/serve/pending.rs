@@ -39,7 +39,7 @@ impl<I> Pending<'_, I> {
     }
 }
 
-/// Those that wait; whoever was answered already has left a gap.
+/// The requests that wait. A request that was answered already has left a `None`.
 pub(crate) type All<'a, I> = Vec<Option<Pending<'a, I>>>;
 
 /// Admits each of them, or tells it why not. What was admitted is in the order in which it came.
@@ -70,7 +70,7 @@ pub(crate) fn alone<T>(work: impl FnOnce() -> T) -> Option<T> {
 }
 
 /// Waits for what all of them need; meanwhile each whose deadline passes is answered with `late`, which gets its place, too.
-/// `None` if nobody is left.
+/// `None` if no request is left.
 pub(crate) async fn all<'a, R: Runtime, T>(
     asked: &mut [Option<Pending<'a, R::Instant>>],
     needed: impl Future<Output = T> + Send,

@@ -1,6 +1,6 @@
 //! A bounded number of places, taken or not.
 //!
-//! Owns [`Places`]. Nobody waits for one: who finds too few is told so. That makes it two additions for each
+//! Owns [`Places`]. A caller never waits for a place: if too few are free, it is told so. That makes it two additions for each
 //! request, without a lock.
 //!
 //! Invariant: no more is taken at once than there is.

@@ -6,13 +6,13 @@
 //! |---|---|---|
 //! | `Propose` | the bytes of a `Proposal` | `Result<Outcome, Error>` |
 //! | `Read`, `ReadLocal` | an encoded query | `Result<Bytes, Error>`, the encoded answer |
-//! | `ReadIndex` | nothing | `Result<ReadPoint, Error>` |
-//! | `Probe` | nothing | `Result<Probe, Error>` |
+//! | `ReadIndex` | nothing | `Result<LogId, Error>`, the entry that a read has to wait for |
+//! | `Probe` | nothing, or a [`Greeting`] | `Result<Probe, Error>` |
 //! | `Status` | nothing, or a [`Question`] | `Result<_, Error>`, the answer to that |
 //! | `ReadStable` | an encoded query | `Result<Bytes, Error>`, the encoded answer |
 //! | `ProposeAfter` | a `Token` and a `Proposal` | `Result<(Outcome, Token), Error>` |
 //! | `ReadAfter` | a `Token` and an encoded query | `Result<(Bytes, Token), Error>` |
-//! | `Admin` | [`Admin`] | `Result<(), Error>` |
+//! | `Admin` | [`Admin`] | `Result<(), Error>`; a piece of a backup or a reread command in place of `()`, if one was asked for |
 //! | `Snapshot` | [`Chunk`] | `Result<SnapshotReply, Error>` |
 //! | `Sync` | what a replica tells in eventual mode | `Result<_, Error>`, what the other says of itself |
 //! | `Append`, `Vote`, `PreVote`, `Transfer` | consensus's own | `Result<_, Error>` |
@@ -40,7 +40,7 @@ use crate::{
     watch::Seen,
 };
 
-/// Who answers, and whether it was ever part of a cluster.
+/// The identity of the node that answers, and whether it was ever part of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Probe {
     pub(crate) disk: u64,
@@ -73,7 +73,7 @@ pub(crate) struct Probe {
 /// What comes with the question who a node is, where a cluster is to be formed, or a member has moved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Greeting {
-    /// Who asks.
+    /// The node that asks.
     pub(crate) node: u64,
     pub(crate) disk: u64,
     /// The number of the cluster that is to be formed, if a promise is asked for; or 0.
@@ -114,7 +114,7 @@ pub(crate) enum Admin {
     TransferLeadership {
         to: u64,
     },
-    /// A piece of a backup, for whoever chose this id. It is answered with a `Piece`.
+    /// Asks for a piece of the backup with this id, which the caller chose. It is answered with a `Piece`.
     Backup {
         id: u128,
         offset: u64,
@@ -157,7 +157,7 @@ impl Admin {
     }
 }
 
-/// What this request orders, if somebody may want to know later who gave that order.
+/// What this request orders, in words, if the order belongs in the audit log.
 pub(crate) fn order(request: &Message) -> Option<String> {
     match request.kind {
         Kind::Admin => codec::decode::<Admin>(&request.body).ok()?.in_words(),
@@ -180,7 +180,7 @@ pub(crate) enum Question {
     Why,
     /// What it knows of a request, as a `Sighting`; or of the entry that it became.
     Trace(u128, Option<LogId>),
-    /// The same of all members, as a `Trace`.
+    /// What all members know of a request, as a `Trace`.
     TraceAll(u128),
     /// The answer to a query, or the next one that is another than was seen, as an `Option<News>`: `None` if there was none in time.
     Watch { query: Bytes, seen: Option<Seen> },
@@ -202,7 +202,7 @@ pub(crate) fn other_mode(mine: Mode, kind: Kind) -> Error {
     )
 }
 
-/// That a node has stopped is no reason for the one who asks to stop. Before it has done anything: ask somebody else;
+/// The error for a request on which this node has not acted yet. If this node has stopped, the caller is sent to another one.
 pub(crate) fn not_me(error: Error) -> Error {
     match error {
         Error::Stopped(_) => Error::NotLeader { leader: None },
@@ -210,7 +210,7 @@ pub(crate) fn not_me(error: Error) -> Error {
     }
 }
 
-/// and after it may have.
+/// The error for a request on which this node may have acted. If this node has stopped, the outcome is unknown.
 pub(crate) fn unknown(error: Error) -> Error {
     match error {
         Error::Stopped(_) => Error::Unknown(format!("the node stopped: {}", error.explained())),

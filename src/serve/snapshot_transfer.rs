@@ -51,7 +51,7 @@ pub(crate) enum SnapshotReply<T> {
     Done(T),
 }
 
-/// Who sends a snapshot.
+/// The node that sends a snapshot.
 pub(crate) struct Sender {
     pub(crate) node: u64,
     /// Its vote, if it has one.

@@ -29,7 +29,7 @@ const MARK: u64 = 0x666f_726d_6174_7321;
 /// The `request` of a message that asks for a versioned reply.
 pub(crate) const ASK: u128 = request(NEWEST, 0);
 
-/// The same from a node that names its cluster, by half of the cluster's number.
+/// As [`ASK`], but from a node that names its cluster, by half of the cluster's number.
 pub(crate) const fn ask_from(cluster: u64) -> u128 {
     ASK | (half(cluster) as u128) << 32
 }
@@ -49,11 +49,11 @@ const fn half(cluster: u64) -> u32 {
 
 /// A reply that has gained fields since format 0, which is that of `bff0375`.
 pub(crate) trait Versioned: Serialize + DeserializeOwned {
-    /// The bytes of the fields that are newer than a format: of this value, or as they are read where nobody said them.
+    /// The bytes of the fields that are newer than `format`: those of `said`, or else the defaults for a reply that lacks them.
     fn newer_than(format: u16, said: Option<&Self>) -> Vec<u8>;
 }
 
-/// For each type the fields that it has gained, in its order: since which format, and what they are where nobody said them.
+/// For each type the fields that it has gained, in its order: since which format, and the default for a reply that lacks them.
 macro_rules! gained {
     ($($type:ty { $($since:literal $field:ident = $unsaid:expr;)* })*) => {$(
         impl Versioned for $type {

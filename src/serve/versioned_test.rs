@@ -1,7 +1,7 @@
 //! What is said to each older release, and what is read of its replies.
 //!
 //! Owns the fields as released builds know them, in types of their own. A row here never changes once a build with its format is
-//! out. Who adds a field adds a row.
+//! out. A new field needs a new row.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
@@ -14,7 +14,7 @@ use crate::{
     time::Time,
 };
 
-/// What a type has gained in a format: the fields of the test's value, and as they are read where nobody said them.
+/// What a type has gained in a format: the fields of the test's value, and their defaults for a reply that lacks them.
 struct Row(u16, Vec<u8>, Vec<u8>);
 
 fn row<T: Serialize>(format: u16, said: T, unsaid: T) -> Row {

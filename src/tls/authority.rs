@@ -1,9 +1,9 @@
-//! Certificates from a secret: everybody who has it makes one in memory, which all others believe.
+//! Certificates from a secret. Each holder of the secret makes one in memory, which all other holders believe.
 //!
 //! Owns the derivation of keys ([`Keys`]) and the certificates made with them.
 //!
 //! An authority is a name and a public key, so it needs no certificate. The names differ between authorities. A certificate is
-//! valid from 1970 to 9999: whoever has the key can make another at any time, so an end would protect nothing, and would lock out
+//! valid from 1970 to 9999: a holder of the key can make another at any time, so an end would protect nothing, and would lock out
 //! a node with a wrong clock.
 
 use std::{array::TryFromSliceError, collections::BTreeMap};

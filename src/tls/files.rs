@@ -1,4 +1,4 @@
-//! Certificates that somebody else made, as PEM files.
+//! Certificates that the operator supplies, as PEM files.
 //!
 //! Invariant: an error begins with the file that is wrong.
 
@@ -21,9 +21,9 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, String> {
     Ok(bytes.strip_prefix(b"\xef\xbb\xbf").map(<[u8]>::to_vec).unwrap_or(bytes))
 }
 
-/// Warns if everybody on this machine can read a secret or a private key.
+/// Warns if all users of this machine can read a secret or a private key.
 pub(super) fn warn_if_open(path: &Path) {
-    /// What anybody on the machine may do.
+    /// The permission bits for users other than the file's owner and group.
     const ANYBODY: u32 = 0o007;
     if fs::metadata(path).is_ok_and(|file| file.permissions().mode() & ANYBODY != 0) {
         tracing::warn!("everybody on this machine can read the secret in {}", path.display());

@@ -1,7 +1,7 @@
 //! TLS between nodes, and between clients and nodes.
 //!
 //! Owns [`Tls`]: whom a node or a client believes, and what it shows of itself. `secret` makes both from one shared secret,
-//! `files` takes certificates that somebody else made. Both end in two configurations of rustls, which verifies.
+//! `files` takes certificates that the operator supplies. Both end in two configurations of rustls, which verifies.
 //!
 //! Invariants
 //! - TLS 1.3 only, and both ends show a certificate.
@@ -88,7 +88,7 @@ pub struct Tls {
 struct Guests {
     /// `None` for those that are not let in.
     named: BTreeMap<String, Option<Rights>>,
-    /// The same for all others.
+    /// The rights of all clients that are not named. `None` if they are not let in.
     others: Option<Rights>,
 }
 
@@ -400,7 +400,7 @@ impl Tls {
         }
     }
 
-    /// What is wrong between this end and somebody who was called.
+    /// What is wrong between this end and the node that it called.
     fn of_called(&self, error: &io::Error) -> Explained {
         if !words::is_untimely(error) {
             return words::of_called(error);

@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-/// Nobody is warned of what is further away.
+/// A certificate that expires later than this from now causes no warning.
 const FAR: Duration = Duration::from_secs(400 * 24 * 60 * 60);
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -46,14 +46,14 @@ pub(super) type Chain = Vec<CertificateDer<'static>>;
 pub(super) enum Role {
     Member,
     Client(Rights),
-    /// Everybody: the names in the certificate say who it is.
+    /// Members and clients alike: the names in a certificate say which its holder is.
     Anyone,
 }
 
 /// What a node or a client shows, and whom it believes.
 pub(super) struct Ready {
     pub(super) client: Arc<ClientConfig>,
-    /// `None` for somebody who only calls.
+    /// `None` for a client, which only calls.
     pub(super) server: Option<Arc<ServerConfig>>,
     /// The name that every member has; `None` if members are named by their hosts.
     pub(super) expects: Option<&'static str>,
@@ -64,7 +64,7 @@ pub(super) struct Ready {
 }
 
 impl Ready {
-    /// `members` signed for those that are called, and `callers` for those that call. With no callers, nobody can call.
+    /// `members` signed for the nodes that are called, and `callers` for those that call. With no `callers`, this end accepts no calls.
     pub(super) fn new(
         (chain, key): (Chain, PrivateKeyDer<'static>),
         members: RootCertStore,
@@ -171,14 +171,14 @@ impl Ready {
         Err(reason)
     }
 
-    /// What somebody has proven who was called and is believed.
+    /// What a called node has proven with a certificate that is believed.
     pub(super) fn called(&self, shown: &Chain) -> Result<Proven, String> {
         let leaf = shown.first().ok_or("it shows no certificate")?;
         let role = if self.expects.is_some() { Role::Member } else { Role::Anyone };
         proven(role, leaf, &Guests::default())
     }
 
-    /// Whether somebody who was called under this name is believed.
+    /// Whether the certificate of the node that was called under this name is believed.
     pub(super) fn judge_called(&self, shown: &Chain, name: &ServerName<'_>) -> Result<(), String> {
         let [leaf, rest @ ..] = &shown[..] else { return Err("it shows no certificate".into()) };
         let verified = self.members.verify_server_cert(leaf, rest, name, &[], now());

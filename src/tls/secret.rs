@@ -8,11 +8,11 @@
 //! credential = the rights, their authority's key, and the public key of the members' authority
 //! ```
 //! Invariants
-//! - From a credential, nobody can compute the secret or another credential. So a client cannot pose as a member.
+//! - Neither the secret nor another credential can be computed from a credential. So a client cannot pose as a member.
 //! - In a file with several lines, the first is used, and all are believed.
 //!
-//! Does not: judge randomness, beyond refusing what people type. Whoever connects is shown a signature, with which a guess can be
-//! tried out at home.
+//! Does not: judge randomness, beyond refusing what people type. Any caller is shown a signature, against which it can try out
+//! guesses offline.
 
 use std::{
     fmt::{self, Write},
@@ -40,7 +40,7 @@ const RIGHTS: [(&str, Rights); 3] =
 /// The cluster's secret, or a client's credential.
 ///
 /// Every node has the same secret. Make it with `openssl rand -hex 32`, or with [`generate`](Self::generate). Never type one:
-/// whoever can connect can try out guesses.
+/// an attacker who can connect can try out guesses.
 ///
 /// To change it, a file may have several lines. The first is used, and all are believed: see `docs/security.md`.
 ///

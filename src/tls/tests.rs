@@ -1,4 +1,4 @@
-//! Who gets in, who does not, and what each of them is told. Over loopback, with real transports.
+//! Which callers get in, which do not, and what each of them is told. Over loopback, with real transports.
 
 use std::{collections::BTreeMap, fs, future::ready, os::unix::fs::PermissionsExt, path::Path};
 
@@ -151,8 +151,8 @@ async fn a_client_cannot_pose_as_a_node() {
     refused(write(&client(credential(&secret, Rights::Administer)), &to).await, "another secret");
 }
 
-/// In three steps, each finished everywhere before the next. Whoever is left behind is cut off, also with a connection that is
-/// open already.
+/// The secret changes in three steps, each finished everywhere before the next. A caller that is left behind is cut off, also on a
+/// connection that is open already.
 #[tokio::test]
 async fn a_secret_changes_without_a_pause() {
     let dir = TempDir::new().unwrap();
@@ -342,7 +342,7 @@ async fn a_named_client_can_be_shut_out_and_so_can_all_that_are_not_named() {
     }
 }
 
-/// A cluster moved to TLS, and one restart was forgotten. Nobody noticed that a client without a secret still wrote.
+/// A cluster moved to TLS, and one restart was forgotten. The operators did not notice that a client without a secret still wrote.
 #[tokio::test]
 async fn a_node_that_takes_plain_connections_says_so_for_as_long_as_it_does() {
     let (dir, secret) = (TempDir::new().unwrap(), Secret::generate());
@@ -360,7 +360,7 @@ async fn a_node_that_takes_plain_connections_says_so_for_as_long_as_it_does() {
     }
 }
 
-/// The same in the other mode. An auditor also finds there what the program itself did.
+/// A node in eventual mode warns of plain connections, too. An auditor also finds in its log what the program itself did.
 #[tokio::test]
 async fn eventual_mode_warns_and_records_as_strong_mode_does() {
     let (log, _guard) = audit::log::capture();
@@ -435,7 +435,7 @@ async fn new_certificates_are_taken_while_a_node_runs() {
     write(&app(), &to).await.unwrap();
 }
 
-/// Who put what into the shop. Only its owner takes a thing out again.
+/// The things in the shop, and the client that put each one in. Only its owner takes a thing out again.
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Lockers(BTreeMap<String, String>);
 
@@ -483,7 +483,7 @@ async fn the_machine_knows_who_sent_a_command() {
     node.shutdown().await;
 }
 
-/// Such a node started, and then nobody talked to it.
+/// A node with an unusable certificate started, and then no member or client talked to it.
 #[test]
 fn a_node_is_told_what_is_wrong_with_its_own_certificate() {
     let ours = Authority::new("ours");

@@ -11,7 +11,7 @@ use crate::{
     transport::encryption::is_hang_up,
 };
 
-/// What is wrong with somebody who called. It continues a sentence that begins with the caller.
+/// What is wrong with a caller. The text continues a sentence that begins with the caller.
 pub(super) fn of_caller(error: &io::Error) -> String {
     match cause(error) {
         Some(Error::InvalidCertificate(reason)) => certificate(reason).text,

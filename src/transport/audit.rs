@@ -1,4 +1,4 @@
-//! The record of who gave which order, for whoever has to find out later.
+//! The audit log: which caller gave which order.
 //!
 //! Owns [`Who`], and all log lines with the target `sixbells::audit`: each order that changes the cluster or takes a copy of its
 //! state, once when it comes and once when it has ended, and callers that are refused. What a log store searches for is a
@@ -16,7 +16,7 @@ use crate::{
     transport::{Message, encryption::Proven},
 };
 
-/// Who is at the other end of a connection.
+/// The caller at the other end of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Who {
     /// The name in its certificate, `node 3`, or what stands in for a name.

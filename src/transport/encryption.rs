@@ -1,7 +1,7 @@
 //! Connections that are encrypted, and whose ends are proven.
 //!
 //! Owns [`Encryption`], what the TCP transport asks of TLS, and [`Proven`], what a caller has proven. The feature `tls` has the
-//! one implementation. Without it, connections are plain, and everybody may do everything.
+//! one implementation. Without it, connections are plain, and every caller has all rights.
 
 use std::{
     fmt,
@@ -30,7 +30,7 @@ pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
     /// The side that was called. An error is what is wrong with the caller, and continues a sentence that begins with it.
     fn accept(&self, stream: TcpStream) -> BoxFuture<'_, Result<Met, String>>;
 
-    /// The side that calls whoever is expected at this address.
+    /// The side that calls the node at this address.
     fn connect<'a>(
         &'a self,
         stream: TcpStream,
@@ -64,7 +64,7 @@ pub(crate) struct Met {
 }
 
 impl Met {
-    /// Somebody on a plain connection.
+    /// The other side of a plain connection, which has proven nothing.
     pub(crate) fn plainly(stream: TcpStream) -> Self {
         Self { halves: Halves::plain(stream), proven: Proven::nothing(), over: Box::pin(pending()) }
     }
@@ -95,7 +95,7 @@ pub(crate) enum Members {
 }
 
 impl Proven {
-    /// Without TLS, everybody may do everything.
+    /// Without TLS, every caller has all rights, and may speak for any member.
     pub(crate) fn nothing() -> Self {
         Self { members: Members::All, rights: Some(Rights::Administer), name: None }
     }

@@ -58,7 +58,7 @@ struct Serving {
 type Open = Arc<Semaphore>;
 
 impl MemoryNetwork {
-    /// The transport of a node. It serves at `addr`, as `who` and as nobody else.
+    /// The transport of a node. It serves at `addr`, and only under the identity `who`.
     pub fn node<R: Runtime>(&self, addr: impl Into<String>, who: &Identity) -> Arc<dyn Transport> {
         self.plug::<R>(addr.into(), who.cluster.clone(), Some(who.clone()))
     }
@@ -134,12 +134,12 @@ impl<R> fmt::Debug for Plug<R> {
 /// Where a message goes.
 enum Way {
     To(Serving),
-    /// Over a cut link: nobody will ever answer.
+    /// Over a cut link: no reply will ever come.
     Nowhere,
 }
 
 impl<R: Runtime> Plug<R> {
-    /// Who is there, if it is the one that is meant.
+    /// The way to the node at the peer's address. An error if that is not the node that is meant.
     fn find(&self, to: &Peer) -> Result<Way, Explained> {
         if self.open.is_closed() {
             return Err(Fact::Unknown.because("the transport is closed"));
@@ -168,7 +168,7 @@ impl<R: Runtime> Plug<R> {
         Ok(Way::To(serving.clone()))
     }
 
-    /// Who calls, as the node itself says it.
+    /// The caller, as the calling node describes itself.
     fn caller(&self, to: &Peer) -> Caller {
         let own = {
             let wires = self.network.wires();

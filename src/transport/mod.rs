@@ -85,7 +85,7 @@ pub struct Message {
 /// Why there is no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The message was not sent: nobody listens, the connection was refused, or another node answered. **Definitely
+    /// The message was not sent: no node listens, the connection was refused, or another node answered. **Definitely
     /// not served.**
     #[error("not sent to {to}: {reason}")]
     NotSent {
@@ -246,7 +246,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     ) -> BoxFuture<'a, Result<Message, CallError>>;
 
     /// Sends a request as [`call`](Self::call) does, but not to a node that shows another cluster's
-    /// [number](Passport::cluster). 0 is any. A network that shows no passports sends it to whoever is there.
+    /// [number](Passport::cluster). 0 is any. A network that shows no passports sends it without that check.
     fn call_within<'a>(
         &'a self,
         _cluster: u64,

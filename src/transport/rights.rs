@@ -1,7 +1,7 @@
 //! What a caller may ask for.
 //!
-//! Owns [`Rights`], what a client may do, and [`Needs`], what a request takes. Who is a client and who a member is proven by
-//! [`encryption`](super::encryption). On a plain connection nobody proves anything, and everybody may do everything.
+//! Owns [`Rights`], what a client may do, and [`Needs`], what a request takes. [`encryption`](super::encryption) proves whether a
+//! caller is a client or a member. On a plain connection a caller proves nothing, and has all rights.
 
 use super::Kind;
 

@@ -68,7 +68,7 @@ pub enum Kind {
     Transfer = 14,
     /// Which index a linearizable read has to wait for.
     ReadIndex = 15,
-    /// Who is there, and has it ever been part of a cluster.
+    /// A question for a node's identity, and whether it has ever been part of a cluster.
     Probe = 16,
     /// A change of membership or of leadership.
     Admin = 17,
@@ -348,7 +348,7 @@ mod tests {
         }
     }
 
-    /// Whoever sends a request that is too long is told so, and goes on; no memory is taken for it.
+    /// A caller that sends a request that is too long is told so, and goes on. No memory is taken for the request.
     #[test]
     fn a_frame_over_the_limit_is_passed_over() {
         let (long, next) = (bytes(&frame(&[7; 1_000])), bytes(&frame(b"next")));

@@ -11,7 +11,7 @@
 //! - Every finding has its evidence, and a next step.
 //! - A healthy cluster has no findings.
 //!
-//! Does not: ask anybody, or change anything.
+//! Does not: ask the members, or change anything.
 
 mod advice;
 mod reach;
@@ -147,7 +147,7 @@ pub struct Finding {
     pub next: String,
 }
 
-/// A member that nobody has reached.
+/// A member that was asked and did not answer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Silent {
@@ -195,7 +195,7 @@ impl Why {
         Self { from, findings, reports, silent, replicas: Vec::new() }
     }
 
-    /// The same in eventual mode.
+    /// Judges what was gathered in eventual mode.
     pub(crate) fn eventual(
         from: u64,
         mut replicas: Vec<EventualStatus>,
@@ -234,7 +234,7 @@ impl Why {
         view::View::new(&self.reports, &self.silent).leads
     }
 
-    /// Who leads, as the beginning of a sentence. It does not claim that no node leads if the members that do not answer could
+    /// Names the leader, as the beginning of a sentence. It does not claim that no node leads if the members that do not answer could
     /// have a leader.
     pub fn who_leads(&self) -> String {
         let view = view::View::new(&self.reports, &self.silent);

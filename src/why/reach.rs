@@ -1,4 +1,4 @@
-//! Who reaches whom: the rules about members that do not answer, and about the links between them.
+//! The rules about members that do not answer, and about the links between members.
 //!
 //! Invariant: the [`Fact`] of a failed call decides the advice. A member that refuses lives, so it is neither down nor lost.
 //!

@@ -5,7 +5,7 @@
 //!
 //! Invariant: a member that is away is named, for all others wait for it.
 //!
-//! Does not: ask anybody.
+//! Does not: ask the members.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What a member says of itself when somebody asks what is wrong.
+//! What a member says of itself when it is asked what is wrong.
 //!
 //! Owns [`Report`], as data. Members of other releases may know more fields or fewer, so the fields have names on the wire, and
 //! each has a default. A [`Fact`] stands beside each text. Where an older build names none, its words are read.
@@ -25,7 +25,7 @@ pub struct Report {
     /// Its date, in milliseconds since 1970.
     #[serde(default)]
     pub date_ms: u64,
-    /// By how much its date is surely ahead of the date of whoever asked, in milliseconds. Negative if it is behind.
+    /// By how much its date is surely ahead of the date of the node that asked, in milliseconds. Negative if it is behind.
     #[serde(default)]
     pub ahead_ms: i64,
     /// How long ago it was started.
@@ -127,11 +127,11 @@ pub struct Second {
     pub resent: u64,
     /// Commands that it refused because it had too much to do, or no leader.
     pub refused: u64,
-    /// Commands of which nobody knows what became of them.
+    /// Commands whose outcome is unknown.
     pub failed: u64,
     /// How long it took to carry out a command: half of them were faster, in microseconds.
     pub commit_p50_us: Option<u64>,
-    /// The same; 99 of 100 were faster.
+    /// How long it took to carry out a command: 99 of 100 were faster, in microseconds.
     pub commit_p99_us: Option<u64>,
     /// How long it took to write to the log; 99 of 100 were faster.
     pub sync_p99_us: Option<u64>,

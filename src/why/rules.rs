@@ -232,7 +232,7 @@ fn slow_network(view: &View<'_>) -> Vec<Finding> {
 
 fn election_storm(view: &View<'_>) -> Vec<Finding> {
     let elections = view.reports.iter().map(|report| {
-        // Whoever was away for long comes back to a much later term at once.
+        // Changes are counted, not terms: a member that was away for long jumps to a much later term at once.
         let changes = report.seconds.windows(2).filter(|pair| pair[0].term != pair[1].term);
         changes.count()
     });

@@ -88,7 +88,7 @@ fn why(reports: &[Report], silent: &[(u64, Silent)]) -> Why {
     Why::of(reports[0].status.id, reports.to_vec(), silent.iter().cloned().collect())
 }
 
-/// Nobody leads, as all know.
+/// Makes every member a follower that knows no leader.
 fn unled(reports: &mut [Report]) {
     for report in reports {
         report.status.role = Role::Follower;
@@ -202,7 +202,7 @@ fn a_node_that_stopped_says_why() {
     assert_eq!(causes(&reports, &[]), [Cause::NodeStopped]);
 }
 
-/// Whoever starts it again without a look at the reason sees it stop again.
+/// An operator who restarts the node without a look at the reason sees it stop again.
 #[test]
 fn a_node_whose_process_has_ended_has_told_the_others_why() {
     let mut reports = healthy()[..2].to_vec();
@@ -257,7 +257,7 @@ fn a_slow_network_is_named_by_its_slowest_part() {
     assert_eq!(first(&reports, &[]).summary, "The network to node 3 is slow.");
 }
 
-/// Who had to go on with a survivor found the order in a warning that no command shows.
+/// An operator who had to go on with a survivor found the order in a warning that no command shows.
 #[test]
 fn who_misses_a_majority_is_told_how_a_survivor_goes_on() {
     let mut reports = healthy()[..2].to_vec();
@@ -311,7 +311,7 @@ fn clocks_changes_and_warnings_are_told() {
     assert_eq!(causes(&reports, &[]), [Cause::Certificates]);
 }
 
-/// It stood still while it was added. Then it caught up by itself, and nobody asked for its vote again.
+/// The new member stood still while it was added. Then it caught up by itself, but the order to add it was not repeated.
 #[test]
 fn a_new_member_without_a_vote_is_named_with_the_order_to_repeat() {
     let mut reports = healthy();
@@ -339,7 +339,7 @@ fn a_cluster_that_never_formed_says_who_is_missing() {
     assert!(found[0].summary.contains("has not formed yet, because node 3"), "{found:?}");
 }
 
-/// Each was started at a new port, and without `peers`. Nobody could introduce them to each other.
+/// Each member was started at a new port, and without `peers`. So no member could tell another where the rest are.
 #[test]
 fn members_that_have_all_moved_are_told_to_name_each_other() {
     let mut reports = healthy();

@@ -27,7 +27,7 @@ async fn start(id: u64, members: u64, network: &MemoryNetwork) -> Node<Sum> {
 }
 
 /// Eight callers share a client. Twice the leader is cut off for two seconds, with their commands
-/// under way. Each command that was acknowledged counts once, and nobody is told an error, as a
+/// under way. Each command that was acknowledged counts once, and no caller gets an error, as a
 /// failover fits into the deadline.
 #[tokio::test(start_paused = true)]
 async fn commands_count_once_while_leaders_come_and_go() {

@@ -42,7 +42,7 @@ use crate::{
 enum Fate {
     /// Carried out, and answered after 1 ms.
     Serve,
-    /// The same, after others used the cluster so much that it forgot every session.
+    /// As `Serve`, but other clients have used the cluster so much that it forgot every session.
     Forget,
     /// Carried out; the connection breaks before the reply.
     LoseReply,
@@ -50,7 +50,7 @@ enum Fate {
     Hang,
     /// Carried out, and answered after this time.
     Late(Duration),
-    /// Nobody listens.
+    /// No node listens at the address.
     NotSent,
     /// It has no place for another client.
     Full,

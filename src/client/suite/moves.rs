@@ -1,6 +1,6 @@
 //! Stories of clusters that are not where they were: new members, a second cluster, a restored one.
 //!
-//! Each guards a way in which a client could lose its cluster, or write to somebody else's.
+//! Each guards a way in which a client could lose its cluster, or write to a foreign one.
 
 use super::*;
 use crate::status::Member;
@@ -68,7 +68,7 @@ async fn an_unknown_leader_is_asked_who_the_members_are() {
     assert_eq!(client.write(1).await, Ok(3), "of those that it knew, none is left");
 }
 
-/// Somebody has put the addresses of two clusters into one list. Half of the payments went to the wrong one.
+/// An operator has put the addresses of two clusters into one list. Half of the payments went to the wrong one.
 #[tokio::test(start_paused = true)]
 async fn of_two_clusters_that_lead_none_is_written_to() {
     let net = Net::new(|_| Fate::Serve);
@@ -85,7 +85,7 @@ async fn of_two_clusters_that_lead_none_is_written_to() {
     assert_eq!(client.write(1).await, Ok(1), "the mistake was corrected");
 }
 
-/// An address now leads to a node of somebody else's cluster, which would carry the command out.
+/// An address now leads to a node of a foreign cluster, which would carry the command out.
 #[tokio::test(start_paused = true)]
 async fn a_client_stays_with_its_cluster_while_that_leads() {
     let net = Net::new(|_| Fate::Serve);
@@ -100,7 +100,7 @@ async fn a_client_stays_with_its_cluster_while_that_leads() {
 }
 
 /// The cluster was lost, and another one began from its backup at the same addresses. The client goes on there under a
-/// session of its own: the old number may be somebody else's by now.
+/// session of its own: the old number may be another client's by now.
 #[tokio::test(start_paused = true)]
 async fn a_restored_cluster_is_followed_under_a_new_session() {
     let net = Net::new(|_| Fate::Serve);
@@ -114,7 +114,7 @@ async fn a_restored_cluster_is_followed_under_a_new_session() {
     assert!(sessions.len() == 2 && sessions[0] != sessions[1], "{sessions:?}");
 }
 
-/// The same with a command under way whose reply was lost: the new cluster cannot tell whether it was carried out.
+/// A restored cluster takes over while a command is under way without a reply. It cannot tell whether that was carried out.
 #[tokio::test(start_paused = true)]
 async fn a_command_that_may_have_run_is_not_sent_to_another_cluster() {
     let net = Net::new(|sent| match (sent.number, sent.at < ms(2_000)) {
@@ -133,7 +133,7 @@ async fn a_command_that_may_have_run_is_not_sent_to_another_cluster() {
     assert_eq!(client.write(1).await, Ok(2));
 }
 
-/// Whoever backs up with a wrong secret read that the node was not the leader.
+/// An operator who took a backup with a wrong secret read that the node was not the leader.
 #[tokio::test(start_paused = true)]
 async fn a_backup_that_fails_says_why() {
     let dir = tempfile::TempDir::new().unwrap();

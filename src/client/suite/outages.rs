@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::*;
 
-/// The node listed first is down. Nobody should wait for a pause before the others are tried, nor
+/// The node listed first is down. A request must not pause before it tries the others, and later requests must not
 /// pay for the failed call for ever.
 #[tokio::test(start_paused = true)]
 async fn the_first_round_does_not_pause_and_the_dead_are_passed_over() {
@@ -62,7 +62,7 @@ async fn slow_nodes_do_not_get_the_requests_of_each_other_for_free() {
     assert!(attempts <= bound, "{attempts} attempts of {requests} requests, bound {bound}");
 }
 
-/// Everybody was down, and so every breaker is open. When one comes back, it is found.
+/// All nodes were down, and so every breaker is open. When a node comes back, it is found.
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_comes_back_is_found_again() {
     let net = Net::new(|sent| if sent.at < ms(60_000) { Fate::NotSent } else { Fate::Serve });
@@ -107,7 +107,7 @@ async fn lives_through_a_failover() {
     assert!(net.elapsed() < ms(900 + 4 * 250 + 50), "{:?}", net.elapsed());
 }
 
-/// Each attempt tells the node how long its answer is wanted; work for nobody is load for nothing.
+/// Each attempt tells the node how long its answer is wanted. Work for a caller that has given up is needless load.
 #[tokio::test(start_paused = true)]
 async fn what_is_left_of_the_deadline_travels_with_each_attempt() {
     let net = Net::new(|sent| if sent.n % 2 == 0 { Fate::Hang } else { no_leader() });
@@ -144,7 +144,7 @@ async fn a_busy_leader_is_asked_again_after_a_pause() {
     assert!(numbers.iter().all(|number| *number == numbers[0]));
 }
 
-/// Nobody answers for a minute while requests keep coming. Were each retried until its deadline, the
+/// No node serves for a minute while requests keep coming. Were each retried until its deadline, the
 /// cluster would come back to a multiple of its load, and fall over again.
 #[tokio::test(start_paused = true)]
 async fn a_retry_storm_is_bounded_by_the_budget() {
@@ -168,8 +168,8 @@ async fn a_retry_storm_is_bounded_by_the_budget() {
     }
 }
 
-/// Reads of the nearest node stay with it, whoever leads; they go on only where nobody answers, and
-/// an answer is final, even if it is an error.
+/// Local reads stay with the nearest node, whichever node leads. They move on only if it does not answer.
+/// An answer is final, even if it is an error.
 #[tokio::test(start_paused = true)]
 async fn local_reads_stay_with_the_first_node() {
     let net = Net::new(|sent| match (sent.kind, sent.to.as_str()) {
@@ -221,7 +221,7 @@ async fn tells_how_nodes_are() {
     assert!(client.status_of("a").await.unwrap_err().is_definite());
 }
 
-/// Over TCP, with nobody at home: connecting asks nobody, and the first request says why, definitely.
+/// Over TCP, with no node listening: `connect` sends nothing, and the first request fails with a definite error that says why.
 #[tokio::test]
 async fn over_tcp_a_cluster_that_is_not_there_is_a_definite_error() {
     let port =
@@ -255,7 +255,7 @@ async fn a_slow_leader_is_asked_once() {
     assert!(asked < 20, "one asks for all whether it still leads: {asked}");
 }
 
-/// It takes commands, and a majority has not answered it for long: somebody else leads.
+/// The leader takes commands, but a majority has not answered it for long: another node leads.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_is_not_waited_for() {
     let net = Net::new(|sent| match (sent.kind, sent.to.as_str()) {

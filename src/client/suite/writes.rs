@@ -1,4 +1,4 @@
-//! Stories of commands: one number, one effect, and nobody told more than is known.
+//! Stories of commands: one number, one effect, and no caller is told more than is known.
 //!
 //! Each guards a way in which a client could carry a command out twice, or claim to know what it
 //! does not.
@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use super::*;
 use crate::command::session::WINDOW;
 
-/// The client was given three addresses and knows nobody: the first names the leader, and from then
+/// The client was given three addresses and does not know the leader. The first node names it, and from then
 /// on requests go straight there. Following the hint costs neither time nor budget.
 #[tokio::test(start_paused = true)]
 async fn finds_the_leader_and_stays_with_it() {
@@ -40,7 +40,7 @@ async fn a_lost_reply_is_asked_for_again_under_the_same_number() {
     assert_ne!(net.sent()[3].request, sent[2].request, "another request, another id");
 }
 
-/// The same for a key: the application's name for the request takes the number's place.
+/// A write with a key also runs once if its reply is lost. The application's name for the request takes the number's place.
 #[tokio::test(start_paused = true)]
 async fn a_keyed_write_needs_no_session_and_happens_once() {
     let net = Net::new(|sent| if sent.n == 0 { Fate::LoseReply } else { Fate::Serve });
@@ -87,7 +87,7 @@ async fn a_refusal_after_a_lost_attempt_is_not_definite() {
     assert_eq!(client.write(6).await, Err(refusal()), "alone, it is definite");
 }
 
-/// The command was carried out, and its response is longer than a message may be. Whoever asks again has the node
+/// The command was carried out, and its response is longer than a message may be. A retry would have the node
 /// build it again, for nothing.
 #[tokio::test(start_paused = true)]
 async fn a_response_that_cannot_be_sent_is_not_asked_for_again() {
@@ -118,8 +118,8 @@ async fn an_error_names_the_limit_and_says_it_once() {
     assert_eq!(told, "outcome unknown: the node stopped");
 }
 
-/// Nobody can be reached after the first attempt was lost: unknown. Nobody could be reached at
-/// all: definite, and a caller may safely do something else.
+/// If the first attempt was lost and no node can be reached after it, the outcome is unknown. If no node could be reached at
+/// all, the error is definite, and a caller may safely do something else.
 #[tokio::test(start_paused = true)]
 async fn the_deadline_tells_lost_from_never_sent() {
     let lost_once = |sent: &Sent| match sent.n {

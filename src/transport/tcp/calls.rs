@@ -11,7 +11,7 @@
 //! Invariants
 //! - A fault says `sent: false` only if no byte of the request was handed to a socket.
 //! - What is queued is bounded in number and bytes; one more is refused at once. A sent request holds
-//!   no body, and somebody waits for it.
+//!   no body, and its caller waits for it.
 //! - A caller who stops waiting, for whatever reason, leaves nothing behind.
 //! - A call for one cluster is not sent to a node of another.
 //! - Every call ends: with its reply, with its time, or with the link.
@@ -220,7 +220,7 @@ impl Calls {
         open.owed_since = open.owed_since.map(|_| Instant::now());
     }
 
-    /// Hands a reply to its caller; false if nobody waits for it any more.
+    /// Hands a reply to its caller; false if the caller has stopped waiting.
     pub(super) fn answer(&self, call: u64, reply: Message) -> bool {
         let mut open = self.lock();
         let sent = open.sent.take(call);
@@ -291,7 +291,7 @@ impl Calls {
         self.lock().down = None;
     }
 
-    /// Ends the link if nobody uses it.
+    /// Ends the link if no call is queued or waits for a reply.
     pub(super) fn retire_if_unused(&self) -> bool {
         let mut open = self.lock();
         open.retired |= open.queued.is_empty() && open.sent.is_empty();

@@ -8,12 +8,12 @@
 //! Invariants
 //! - No request is sent before a `Welcome` with the ids that were meant has arrived.
 //! - A node with another disk than meant is not called: it may have forgotten what it promised.
-//! - Whoever answers as a node has proven to be that one, and not only somebody at its host.
+//! - A peer that answers as a node has proven to be that node, and not only to run on its host.
 //! - Both sides look at what the other shows of itself, its [`Passport`].
 //! - Both sides are bounded in time and in bytes.
 //!
-//! Does not: authenticate. It compares what a caller says with what it has [`Proven`]; on a plain connection, whoever can
-//! connect can claim any id.
+//! Does not: authenticate. It compares what a caller says with what it has [`Proven`]. On a plain connection, any caller
+//! can claim any id.
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,16 +40,16 @@ use crate::{
     },
 };
 
-/// How long a node waits for the `Hello` of whoever connected.
+/// How long a node waits for the `Hello` of a caller that has connected.
 const HELLO_WAIT: Duration = Duration::from_secs(5);
 
 /// How long a caller waits for the answer; less, so that the caller's next attempt comes soon.
 const WELCOME_WAIT: Duration = Duration::from_secs(2);
 
-/// What whoever operates a cluster says who does not know its name. No cluster is called so.
+/// The name that an operator's client sends if it does not know the cluster's. No cluster is called so.
 pub(crate) const ANY_CLUSTER: &str = "\0";
 
-/// Who a node is.
+/// A node's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) cluster: String,
@@ -64,7 +64,7 @@ pub(super) enum Rejected {
     Garbage(Ended),
     /// It did not prove who it is.
     Unproven(String),
-    /// It meant somebody else, and was told so.
+    /// It was refused, for example because it meant another node, and was told why.
     Refused(String),
     /// There are too many connections of members, or else of clients.
     Full { member: bool },
@@ -199,7 +199,7 @@ where
     }
 }
 
-/// Who says this hello, and for which lane; or why it is not welcome.
+/// The node that says this hello (`None` for a client) and its lane; or why it is not welcome.
 async fn judge(
     hello: &Message,
     identity: &Identity,

@@ -5,7 +5,7 @@
 //! In: [`Calls`], filled by callers. Out: bytes, and an answer or a fault for every call.
 //!
 //! Invariants
-//! - A connection is made when somebody calls, never before: an unused link costs nothing.
+//! - A connection is made for the first call, never before: an unused link costs nothing.
 //! - After a failure nothing is dialled before a random pause that doubles up to [`PAUSE_MAX`];
 //!   meanwhile calls fail at once. The pause is forgotten with the first reply, not with the first
 //!   connection: a peer that accepts and hangs up must not be dialled in a loop.
@@ -52,7 +52,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(25);
 /// Bound of all later ones.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A link nobody calls through ends after this long, its connection with it.
+/// A link without calls ends after this long, its connection with it.
 const UNUSED_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Whom a link connects.
@@ -105,12 +105,12 @@ impl fmt::Display for Target {
 pub(super) struct Link<F: Fn() -> bool> {
     pub(super) target: Target,
     pub(super) calls: Arc<Calls>,
-    /// Takes the link out of use, if nobody uses it.
+    /// Takes the link out of use, if it has no calls.
     pub(super) retire: F,
 }
 
 impl<F: Fn() -> bool> Drop for Link<F> {
-    /// Whatever ended the task, the runtime's end included, nobody waits for it.
+    /// Ends all calls, whatever ended the task, the runtime's end included. So no caller waits for a task that is gone.
     fn drop(&mut self) {
         self.calls.close("the connection's task ended");
         (self.retire)();
@@ -128,7 +128,7 @@ impl<F: Fn() -> bool + Send + Sync> Link<F> {
     }
 }
 
-/// Serves a link until `retire` agrees that nobody uses it any more.
+/// Serves a link until `retire` agrees that it is no longer used.
 async fn connect_again(target: &Target, calls: &Calls, retire: impl Fn() -> bool + Sync + Send) {
     let mut failures = 0;
     let mut known = String::new();
@@ -252,7 +252,7 @@ async fn reach(target: &Target) -> Result<TcpStream, Explained> {
     Ok(stream)
 }
 
-/// Carries calls over a connection until it ends; `None` if it was closed because nobody used it.
+/// Carries calls over a connection until it ends; `None` if it was closed because it was unused.
 async fn carry<R, W>(
     target: &Target,
     calls: &Calls,
@@ -298,7 +298,7 @@ where
     }
 }
 
-/// `None` once nobody has called for long.
+/// Writes the queued requests. Returns `None` once there has been no call for long.
 async fn write_requests<W>(target: &Target, calls: &Calls, writer: &mut W) -> Option<Ended>
 where
     W: AsyncWrite + Unpin + Send,

@@ -70,7 +70,7 @@ const LINKS_MAX: usize = 4;
 /// Connections that may wait to be accepted, as far as the system allows.
 const CALLERS_WAITING: i32 = 4_096;
 
-/// Who a node is on the network, where it listens and what it accepts.
+/// A node's identity on the network, where it listens and what it accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeOptions {
     /// The cluster's name. Connections from another cluster are refused.
@@ -143,7 +143,7 @@ impl TcpTransport {
         }
     }
 
-    /// The same with encrypted connections.
+    /// Makes this transport encrypt its connections.
     ///
     /// # Errors
     /// [`StartError::Config`] if the secret or the certificates cannot be used.
@@ -156,7 +156,7 @@ impl TcpTransport {
         Ok(self.encrypted(Some(Arc::new(tls))))
     }
 
-    /// The same with encrypted connections, if there is anything to encrypt them with.
+    /// Makes this transport encrypt its connections, if an `encryption` is given.
     pub(crate) fn encrypted(mut self, encryption: Option<Arc<dyn Encryption>>) -> Self {
         self.encryption = encryption;
         self
@@ -396,7 +396,7 @@ impl Links {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends a link nobody uses. Under the lock, so that nobody finds an ended link here.
+    /// Ends an unused link. It holds the lock meanwhile, so that no caller finds an ended link here.
     fn retire(&self, to: &Peer, lane: Lane, calls: &Arc<Calls>) -> bool {
         let mut links = self.lock();
         if !calls.retire_if_unused() {

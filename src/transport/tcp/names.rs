@@ -1,11 +1,11 @@
 //! Where names lead.
 //!
-//! A resolver waits for seconds before it asks its second server. Whoever gives up sooner, and asks anew, never learns the answer.
+//! A resolver waits for seconds before it asks its second server. A caller that gives up sooner and asks anew never gets the answer.
 //!
 //! Owns [`Names`]: which look-ups are under way, and the last good answer to each.
 //!
 //! Invariants
-//! - A look-up goes on until it has its answer, also if nobody waits for it any more. There is one at a time for each name.
+//! - A look-up goes on until it has its answer, also if no caller waits for it any more. There is one at a time for each name.
 //! - Each connection asks again, for a name may lead elsewhere by now. While there is no answer, the last good one counts.
 //!
 //! Does not: connect.
@@ -27,7 +27,7 @@ use crate::{
 /// How long the answer is waited for if there was one before.
 const SOON: Duration = Duration::from_millis(200);
 
-/// The same without one.
+/// How long the answer is waited for if there was none before.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
 /// Names that are remembered.
@@ -43,7 +43,7 @@ pub(super) struct Names(Mutex<BTreeMap<String, Name>>);
 #[derive(Debug, Default)]
 struct Name {
     good: Vec<SocketAddr>,
-    /// Who waits for the look-up that is under way.
+    /// The callers that wait for the look-up that is under way.
     waiting: Option<Vec<oneshot::Sender<Answer>>>,
 }
 
@@ -108,7 +108,7 @@ impl Asked {
         // The next look-up may have begun.
         self.addr.clear();
         for tell in waiting.into_iter().flatten() {
-            // Whoever has stopped waiting gets it next time.
+            // A caller that has stopped waiting finds a good answer in `good` next time.
             drop(tell.send(answer.clone()));
         }
     }

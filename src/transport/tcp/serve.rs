@@ -8,7 +8,7 @@
 //!
 //! Invariants
 //! - A request holds slots of its connection, by its size, until its reply is written. Without free
-//!   slots nothing is read: whoever does not take its replies cannot send more requests.
+//!   slots nothing is read: a caller that does not take its replies cannot send more requests.
 //! - A request of an in-order lane is served when its turn comes; one of a client when one of
 //!   [`REQUESTS_MAX`] places is free, so that clients together have a limit too.
 //! - A request once begun is served to its end even if its connection is gone, unless the transport

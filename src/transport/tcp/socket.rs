@@ -1,7 +1,7 @@
 //! What both ends ask of a connection's socket.
 //!
-//! Load balancers and firewalls forget a connection that is idle, and tell nobody. So the system sends a probe now and then: the
-//! connection stays known, and one that is gone ends before somebody needs it.
+//! Load balancers and firewalls forget a connection that is idle, and tell neither end. So the system sends a probe now and then:
+//! the connection stays known, and one that is gone ends before a call needs it.
 
 use std::{io, time::Duration};
 

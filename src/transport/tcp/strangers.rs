@@ -4,8 +4,8 @@
 //!
 //! Invariants
 //! - At most [`AT_ONCE`] are waited for. One more takes the place of the one that has been waited for longest.
-//! - A proof takes processor time. So addresses from which nobody has proven anything lately get [`UNKNOWN_A_SECOND`] attempts
-//!   a second, all together, and [`ATTEMPTS_A_SECOND`] each. Other addresses have no such limit, unless as many callers fail.
+//! - A proof takes processor time. So addresses without a recent proof get [`UNKNOWN_A_SECOND`] attempts a second, all together,
+//!   and [`ATTEMPTS_A_SECOND`] each. Other addresses have no such limit, unless as many callers fail.
 //! - Refused callers of an address are logged once a minute, with their number.
 //!
 //! Does not: know how anything is proven.
@@ -29,12 +29,12 @@ use crate::{
 /// Callers that are waited for at the same time.
 pub(super) const AT_ONCE: usize = 1_024;
 
-/// Nobody loses the place before this, so that a crowd of honest callers does not push itself out: on plain connections, and where
-/// each has to prove something, which takes about half a millisecond of a processor.
+/// A caller keeps its place at least this long, so that a crowd of honest callers does not push itself out. The first limit is for
+/// plain connections. The second holds where each caller has to prove something, which takes about half a millisecond of a processor.
 const PATIENCE: Duration = Duration::from_millis(200);
 const PATIENCE_WITH_PROOF: Duration = Duration::from_secs(2);
 
-/// Attempts of all addresses from which nobody has proven anything lately.
+/// Attempts of all addresses without a recent proof, together.
 const UNKNOWN_A_SECOND: u32 = 2_000;
 
 /// Attempts of one such address, and failures of any other, after which it is one of them for the rest of the second.
@@ -56,7 +56,7 @@ pub(super) struct Strangers {
     /// [`AT_ONCE`], or fewer if the system does not allow so many.
     at_once: usize,
     waiting: Mutex<Waiting>,
-    /// Somebody left.
+    /// Notified when a caller leaves its place.
     left: Notify,
     addresses: Mutex<Addresses>,
 }
@@ -78,7 +78,7 @@ struct Addresses {
 /// What an address did lately.
 #[derive(Debug, Default)]
 struct Address {
-    /// When somebody from there proved who it is.
+    /// When a caller from there last proved who it is.
     proven: Option<Instant>,
     /// When anything was last noted here.
     noted: Option<Instant>,
@@ -169,12 +169,12 @@ impl Strangers {
                     }
                 }
             };
-            // Whether somebody left or time has passed: look again.
+            // Look again when a caller has left, or when the time has passed.
             let _ = TokioRuntime::timeout(rest, self.left.notified()).await;
         }
     }
 
-    /// Whether somebody at this address may try to prove who it is.
+    /// Whether a caller at this address may try to prove who it is.
     pub(super) fn may_try(&self, address: IpAddr) -> bool {
         let mut addresses = self.addresses();
         let seen = addresses.entry(address);
@@ -192,12 +192,12 @@ impl Strangers {
         few
     }
 
-    /// Somebody at this address has proven who it is.
+    /// Notes that a caller at this address has proven who it is.
     pub(super) fn proved(&self, address: IpAddr) {
         self.addresses().entry(address).proven = Some(Instant::now());
     }
 
-    /// Somebody at this address failed to prove who it is.
+    /// Notes that a caller at this address failed to prove who it is.
     pub(super) fn failed(&self, address: IpAddr) {
         let mut addresses = self.addresses();
         let seen = addresses.entry(address);
@@ -205,7 +205,7 @@ impl Strangers {
         seen.failures.count += 1;
     }
 
-    /// Somebody at this address is not let in. Logs that, unless something was logged of this address within the last minute.
+    /// Notes that a caller at this address is not let in. Logs that, unless something was logged of this address within the last minute.
     pub(super) fn refused(&self, address: IpAddr, reason: String) {
         let due = {
             let mut addresses = self.addresses();
@@ -244,7 +244,7 @@ impl Strangers {
 }
 
 impl Waiting {
-    /// Makes room for one more, or says how long nobody can be pushed out.
+    /// Makes room for one more caller, or says how long it takes until the oldest may be pushed out.
     fn make_room(&mut self, at_once: usize, patience: Duration) -> Option<Duration> {
         if self.callers.len() < at_once {
             return None;
@@ -328,7 +328,7 @@ mod tests {
         assert!(strangers.may_try(HERE));
     }
 
-    /// Somebody guesses secrets. The log has a line a minute, and loses none of the attempts.
+    /// An attacker guesses secrets. The log has a line a minute, and loses none of the attempts.
     #[tokio::test(start_paused = true)]
     async fn refused_callers_are_logged_once_a_minute_with_their_number() {
         let (log, _guard) = audit::log::capture();

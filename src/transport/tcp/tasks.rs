@@ -7,7 +7,7 @@
 //! - Nothing of a task, its sockets included, is left once it no longer counts as alive.
 //! - A task spawned after `stop` ends before it has done anything.
 //!
-//! Does not: let a task finish what it does. Whoever needs that must not do it in such a task.
+//! Does not: let a task finish what it does. Work that has to finish must not run in such a task.
 
 use std::{
     pin::pin,
@@ -54,7 +54,7 @@ impl Tasks {
         });
     }
 
-    /// Whether the tasks are on the runtime of whoever asks.
+    /// Whether the tasks are on the caller's runtime.
     pub(super) fn are_here(&self) -> bool {
         self.spawner.is_here()
     }

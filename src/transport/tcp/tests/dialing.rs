@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use super::{calls::QUEUED_MAX, *};
 use crate::transport::Passport;
 
-/// An address proves nothing: whoever answers there is asked who it is.
+/// An address proves nothing: the node that answers there is asked who it is.
 #[tokio::test]
 async fn only_the_peer_that_was_meant_is_called() {
     let held = Held::new();
@@ -102,7 +102,7 @@ async fn replies_in_any_order_find_their_callers() {
     }
 }
 
-/// Nobody listens: definitely not sent, at once, and again at once while the link pauses.
+/// No node listens: the call is definitely not sent, at once, and again at once while the link pauses.
 #[tokio::test]
 async fn nobody_there_is_not_sent() {
     let (listener, addr) = listener().await;
@@ -186,7 +186,7 @@ async fn a_silent_connection_is_replaced() {
     assert!((1.0..10.0).contains(&took), "{took} s");
 }
 
-/// A slow peer that answers others is not silent: guards against a slow request that costs everybody
+/// A slow peer that answers others is not silent. Guards against a slow request that costs all callers
 /// the connection.
 #[tokio::test]
 async fn a_slow_request_does_not_break_a_busy_connection() {

@@ -79,7 +79,7 @@ async fn unused_links_end() {
     }
 }
 
-/// Callers race a link that ends all the time: nobody may fall between an old link and a new one.
+/// Callers race a link that ends all the time. No call may fall between an old link and a new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_call_is_lost_between_two_links() {
     let server = started(options(1), echo()).await;
@@ -106,7 +106,7 @@ async fn cancelled_calls_leave_nothing() {
     assert!(caller.link(&to, Lane::Client).unwrap().is_unused());
 }
 
-/// Clients do not listen, and nobody listens twice.
+/// A client does not listen, and a node does not listen twice.
 #[tokio::test]
 async fn listening_is_for_nodes_and_once() {
     let refused = client().listen(echo()).await.unwrap_err().to_string();

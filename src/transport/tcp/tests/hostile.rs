@@ -21,7 +21,7 @@ fn seeded(test: &str) -> SmallRng {
     SmallRng::seed_from_u64(seed)
 }
 
-/// Bytes nobody should send, made from bytes that are almost right.
+/// Bytes that no correct caller sends, made from bytes that are almost right.
 fn garbage(rng: &mut SmallRng) -> Vec<u8> {
     let hello = Hello { cluster: "bells".into(), from: None, node: None, disk: None, lane: 3 };
     let hello = frame(0, wire::bare(Kind::Hello, codec::encode_tagged(&hello)));
@@ -98,7 +98,7 @@ async fn connection_limit() {
     let (caller, to) = (client(), peer(&server));
     let reason = not_sent(caller.call(&to, Lane::Client, request("x"), LONG).await);
     assert_eq!(reason, "refused: node 1 has too many connections");
-    // Clients once kept members out, and nobody could be elected.
+    // Clients once kept members out, and no leader could be elected.
     let _member = Bare::dial(&server, Some(2), Lane::Control).await;
     drop(first);
     eventually_called(&caller, &to, Lane::Client).await;
@@ -148,7 +148,7 @@ async fn a_flush_without_progress_ends() {
     drop(reader);
 }
 
-/// Whoever connects and says nothing is not waited for longer than the handshake may take.
+/// A caller that connects and says nothing is not waited for longer than the handshake may take.
 #[tokio::test(start_paused = true)]
 async fn a_hello_has_a_deadline() {
     let (near, far) = duplex(1 << 12);

@@ -51,7 +51,7 @@ async fn frames_share_packets_and_arrive_in_pieces() {
 }
 
 /// The in-order lanes serve in the order sent, one at a time, however long each request takes; on
-/// the others a slow request holds up nobody.
+/// the others a slow request holds up no other request.
 #[tokio::test]
 async fn in_order_lanes_are_in_order() {
     let (busy, seen) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
@@ -155,7 +155,7 @@ async fn requests_of_a_kind_that_arrive_together_are_served_together() {
     assert_eq!(*counts.0.lock().unwrap(), [(Kind::Propose, 1); 3], "one after the other");
 }
 
-/// A slow request on a lane without order delays nobody on it.
+/// A slow request on a lane without order delays no other request on it.
 #[tokio::test]
 async fn control_and_client_serve_side_by_side() {
     let held = Held::new();
@@ -220,7 +220,7 @@ async fn large_requests_take_more_slots() {
 #[tokio::test]
 async fn many_may_come_at_once() {
     let server = started(options(1), echo()).await;
-    // On this one thread nobody accepts them meanwhile.
+    // The test has one thread, so the server accepts none of them meanwhile.
     let addr = peer(&server).addr.parse().unwrap();
     let dial = || std::net::TcpStream::connect_timeout(&addr, SECOND / 2);
     let connected = (0..200).map(|_| dial()).take_while(Result::is_ok).count();
