@@ -318,7 +318,7 @@ table! {
     CONNECTIONS Gauge "sixbells_connections" "Connections that this node serves";
     CONNECTIONS_REFUSED Counter "sixbells_connections_refused_total" "Connections refused, by reason";
     FRAMES_REFUSED Counter "sixbells_frames_refused_total" "Messages that could not be read";
-    REPLIES_LATE Counter "sixbells_replies_late_total" "Replies for which nobody waited any more";
+    REPLIES_LATE Counter "sixbells_replies_late_total" "Replies that came after their caller had given up";
     PEER_BYTES Counter "sixbells_peer_bytes_total" "Bytes on all connections, by direction";
     RPC_DURATION Seconds "sixbells_rpc_duration_seconds" "How long a request to another node takes, by kind";
     RPC_ERRORS Counter "sixbells_rpc_errors_total" "Requests to another node that failed, by kind";

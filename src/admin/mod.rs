@@ -87,7 +87,9 @@ fn plain(name: &str) -> String {
 /// Takes the address, before the node does anything that lasts.
 pub(crate) fn bind(addr: String, names: Names) -> Result<Bound, StartError> {
     if !is_local(&addr) {
-        tracing::warn!("whoever reaches {addr} can read the status and the metrics of this node");
+        tracing::warn!(
+            "any caller that reaches {addr} can read the status and the metrics of this node"
+        );
     }
     let bound = std::net::TcpListener::bind(&addr).and_then(|listener| {
         listener.set_nonblocking(true)?;

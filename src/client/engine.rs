@@ -211,7 +211,7 @@ impl<R: Runtime> Remote<R> {
         if let Some(ticket) = self.slot.ticket_at_hand() {
             return Ok(ticket);
         }
-        let me = self.me.upgrade().expect("invariant: whoever calls this holds it");
+        let me = self.me.upgrade().expect("invariant: the caller holds it");
         // Seldom, so it is not to make every command's future larger.
         Box::pin(self.slot.ticket::<R>(deadline, me.open_session(id, deadline))).await
     }

@@ -404,7 +404,7 @@ impl<R: Runtime> Eventual<R> {
     }
 
     fn me(&self) -> Arc<Self> {
-        self.me.upgrade().expect("invariant: whoever calls this holds it")
+        self.me.upgrade().expect("invariant: the caller holds it")
     }
 
     async fn open_session(self: Arc<Self>, deadline: R::Instant) -> Result<u64, Error> {

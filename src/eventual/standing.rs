@@ -293,7 +293,7 @@ impl<R: Runtime> Eventual<R> {
         tracing::warn!(
             node = self.identity.node,
             lost,
-            "the data directory is an older copy; the others know of so many operations of this node that nobody has any more"
+            "the data directory is an older copy; the others know of so many operations of this node that no member has any more"
         );
     }
 

@@ -470,7 +470,7 @@ impl Setup {
         match &self.encryption {
             Some(encryption) => encryption.open(Some(member_name(&self.cluster, self.id)))?,
             None if !address::is_local(&listen) => tracing::warn!(
-                "node {} listens on {listen} without TLS: whoever reaches that can read and change everything. Give it \
+                "node {} listens on {listen} without TLS: any caller that reaches it can read and change everything. Give it \
                  a secret (docs/security.md)",
                 self.id
             ),

@@ -26,7 +26,7 @@ pub(super) fn warn_if_open(path: &Path) {
     /// The permission bits for users other than the file's owner and group.
     const ANYBODY: u32 = 0o007;
     if fs::metadata(path).is_ok_and(|file| file.permissions().mode() & ANYBODY != 0) {
-        tracing::warn!("everybody on this machine can read the secret in {}", path.display());
+        tracing::warn!("every user of this machine can read the secret in {}", path.display());
     }
 }
 

@@ -377,7 +377,7 @@ impl Encryption for Tls {
 }
 
 /// What is so as long as a node takes plain connections.
-const PLAIN: &str = "this node also takes connections without TLS (`also_plain`), so whoever reaches it can read and change \
+const PLAIN: &str = "this node also takes connections without TLS (`also_plain`), so any caller that reaches it can read and change \
      everything; once every node and client uses TLS, restart each of them without `also_plain`";
 
 impl Tls {

@@ -522,7 +522,7 @@ fn a_node_is_told_what_is_wrong_with_its_own_certificate() {
         ours.files("other").open(None).unwrap();
         assert_eq!(log.text().lines().count(), lines, "{}", log.text());
     }
-    assert!(log.text().contains("everybody on this machine can read the secret in"));
+    assert!(log.text().contains("every user of this machine can read the secret in"));
 }
 
 #[test]

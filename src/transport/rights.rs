@@ -56,10 +56,10 @@ impl Rights {
         match needs {
             Needs::Client(needed) if needed <= self => None,
             Needs::Client(Rights::Administer) => {
-                Some("this client may not administer the cluster: nobody gave it the right")
+                Some("this client may not administer the cluster: it was not given the right")
             }
             Needs::Client(_) => {
-                Some("this client may only read: nobody gave it the right to write")
+                Some("this client may only read: it was not given the right to write")
             }
             Needs::Member => Some("only members of the cluster ask for this"),
         }

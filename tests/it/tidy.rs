@@ -66,6 +66,35 @@ fn a_module_says_what_it_is() {
     });
 }
 
+/// Words that leave the reader to find out who is meant.
+const VAGUE: [&str; 6] = ["nobody", "whoever", "whomever", "somebody", "anybody", "everybody"];
+
+fn is_vague(line: &str) -> bool {
+    line.split(|c: char| !c.is_alphabetic())
+        .any(|word| VAGUE.iter().any(|vague| word.eq_ignore_ascii_case(vague)))
+}
+
+#[test]
+fn comments_and_the_manual_name_their_subject() {
+    none_breaks("name the client, member, leader or caller; say what the item is", |source| {
+        let counts = source.path.starts_with("src/") || source.path.starts_with("jepsen/");
+        let comments = source
+            .text
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("//"))
+            .filter(|_| counts);
+        let points_back =
+            |comment: &str| comment.trim_start_matches(['/', '!', ' ']).starts_with("The same");
+        comments
+            .filter(|comment| is_vague(comment) || points_back(comment))
+            .map(str::to_owned)
+            .collect()
+    });
+    for (page, text) in manual() {
+        assert_eq!(text.lines().find(|line| is_vague(line)), None, "{}", page.display());
+    }
+}
+
 #[test]
 fn files_are_nouns() {
     none_breaks("no catch-all modules", |source| {

@@ -109,7 +109,7 @@ pub(crate) async fn begin_anew<R: Runtime>(
     });
     if let Some(lives) = join_all(asked).await.into_iter().flatten().next() {
         return Err(StartError::Config(format!(
-            "recover: {lives}. Stop it for good first, or leave it out. If you know that somebody else has its address, write `!` \
+            "recover: {lives}. Stop it for good first, or leave it out. If you know that another node has its address, write `!` \
              behind its id, as in `2!`"
         )));
     }

@@ -235,9 +235,8 @@ async fn judge(
             )));
         }
         None if matches!(&proven.members, Members::Named(names) if names.is_empty()) => {
-            return Err(
-                Fact::CertificateName.because(format!("{NO_DNS_NAME}, so nobody knows who it is"))
-            );
+            return Err(Fact::CertificateName
+                .because(format!("{NO_DNS_NAME}, so the node cannot tell who it is")));
         }
         None if proven.rights.is_none() => {
             let name = proven.name.as_deref().unwrap_or("without a name");
