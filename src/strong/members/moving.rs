@@ -178,8 +178,9 @@ impl<R: Runtime> Strong<R> {
 
     /// Raises the warning, and returns what to tell the caller.
     fn warn_of_copy(&self, node: u64, found: &str) -> Explained {
-        let text =
-            format!("node {node} {found}: a copy of its data directory was started; {STOP_IT}");
+        let text = format!(
+            "node {node} {found}: an operator or a script started a copy of its data directory; {STOP_IT}"
+        );
         self.warnings.raise(Cause::Copy(node), text.clone());
         Fact::Replaced.because(format!("refuses this caller: {text}"))
     }
