@@ -97,7 +97,7 @@ async fn main() -> anyhow::Result<()> {
     let too_much = Command::Transfer { from: 2, to: 1, amount: 600 };
     println!("pay 600 from account 2: {:?}", bank.write(too_much).await?);
 
-    // The same payment can arrive more than once: a customer clicks twice, or a queue delivers twice.
+    // A payment can arrive more than once: a customer clicks twice, or a queue delivers twice.
     let payment = Command::Transfer { from: 1, to: 2, amount: 2_500 };
     for attempt in 1..=3 {
         let paid = bank.write_once("payment-4711", payment.clone()).await?;

@@ -117,7 +117,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Opens the shop, fills it, and ships orders until somebody kills it.
+/// Opens the shop, fills it, and ships orders until the process is killed.
 async fn work(dir: &Path, rows: u64) -> anyhow::Result<()> {
     let began = Instant::now();
     let node = Node::<Shop>::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir).start().await?;

@@ -168,7 +168,7 @@ async fn peak(client: &Client<Till>) -> f64 {
     done as f64 / CALM.as_secs_f64()
 }
 
-/// Somebody who pays, and waits for [`USEFUL`].
+/// A customer pays, and waits for [`USEFUL`].
 async fn call(client: Client<Till>, seen: Arc<Seen>, began: Instant, storms: bool) {
     let arrived = Instant::now();
     loop {
@@ -182,13 +182,13 @@ async fn call(client: Client<Till>, seen: Arc<Seen>, began: Instant, storms: boo
             if !storms {
                 return;
             }
-            // Ten failures in a row, and nobody may ask for a second.
+            // Ten failures in a row open the breaker. It holds back all callers for a second.
             if seen.failures.fetch_add(1, Relaxed) >= 10 {
                 seen.failures.store(0, Relaxed);
                 seen.open_until_ms.store(now + 1_000, Relaxed);
             }
         }
-        // The breaker does not help whoever has given up by then.
+        // The breaker does not help a caller that has given up by then.
         if arrived.elapsed() > 4 * USEFUL {
             return;
         }

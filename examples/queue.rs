@@ -1,6 +1,6 @@
 //! A job queue: `cargo run --example queue`.
 //!
-//! A worker gets a job for a while. If it does not finish in time, another worker gets the job. Nobody polls: a worker watches the
+//! A worker gets a job for a while. If it does not finish in time, another worker gets the job. Workers do not poll: they watch the
 //! queue ([`Handle::watch`]), and a lease ends by itself ([`StateMachine::due`]).
 //!
 //! The program runs one node and two workers, and serves workers elsewhere over HTTP until you press Ctrl-C.

@@ -1,6 +1,6 @@
 //! Scenarios of calls, without a node behind them: what a client does for one, and what the transport does.
 //!
-//! Invariant: whoever answers does next to nothing.
+//! Invariant: the side that answers does next to nothing.
 //!
 //! Does not: carry anything out. Scenarios with whole nodes do.
 

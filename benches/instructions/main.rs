@@ -8,7 +8,7 @@
 //! Each scenario runs in a process of its own under valgrind, which counts the instructions below the function
 //! [`measured`], in its thread; what comes before is free. Only the log on disk is counted as a whole process,
 //! for its threads do the work. Two runs differ by less than 0.5 %, beside a compiler at work, too. Another compiler,
-//! dependency or C library changes counts: whoever updates one of them records anew.
+//! dependency or C library changes counts. Record them anew after such an update.
 //!
 //! The gate counts in the optimised build that it has anyway, where the known bugs are compiled in and not planted:
 //! a count differs by one percent from that of the commands above.

@@ -146,14 +146,14 @@ pub(crate) fn writes(size: u64) -> anyhow::Result<()> {
     cluster.requests(groups(), |n| write(&handle, n))
 }
 
-/// The same one after the other: what no two writes share is paid for each.
+/// Writes run one after the other, so each pays the costs that a batch would share.
 pub(crate) fn lone_writes() -> anyhow::Result<()> {
     let cluster = Cluster::start(3)?;
     let handle = cluster.handle()?;
     cluster.requests((0..LONE_WRITES).map(|n| n..n + 1), |n| write(&handle, n))
 }
 
-/// The same with keys of the application, which are remembered in another table.
+/// Writes carry keys of the application, which are remembered in another table than sessions.
 pub(crate) fn writes_once() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let handle = cluster.handle()?;

@@ -126,7 +126,7 @@ async fn cells(
     Ok(lines)
 }
 
-/// What happens to the leadership; only where there is one, and somebody to take it.
+/// Measures changes of the leader. This needs a leader, and another node that can take over.
 async fn outages(
     cluster: &mut Sixbells,
     arguments: &Arguments,

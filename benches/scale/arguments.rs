@@ -68,7 +68,7 @@ impl Arguments {
         Duration::from_secs_f64(PHASE_SECONDS * self.fraction().clamp(0.1, 1.0))
     }
 
-    /// The same as the end of a load.
+    /// Ends a load after one phase.
     pub(crate) fn for_a_phase(&self) -> Until {
         Until::Time(self.phase())
     }

@@ -89,7 +89,7 @@ impl Ground {
         Ok(self.cluster.status(self.leader).await?.last_log_index.unwrap_or(0))
     }
 
-    /// Ends the processes, and says so if somebody else leads than at the beginning: the figures are
+    /// Ends the processes, and says so if the leader has changed since the beginning: the figures are
     /// then those of two leaders.
     pub(crate) async fn end(mut self) -> anyhow::Result<()> {
         let leader = self.cluster.leader().await?;

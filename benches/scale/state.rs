@@ -5,7 +5,7 @@
 //! open: a moment in which nothing is written counts against all that was due then.
 //!
 //! Does not: set when snapshots are due by themselves. One was taken on order just before, so that the next
-//! that nobody ordered is far away; where it comes all the same, the row says so.
+//! automatic one is far away. If it comes all the same, the row says so.
 
 use std::time::Duration;
 

@@ -23,7 +23,7 @@ use crate::{
 
 const WATCHERS: u64 = 10_000;
 
-/// Nobody writes to these keys.
+/// The load never writes to these keys.
 const QUIET: u64 = 1 << 32;
 
 /// How often each kind has its turn.

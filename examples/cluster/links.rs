@@ -1,6 +1,6 @@
 //! The links between the nodes. Each goes through this process, so it can be cut.
 //!
-//! A cut link stands still: nothing gets through, and nobody is told. What was on its way arrives once it is healed. The
+//! A cut link stands still: nothing gets through, and neither node is told. What was on its way arrives once it is healed. The
 //! test kit's `proxy` can do more.
 
 use std::{

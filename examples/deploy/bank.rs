@@ -17,7 +17,7 @@ pub(crate) struct Bank {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
-    /// Whoever gets a receipt twice knows it by this.
+    /// The receiving system recognises a duplicate receipt by this number.
     pub number: u64,
     pub account: String,
     pub amount: u64,

@@ -73,7 +73,7 @@ async fn main() -> anyhow::Result<()> {
         pending::<()>().await;
     };
     tokio::select! {
-        // The process ends with an error, and whoever runs it starts it again.
+        // The process ends with an error, and its supervisor starts it again.
         reason = node.stopped() => bail!("node {id} has stopped: {reason}"),
         served = axum::serve(http, routes).into_future() => served?,
         () = work => {}
@@ -108,7 +108,7 @@ async fn receipts(bank: Handle<Bank>, lead: Lead<Bank>) {
     }
 }
 
-/// Without this, the recorder keeps every value of a histogram until somebody asks.
+/// Without this, the recorder keeps every value of a histogram until the next scrape.
 async fn upkeep(metrics: PrometheusHandle) {
     loop {
         sleep(Duration::from_secs(5)).await;

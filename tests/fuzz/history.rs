@@ -18,7 +18,7 @@ fn begin() {
     sixbells_fuzz::begin_with("history", &read.collect::<Vec<_>>());
 }
 
-/// Whoever reads operations finds what whoever reads events does.
+/// The reader of operations and the reader of events must agree.
 fn read(bytes: &[u8]) {
     let history = History::from_bytes("h", bytes, Format::Auto);
     let operations = Operations::from_bytes("h", bytes, Format::Auto);

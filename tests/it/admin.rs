@@ -1,4 +1,4 @@
-//! What somebody sees who is awake at three: probes, metrics, what is wrong, and where a request has been.
+//! What an operator on call sees: probes, metrics, what is wrong, and where a request has been.
 
 use std::{
     io::{Read, Write},
@@ -47,7 +47,7 @@ pub(crate) fn get(http: &str, path: &str) -> (u16, String, String) {
     get_as(http, http, path)
 }
 
-/// The same, by somebody who knows the node under this name.
+/// Like `get`, for a client that knows the node under the name `host`.
 fn get_as(http: &str, host: &str, path: &str) -> (u16, String, String) {
     let mut stream = TcpStream::connect(http).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").unwrap();
@@ -79,7 +79,7 @@ async fn probes_metrics_and_a_page_are_served() {
         assert!(body.contains(expected), "{path} lacks {expected}: {body}");
         assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{head}");
     }
-    // A page from elsewhere has given its own name this node's address, to read it through somebody's browser.
+    // A page from elsewhere has given its own name this node's address, to read it through an operator's browser.
     for (host, path, expected) in [
         ("evil.example", "/status", 421),
         ("evil.example:9001", "/", 421),
@@ -111,7 +111,7 @@ async fn probes_metrics_and_a_page_are_served() {
     drop(seen.node);
 }
 
-/// The same in eventual mode, under the name of a member that came later.
+/// In eventual mode, a node also answers under the name of a member that came later.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_is_known_by_the_names_of_its_members() {
     let (dir, http) = (TempDir::new().unwrap(), free_ports(1).remove(0));
@@ -143,7 +143,7 @@ async fn a_write_that_was_refused_has_left_no_trace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_operates_a_cluster_needs_one_address_and_no_types() {
+async fn an_operator_needs_one_address_and_no_types() {
     let dir = TempDir::new().unwrap();
     let mut nodes = start(&dir, 3).await;
     let cluster = AdminClient::connect([&nodes[0].addr], "").unwrap();

@@ -59,7 +59,7 @@ impl Three {
         three
     }
 
-    /// Writes until somebody leads who says that it was done.
+    /// Writes until a leader acknowledges the write.
     async fn write(&self, n: u64) {
         while self.honest[0].handle().write(n).await.is_err() {}
     }
@@ -95,7 +95,7 @@ async fn a_follower_whose_state_differs_stops() {
     Three::led_by(1).await.the_crooked_one_stops_and_the_others_go_on().await;
 }
 
-/// The leader is the odd one: what it says goes into the log, but its state is nobody else's.
+/// The leader is the odd one: what it says goes into the log, but no other member has its state.
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_state_differs_stops() {
     Three::led_by(3).await.the_crooked_one_stops_and_the_others_go_on().await;

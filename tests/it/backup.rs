@@ -25,7 +25,7 @@ impl Place {
     }
 
     fn builder(&self, id: u64) -> Builder<Ledger> {
-        // Nobody knows how fast this disk syncs.
+        // This disk may sync slowly.
         let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
         let config = Config { election_timeout, ..Config::default() };
         let peers = (1..).zip(self.addrs.iter().cloned());
@@ -106,7 +106,7 @@ async fn a_client_fetches_a_backup_and_is_told_of_its_progress() {
     let refused = client.backup("/no/such/dir/b", |_, _| {}).await.unwrap_err();
     assert!(refused.is_definite() && refused.to_string().contains("/no/such/dir"), "{refused}");
 
-    // Nobody begins with half a backup.
+    // A node refuses to start from a damaged backup.
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[40] ^= 1;
     std::fs::write(&file, bytes).unwrap();
@@ -182,7 +182,7 @@ async fn token(node: &Node<Ledger>) -> u64 {
     }
 }
 
-/// Whoever had seen the tokens of the old cluster refused those of the new one, for they were lower.
+/// A service that had seen the old cluster's tokens refused the new cluster's, because they were lower.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_go_on_rising_in_a_cluster_from_a_backup() {
     let dir = TempDir::new().unwrap();

@@ -52,7 +52,7 @@ struct Cluster {
     dir: TempDir,
 }
 
-/// Nobody knows how slow this machine is.
+/// The election timeout is long, because this machine may be slow.
 fn builder(id: u64, dir: &TempDir) -> Builder<Talker> {
     let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
     let config = Config { election_timeout, ..Config::default() };
@@ -110,7 +110,7 @@ async fn what_is_too_long_is_told_at_once() {
 /// The first address takes connections and says nothing, as a hung process does. A new service with a thousand requests
 /// at once lost most of them, for lack of retries, with three healthy nodes left.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_address_that_says_nothing_fails_nobody() {
+async fn a_first_address_that_says_nothing_fails_no_request() {
     let cluster = Cluster::start().await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addrs = [vec![silent.local_addr().unwrap().to_string()], cluster.addrs.clone()].concat();
@@ -150,7 +150,7 @@ async fn a_client_outlives_the_members_that_it_was_given() {
     assert_eq!(client.read(None).await.unwrap(), "5");
 }
 
-/// Two clusters that nobody has named, in one list of addresses. And a cluster that begins anew from its backup, where the
+/// Two unnamed clusters are in one list of addresses. And a cluster begins anew from its backup, where the
 /// lost one was.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_knows_its_cluster() {
@@ -178,7 +178,7 @@ async fn a_client_knows_its_cluster() {
     assert_eq!(restored.handle().read(None).await.unwrap(), "2");
 }
 
-/// The name of another cluster, and addresses that are none: whoever reads the error knows what to correct.
+/// A client is given another cluster's name, or invalid addresses. The error tells the user what to correct.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_setting_is_named_by_each_request() {
     let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));

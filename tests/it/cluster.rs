@@ -196,7 +196,7 @@ impl Cluster {
         self.network.isolate(&addr(id), &others);
     }
 
-    /// Waits until somebody leads and says so itself.
+    /// Waits until a node reports itself as the leader.
     pub(crate) async fn leader(&self) -> u64 {
         let mut found = 0;
         eventually("a leader", || {
@@ -257,7 +257,7 @@ pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     panic!("never came true within a minute: {what}");
 }
 
-/// Asks until there is an answer: what a user does on a machine of which nobody knows how slow it is.
+/// Asks until there is an answer, as a user does on a machine that may be slow.
 ///
 /// One call is allowed to give up after `Config::request_timeout`, and on a disk whose syncs take as
 /// long as an election timeout several elections may fail before one succeeds. So this is for stories

@@ -138,7 +138,7 @@ async fn half_a_snapshot_on_its_way_is_cleared_away() {
     assert_eq!(cluster.agree(19).await, 1);
 }
 
-/// A log under an identity that is gone belongs to nobody; believing it would be a guess.
+/// A log without an identity could belong to any node. To trust it would be a guess.
 #[tokio::test(start_paused = true)]
 async fn a_log_without_an_identity_is_refused() {
     let (mut cluster, node) = crashed_with_a_snapshot().await;

@@ -1,6 +1,6 @@
 //! The alerts and the dashboard in `examples/deploy` name only metrics that exist, and lead to a section that exists.
 //!
-//! Otherwise, a metric that is renamed silences an alert, and nobody notices.
+//! Otherwise, a renamed metric silences an alert, and the operator does not notice.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -76,14 +76,14 @@ async fn alerts_and_dashboard_name_metrics_that_exist() {
 }
 
 /// A service had a recorder of its own, and half of the alerts never fired: most recorders turn histograms into summaries, and some
-/// gauges were only set where nobody asked. `examples/deploy/check.sh` tries each alert on both.
+/// gauges were set only on a request that never came. `examples/deploy/check.sh` tries each alert on both.
 #[tokio::test(flavor = "multi_thread")]
 async fn alerts_see_a_service_that_has_its_own_recorder() {
     let recorder = PrometheusBuilder::new().install_recorder().unwrap();
     let dir = TempDir::new().unwrap();
     let seen = admin::start(&dir, 1).await.remove(0);
     patiently(async || seen.node.handle().write(Command::Add(1, 1)).await).await;
-    // Nobody asks the node. It looks at itself each second.
+    // The test does not ask the node. The node checks itself each second.
     eventually("it says that it is ready", || recorder.render().contains("\nsixbells_ready 1"))
         .await;
     let served = recorder.render();
@@ -99,7 +99,7 @@ async fn alerts_see_a_service_that_has_its_own_recorder() {
         let in_alert =
             alerts.lines().any(|line| line.contains(&name) && line.contains("quantile=\"0.99\""));
         assert!(in_alert, "the alert for {name} needs a histogram");
-        // One node has nobody to call.
+        // A single node has no peer to call.
         let is_served = served
             .lines()
             .any(|line| line.starts_with(&name) && line.contains("quantile=\"0.99\""));

@@ -19,14 +19,14 @@ use sixbells::{
 
 use crate::cluster::{Cluster, Command, Ledger, eventually, pass};
 
-/// Who works at the moment, and who has.
+/// How many duties run now, and which nodes have run one.
 #[derive(Default)]
 struct Office {
     at_work: Cell<usize>,
     leads: RefCell<Vec<(u64, Lead<Ledger>)>>,
 }
 
-/// Somebody works until this is dropped.
+/// A duty counts as running until this is dropped.
 struct Shift<'a>(&'a Office);
 
 impl Drop for Shift<'_> {
@@ -180,8 +180,8 @@ impl Service for OlderService {
     }
 }
 
-/// Members of the release before give the term as the token. Whoever leads after them must not give a lower one, and they must never
-/// lead after one that gave a higher one.
+/// Members of the release before give the term as the token. A later leader must not give a lower token. And those members must
+/// never lead after a leader that gave a higher one.
 #[tokio::test(start_paused = true)]
 async fn tokens_stay_below_until_every_member_is_upgraded() {
     let mut cluster = Cluster::new(3, Config::default());

@@ -301,7 +301,7 @@ impl StateMachine for Turns {
     }
 }
 
-/// A snapshot took the place of the last one, and nobody could read it.
+/// An unreadable snapshot replaced the last good one.
 #[tokio::test]
 async fn a_snapshot_that_cannot_be_read_back_replaces_nothing() {
     let dir = tempfile::tempdir().unwrap();

@@ -149,8 +149,8 @@ async fn who_waits_for_a_token_takes_a_place() {
     assert!(matches!(refused, Err(Error::Overloaded(_))), "{refused:?}");
 }
 
-/// Each write wakes who tells the others. Where nobody is there, to make up all that they lack at each of
-/// them cost more than the writes: 67,000 of 101,000 were refused, as the clock's ceiling came too late.
+/// Each write wakes the tasks that update the peers. For absent peers, they collected all missing writes each time.
+/// That cost more than the writes: 67,000 of 101,000 were refused, as the clock's ceiling came too late.
 #[tokio::test]
 async fn who_is_away_is_greeted_and_not_told_everything_at_each_write() {
     let mut trio = Trio::start(Config::default()).await;
@@ -200,7 +200,7 @@ async fn a_session_sees_nothing_that_a_crash_takes_back() {
     assert!(matches!(waiting, Err(Error::NotYet(_))), "{waiting:?}");
 }
 
-/// What is final and known to all leaves the log; whoever lacks it later gets a snapshot.
+/// What is final and known to all leaves the log. A member that lacks it later gets a snapshot.
 #[tokio::test]
 async fn a_log_does_not_grow_for_ever() {
     let config = Config { snapshot_entries: 50, snapshot_chunk_bytes: 64, ..Config::default() };
@@ -249,7 +249,7 @@ impl StateMachine for Large {
     }
 }
 
-/// A large snapshot that was replaced is removed step by step, which has to be begun by whoever replaced it.
+/// A large snapshot that was replaced is removed step by step. The code that replaced it must start the removal.
 #[tokio::test]
 async fn of_what_a_snapshot_replaced_nothing_is_left() {
     let (remains, network) = (Remains::default(), MemoryNetwork::default());

@@ -27,8 +27,8 @@ async fn ready(trio: &Trio) {
 }
 
 /// A client pays at node 1, hears that it went well, and pays at node 2, whose clock is behind. Its
-/// second payment says that nobody will ask for the first one again. Were it stamped before the first,
-/// in the final order the first would be one that nobody asks for, and an acknowledged payment be gone.
+/// second payment says that it will not retry the first. If the second were stamped earlier, the final
+/// order would skip the first, and an acknowledged payment would be lost.
 #[tokio::test]
 async fn a_client_that_moves_to_a_node_whose_clock_is_behind_loses_nothing() {
     let trio = Trio::start_with_a_late_clock().await;
@@ -79,8 +79,8 @@ async fn a_retry_elsewhere_is_one_effect() {
     trio.agree_on(89).await;
 }
 
-/// The same, but no other node has heard of the session: under another one the payment could be a second.
-/// So nobody knows, and the client says that.
+/// The reply is lost, and no other node has heard of the session. A retry under another session could pay twice.
+/// So the client reports that the outcome is unknown.
 #[tokio::test]
 async fn a_lost_reply_is_not_made_up_for_under_another_session() {
     let trio = Trio::start(Config::default()).await;
@@ -161,7 +161,7 @@ async fn a_token_and_a_status_can_be_written_as_json() {
     assert_eq!(serde_json::from_str::<EventualStatus>(&text).unwrap(), status);
 }
 
-/// Who is asked in the wrong mode would promise what it cannot keep, or keep less than is believed.
+/// A node that served a client of the other mode would promise too much, or keep less than the client expects.
 #[tokio::test]
 async fn a_client_of_the_other_mode_is_refused() {
     fn refused<T: std::fmt::Debug>(answer: Result<T, Error>) -> String {

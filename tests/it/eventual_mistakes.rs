@@ -43,7 +43,7 @@ async fn start_with<S: StateMachine>(
     builder.start_eventual_with::<TokioRuntime>(environment).await
 }
 
-/// Somebody restored a node's directory from last night's copy. The node took up its writes under names that it had used
+/// An operator restored a node's directory from last night's copy. The node took up its writes under names that it had used
 /// since, so the others, who knew these names, ignored 50 acknowledged writes.
 #[tokio::test]
 async fn an_older_copy_of_a_directory_loses_nothing() {
@@ -77,7 +77,7 @@ async fn a_copy_that_runs_elsewhere_is_found_and_stops() {
     let refused = start::<Account>(&trio.network, elsewhere, &IDS, &copy).await.unwrap_err();
     assert!(refused.to_string().contains("answers at c:3"), "{refused}");
 
-    // The member itself is away, so nobody can tell. Once it is back, the copy stops.
+    // The member itself is away, so no node can detect the copy. Once the member is back, the copy stops.
     trio.nodes.remove(&3).unwrap().shutdown().await;
     let copied = start::<Account>(&trio.network, elsewhere, &IDS, &copy).await.unwrap();
     trio.start_node(3).await;
@@ -89,8 +89,8 @@ async fn a_copy_that_runs_elsewhere_is_found_and_stops() {
     trio.agree_on(96).await;
 }
 
-/// The operator gave the copy its own address in `peers`, so it found nobody else there. The others refused what it told them,
-/// and it went on acknowledging writes that nobody else ever got.
+/// The operator gave the copy its own address in `peers`, so it found no other node there. The others refused what it told them,
+/// and it went on acknowledging writes that no other member ever got.
 #[tokio::test]
 async fn a_copy_with_an_address_of_its_own_stops_too() {
     let trio = Trio::start(Config::default()).await;
@@ -124,7 +124,7 @@ impl StateMachine for Costly {
     }
 }
 
-/// One node ran another build. Whoever heard of its state first stopped: often both that were right.
+/// One node ran another build. The nodes that first heard of its state stopped: often both correct ones.
 #[tokio::test]
 async fn a_node_whose_apply_differs_stops_alone() {
     let (network, disks) = (MemoryNetwork::default(), IDS.map(|_| Remains::default()));
@@ -308,7 +308,7 @@ async fn of_two_sides_only_one_goes_on_without_the_other() {
     assert!(refused.contains("1 of 3 members agree") && refused.contains("recover"), "{refused}");
     trio.pay(3, 1).await.unwrap();
     give_up(1, 3).await;
-    // Somebody believes that both are lost for good.
+    // An operator believes that both are lost for good.
     trio.nodes[&3].recover([1, 2]).await.unwrap();
     eventually("it goes on alone", || trio.nodes[&3].status().tentative == 0).await;
     trio.network.heal();

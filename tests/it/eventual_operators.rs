@@ -170,7 +170,7 @@ async fn clusters_of_one_name_do_not_mix() {
     assert_eq!(nodes[2].handle().read(()).await, Ok(100), "nothing of the other cluster is here");
 }
 
-/// Somebody added a node under the address of another cluster's. That cluster took over the list, and its other nodes stopped.
+/// An operator added a node under an address of another cluster. That cluster took over the list, and its other nodes stopped.
 #[tokio::test]
 async fn a_list_of_another_cluster_is_not_taken_over() {
     let network = MemoryNetwork::default();
@@ -220,7 +220,7 @@ async fn both_modes_begin_with_a_backup_of_eventual_mode() {
     assert_eq!(strong.handle().read(()).await, Ok(69));
 }
 
-/// A node was alone, and was then removed. Its customers had been told that their orders were taken, and nobody knew who they were.
+/// A node was alone, and was then removed. It had acknowledged orders, and the operator could not find out whose they were.
 #[tokio::test]
 async fn writes_that_only_a_removed_node_had_are_listed() {
     let dir = tempfile::tempdir().unwrap();

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, Command, eventually, pass};
 
 /// A command makes the machine panic. It is committed by then, so every node that knows has to apply it, and
 /// stops; the next leader, too. A state machine that panics is the end of the service, until a release comes
-/// that can apply the command. The last node may not have heard of the commit, but alone it leads nobody.
+/// that can apply the command. The last node may not have heard of the commit, but it cannot lead alone.
 #[tokio::test(start_paused = true)]
 async fn a_panic_in_the_machine_stops_every_node_that_leads() {
     let mut cluster = Cluster::start(3, Config::default()).await;
@@ -47,7 +47,7 @@ async fn a_panic_in_the_machine_stops_every_node_that_leads() {
     }
 }
 
-/// A sync fails on a node that is a cluster of its own: the write is on no disk, and nobody may get
+/// A sync fails on a node that is a cluster of its own: the write is on no disk, and no caller may get
 /// an ok for it. The node stops; syncing again could lie.
 #[tokio::test(start_paused = true)]
 async fn a_failed_sync_stops_the_node_and_acknowledges_nothing() {
@@ -139,7 +139,7 @@ async fn a_disk_that_hangs_delays_but_loses_nothing() {
     assert_eq!(cluster.agree(1).await, 12);
 }
 
-/// A node that was dropped serves nobody, even where a handle of it was kept.
+/// A dropped node serves no requests, even through a handle that was kept.
 #[tokio::test(start_paused = true)]
 async fn a_handle_kept_after_the_node_is_refused() {
     let mut cluster = Cluster::start(1, Config::default()).await;

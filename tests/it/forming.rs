@@ -7,7 +7,7 @@ use crate::{
     site::Site,
 };
 
-/// Somebody copied a list of peers and changed two of three addresses. Both clusters formed, with the third node in both; it
+/// An operator copied a list of peers and changed two of three addresses. Both clusters formed, with the third node in both; it
 /// voted in both, and a linearizable read on it answered with commands of both.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_two_clusters_list_takes_part_in_one() {
@@ -32,7 +32,7 @@ async fn a_node_that_two_clusters_list_takes_part_in_one() {
     }
 }
 
-/// The same, where the shared node was given no peers, so that nothing but its promise says to whom it belongs.
+/// Two clusters list a node that was given no peers. Only its promise says which cluster it belongs to.
 #[tokio::test(start_paused = true)]
 async fn a_promise_is_made_to_one_cluster() {
     let (a, b) = ([(1, "a1"), (3, "x3")], [(1, "b1"), (3, "x3")]);
@@ -89,7 +89,7 @@ async fn unequal_peers_are_named_on_every_node() {
         .await;
 }
 
-/// Node 2 was given nobody but itself, so it has formed a cluster before anybody could ask it.
+/// Node 2 was given only itself as a peer, so it formed a cluster before node 1 could ask it.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_a_cluster_of_its_own_is_named() {
     let all = [(1, "n1"), (2, "n2")];
@@ -130,7 +130,7 @@ async fn a_promise_does_not_outlive_the_disk_of_who_asked() {
     assert_eq!(site.add("n3", 1, 1).await, 1);
 }
 
-/// One of three was not started, or its address was mistyped. The others waited, and nobody said for whom.
+/// One of three was not started, or its address was mistyped. The others waited, and did not say for which node.
 #[tokio::test(start_paused = true)]
 async fn who_is_missing_at_the_first_start_is_named() {
     let mut site = Site::default();

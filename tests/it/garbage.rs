@@ -102,7 +102,7 @@ async fn no_bad_proposal_reaches_the_log() {
     unharmed(&cluster, 2).await;
 }
 
-/// Nobody waits for an answer whose deadline has passed: to carry the command out all the same would
+/// A client does not wait for an answer past its deadline. To carry the command out all the same would
 /// only delay those behind it. So it is dropped before it is logged.
 #[tokio::test(start_paused = true)]
 async fn work_that_has_expired_is_not_proposed() {
@@ -124,10 +124,10 @@ async fn work_that_has_expired_is_not_proposed() {
     );
 }
 
-/// Well-formed, but of a session that nobody opened, or with numbers at the end of the range: refused
+/// Well-formed, but of a session that was never opened, or with numbers at the end of the range: refused
 /// or answered, never applied twice, and no node overflows.
 #[tokio::test(start_paused = true)]
-async fn wild_numbers_in_a_proposal_harm_nobody_else() {
+async fn wild_numbers_in_a_proposal_harm_no_other_client() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     cluster.add(leader, 7, 1).await.unwrap();
@@ -144,7 +144,7 @@ async fn wild_numbers_in_a_proposal_harm_nobody_else() {
     assert_eq!(cluster.agree(7).await, 2);
 }
 
-/// Pieces of a snapshot that never was: out of order, beyond its end, empty, of a sender nobody knows.
+/// Pieces of a snapshot that never was: out of order, beyond its end, empty, from an unknown sender.
 #[tokio::test(start_paused = true)]
 async fn pieces_of_no_snapshot_are_refused() {
     let cluster = Cluster::start(3, Config::default()).await;

@@ -1,4 +1,4 @@
-//! Who leads, who is handed the lead, and who may not take it.
+//! Which node leads, which is handed the lead, and which may not take it.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn the_lead_is_handed_to_each_node() {
     assert_eq!(cluster.leader().await, 3);
 }
 
-/// Nobody can be handed a lead that they could not hold.
+/// A node that is not a member cannot hold the lead.
 #[tokio::test(start_paused = true)]
 async fn the_lead_is_not_handed_to_a_stranger() {
     let cluster = Cluster::start(3, Config::default()).await;
@@ -75,7 +75,8 @@ async fn a_dead_leader_is_not_named_for_long() {
     assert!(warnings.iter().any(|text| text.contains(&addr(leader))), "{warnings:?}");
 }
 
-/// Three of five died. The leader knew that it led nobody, but it still beat, so the last follower named it, and called itself ready.
+/// Three of five died. The leader knew that it had no majority, but still sent heartbeats. So the last follower named it, and
+/// called itself ready.
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_a_majority_is_not_named_by_its_followers() {
     let mut cluster = Cluster::start(5, Config::default()).await;
@@ -98,7 +99,7 @@ async fn a_leader_without_a_majority_is_not_named_by_its_followers() {
     eventually("all are ready", || cluster.nodes.values().all(|node| node.ready().is_ok())).await;
 }
 
-/// The one that is to lead answers, but its disk hangs: it lacks what is committed, and nobody would vote for it.
+/// The successor answers, but its disk hangs. It lacks committed entries, so no member would vote for it.
 #[tokio::test(start_paused = true)]
 async fn the_lead_is_not_handed_to_a_node_that_lags() {
     let cluster = Cluster::start(3, Config::default()).await;
@@ -132,7 +133,7 @@ async fn a_handover_fails_no_request() {
     assert_eq!(cluster.leader().await, to);
 }
 
-/// A leader that is cut off goes on calling itself one. Whoever asks all nodes who leads sees two, or, when no other was
+/// A leader that is cut off goes on calling itself one. An operator who asks all nodes sees two leaders, or, when no other was
 /// elected, one that commits nothing.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_cut_off_leads_no_quorum() {
@@ -149,8 +150,8 @@ async fn a_leader_that_is_cut_off_leads_no_quorum() {
     assert_eq!(others.iter().filter(|id| cluster.status(**id).leads_a_quorum(lately)).count(), 1);
 }
 
-/// Nobody answers a leader that is a majority by itself, so by that measure it had led none since a second after its
-/// election.
+/// A leader that is a majority by itself gets no answers from followers. So a second after its election, it seemed to
+/// have lost its quorum.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_is_alone_leads_a_quorum() {
     let cluster = Cluster::start(1, Config::default()).await;
@@ -178,7 +179,7 @@ async fn shutdown_hands_the_lead_over_before_any_timeout() {
     assert_eq!(cluster.agree(7).await, 6);
 }
 
-/// The last one has nobody to hand over to, and the others are dead: it stops all the same, soon.
+/// The other members are dead, so the leader has no successor. It still stops soon.
 #[tokio::test(start_paused = true)]
 async fn shutdown_without_a_majority_does_not_hang() {
     let mut cluster = Cluster::start(3, Config::default()).await;
@@ -192,9 +193,9 @@ async fn shutdown_without_a_majority_does_not_hang() {
 }
 
 /// A node is cut off for long, asks for votes all the while, and comes back. With plain Raft its
-/// term would be far ahead, and would depose a leader that everybody else is happy with.
+/// term would be far ahead, and would depose a leader that the other members still follow.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_was_cut_off_deposes_nobody() {
+async fn a_node_that_was_cut_off_deposes_no_leader() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     let away = cluster.others(leader)[0];
@@ -209,9 +210,9 @@ async fn a_node_that_was_cut_off_deposes_nobody() {
     assert_eq!(cluster.status(away).term, term);
 }
 
-/// A node hears nobody but is heard by all: the worst kind of half a link. It may not lead.
+/// A node hears no peer, but all peers hear it: the worst kind of half a link. It may not lead.
 #[tokio::test(start_paused = true)]
-async fn a_deaf_node_deposes_nobody() {
+async fn a_deaf_node_deposes_no_leader() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     let deaf = cluster.others(leader)[0];
@@ -224,7 +225,7 @@ async fn a_deaf_node_deposes_nobody() {
     assert_eq!(cluster.agree(7).await, 1);
 }
 
-/// Its machine said that nobody listened there any more. All the same, the others waited for a random time after its lease.
+/// The dead leader's machine refused connections. The followers still waited for a random time after its lease.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_has_ended_is_replaced_once_its_lease_is_over() {
     let mut cluster = Cluster::start(3, Config::default()).await;

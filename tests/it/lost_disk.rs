@@ -10,7 +10,7 @@ use sixbells::{
 
 use crate::cluster::{Cluster, Remains, addr, pass};
 
-/// The planted bug: calls whoever has the address and the id, with whatever disk.
+/// The planted bug: calls any node that has the address and the id, whatever its disk.
 #[derive(Debug)]
 struct AnyDisk(Arc<dyn Transport>);
 
@@ -60,9 +60,9 @@ async fn forgotten(check_disks: bool) -> (Cluster, u64, u64) {
     (cluster, leader, behind)
 }
 
-/// The wiped node has no say: nobody leads until the old leader is back, and the write is there.
+/// The wiped node has no say: no node leads until the old leader is back, and the write is there.
 #[tokio::test(start_paused = true)]
-async fn a_wiped_node_helps_to_elect_nobody() {
+async fn a_wiped_node_helps_to_elect_no_leader() {
     let (mut cluster, old, behind) = forgotten(true).await;
     assert_ne!(cluster.status(behind).role, Role::Leader);
     assert!(matches!(cluster.add(behind, 1, 1).await, Err(Error::Unavailable(_))));
@@ -75,7 +75,7 @@ async fn a_wiped_node_helps_to_elect_nobody() {
     assert!(status.applied.is_none() && status.voters.is_empty(), "let in: {status}");
 }
 
-/// The same story without the check must be seen to lose the write, or the test above proves nothing.
+/// Without the check, the wiped node must cause the loss of the write. Otherwise the test above proves nothing.
 #[tokio::test(start_paused = true)]
 async fn without_the_check_an_acknowledged_write_is_lost() {
     let (cluster, _old, behind) = forgotten(false).await;

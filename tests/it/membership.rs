@@ -13,7 +13,7 @@ fn small_logs() -> Config {
 }
 
 /// A node that votes before it holds the state makes the majority smaller than it looks. So the one
-/// that is added votes only after its own word that it has caught up, whoever is asked to add it.
+/// that is added votes only after its own word that it has caught up, whichever member is asked to add it.
 #[tokio::test(start_paused = true)]
 async fn a_node_is_added_by_leader_or_follower() {
     let mut cluster = Cluster::start(3, small_logs()).await;
@@ -86,7 +86,7 @@ async fn half_a_change_is_not_called_undone() {
     assert!(cluster.status(leader).voters.contains_key(&4));
 }
 
-/// A node stood still while it was added. The order broke off, and the node stayed without a vote. Nobody said so.
+/// A node stood still while it was added. The order broke off, and the node stayed without a vote. No member reported that.
 #[tokio::test(start_paused = true)]
 async fn a_new_member_that_waits_for_its_vote_is_named() {
     let mut cluster = Cluster::start(3, Config::default()).await;
@@ -117,7 +117,7 @@ async fn a_new_member_that_waits_for_its_vote_is_named() {
 }
 
 /// The members shrink to one, the leader among those that go; the last one stays. A removed leader
-/// that went on calling itself one would take writes that nobody commits.
+/// that went on calling itself one would take writes that are never committed.
 #[tokio::test(start_paused = true)]
 async fn followers_and_the_leader_itself_are_removed() {
     let cluster = Cluster::start(3, Config::default()).await;
@@ -143,7 +143,7 @@ async fn followers_and_the_leader_itself_are_removed() {
 }
 
 /// An id with another disk behind it could vote twice in a term. So an id that left never comes back,
-/// not even when everybody who remembers has restarted from a snapshot.
+/// not even when all members have restarted from a snapshot.
 #[tokio::test(start_paused = true)]
 async fn a_removed_id_is_never_taken_in_again() {
     let mut cluster = Cluster::start(4, small_logs()).await;
@@ -223,7 +223,7 @@ async fn a_node_of_another_cluster_is_refused() {
 /// A node that was cut off while it was removed still takes itself for a voter. When it comes back,
 /// it must neither depose the leader nor get a vote.
 #[tokio::test(start_paused = true)]
-async fn a_removed_node_that_missed_it_disturbs_nobody() {
+async fn a_removed_node_that_missed_it_disturbs_no_member() {
     let mut cluster = Cluster::start(4, Config::default()).await;
     let leader = cluster.leader().await;
     let gone = cluster.others(leader)[0];
@@ -238,7 +238,7 @@ async fn a_removed_node_that_missed_it_disturbs_nobody() {
     assert_eq!((cluster.leader().await, cluster.status(leader).term), (leader, term));
 }
 
-/// Nobody listens there: a definite answer, and the members are as before.
+/// No node listens at the address. The error is definite, and the members are as before.
 #[tokio::test(start_paused = true)]
 async fn adding_a_node_that_does_not_run_changes_nothing() {
     let cluster = Cluster::start(3, Config::default()).await;

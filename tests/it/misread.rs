@@ -72,7 +72,7 @@ struct Place {
 
 impl Place {
     fn of(nodes: usize, config: &Config) -> Self {
-        // Nobody knows how fast this disk syncs.
+        // This disk may sync slowly.
         let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
         let config = Config { election_timeout, ..config.clone() };
         Self { dir: tempfile::tempdir().unwrap(), addrs: free_ports(nodes), config }

@@ -42,7 +42,7 @@ async fn a_member_that_comes_back_elsewhere_is_followed() {
     assert_eq!(site.add("new2", 1, 1).await, 2, "it counts in the majority");
 }
 
-/// All machines have new addresses, and each node was told all of them. Nobody led any more.
+/// All machines had new addresses, and each node was told all of them. The cluster elected no leader any more.
 #[tokio::test(start_paused = true)]
 async fn a_cluster_may_move_as_a_whole() {
     let mut site = started().await;
@@ -59,7 +59,7 @@ async fn a_cluster_may_move_as_a_whole() {
     assert_eq!(site.add("new3", 1, 1).await, 2);
 }
 
-/// Somebody copied a data directory and started it beside the member. It was accepted, and took over the cluster.
+/// An operator copied a data directory and started it beside the member. The copy was accepted, and took over the cluster.
 #[tokio::test(start_paused = true)]
 async fn a_copy_beside_a_member_is_refused() {
     let mut site = started().await;
@@ -133,7 +133,7 @@ async fn a_member_that_moves_back_is_found_by_who_was_away() {
 /// Hosts 1 and 2 were started on old directories by mistake, of a cluster that had replaced its node 3. The new node 3
 /// believed them that it was removed, stopped, and said that its data was to be deleted.
 #[tokio::test(start_paused = true)]
-async fn nobody_is_removed_by_the_word_of_another_cluster() {
+async fn no_node_is_removed_by_the_word_of_another_cluster() {
     let mut site = Site::default();
     let old = [(1, "o1"), (2, "o2"), (3, "o3")];
     for (id, at) in old {

@@ -27,7 +27,7 @@ pub(crate) fn free_ports(count: usize) -> Vec<String> {
     held.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect()
 }
 
-/// The same members on real ports and directories.
+/// A cluster on real ports and directories.
 struct Real {
     dir: TempDir,
     addrs: Vec<String>,
@@ -39,7 +39,7 @@ impl Real {
         Self { dir: TempDir::new().unwrap(), addrs: free_ports(size), engine }
     }
 
-    /// Nobody knows how fast this disk syncs, and an election that is to succeed takes several syncs.
+    /// This disk may sync slowly, and a successful election takes several syncs.
     fn config(&self) -> Config {
         match self.addrs.len() {
             1 => Config::default(),
@@ -100,10 +100,10 @@ async fn leader(nodes: &BTreeMap<u64, Node<Ledger>>) -> u64 {
     leading.unwrap()
 }
 
-/// A program that started its node in a task of its own did not compile. And whoever gives up half way has no node, so
-/// none may be left that holds its directory and port.
+/// A program that started its node in a task of its own did not compile. And a caller that gives up half way gets no node,
+/// so no node may be left that holds the directory and port.
 #[tokio::test]
-async fn whoever_starts_a_node_may_be_gone_before_it_runs() {
+async fn the_caller_that_starts_a_node_may_be_gone_before_it_runs() {
     let real = Real::new(1, LogEngine::Wal);
     let given_up = TokioRuntime::timeout(Duration::ZERO, real.builder(1).start()).await;
     assert!(given_up.is_err(), "a start takes longer than that");
@@ -169,7 +169,7 @@ async fn what_blocks_the_program_does_not_block_its_nodes() {
             tell.send(patiently(async || client.write_once("k", Command::Add(7, 1)).await).await)
         })
     });
-    // All of this test's runtime is this thread, and it does nothing until somebody was served.
+    // This thread is the test's whole runtime. It blocks until the client is served.
     let sum = told.recv_timeout(Duration::from_secs(120)).expect("the nodes were blocked, too");
     assert_eq!(sum, 1);
     elsewhere.join().unwrap().unwrap();
@@ -230,7 +230,7 @@ async fn wrong_directories_are_refused_by_name() {
 
 /// A mistyped path: the start was refused, but left `lock` and `wal/` among the photos.
 #[tokio::test]
-async fn a_refused_start_leaves_somebody_elses_folder_as_it_was() {
+async fn a_refused_start_leaves_a_foreign_folder_as_it_was() {
     let real = Real::new(1, LogEngine::Wal);
     let photos = real.file("photos");
     std::fs::create_dir(&photos).unwrap();
@@ -242,7 +242,7 @@ async fn a_refused_start_leaves_somebody_elses_folder_as_it_was() {
 
 /// The port was taken, and the id a wrong one. The directory was bound to it for good.
 #[tokio::test]
-async fn a_refused_start_binds_a_directory_to_nobody() {
+async fn a_refused_start_binds_a_directory_to_no_node() {
     let real = Real::new(1, LogEngine::Wal);
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = taken.local_addr().unwrap().to_string();
@@ -254,7 +254,7 @@ async fn a_refused_start_binds_a_directory_to_nobody() {
     assert_eq!(add(&start(1, "127.0.0.1:0").await.unwrap(), 1).await, 1);
 }
 
-/// Somebody deleted the log, but not the identity. The node has promised, and forgotten what.
+/// An operator deleted the log, but not the identity. The node has promised, and forgotten what.
 #[tokio::test]
 async fn a_log_that_was_deleted_is_damage() {
     for (engine, emptied) in [
@@ -326,7 +326,7 @@ async fn an_incomplete_configuration_is_refused() {
     assert!(!data.exists());
 }
 
-/// The directory was there, and open to everybody on the machine: others may have files in it.
+/// The directory was there, and open to all users of the machine: others may have files in it.
 #[tokio::test]
 async fn only_the_owner_can_read_what_a_node_keeps() {
     use std::{fs, os::unix::fs::PermissionsExt};

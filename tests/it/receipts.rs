@@ -27,7 +27,7 @@ async fn a_receipt_says_whether_the_answer_stands() {
     let refused = Settled::Revoked(Some(Err("insufficient funds".to_owned())));
     assert_eq!(second.settled().await, Ok(refused.clone()));
 
-    // Node 3 has told it, to whomever.
+    // Node 3 also lists the revoked answer, for any caller that asks.
     let mut letters = trio.nodes[&3].revoked_answers(0);
     let letter = letters.next().await.unwrap();
     assert_eq!((letter.command, letter.receipt), (70, second.id()));

@@ -45,7 +45,7 @@ async fn refuses_writes(site: &Site, at: &str) {
 
 /// The library itself recommended it: nodes 2 and 3 had a secret that node 1 lacked, which counted as lost.
 #[tokio::test(start_paused = true)]
-async fn nobody_is_recovered_while_the_lost_answer() {
+async fn recovery_is_refused_while_the_lost_nodes_answer() {
     let mut site = started().await;
     site.stop("n1").await;
     let refused = site.recover(1, "n1", &PEERS, &[2, 3]).await.unwrap_err();

@@ -17,7 +17,7 @@ use crate::{
 
 type Now = <TokioRuntime as AsyncRuntime>::Instant;
 
-/// How long an election may take on a machine of which nobody knows how slow it is.
+/// How long an election may take on a machine that may be slow.
 const PATIENCE: Duration = Duration::from_millis(800);
 
 struct Guarded {
@@ -87,7 +87,7 @@ async fn only_who_has_the_secret_gets_in() {
     let refused = plain.await.unwrap().read_local(1).await.unwrap_err();
     let told = refused.to_string().contains("the other side uses TLS");
     assert!(refused.is_definite() && told, "{refused}");
-    // Asking again does not help a stranger, so nobody waits for the deadline.
+    // Asking again does not help a stranger, so its client does not wait for the deadline.
     let patient = ClientConfig { deadline: Duration::from_secs(3_600), ..ClientConfig::default() };
     let stranger =
         Client::<Ledger>::connect_tls(cluster.addrs.clone(), patient, Secret::generate());
@@ -168,7 +168,7 @@ async fn a_secret_file_that_was_torn_is_named_until_it_is_corrected() {
 
 /// Thousands connect and say nothing, send garbage, or have another secret. A client is served all the while.
 #[tokio::test]
-async fn strangers_hold_up_nobody() {
+async fn strangers_hold_up_no_client() {
     let secret = Secret::generate();
     let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
     let builder = Node::<Ledger>::builder(1).peers([(1, addrs[0].clone())]).data_dir(dir.path());

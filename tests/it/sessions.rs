@@ -1,4 +1,4 @@
-//! A retry is never a second effect, whoever retries, where, and after what.
+//! A retry never has a second effect, from any client, at any node, after any fault.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,7 +46,7 @@ async fn a_message_delivered_twice_is_applied_once() {
 }
 
 /// A payment form is sent to two nodes at once, and again after the leader died: one payment, and
-/// everybody sees the same receipt.
+/// all callers see the same receipt.
 #[tokio::test(start_paused = true)]
 async fn a_key_has_one_effect_on_any_node_and_after_failover() {
     let mut cluster = Cluster::start(3, Config::default()).await;
@@ -140,7 +140,7 @@ async fn writes_that_are_given_up_leave_the_session_usable() {
     assert!(cluster.agree(8).await <= 3_000);
 }
 
-/// A reply is lost, everybody loses power, all restart, from a snapshot or from the log, and the very
+/// A reply is lost, all nodes lose power and restart, from a snapshot or from the log, and the very
 /// same message arrives once more: it gets the recorded response and has no second effect.
 #[tokio::test(start_paused = true)]
 async fn a_retry_after_a_restart_is_recognised() {

@@ -12,9 +12,9 @@ use crate::cluster::{Cluster, eventually, pass};
 type Now = <TokioRuntime as AsyncRuntime>::Instant;
 
 /// A round trip of 150 ms is longer than a heartbeat. The engine gave up on the answer when the next beat was due, so no
-/// lease was ever renewed, nobody was a leader for anybody, and the cluster stood still for good.
+/// lease was ever renewed, no node recognised a leader, and the cluster stood still for good.
 #[tokio::test(start_paused = true)]
-async fn a_round_trip_longer_than_a_heartbeat_stops_nobody() {
+async fn a_round_trip_longer_than_a_heartbeat_does_not_stop_the_cluster() {
     let cluster = Cluster::start(3, Config::default()).await;
     cluster.network.delay(Duration::from_millis(75));
     let leader = cluster.leader().await;
@@ -32,7 +32,7 @@ async fn a_round_trip_longer_than_a_heartbeat_stops_nobody() {
 }
 
 /// Two nodes asked for votes before they heard of each other, so each had one of two votes, and both began anew: in one of
-/// eight failovers, nobody was elected within 5 s.
+/// eight failovers, no leader was elected within 5 s.
 #[tokio::test(start_paused = true)]
 async fn candidates_over_a_long_way_do_not_split_the_votes_for_ever() {
     for _ in 0..8 {

@@ -1,4 +1,4 @@
-//! The log is cut behind snapshots; whoever needs what was cut gets a snapshot.
+//! The log is cut behind snapshots. A member that needs what was cut gets a snapshot.
 
 use std::{sync::Arc, time::Duration};
 
@@ -182,7 +182,7 @@ async fn writes_go_on_while_a_snapshot_is_built() {
 }
 
 /// Asked for while another one is under way, a snapshot has to come after it: it may not wait for
-/// ever for one that nobody takes.
+/// ever for a snapshot that is never started.
 #[tokio::test]
 async fn a_snapshot_asked_for_while_one_is_built_is_taken_next() {
     let (cluster, gate) = gated_cluster(Config::default()).await;
@@ -228,7 +228,7 @@ async fn where_a_disk_has_no_room_for_a_snapshot_the_log_goes_on() {
     }
 }
 
-/// A follower that was away has no room for the snapshot that it needs. It was sent all of it every four seconds, and nobody
+/// A follower that was away has no room for the snapshot that it needs. It was sent all of it every four seconds, and no node
 /// logged a line.
 #[tokio::test(start_paused = true)]
 async fn a_follower_without_room_for_a_snapshot_says_so_and_is_sent_it_less_and_less() {

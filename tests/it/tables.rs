@@ -28,7 +28,7 @@ enum Command {
 /// How many orders there are, how many were ever taken, and some of them.
 type Seen = (usize, u64, Vec<(u64, Order)>);
 
-/// The same service, whatever map it has.
+/// Defines the shop service over a given type of map.
 macro_rules! shop {
     ($release:ident $map:ident $owned:expr) => {
         mod $release {

@@ -10,7 +10,7 @@ use sixbells::{
 
 use crate::cluster::{eventually, patiently};
 
-/// Who holds what, and until when.
+/// The leases that are held, and when each ends.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Leases {
     held: BTreeMap<String, Time>,
@@ -22,7 +22,7 @@ struct Take(String, Duration);
 
 impl StateMachine for Leases {
     type Command = Take;
-    /// When the command was applied, or `None` if somebody else holds it.
+    /// When the command was applied, or `None` if the lease is already held.
     type Response = Option<Time>;
     type Query = ();
     type Answer = (usize, u64);
@@ -66,7 +66,7 @@ fn take(name: &str, ms: u64) -> Take {
 
 /// Each service had a task that asked four times a second whether it led, to end leases.
 #[tokio::test]
-async fn a_lease_ends_though_nobody_writes() {
+async fn a_lease_ends_though_no_client_writes() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     let leases = node.handle();
@@ -92,7 +92,7 @@ async fn nothing_is_logged_while_nothing_is_due() {
     node.shutdown().await;
 }
 
-/// It ended while nobody ran, and nobody may find it.
+/// A lease ended while the node was down. No client may find it held after the restart.
 #[tokio::test]
 async fn a_timer_outlives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -129,7 +129,7 @@ async fn a_timer_is_in_a_snapshot() {
     node.shutdown().await;
 }
 
-/// There, nobody could say at which place of the order the machine acts.
+/// Eventual mode cannot fix the place in the order at which a timer fires.
 #[tokio::test]
 async fn a_machine_with_timers_is_refused_in_eventual_mode() {
     let dir = tempfile::tempdir().unwrap();
@@ -173,7 +173,7 @@ impl StateMachine for Restless {
     }
 }
 
-/// A mistake in `tick` had the leader log entries as fast as its disk could sync them, and nobody had asked for anything.
+/// A mistake in `tick` had the leader log entries as fast as its disk could sync them, without any request from a client.
 #[tokio::test]
 async fn a_machine_that_is_always_due_is_called_every_10_ms() {
     let dir = tempfile::tempdir().unwrap();

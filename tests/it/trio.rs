@@ -75,7 +75,7 @@ impl Trio {
         trio.acquainted().await
     }
 
-    /// The same, but the clock of node 2 is 5 s behind, and nobody minds.
+    /// Starts three nodes. The clock of node 2 is 5 s behind, which the configuration tolerates.
     pub(crate) async fn start_with_a_late_clock() -> Self {
         let config = Config { clock_ahead_max: Duration::from_secs(30), ..Config::default() };
         let mut trio = Self::empty(config);
@@ -148,7 +148,7 @@ impl Trio {
         .await;
     }
 
-    /// The same, and then all hold these funds.
+    /// Waits until all nodes agree, and checks that each holds these funds.
     pub(crate) async fn agree_on(&self, funds: u64) {
         self.agree().await;
         for id in IDS {

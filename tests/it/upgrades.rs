@@ -109,7 +109,7 @@ fn pay(amount: u64, note: Option<&str>) -> new::Command {
 }
 
 async fn start<S: StateMachine>(dir: &Path, addrs: &[String], id: u64) -> Node<S> {
-    // Nobody knows how fast this disk syncs.
+    // This disk may sync slowly.
     let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
     let config = Config { election_timeout, state_hash_entries: 5, ..Config::default() };
     let node = Node::<S>::builder(id).peers((1..).zip(addrs.iter().cloned())).config(config);
@@ -158,7 +158,7 @@ async fn members_are_upgraded_one_after_the_other() {
         assert_eq!(node.status().fault, None);
     }
 
-    // Nobody goes back.
+    // A node cannot go back to the old release.
     three.shutdown().await;
     let back = Node::<old::Shop>::builder(3).data_dir(dir.path().join("3"));
     let back = back.peers((1..).zip(addrs.iter().cloned())).start().await;

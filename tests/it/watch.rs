@@ -77,7 +77,7 @@ async fn a_watch_goes_on_elsewhere_and_never_goes_back() {
     let sum = cluster.add(leader, KEY, 5).await.unwrap();
     until(&mut watch, sum).await;
 
-    // Whoever has been cut off has to catch up before it tells anything.
+    // The node that was cut off must catch up before it answers the watch.
     cluster.crash(leader).await;
     cluster.network.heal();
     let next = cluster.leader().await;
@@ -86,7 +86,7 @@ async fn a_watch_goes_on_elsewhere_and_never_goes_back() {
     until(&mut watch, sum).await;
 }
 
-/// Whoever waits at a node without a majority would wait for ever.
+/// A watcher at a node without a majority would wait for ever.
 #[tokio::test(start_paused = true)]
 async fn who_is_cut_off_sends_watchers_away() {
     let cluster = Cluster::start(3, Config::default()).await;
@@ -158,7 +158,7 @@ async fn changes_are_all_commands_in_order_and_once() {
     }
 }
 
-/// Whoever was away for long must know that it missed something.
+/// A reader that was away for long must learn that it missed changes.
 #[tokio::test(start_paused = true)]
 async fn changes_that_are_no_longer_kept_are_refused() {
     let mut cluster = Cluster::start(1, Config::default()).await;

@@ -4,7 +4,7 @@
 
 use serde_json::{Value as Json, json};
 
-/// What somebody may have sent who wants to run a script, to hide text, or to break the page in two.
+/// Text that an attacker may send to run a script, to hide text, or to break the page in two.
 pub(crate) const HOSTILE: &str = "<img src=x onerror=\"document.title='gone'\"><script>document.title='gone'</script>\u{202e}\u{0}";
 
 /// What a node answers, and what its page must say first.
@@ -98,7 +98,7 @@ pub(crate) fn one_down() -> Cluster {
     )
 }
 
-/// Nobody leads, and the node has no finding yet.
+/// The cluster has no leader, and the node has no finding yet.
 pub(crate) fn leaderless() -> Cluster {
     let reports = [1, 2].map(|id| {
         let mut report = report(id, 3, 3);
@@ -163,7 +163,7 @@ pub(crate) fn hostile() -> Cluster {
     cluster("<img src=x onerror=\"document.title='gone'\"><script>", answer)
 }
 
-/// Nobody leads in eventual mode, and node 3 is away.
+/// Eventual mode has no leader, and node 3 is away.
 pub(crate) fn eventual() -> Cluster {
     let members = json!({ "1": "10.0.0.1:7001", "2": "10.0.0.2:7001", "3": "10.0.0.3:7001" });
     let replicas = [1, 2].map(|id| {

@@ -1,4 +1,4 @@
-//! The page of a node in a real browser: what somebody reads there at night, and that it stays right.
+//! The page of a node in a real browser: what an operator reads there at night, and that it stays right.
 //!
 //! The page is served by a stand-in for a node, which tells of clusters that are well or not. Without
 //! a browser on the machine the stories are skipped, which they say.

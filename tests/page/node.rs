@@ -77,7 +77,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.becomes(Mood::Ends);
-        // The server sees it when somebody connects.
+        // The server notices the stop only at its next connection.
         let _knock = TcpStream::connect(self.address);
         let _ended = self.server.take().map(JoinHandle::join);
     }

@@ -1,7 +1,7 @@
-//! Stories: what somebody reads on the page of a node, and does with it.
+//! Stories: what an operator reads on the page of a node, and does with it.
 //!
 //! In go the clusters; each story has a browser of its own, and most end with the question whether
-//! anything failed or was asked of anybody but the node.
+//! anything failed, or a request went anywhere but to the node.
 
 use std::io::Write;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -43,7 +43,7 @@ impl Open {
     /// The cluster becomes another one, and the page notices.
     fn show(&mut self, cluster: &Cluster) {
         self.node.becomes(Mood::Answers(cluster.answer.clone()));
-        // Whoever comes back to the page is not kept waiting, and neither is a test.
+        // The page refreshes at once when an operator returns to it. The test uses that to avoid a wait.
         self.tab.ask("document.dispatchEvent(new Event('visibilitychange'))");
         self.tab.wait(&says(&cluster.verdict));
         self.tab.settle();
@@ -55,7 +55,7 @@ impl Open {
         rows.as_array().unwrap().iter().map(|row| row.as_str().unwrap().to_owned()).collect()
     }
 
-    /// Nothing failed, and nobody but the node was asked.
+    /// Nothing failed, and all requests went to the node.
     fn is_clean(&mut self) {
         self.tab.settle();
         assert!(self.tab.errors.is_empty(), "{:?}", self.tab.errors);
@@ -90,7 +90,7 @@ fn a_healthy_cluster_is_one_sentence_and_its_figures() {
 }
 
 #[test]
-fn in_eventual_mode_nobody_is_missed_as_leader() {
+fn in_eventual_mode_no_leader_is_missed() {
     let Some(mut page) = open(&clusters::eventual(), false) else { return };
     assert_eq!(
         page.tab.text("#standing"),

@@ -106,7 +106,7 @@ impl Leader {
         Ok(())
     }
 
-    /// From whoever replies first, or has replied.
+    /// Takes the replies of the followers that have replied, or waits for the first one.
     fn take_replies(&mut self) -> io::Result<()> {
         let fd = |follower| PollFd::new(follower, PollFlags::IN);
         let mut fds: Vec<_> = self.followers.iter().map(fd).collect();

@@ -104,7 +104,7 @@ impl Keys {
         Self::new(0, count)
     }
 
-    /// The same in far steps: neighbours in time are none in the state.
+    /// Visits these keys in far steps, so that consecutive requests touch distant keys.
     pub fn scattered(self) -> Self {
         Self { stride: STRIDE, ..self }
     }
@@ -221,7 +221,7 @@ impl Load {
         Self::start_on(connections(system, plan.clients).await?, plan)
     }
 
-    /// The same on these connections, of which there is at least one.
+    /// Starts the load on these connections. There must be at least one.
     ///
     /// # Errors
     /// None but those of a histogram.
@@ -309,7 +309,7 @@ pub async fn drive<S: System>(system: &S, plan: &Plan) -> anyhow::Result<LoadRes
     drive_on(connections(system, plan.clients).await?, plan).await
 }
 
-/// The same on these connections.
+/// Runs a plan from beginning to end on these connections.
 ///
 /// # Errors
 /// When a client panicked.

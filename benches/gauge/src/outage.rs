@@ -1,4 +1,4 @@
-//! How long nobody answers: from the spawn to the first write, after the leader's death, and while the
+//! How long the cluster is unavailable: from the spawn to the first write, after the leader's death, and while the
 //! leadership is handed over.
 //!
 //! Owns [`first_write`], the one definition of "available again": a fresh write is sent every

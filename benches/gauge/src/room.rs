@@ -1,7 +1,7 @@
 //! What the machine has left: memory, disk and open files.
 //!
 //! Owns [`Room`]. Out: what the kernel says at this moment. Invariant: what cannot be found out is `None`, and
-//! stands in nobody's way.
+//! does not prevent a run.
 //!
 //! Does not: reserve anything; others on the machine may take it the next moment.
 
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_unknown_stands_in_nobodys_way() {
+    fn what_is_unknown_prevents_no_run() {
         let little = Room { memory_bytes: Some(5), disk_bytes: None };
         assert!(little.holds(&Room { memory_bytes: Some(5), disk_bytes: Some(1 << 60) }));
         assert!(!little.holds(&Room { memory_bytes: Some(6), disk_bytes: None }));

@@ -169,7 +169,7 @@ pub async fn measure<S: System>(system: &mut S, plan: &Plan) -> anyhow::Result<R
     measure_on(system, &connections, plan).await
 }
 
-/// The same on these connections.
+/// Measures a plan as [`measure`] does, on these connections.
 ///
 /// # Errors
 /// As [`measure`].

@@ -29,10 +29,10 @@ use crate::{
     system::{Connection, System},
 };
 
-/// Nobody waits longer for an order to be carried out: more than a snapshot may take on its way.
+/// The longest wait for an order to be carried out. It exceeds the time that a snapshot may take on its way.
 const ORDER_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// How often a node is asked how it is while somebody waits for it.
+/// How often the benchmark asks for the status of a node that it waits for.
 const POLL: Duration = Duration::from_millis(10);
 
 /// Under load a healthy follower lacks a few entries at any moment.
@@ -217,7 +217,7 @@ impl Sixbells {
     /// # Errors
     /// When it does not say so within a second.
     pub async fn status(&self, seat: usize) -> anyhow::Result<Status> {
-        // A client of its own: one that found nobody listening pauses before it dials again.
+        // This call uses a new client. A client whose connection was refused pauses before it dials again.
         Ok(self.client(seat).await?.status_of(self.addrs[seat].clone()).await?)
     }
 

@@ -51,7 +51,7 @@ pub trait System {
     /// Syncs that all nodes counted since they started; nothing, if the system does not count them.
     fn syncs(&mut self) -> impl Future<Output = anyhow::Result<Option<u64>>> + Send;
 
-    /// Who leads; waits, within a bound, until somebody does.
+    /// The seat of the leader. Waits, within a bound, until a node leads.
     fn leader(&mut self) -> impl Future<Output = anyhow::Result<usize>> + Send;
 
     /// Starts the node of this seat again on its disk.

@@ -10,13 +10,13 @@
 //!   though there was a leader after less than 6. So start and failover are probed by `prober`, which does
 //!   not wait for a client that sleeps; a program with hiqlite's client waits longer than the table says.
 //! - It has no end. One that is dropped leaves a task that keeps its connection, or looks for its nodes
-//!   without a pause while nobody leads. So no more are made than are used at once, and [`apart`] gives
+//!   without a pause while no node leads. So no more are made than are used at once, and [`apart`] gives
 //!   each turn a runtime that ends what is left before the next system is measured.
 //!
 //! hiqlite's nodes start one by one: the first leads a cluster of one until it lets the others in. So the
 //! first write after a start may be on one disk only. All that follows waits for three voters.
 //!
-//! Does not: count syncs; hiqlite tells nobody how many there were.
+//! Does not: count syncs; hiqlite does not report them.
 
 mod node;
 mod prober;
@@ -175,7 +175,7 @@ fn level(all: &[Status]) -> bool {
     led && all.iter().all(|status| status.voters == NODES) && spread.is_some_and(|few| few <= 2)
 }
 
-/// Who leads, by its own word.
+/// The node that reports itself as the leader.
 fn leading(all: &[Status]) -> Option<usize> {
     (1..).zip(all).position(|(id, status)| status.leader == id)
 }

@@ -1,6 +1,6 @@
 //! The six messages of etcd's v3 interface that are used here, by their field numbers in `rpc.proto`.
 //!
-//! Fields that nobody sets or reads are left out; the encoding skips them on both sides.
+//! Fields that the benchmark neither sets nor reads are left out; the encoding skips them on both sides.
 
 use prost::Message;
 

@@ -77,7 +77,7 @@ impl Spec {
 /// What a node knows of its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Status {
-    /// Whom it takes for the leader; 0 if nobody.
+    /// The leader that this node knows, or 0 if it knows none.
     pub(super) leader: u64,
     /// At first the cluster has one, and the others are let in by and by.
     pub(super) voters: usize,
