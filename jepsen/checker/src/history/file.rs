@@ -21,79 +21,54 @@ pub use super::skipped::Skipped;
 use super::source::{self, Origin};
 use super::{Event, elle, jepsen, jsonl};
 
-impl History {
-    /// Reads a file.
-    pub fn read(path: &Path, format: Format) -> Result<Self, InputError> {
-        Self::read_with(path, format, &TimeField::Unsaid)
-    }
+/// Gives a type its constructors. A trait would do, but every caller would have to import it.
+macro_rules! constructors {
+    ($target:ty, $read:path) => {
+        impl $target {
+            /// Reads a file.
+            pub fn read(path: &Path, format: Format) -> Result<Self, InputError> {
+                Self::read_with(path, format, &TimeField::Unsaid)
+            }
 
-    /// Reads a text; `name` is what messages call it.
-    pub fn parse(name: &str, text: &str, format: Format) -> Result<Self, InputError> {
-        Self::from_bytes(name, text.as_bytes(), format)
-    }
+            /// Reads a text; `name` is what messages call it.
+            pub fn parse(name: &str, text: &str, format: Format) -> Result<Self, InputError> {
+                Self::from_bytes(name, text.as_bytes(), format)
+            }
 
-    /// Reads what a file held, as from standard input: also gzip, and UTF-16 with its mark.
-    pub fn from_bytes(name: &str, bytes: &[u8], format: Format) -> Result<Self, InputError> {
-        Self::from_bytes_with(name, bytes, format, &TimeField::Unsaid)
-    }
+            /// Reads what a file held, as from standard input: also gzip, and UTF-16 with its mark.
+            pub fn from_bytes(
+                name: &str,
+                bytes: &[u8],
+                format: Format,
+            ) -> Result<Self, InputError> {
+                Self::from_bytes_with(name, bytes, format, &TimeField::Unsaid)
+            }
 
-    /// Reads a file whose times are in this field.
-    pub fn read_with(
-        path: &Path,
-        format: Format,
-        time_field: &TimeField,
-    ) -> Result<Self, InputError> {
-        let (name, file) = (path.display().to_string(), Origin::File(path));
-        source::history(&name, file, format, time_field, Cut::default())
-    }
+            /// Reads a file whose times are in this field.
+            pub fn read_with(
+                path: &Path,
+                format: Format,
+                time_field: &TimeField,
+            ) -> Result<Self, InputError> {
+                let (name, file) = (path.display().to_string(), Origin::File(path));
+                $read(&name, file, format, time_field, Cut::default())
+            }
 
-    /// Reads what a file held whose times are in this field.
-    pub fn from_bytes_with(
-        name: &str,
-        bytes: &[u8],
-        format: Format,
-        time_field: &TimeField,
-    ) -> Result<Self, InputError> {
-        source::history(name, Origin::Text(bytes), format, time_field, Cut::default())
-    }
+            /// Reads what a file held whose times are in this field.
+            pub fn from_bytes_with(
+                name: &str,
+                bytes: &[u8],
+                format: Format,
+                time_field: &TimeField,
+            ) -> Result<Self, InputError> {
+                $read(name, Origin::Text(bytes), format, time_field, Cut::default())
+            }
+        }
+    };
 }
 
-impl Operations {
-    /// Reads a file.
-    pub fn read(path: &Path, format: Format) -> Result<Self, InputError> {
-        Self::read_with(path, format, &TimeField::Unsaid)
-    }
-
-    /// Reads a text; `name` is what messages call it.
-    pub fn parse(name: &str, text: &str, format: Format) -> Result<Self, InputError> {
-        Self::from_bytes(name, text.as_bytes(), format)
-    }
-
-    /// Reads what a file held, as from standard input: also gzip, and UTF-16 with its mark.
-    pub fn from_bytes(name: &str, bytes: &[u8], format: Format) -> Result<Self, InputError> {
-        Self::from_bytes_with(name, bytes, format, &TimeField::Unsaid)
-    }
-
-    /// Reads a file whose times are in this field.
-    pub fn read_with(
-        path: &Path,
-        format: Format,
-        time_field: &TimeField,
-    ) -> Result<Self, InputError> {
-        let (name, file) = (path.display().to_string(), Origin::File(path));
-        source::operations(&name, file, format, time_field, Cut::default())
-    }
-
-    /// Reads what a file held whose times are in this field.
-    pub fn from_bytes_with(
-        name: &str,
-        bytes: &[u8],
-        format: Format,
-        time_field: &TimeField,
-    ) -> Result<Self, InputError> {
-        source::operations(name, Origin::Text(bytes), format, time_field, Cut::default())
-    }
-}
+constructors!(History, source::history);
+constructors!(Operations, source::operations);
 
 /// Writes events, one a line: as JSON lines unless another form is asked for.
 pub fn write(out: &mut impl Write, events: &[Event], format: Format) -> io::Result<()> {
