@@ -112,6 +112,14 @@ impl fmt::Display for Shape {
     }
 }
 
+/// All links from and to these nodes.
+#[doc(hidden)]
+pub fn links_of(hit: &[u64], nodes: &[u64]) -> BTreeSet<Link> {
+    let all = nodes.iter().flat_map(|from| nodes.iter().map(|to| Link { from: *from, to: *to }));
+    all.filter(|link| link.from != link.to && [link.from, link.to].iter().any(|n| hit.contains(n)))
+        .collect()
+}
+
 /// Cuts the first `count` nodes off from the others, both ways.
 fn divide(nodes: &[u64], count: usize) -> BTreeSet<Link> {
     let (one, other) = nodes.split_at(count.min(nodes.len()));

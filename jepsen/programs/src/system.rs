@@ -50,7 +50,7 @@ use self::words::Words;
 use crate::faults::{DELAY_MS, Fault, Faults, Step};
 use crate::generator::{Invocation, RegisterWorkload, rng};
 use crate::options::Options;
-use crate::partition::Link;
+use crate::partition::links_of;
 use crate::store::RunFolder;
 use crate::time::{nanoseconds, seconds};
 
@@ -247,9 +247,10 @@ impl<'a> System<'a> {
         )];
         let fault = match step {
             Step::Cut(shape, links) => {
+                let all: Vec<u64> = (0..self.nodes.len() as u64).collect();
                 let (shape, links) = match &self.file.cut_off {
                     // What is to be done then is known only for the one who leads.
-                    Some(_) => ("the leader", self.around(self.leader)),
+                    Some(_) => ("the leader", links_of(&[self.leader as u64], &all)),
                     None => (shape, links),
                 };
                 said.push(("variant", text(shape)));
@@ -294,15 +295,6 @@ impl<'a> System<'a> {
         let said = said.into_iter().map(|(name, value)| (text(name), value)).collect();
         recorder.nemesis(fault.name(), Value::Map(said));
         Ok(())
-    }
-
-    /// All links of a node.
-    fn around(&self, node: usize) -> BTreeSet<Link> {
-        let others = (0..self.nodes.len() as u64).filter(|other| *other != node as u64);
-        let node = node as u64;
-        others
-            .flat_map(|other| [Link { from: node, to: other }, Link { from: other, to: node }])
-            .collect()
     }
 
     fn wait_until_ready(&mut self, interrupted: &AtomicBool) -> anyhow::Result<()> {

@@ -19,6 +19,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
+use super::partition::links_of;
 use super::{Coverage, Fault, Link, Shape, Target};
 use crate::history::{Recorder, Value};
 
@@ -199,13 +200,6 @@ impl Schedule {
         };
         Draw { fault, variant, action }
     }
-}
-
-/// All links from and to these nodes.
-fn links_of(hit: &[u64], nodes: &[u64]) -> BTreeSet<Link> {
-    let all = nodes.iter().flat_map(|from| nodes.iter().map(|to| Link { from: *from, to: *to }));
-    all.filter(|link| link.from != link.to && [link.from, link.to].iter().any(|n| hit.contains(n)))
-        .collect()
 }
 
 type Variant = (&'static str, Result<Action, String>);
