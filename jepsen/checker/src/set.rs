@@ -113,7 +113,7 @@ fn judge(adds: &BTreeMap<&Value, &Operation>, reads: &[Seen<'_>]) -> SetReport {
     } else if acknowledged == 0 {
         Verdict::Unknown { why: "no add was acknowledged, so none could be lost".to_owned() }
     } else if !seen && !looked_for {
-        let why = "no read succeeded after an acknowledged add, so nobody saw what was lost";
+        let why = "no read succeeded after an acknowledged add, so no process saw what was lost";
         Verdict::Unknown { why: why.to_owned() }
     } else {
         Verdict::Valid { operations: adds.len() + reads.len(), partitions: 1 }

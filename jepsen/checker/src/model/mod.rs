@@ -108,8 +108,8 @@ pub trait Model {
     fn unwritten_words(&self, value: Datum) -> String {
         let value = self.value_words(value);
         match value == self.value_words(self.initial_value()) {
-            true => format!("{value} is the initial value, written by nobody"),
-            false => format!("nobody wrote {value}"),
+            true => format!("{value} is the initial value, which no process wrote"),
+            false => format!("no process wrote {value}"),
         }
     }
 

@@ -127,7 +127,7 @@ impl Anomaly {
             }
             Anomaly::Fault(Fault::IncompatibleOrder) => "two orders of one list",
             Anomaly::Fault(Fault::CyclicVersions) => "two orders of one key",
-            Anomaly::Fault(Fault::GarbageRead) => "a value that nobody wrote",
+            Anomaly::Fault(Fault::GarbageRead) => "a value that no transaction wrote",
         }
     }
 }

@@ -85,7 +85,8 @@ fn place(record: &mut Record) {
                     record.fault(Fault::DuplicateElements, vec![list.reader, writer], text);
                 }
                 None => {
-                    let text = format!("{{0}} read {shown} in {words}, and nobody appended it");
+                    let text =
+                        format!("{{0}} read {shown} in {words}, and no transaction appended it");
                     record.fault(Fault::GarbageRead, vec![list.reader], text);
                 }
             }
@@ -97,7 +98,7 @@ fn place(record: &mut Record) {
     for (key, element, reader) in strays {
         if !record.writers.contains_key(&(key, element)) {
             let (shown, words) = (record.value(element), record.key_words(key));
-            let text = format!("{{0}} read {shown} in {words}, and nobody appended it");
+            let text = format!("{{0}} read {shown} in {words}, and no transaction appended it");
             record.fault(Fault::GarbageRead, vec![reader], text);
         }
     }

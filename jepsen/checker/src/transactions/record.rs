@@ -268,8 +268,8 @@ impl Record {
             let [one, two] = [other.txn, me].map(|txn| self.txns[txn as usize].index);
             let key = self.key_words(key);
             self.broken.get_or_insert(format!(
-                "{value} was written to {key} twice, by the transactions at events {one} and {two}: nobody can tell which of them a \
-                 read saw. Write each value to a key once"
+                "{value} was written to {key} twice, by the transactions at events {one} and {two}: the checker cannot tell which of \
+                 them a read saw. Write each value to a key once"
             ));
         }
         self.ops.push(Op { key, kind: Kind::Final, length: 0, value: datum });

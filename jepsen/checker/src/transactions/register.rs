@@ -68,7 +68,7 @@ pub(super) fn faults(record: &mut Record, happened: &[bool]) {
             match record.writers.get(&(op.key, op.value)) {
                 None if op.value == Datum::NIL => {}
                 None => {
-                    let text = format!("{{0}} read {value} of {key}, and nobody wrote it");
+                    let text = format!("{{0}} read {value} of {key}, and no transaction wrote it");
                     found.push((Fault::GarbageRead, vec![txn], text));
                 }
                 Some(writer) if record.txns[writer.txn as usize].outcome == Outcome::Fail => {

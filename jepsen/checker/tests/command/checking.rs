@@ -132,10 +132,10 @@ fn an_explanation_speaks_of_the_object_and_names_all_that_matters() {
         words(&check(&path, &format!("--model {model} --github")))
     };
     let lost = told("lost.edn", "set", &[["add", "7", "7"], ["contains", "7", "false"]]);
-    assert!(lost.contains("before that search began, and nobody had removed it"), "{lost}");
+    assert!(lost.contains("before that search began, and no process had removed it"), "{lost}");
     assert!(lost.contains("lost.edn,line=3"), "the search, not the add: {lost}");
     let ghost = told("ghost.edn", "set", &[["add", "7", "7"], ["contains", "9", "true"]]);
-    assert!(ghost.contains("found 9 (20 ns to 30 ns), but nobody had added it"), "{ghost}");
+    assert!(ghost.contains("found 9 (20 ns to 30 ns), but no process had added it"), "{ghost}");
     let sum =
         told("sum.edn", "counter", &[["add", "2", "2"], ["add", "3", "3"], ["read", "nil", "3"]]);
     assert!(sum.contains("whatever became of the one beside them"), "{sum}");
@@ -229,12 +229,12 @@ fn a_verdict_is_told_though_something_else_goes_wrong() {
     let nowhere = folder.path().join("nowhere/j.xml");
     let output = check(&history, &format!("--model register --junit {}", nowhere.display()));
     assert_eq!(output.status.code(), Some(255), "{output:?}");
-    assert!(words(&output).contains("nobody wrote 2"), "{output:?}");
+    assert!(words(&output).contains("no process wrote 2"), "{output:?}");
     // The other of two histories is not there.
     let output =
         check(&folder.path().join("none.edn"), &format!("{} --model register", history.display()));
     assert_eq!(output.status.code(), Some(254), "{output:?}");
-    assert!(words(&output).contains("nobody wrote 2"), "{output:?}");
+    assert!(words(&output).contains("no process wrote 2"), "{output:?}");
 }
 
 #[test]

@@ -112,7 +112,7 @@ fn contradictions() -> Vec<(Vec<Operation>, &'static str)> {
         ),
         (
             vec![w(1, 17, 1, 2), r(4, 99, 3, 4)],
-            "process 4 read 99 (3000 µs to 4000 µs), but nobody wrote 99",
+            "process 4 read 99 (3000 µs to 4000 µs), but no process wrote 99",
         ),
         (
             vec![r(4, 17, 1, 2), w(1, 17, 30, 40)],
@@ -122,7 +122,7 @@ fn contradictions() -> Vec<(Vec<Operation>, &'static str)> {
         (
             vec![w(1, 17, 10, 20), Operation { value: Value::Nil, ..r(4, 0, 31, 32) }],
             "process 4 read nil (31 ms to 32 ms), but process 1's write of 17 had finished 11 ms \
-             before that read began, and nil is the initial value, written by nobody",
+             before that read began, and nil is the initial value, which no process wrote",
         ),
         (
             vec![w(1, 5, 10, 20), cas(2, 5, 6, 30, 50), cas(3, 5, 7, 30, 50)],

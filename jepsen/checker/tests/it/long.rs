@@ -68,7 +68,7 @@ fn a_wrong_read_behind_many_writes_of_few_values_is_named() {
     let calls = (0..LENGTH / 2).flat_map(|at| [write(at % 3, 2 * at), read(at % 3, 2 * at + 1)]);
     let calls = calls.flatten().chain(read(9, LENGTH)).collect();
     let Verdict::Violation { explanation, .. } = judge(&calls) else { panic!("unseen") };
-    assert!(explanation.sentence.ends_with("but nobody wrote 9"), "{explanation}");
+    assert!(explanation.sentence.ends_with("but no process wrote 9"), "{explanation}");
 }
 
 /// Nothing can be taken away for lack of time; the sentence is found near the end.

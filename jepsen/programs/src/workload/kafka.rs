@@ -127,7 +127,7 @@ impl Logs {
                 }
                 if !self.wanted.contains(&(key.clone(), message.to_string())) {
                     self.blame(|| {
-                        format!("a poll of {key} got {message}, which nobody sent there")
+                        format!("a poll of {key} got {message}, which no client sent there")
                     });
                 }
                 self.learn(&key, offset, message);

@@ -124,7 +124,7 @@ impl Workload for Elements {
             .collect();
         late.sort_unstable();
         let verdict = if let Some((read, element)) = strange {
-            let sentence = format!("{} read {element}, which nobody had added", who(read));
+            let sentence = format!("{} read {element}, which no client had added", who(read));
             invalid(sentence, [read])
         } else if let Some((value, (element, read))) = lost.first_key_value() {
             let more = match lost.len() {

@@ -144,7 +144,7 @@ fn is_settled(node: Host, done: &str, id: LogId, ledger: &Ledger) -> Result<(), 
         Some(settled) => {
             Err(format!("node {node} {done} {id}, where {} was committed", settled.id))
         }
-        None => Err(format!("node {node} {done} {id}, which nobody had found committed")),
+        None => Err(format!("node {node} {done} {id}, which no node had found committed")),
     }
 }
 

@@ -151,8 +151,8 @@ fn what_a_node_found_committed_it_may_not_cut_off() {
 fn what_is_not_committed_goes_into_no_snapshot_and_stays_in_the_log() {
     let mut stage = stage(&[1], &[&[1]]);
     stage.store(1, &[entry(1, 1)]);
-    stage.breaks(&purged(1, id(1, 1)), "node 1 purged 1.1, which nobody had found committed");
-    stage.breaks(&snapshot(1, id(1, 1), 5), "node 1 put into a snapshot 1.1, which nobody");
+    stage.breaks(&purged(1, id(1, 1)), "node 1 purged 1.1, which no node had found committed");
+    stage.breaks(&snapshot(1, id(1, 1), 5), "node 1 put into a snapshot 1.1, which no node");
     stage.fine(&committed(1, id(1, 1)));
     stage.breaks(&purged(1, id(2, 1)), "node 1 purged 2.1, where 1.1 was committed");
 }

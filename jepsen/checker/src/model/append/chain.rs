@@ -152,7 +152,8 @@ impl<'a> Growing<'a> {
             true => format!("what it has after the first {before} letters"),
             false => self.list.shown(letter),
         };
-        let argument = vec![Piece::Subject(read), format!(", but nobody appended {what}").into()];
+        let argument =
+            vec![Piece::Subject(read), format!(", but no process appended {what}").into()];
         Contradiction { calls: vec![read], argument }
     }
 

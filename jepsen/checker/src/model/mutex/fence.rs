@@ -131,13 +131,13 @@ impl Tokens {
         calls.sort_unstable();
         calls.dedup();
         let said = match crashed.len() {
-            0 => ", a token that nobody had got by then".to_owned(),
-            1 => ", but the one acquire that nobody knows about cannot have got every token that \
-                  nobody else got"
+            0 => ", a token that no process had got by then".to_owned(),
+            1 => ", but the one acquire with an unknown outcome cannot have got every token that \
+                  no other acquire got"
                 .to_owned(),
             count => format!(
-                ", but the {count} acquires that nobody knows about cannot have got all {} tokens \
-                 that nobody else got",
+                ", but the {count} acquires with an unknown outcome cannot have got all {} tokens \
+                 that no other acquire got",
                 orphan + 1
             ),
         };
@@ -189,7 +189,8 @@ fn twice(pair: &[(i64, u32)], what: &str) -> Contradiction {
 /// A token that was never given back, and a call of a greater one.
 fn kept(acquire: u32, next: Option<u32>) -> Contradiction {
     let subject = next.map(Piece::Subject);
-    let said = [", but nobody had given back what ".into(), Piece::Noun(acquire), " got".into()];
+    let said =
+        [", but no process had given back what ".into(), Piece::Noun(acquire), " got".into()];
     let argument = subject.into_iter().chain(said).collect();
     Contradiction { calls: [acquire].into_iter().chain(next).collect(), argument }
 }

@@ -211,12 +211,12 @@ impl<'a, 'b> Sorted<'a, 'b> {
         calls.sort_unstable();
         calls.dedup();
         match crashed.len() {
-            0 => "nobody had dequeued that one".to_owned(),
-            1 => "the one dequeue that nobody knows about, and that had begun, cannot have taken \
+            0 => "no process had dequeued that one".to_owned(),
+            1 => "the one dequeue that had begun and has an unknown outcome cannot have taken \
                   both elements that were left"
                 .to_owned(),
             count => format!(
-                "the {count} dequeues that nobody knows about, and that had begun, cannot have \
+                "the {count} dequeues that had begun and have an unknown outcome cannot have \
                  taken all {} elements that were left",
                 before + 1
             ),
@@ -294,7 +294,7 @@ impl<'a, 'b> Sorted<'a, 'b> {
 }
 
 fn invented(dequeue: u32) -> Contradiction {
-    let argument = vec![Piece::Subject(dequeue), ", which nobody enqueued".into()];
+    let argument = vec![Piece::Subject(dequeue), ", which no process enqueued".into()];
     Contradiction { calls: vec![dequeue], argument }
 }
 

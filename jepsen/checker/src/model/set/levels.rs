@@ -193,7 +193,7 @@ fn difference(greater: &[Datum], smaller: &[Datum]) -> Result<Vec<Datum>, (Datum
 
 /// The contradiction of a read that saw an element that was never added.
 fn invented(read: u32, element: &str) -> Contradiction {
-    let argument = vec![Piece::Subject(read), format!(", but nobody added {element}").into()];
+    let argument = vec![Piece::Subject(read), format!(", but no process added {element}").into()];
     Contradiction { calls: vec![read], argument }
 }
 

@@ -205,7 +205,7 @@ impl Model for Set {
 
     fn unwritten_words(&self, value: Datum) -> String {
         let verb = if value == Datum::from(PRESENT) { "added" } else { "removed" };
-        format!("nobody had {verb} it")
+        format!("no process had {verb} it")
     }
 
     fn decide(&self, object: &Object<'_, SetInput, SetOutput>) -> Option<Decision> {
