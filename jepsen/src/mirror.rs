@@ -148,7 +148,7 @@ mod tests {
         };
         assert_eq!(judge(&[(0, 7), (1, 8), (1, 8)], None), Ok((2, 3)));
         assert!(judge(&[(0, 7), (1, 9)], None).is_err(), "8 is missing");
-        assert!(judge(&[(3, 7)], None).is_err(), "nobody applied it there");
+        assert!(judge(&[(3, 7)], None).is_err(), "no node applied it there");
         assert!(judge(&[], Some("back")).is_err());
     }
 }

@@ -280,6 +280,6 @@ mod tests {
         assert_eq!(word(&[2, 1, PROBES], 2), "valid");
         assert_eq!(word(&[2, 1, PROBES], 3), "invalid");
         assert_eq!(word(&[2, PROBES], 2), "invalid");
-        assert_eq!(word(&[2, 7, PROBES], 2), "invalid", "nobody sent 7");
+        assert_eq!(word(&[2, 7, PROBES], 2), "invalid", "no client sent 7");
     }
 }

@@ -16,7 +16,7 @@ fn main() -> std::io::Result<()> {
     let registers = Registers::default();
     for stream in TcpListener::bind(("127.0.0.1", port))?.incoming().flatten() {
         let registers = registers.clone();
-        // Who hangs up hears no answer.
+        // A client that hangs up hears no answer.
         std::thread::spawn(move || drop(serve(&stream, &registers)));
     }
     Ok(())

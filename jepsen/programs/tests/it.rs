@@ -172,7 +172,7 @@ has = "true"
     assert!(output.status.code() == Some(254) && said.contains("line 5"), "{said}");
 }
 
-/// Both answers are known. Who has not installed the service is told that nothing was tested.
+/// Both answers are known. If the service is not installed, the test says that nothing was tested.
 #[test]
 fn known_services_get_their_known_verdicts() {
     let services = Path::new(env!("CARGO_MANIFEST_DIR")).join("../services");

@@ -72,7 +72,7 @@ pub(super) async fn split<S: StateMachine>(
         }
     }
     world::reach(match split {
-        Split::Refused => "nobody went on alone while others refused it",
+        Split::Refused => "no node went on alone while others refused it",
         Split::CutOff => "a node that went on alone met its former cluster",
         Split::Grown => "two clusters that were one met",
     });
@@ -140,7 +140,7 @@ pub(super) async fn go_alone<S: StateMachine>(
     cluster.survives(node, others);
     cluster.kill(node, Duration::ZERO);
     cluster.start(node).await;
-    has_voters(cluster, node, 1, "a node that reaches nobody does not go on alone").await
+    has_voters(cluster, node, 1, "a node that reaches no other node does not go on alone").await
 }
 
 /// Lets another node join it, which does not reach the others, either.
@@ -157,7 +157,7 @@ pub(super) async fn grow<S: StateMachine>(
         cluster.ask(node, move |node| async move { node.add(fresh, address).await }).await?.ok()
     };
     eventually("no node could join the one that went on alone", added).await?;
-    has_voters(cluster, fresh, 2, "who joined it does not know that").await?;
+    has_voters(cluster, fresh, 2, "the node that joined it does not know that").await?;
     Ok(fresh)
 }
 

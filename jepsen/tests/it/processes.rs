@@ -89,7 +89,7 @@ fn a_short_run_is_valid_and_leaves_a_complete_folder_and_no_process() {
         let size = fs::metadata(folder.join(&file)).unwrap_or_else(|e| panic!("{file}: {e}")).len();
         assert!(size > 0, "{file} is empty");
     }
-    assert!(!folder.join("data").exists(), "the data of a valid run is nobody's business");
+    assert!(!folder.join("data").exists(), "a valid run keeps no data");
     let history = fs::read_to_string(folder.join("history.jsonl")).unwrap();
     assert!(history.contains("\"installed\"") && history.contains("\"healed\""));
     // Nodes say who they are, and the page shows it.

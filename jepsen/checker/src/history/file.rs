@@ -1,8 +1,8 @@
 //! Reads and writes history files, and says what is wrong with a bad one.
 //!
 //! In goes a path (or a text) and a [`Format`], out comes a [`History`]: its events, the line each
-//! stood on, and counts of what was left out. [`History::operations`] pairs them. Who needs no events
-//! reads [`Operations`] instead, which pairs while it reads, and holds each event for a moment only.
+//! stood on, and counts of what was left out. [`History::operations`] pairs them. A caller that needs
+//! no events reads [`Operations`] instead, which pairs while it reads, and holds each event for a moment only.
 //!
 //! Invariants:
 //! - every error about the contents carries file, line and reason ([`InputError`]), also those that

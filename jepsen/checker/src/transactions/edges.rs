@@ -59,8 +59,9 @@ impl Edges {
             }
             return;
         }
-        // Who is among both must not come before itself, so it has edges of its own. There is hardly ever more than one: two
-        // that read a version and overwrite it have lost an update. Then some edges are left out, and the cycle of the two is not.
+        // A transaction in both lists must not come before itself, so it has edges of its own. There is hardly ever more than
+        // one: two that read a version and overwrite it have lost an update. Then some edges are left out, and the cycle of the
+        // two is not.
         const OWN_MAX: usize = 2;
         let members: std::collections::BTreeSet<u32> = after.iter().copied().collect();
         let both: std::collections::BTreeSet<u32> =

@@ -42,7 +42,7 @@ impl Test<'_> {
             }
             self.turn(next)?;
         }
-        // Who still waits for an answer may get it.
+        // A client that still waits for an answer may get it.
         while self.clients.iter().any(|client| !client.is_free()) {
             self.turn(self.time.now() + seconds(1.0))?;
         }

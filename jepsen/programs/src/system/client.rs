@@ -44,7 +44,7 @@ struct Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // Who has ended needs no end.
+        // A client that has ended needs no signal.
         let _ended = self.child.kill().and_then(|()| self.child.wait());
     }
 }

@@ -92,7 +92,7 @@ impl Process {
         // Some services leave the group that they were started in.
         let members = members(child.id());
         if let Some(group) = id(child.id()) {
-            // Who is gone already needs no signal.
+            // A process that is gone already needs no signal.
             let _gone = kill_process_group(group, signal);
         }
         for process in members.into_iter().filter_map(id) {

@@ -40,7 +40,7 @@ impl Workload for Transactions {
         let mut operations = Vec::new();
         for _ in 0..rng.random_range(1..=OPERATIONS_MAX) {
             let (key, writes) = &mut self.keys[rng.random_range(0..KEYS)];
-            // Who reads what it overwrites shows the order of the writes.
+            // A transaction that reads what it overwrites shows the order of the writes.
             let reads = rng.random_bool(0.5);
             if reads || !self.is_over_lists {
                 operations.push(json!(["r", *key, null]));

@@ -151,7 +151,7 @@ bugs! { STRONG Strong:
     "move-ignored" Bug::Library(Lib::MoveIgnored), 40, &[3], &[Kind::Move], as_drawn,
         "a member that has moved is called where it was";
     "transfer-forgotten" Bug::Library(Lib::TransferForgotten), 40, &[3], &[Kind::Transfer], busy,
-        "nobody is asked to take the leadership over";
+        "no member is asked to take the leadership over";
     "committed-too-far" Bug::Library(Lib::CommittedTooFar), 60, &[3], CRASHES, busy,
         "a restarted node takes its whole log for committed";
     "leader-restore" Bug::Library(Lib::LeaderRestore), 100, &[3],
@@ -214,12 +214,12 @@ bugs! { STRONG Strong:
         &[Kind::Backup, Kind::Partition, Kind::SlowLinks], busy,
         "a backup holds what one member happens to hold";
     "leader-clock-trusted" Bug::Library(Lib::ClockTrusted), 40, &[3], &[Kind::WrongDate, Kind::Kill], busy,
-        "whoever leads sets the time by its own date";
+        "the leader sets the time by its own date";
     "watch-goes-back" Bug::Library(Lib::WatchGoesBack), 40, &[3],
         &[Kind::Kill, Kind::Partition, Kind::SlowLinks], followed,
         "a watcher is shown an older state than it has seen";
     "changes-missed" Bug::Library(Lib::ChangesMissed), 40, &[3], &[Kind::Kill, Kind::Partition], followed,
-        "whoever follows the changes is not told that some are missing";
+        "a client that follows the changes is not told that some are missing";
     "changes-skipped" Bug::Library(Lib::ChangesSkipped), 40, &[3], &[Kind::Partition], followed,
         "a node leaves out a change when it asks another one for those that it lacks";
     "token-repeated" Bug::Library(Lib::TokenRepeated), 40, &[3], &[Kind::Partition], followed,
@@ -268,7 +268,7 @@ bugs! { EVENTUAL Eventual:
         "after a restart, less is final than before";
     "answers-forgotten" Bug::Library(Lib::AnswersForgotten), 40, &[3],
         &[Kind::Partition, Kind::Kill], busy,
-        "after a restart, nobody is told that an answer was revoked";
+        "after a restart, no client is told that an answer was revoked";
     "leaves-at-once" Bug::Library(Lib::LeavesAtOnce), 40, &[3], &[Kind::OlderDisk], busy,
         "a node ends before another one has its last writes";
     "token-ignored" Bug::Library(Lib::TokenIgnored), 40, &[3],

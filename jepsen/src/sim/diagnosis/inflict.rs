@@ -301,7 +301,7 @@ impl Case {
         cluster.kill(leader, NEVER);
         cluster.network.heal();
         let led = async || leads(&cluster).then_some(());
-        eventually("nobody else leads", led).await?;
+        eventually("no other node leads", led).await?;
         cluster.start(leader).await;
         Ok(())
     }
@@ -356,7 +356,7 @@ impl Case {
     async fn write_much(&self) -> Result<(), String> {
         for _ in 0..WRITTEN {
             let written = async || self.write(self.cluster.leader()?).await;
-            eventually("nobody can write", written).await?;
+            eventually("no client can write", written).await?;
         }
         Ok(())
     }

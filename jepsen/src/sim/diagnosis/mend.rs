@@ -50,7 +50,7 @@ impl Case {
             Ailment::StrangeApply => {
                 world::plant(None);
                 let strange = cluster.wanted().into_iter().find(|node| !cluster.is_up(*node));
-                let strange = strange.ok_or("nobody has stopped")?;
+                let strange = strange.ok_or("no node has stopped")?;
                 cluster.retire(strange);
                 nemesis::operate(cluster, &Fault::RollingRestart).await;
                 schism::replace(cluster, strange).await?;

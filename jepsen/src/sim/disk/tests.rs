@@ -350,15 +350,15 @@ fn one_bit_rots_of_what_was_synced_and_a_restart_reads() {
     for seed in 0..300 {
         run(seed, |disk| {
             assert_eq!(disk.rot(), None, "nothing is there");
-            drop(keep(disk, "temporary-1", b"nobody reads this"));
+            drop(keep(disk, "temporary-1", b"no node reads this"));
             drop(create(disk, "other", b"not synced"));
-            assert_eq!(disk.rot(), None, "nobody could know");
+            assert_eq!(disk.rot(), None, "no node could know");
             drop(keep(disk, "file", &[0; 16]));
             assert_eq!(disk.rot().as_deref(), Some("file"));
             let rotten: u128 = u128::from_le_bytes(read(disk, "file").unwrap().try_into().unwrap());
             assert_eq!(rotten.count_ones(), 1, "seed {seed}");
             bits.insert(rotten.trailing_zeros());
-            assert_eq!(read(disk, "temporary-1").unwrap(), b"nobody reads this");
+            assert_eq!(read(disk, "temporary-1").unwrap(), b"no node reads this");
             assert_eq!(read(disk, "other").unwrap(), b"not synced");
         });
     }

@@ -109,7 +109,7 @@ impl Set {
         Ok(self.dictionary.datum(action.argument()?.untagged()))
     }
 
-    /// Who asks for one element names it, and may leave room for the answer: `7` or `[7 nil]`.
+    /// A client that asks for one element names it, and may leave room for the answer: `7` or `[7 nil]`.
     fn question(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         let element = match action.input.as_pair() {
             Some((element, Value::Nil | Value::Bool(_))) => element,

@@ -149,7 +149,7 @@ fn every_planted_bug_breaks_a_promise_in_some_life() {
     for planted in outside.map(Planted::Outside).into_iter().chain(library.map(Planted::Library)) {
         assert!(
             lives(planted, 0..3_000).any(|broken| broken.is_some()),
-            "nobody notices {planted:?}"
+            "no check notices {planted:?}"
         );
         assert!(lives(planted, 0..30).any(|broken| broken.is_none()), "{planted:?} needs no fault");
     }

@@ -137,7 +137,7 @@ fn a_link_cut_one_way_loses_requests_or_replies_and_says_which_was_used() {
     run(1, async {
         let lab = Lab::new(Links::default()).await;
         lab.network.cut(2, 1);
-        assert_eq!(lab.count(Mishap::CutOneWay), 0, "nobody has run into it");
+        assert_eq!(lab.count(Mishap::CutOneWay), 0, "no message has run into it");
         assert_eq!(reason(lab.call(Lane::Client, "a").await), "lost: timed out");
         assert_eq!((lab.begun(), world::now()), (vec!["a".to_owned()], TIMEOUT));
         lab.network.heal();
