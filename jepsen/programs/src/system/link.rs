@@ -7,7 +7,9 @@
 //!
 //! Invariants
 //! - What a cut link holds back is kept, as TCP would send it again, and arrives when the link heals.
-//! - Each direction is cut for itself.
+//! - Each direction is cut for itself, and ends for itself: a node that half-closes still gets its answer.
+//!
+//! Does not: close open connections when it is dropped. They end with the nodes, which the test kills first.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -163,17 +165,19 @@ fn copy(mut from: TcpStream, to: TcpStream, link: Option<Link>, state: &Arc<Stat
     }
     drop(under_way);
     // The writer ends when all is delivered, or when the receiving node is gone.
-    let _ended = writer.join();
-    // A node that is gone has closed the connection already.
-    let _closed = from.shutdown(Shutdown::Both);
+    if !matches!(writer.join(), Ok(Ok(()))) {
+        // The sending node must learn that its bytes do not arrive. It may be gone too.
+        let _closed = from.shutdown(Shutdown::Both);
+    }
 }
 
+/// Writes the pieces, and then closes this direction alone.
 fn deliver(
     arriving: &Receiver<(Instant, Vec<u8>)>,
     mut to: TcpStream,
     link: Option<Link>,
     state: &State,
-) {
+) -> std::io::Result<()> {
     for (at, piece) in arriving {
         sleep(at.saturating_duration_since(Instant::now()));
         if link.is_some_and(|link| is_cut(state, link)) {
@@ -181,16 +185,15 @@ fn deliver(
         }
         while link.is_some_and(|link| is_cut(state, link)) {
             if state.is_over.load(Ordering::Relaxed) {
-                return;
+                return Err(ErrorKind::ConnectionAborted.into());
             }
             sleep(NAP);
         }
-        if to.write_all(&piece).is_err() {
-            break;
-        }
+        to.write_all(&piece)?;
     }
     // A node that is gone has closed the connection already.
-    let _closed = to.shutdown(Shutdown::Both);
+    let _closed = to.shutdown(Shutdown::Write);
+    Ok(())
 }
 
 fn is_cut(state: &State, link: Link) -> bool {
@@ -241,22 +244,45 @@ pub(super) fn members(process: u32) -> Vec<u32> {
 mod tests {
     use super::*;
 
-    /// The test's own process dials, and is registered as node 1.
-    #[test]
-    fn a_cut_link_holds_back_and_a_slow_one_is_late() {
+    const WAIT_MAX: Duration = Duration::from_secs(30);
+
+    fn wait(mut is_so: impl FnMut() -> bool) {
+        let began = Instant::now();
+        while !is_so() {
+            assert!(began.elapsed() < WAIT_MAX, "nothing happened");
+            sleep(NAP);
+        }
+    }
+
+    /// The server is node 0. The test's own process dials, and is registered as node 1.
+    fn server() -> (TcpListener, Links) {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let links = Links::open(&[server.local_addr().unwrap().port()]).unwrap();
         links.know(vec![0, std::process::id()]);
-        let mut dialler = TcpStream::connect((Ipv4Addr::LOCALHOST, links.port(0))).unwrap();
-        let (mut dialled, _) = server.accept().unwrap();
+        (server, links)
+    }
+
+    /// The ends of one connection: the dialler's and the server's.
+    fn connection() -> (Links, TcpStream, TcpStream) {
+        let (server, links) = server();
+        let dialler = TcpStream::connect((Ipv4Addr::LOCALHOST, links.port(0))).unwrap();
+        let (dialled, _) = server.accept().unwrap();
+        for end in [&dialler, &dialled] {
+            end.set_read_timeout(Some(WAIT_MAX)).unwrap();
+            end.set_write_timeout(Some(WAIT_MAX)).unwrap();
+        }
+        (links, dialler, dialled)
+    }
+
+    #[test]
+    fn a_cut_link_holds_back_and_a_slow_one_is_late() {
+        let (links, mut dialler, mut dialled) = connection();
         let mut letter = [0; 1];
         dialler.write_all(b"a").unwrap();
         dialled.read_exact(&mut letter).unwrap();
         links.cut(BTreeSet::from([Link { from: 1, to: 0 }]));
         dialler.write_all(b"b").unwrap();
-        while links.held_back() == 0 {
-            sleep(NAP);
-        }
+        wait(|| links.held_back() > 0);
         // The other direction is whole.
         dialled.write_all(b"c").unwrap();
         dialler.read_exact(&mut letter).unwrap();
@@ -269,5 +295,29 @@ mod tests {
         dialler.write_all(b"d").unwrap();
         dialled.read_exact(&mut letter).unwrap();
         assert!(began.elapsed() >= Duration::from_millis(200));
+    }
+
+    /// The link once closed both directions when one ended, and the answer was lost.
+    #[test]
+    fn a_node_that_half_closes_gets_its_answer() {
+        for dialler_asks in [true, false] {
+            let (_links, dialler, dialled) = connection();
+            let (mut asks, mut answers) =
+                if dialler_asks { (dialler, dialled) } else { (dialled, dialler) };
+            asks.write_all(b"question").unwrap();
+            asks.shutdown(Shutdown::Write).unwrap();
+            assert_eq!(std::io::read_to_string(&answers).unwrap(), "question");
+            answers.write_all(b"answer").unwrap();
+            drop(answers);
+            assert_eq!(std::io::read_to_string(&asks).unwrap(), "answer");
+        }
+    }
+
+    /// A full close looks like a half-close at first. The link must not swallow writes for ever.
+    #[test]
+    fn writing_to_a_node_that_is_gone_fails() {
+        let (_links, mut dialler, dialled) = connection();
+        drop(dialled);
+        wait(|| dialler.write(b"a").is_err());
     }
 }
