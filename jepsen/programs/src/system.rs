@@ -104,7 +104,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     };
     let mut system = System::new(&file, folder.path())?;
     let ended = system.test(options, seed, clients, &recorder, &interrupted);
-    let held_back = system.links.held_back();
+    let (bytes, connections) = (system.links.held_back(), system.links.held_connections());
     drop(system);
     if let Err(error) = ended {
         report.failures.push(format!("{error:#}"));
@@ -133,8 +133,10 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     }
     report.gaps.extend(crate::run::missing(&events, &options.nemesis));
     if options.nemesis.contains(&Fault::Partition) && report.gaps.is_empty() {
-        report.notes.push(format!("partitions held back {held_back} bytes"));
-        if held_back == 0 {
+        let note = format!("partitions held back {bytes} bytes and {connections} new connections");
+        report.notes.push(note);
+        // A service that dials for each message may have only connections held back.
+        if bytes == 0 && connections == 0 {
             report.gaps.push("no partition held anything back: test for longer".to_owned());
         }
     }

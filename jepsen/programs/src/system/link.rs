@@ -39,6 +39,7 @@ struct State {
     /// The groups of processes, by node.
     groups: Mutex<Vec<u32>>,
     held_back: AtomicU64,
+    held_connections: AtomicU64,
     delay_ms: AtomicU64,
     is_over: AtomicBool,
 }
@@ -84,9 +85,14 @@ impl Links {
         self.state.delay_ms.store(delay, Ordering::Relaxed);
     }
 
-    /// How many bytes waited at a cut link.
+    /// How many bytes of open connections met a cut link. Bytes that the link has not read do not count.
     pub(super) fn held_back(&self) -> u64 {
         self.state.held_back.load(Ordering::Relaxed)
+    }
+
+    /// How many new connections waited at a cut link.
+    pub(super) fn held_connections(&self) -> u64 {
+        self.state.held_connections.load(Ordering::Relaxed)
     }
 }
 
@@ -120,10 +126,11 @@ fn connect(dialled: &TcpStream, dialler: SocketAddr, node: u64, target: u16, sta
     let there = from.filter(|from| *from != node).map(|from| Link { from, to: node });
     let back = there.map(|Link { from, to }| Link { from: to, to: from });
     // A new connection needs both.
-    while there.is_some_and(|link| is_cut(state, link))
-        || back.is_some_and(|link| is_cut(state, link))
-    {
-        state.held_back.fetch_add(1, Ordering::Relaxed);
+    let must_wait = || [there, back].into_iter().flatten().any(|link| is_cut(state, link));
+    if must_wait() {
+        state.held_connections.fetch_add(1, Ordering::Relaxed);
+    }
+    while must_wait() {
         if state.is_over.load(Ordering::Relaxed) {
             return;
         }
@@ -155,7 +162,10 @@ fn copy(mut from: TcpStream, to: TcpStream, link: Option<Link>, state: &Arc<Stat
             Ok(0) => break,
             Ok(count) => {
                 let delay = Duration::from_millis(state.delay_ms.load(Ordering::Relaxed));
-                if under_way.send((Instant::now() + delay, piece[..count].to_vec())).is_err() {
+                let bytes = piece[..count].to_vec();
+                // The writer sees a piece behind a waiting one only after the link has healed.
+                let is_counted = count_if_cut(state, link, &bytes);
+                if under_way.send((Instant::now() + delay, bytes, is_counted)).is_err() {
                     break;
                 }
             }
@@ -173,15 +183,15 @@ fn copy(mut from: TcpStream, to: TcpStream, link: Option<Link>, state: &Arc<Stat
 
 /// Writes the pieces, and then closes this direction alone.
 fn deliver(
-    arriving: &Receiver<(Instant, Vec<u8>)>,
+    arriving: &Receiver<(Instant, Vec<u8>, bool)>,
     mut to: TcpStream,
     link: Option<Link>,
     state: &State,
 ) -> std::io::Result<()> {
-    for (at, piece) in arriving {
+    for (at, piece, is_counted) in arriving {
         sleep(at.saturating_duration_since(Instant::now()));
-        if link.is_some_and(|link| is_cut(state, link)) {
-            state.held_back.fetch_add(piece.len() as u64, Ordering::Relaxed);
+        if !is_counted {
+            count_if_cut(state, link, &piece);
         }
         while link.is_some_and(|link| is_cut(state, link)) {
             if state.is_over.load(Ordering::Relaxed) {
@@ -194,6 +204,15 @@ fn deliver(
     // A node that is gone has closed the connection already.
     let _closed = to.shutdown(Shutdown::Write);
     Ok(())
+}
+
+/// Counts a piece as held back if its link is cut, and says whether it did.
+fn count_if_cut(state: &State, link: Option<Link>, piece: &[u8]) -> bool {
+    let is_held = link.is_some_and(|link| is_cut(state, link));
+    if is_held {
+        state.held_back.fetch_add(piece.len() as u64, Ordering::Relaxed);
+    }
+    is_held
 }
 
 fn is_cut(state: &State, link: Link) -> bool {
@@ -319,5 +338,31 @@ mod tests {
         let (_links, mut dialler, dialled) = connection();
         drop(dialled);
         wait(|| dialler.write(b"a").is_err());
+    }
+
+    /// A new connection once counted as one byte for every 5 ms that it waited.
+    #[test]
+    fn a_connection_that_waits_counts_once_and_not_as_bytes() {
+        let (server, links) = server();
+        links.cut(BTreeSet::from([Link { from: 1, to: 0 }]));
+        let _dialler = TcpStream::connect((Ipv4Addr::LOCALHOST, links.port(0))).unwrap();
+        wait(|| links.held_back() + links.held_connections() > 0);
+        links.cut(BTreeSet::new());
+        server.accept().unwrap();
+        assert_eq!((links.held_back(), links.held_connections()), (0, 1));
+    }
+
+    /// Only the first piece once counted, and not those that waited behind it.
+    #[test]
+    fn each_byte_that_waits_counts_once() {
+        let (links, mut dialler, mut dialled) = connection();
+        links.cut(BTreeSet::from([Link { from: 1, to: 0 }]));
+        dialler.write_all(b"a").unwrap();
+        wait(|| links.held_back() == 1);
+        dialler.write_all(b"bc").unwrap();
+        wait(|| links.held_back() == 3);
+        links.cut(BTreeSet::new());
+        dialled.read_exact(&mut [0; 3]).unwrap();
+        assert_eq!((links.held_back(), links.held_connections()), (3, 0));
     }
 }
