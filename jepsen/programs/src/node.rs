@@ -6,6 +6,7 @@
 //! - The tester never blocks on a program: input that it does not read yet is kept for it, and its output is read when it is there.
 //! - Its standard error goes to a file, so that it never blocks there.
 //! - A node and all that it started end with it, and at the latest when this is dropped.
+//! - A group is signalled only before its leader is reaped. After that, its id may belong to another process.
 //!
 //! Does not: know what a line says.
 
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 
 use rustix::io::{ioctl_fionbio, ioctl_fionread};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 /// How much is read at once.
 const PIECE: usize = 64 * 1024;
@@ -169,10 +170,13 @@ impl Node {
         (!line.is_empty()).then(|| String::from_utf8_lossy(line).into_owned())
     }
 
-    /// How it ended, if it did so by itself.
+    /// How it ended, if it did so by itself. All that it started ends then too.
     pub(crate) fn ended(&mut self) -> Option<String> {
-        let status = self.running.as_mut()?.child.try_wait().ok()??;
-        self.running = None;
+        if !has_ended(&self.running.as_ref()?.child).ok()? {
+            return None;
+        }
+        self.signal(Signal::KILL);
+        let status = self.running.take()?.child.wait().ok()?;
         self.is_ready = false;
         Some(how(status))
     }
@@ -227,6 +231,12 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Whether a child has ended. Unlike `try_wait`, this does not reap it, so its id is still safe to signal.
+pub(crate) fn has_ended(child: &Child) -> io::Result<bool> {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    Ok(waitid(WaitId::Pid(Pid::from_child(child)), options)?.is_some())
 }
 
 /// Whether no thread of a process, or of its children, has anything to do.
@@ -334,5 +344,15 @@ mod tests {
         let allowed = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         fs::set_permissions(&path, allowed).unwrap();
         assert!(start().contains("`#!/no/such/python`"), "{}", start());
+    }
+
+    /// A node that ended by itself was once forgotten, and its children lived on.
+    #[test]
+    fn the_children_of_a_node_that_ends_by_itself_end_too() {
+        let mut node = node("sleep 90 & exit 3");
+        // The child holds the output open for as long as it lives.
+        let mut output = File::from(rustix::io::dup(node.output().unwrap()).unwrap());
+        wait(|| node.ended().is_some());
+        wait(|| matches!(output.read(&mut [0]), Ok(0)));
     }
 }

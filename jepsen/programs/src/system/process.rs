@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use sixbells_checker::command::BadArguments;
 
 use super::link::members;
+use crate::node::has_ended;
 
 /// How many lines of a log are told.
 const LAST_WORDS: usize = 8;
@@ -53,10 +54,15 @@ impl Process {
     }
 
     /// # Errors
-    /// If it ended by itself.
+    /// If it ended by itself. All of its group ends then too.
     pub(super) fn check(&mut self) -> anyhow::Result<()> {
-        let Some(child) = &mut self.running else { return Ok(()) };
-        let Some(status) = child.try_wait()? else { return Ok(()) };
+        if !self.running.as_ref().map_or(Ok(false), has_ended)? {
+            return Ok(());
+        }
+        // The signal comes first: the id of a reaped process may belong to another.
+        self.signal(Signal::KILL);
+        let Some(mut child) = self.running.take() else { return Ok(()) };
+        let status = child.wait()?;
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let last = lines[lines.len().saturating_sub(LAST_WORDS)..].join("; ");
@@ -145,5 +151,37 @@ fn refused(command: &[String], error: &std::io::Error) -> anyhow::Error {
             BadArguments(format!("`{program}` is not installed")).into()
         }
         _ => BadArguments(format!("`{program}` cannot be started: {error}")).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `check` once reaped the node and kept its id. The drop then signalled an id that was free for reuse.
+    #[test]
+    fn a_node_that_ends_by_itself_leaves_no_id_and_no_child() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = folder.path().join("log");
+        let command = ["/bin/sh", "-c", "sleep 90 & echo $!; exit 3"].map(str::to_owned);
+        let mut node = Process::new(command.to_vec(), folder.path(), log.clone());
+        node.start().unwrap();
+        let began = Instant::now();
+        let nap = || {
+            assert!(began.elapsed() < Duration::from_secs(60), "nothing happened");
+            sleep(Duration::from_millis(1));
+        };
+        let error = loop {
+            match node.check() {
+                Ok(()) => nap(),
+                Err(error) => break error.to_string(),
+            }
+        };
+        assert!(error.contains("exit status: 3"), "{error}");
+        assert_eq!(node.id(), 0);
+        let stat = format!("/proc/{}/stat", fs::read_to_string(log).unwrap().trim());
+        while fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z ")) {
+            nap();
+        }
     }
 }
