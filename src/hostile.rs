@@ -17,27 +17,29 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    codec,
+    base::{
+        codec,
+        error::Error,
+        payload::{self, Encoding, dialect::Reread, walk},
+        time::Time,
+    },
     command::{
         applier::{Applier, Outcome},
         batch::Batch,
         proposal::{Origin, Proposal},
         version::ClusterVersion,
     },
-    error::Error,
-    machine::{StateMachine, Typed},
-    payload::{self, Encoding, dialect::Reread, walk},
-    serve::{
-        rpc::{Admin, Chunk, Greeting, Probe, Question},
-        versioned::{self, Versioned},
+    facts::{
+        news::{Applied, News},
+        status::Status,
     },
-    status::Status,
-    time::Time,
+    machine::{StateMachine, erased::Typed},
     transport::{
         Kind, Message,
+        rpc::{Admin, Chunk, Greeting, Probe, Question},
+        versioned::{self, Versioned},
         wire::{self, Frame, FrameError, Hello, Passing, Welcome},
     },
-    watch::{Applied, News},
 };
 
 /// A decoder, and what it is tried with.
@@ -63,13 +65,21 @@ const fn decoder(
 pub const DECODERS: &[Decoder] = &[
     decoder("backups", crate::storage::hostile::backup, crate::storage::hostile::backups),
     #[cfg(feature = "tls")]
-    decoder("certificates", crate::tls::hostile::certificates, crate::tls::hostile::pem),
+    decoder(
+        "certificates",
+        crate::transport::tls::hostile::certificates,
+        crate::transport::tls::hostile::pem,
+    ),
     decoder("files", crate::storage::hostile::file, crate::storage::hostile::files),
     decoder("frames", frames, frames_of_all_kinds),
     decoder("messages", messages, messages_of_all_types),
     decoder("records", crate::storage::hostile::log, crate::storage::hostile::logs),
     #[cfg(feature = "tls")]
-    decoder("secrets", crate::tls::hostile::secret, crate::tls::hostile::secrets),
+    decoder(
+        "secrets",
+        crate::transport::tls::hostile::secret,
+        crate::transport::tls::hostile::secrets,
+    ),
     decoder("snapshots", crate::storage::hostile::snapshot, crate::storage::hostile::snapshots),
     decoder("states", state, states),
     decoder("values", values, rich_values),

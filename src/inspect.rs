@@ -10,15 +10,14 @@
 
 use std::io;
 
-pub use crate::command::content::Content;
 use crate::{
-    codec,
-    runtime::TokioRuntime,
-    serve::rpc::Admin,
-    storage::{LogId, Record},
+    base::{codec, ids::LogId, runtime::TokioRuntime},
+    storage::Record,
     strong,
-    transport::{Kind, Message},
+    transport::{Kind, Message, rpc::Admin},
 };
+
+pub use crate::command::content::Content;
 
 /// Reads a record.
 ///

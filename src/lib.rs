@@ -77,59 +77,50 @@
 //!   is limited as long as there is room for snapshots.
 
 mod admin;
-mod careful;
+mod base;
 mod client;
-mod codec;
 mod command;
-mod config;
-mod error;
 mod eventual;
 pub mod facts;
 mod handle;
-mod health;
 #[cfg(any(test, feature = "plant"))]
 #[doc(hidden)]
 pub mod hostile;
 pub mod inspect;
-mod leadership;
 mod machine;
-mod metric;
-mod mode;
 mod node;
-mod offset;
-#[cfg(feature = "otel")]
-mod otel;
-mod payload;
-#[doc(hidden)]
-pub mod plant;
-pub mod runtime;
 mod serve;
-mod spare;
-mod status;
 pub mod storage;
 mod strong;
-mod table;
-mod time;
-#[cfg(feature = "tls")]
-mod tls;
-mod trace;
 pub mod transport;
-mod warnings;
-mod watch;
 pub mod why;
 
+pub use base::config::Config;
+pub use base::error::{Damage, Error, Refusal, StartError};
+pub use base::mode::Mode;
+pub use base::payload::Encoding;
+#[doc(hidden)]
+pub use base::payload::encode;
+#[doc(hidden)]
+pub use base::plant;
+pub use base::runtime;
+pub use base::time::Time;
+pub use base::within::within_trace;
 pub use client::{AdminClient, Client, ClientConfig};
-pub use config::Config;
-pub use error::{Damage, Error, Refusal, StartError};
 pub use eventual::{
-    Author, EventualNode, EventualSession, EventualStatus, Receipt, ReceiptId, RevokedAnswer,
-    RevokedAnswers, Settled, Token, UnreplicatedWrite, Vector, Waits, unreplicated_writes,
+    EventualSession, Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled, Token,
+    UnreplicatedWrite, unreplicated_writes,
 };
+pub use facts::eventual::{Author, EventualStatus, Vector, Waits};
+pub use facts::health::{Check, Health};
+pub use facts::status::{Member, Role, Status};
+pub use facts::trace::{Row, Step, Trace};
 pub use handle::Handle;
-pub use health::{Check, Health};
-pub use leadership::{Lead, Leadership, LeadershipChanges};
+pub use handle::leadership::{Lead, Leadership, LeadershipChanges};
+pub use handle::watch::{Change, Changes, Watch};
+pub use machine::table::{Entry, Iter, Table, ValueMut};
 pub use machine::{At, StateMachine};
-pub use mode::Mode;
+pub use node::eventual::EventualNode;
 #[expect(deprecated, reason = "the old name is still offered")]
 pub use node::setup::Doors;
 pub use node::{
@@ -137,16 +128,8 @@ pub use node::{
     builder::Builder,
     setup::{Environment, MakeTransport},
 };
-pub use payload::Encoding;
-#[doc(hidden)]
-pub use payload::encode;
-pub use status::{Member, Role, Status};
 pub use storage::LogEngine;
-pub use table::{Entry, Iter, Table, ValueMut};
-pub use time::Time;
-#[cfg(feature = "tls")]
-pub use tls::{Secret, Tls};
-pub use trace::{Row, Step, Trace, within_trace};
 pub use transport::Rights;
-pub use watch::{Change, Changes, Watch};
+#[cfg(feature = "tls")]
+pub use transport::tls::{Secret, Tls};
 pub use why::Why;

@@ -16,7 +16,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::runtime::{AsyncRuntime, TokioRuntime};
+use crate::base::runtime::{AsyncRuntime, TokioRuntime};
 
 const HEAD_BYTES_MAX: usize = 8 << 10;
 

@@ -21,12 +21,11 @@
 //! Does not: encrypt, or ask who calls. It is for loopback, or for a network that is trusted.
 
 mod http;
-pub(crate) mod process;
 
 use std::{
     collections::{BTreeSet, VecDeque},
     net::IpAddr,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -34,12 +33,16 @@ use tokio::{net::TcpListener, task::JoinHandle};
 
 use self::http::{Answer, Asked};
 use crate::{
-    error::StartError,
-    health::Health,
-    node::address::is_local,
-    runtime::{AsyncRuntime, Runtime, Threads, TokioRuntime},
-    trace::{self, Trace},
-    transport::{BoxFuture, encryption::host},
+    base::{
+        BoxFuture,
+        address::is_local,
+        error::StartError,
+        runtime::{AsyncRuntime, Runtime, TokioRuntime},
+        threads::Threads,
+        within,
+    },
+    facts::{health::Health, trace::Trace},
+    transport::encryption::host,
     why::Why,
 };
 
@@ -54,13 +57,14 @@ pub(crate) trait Shown: Send + Sync + 'static {
     fn alive(&self) -> Health;
     fn ready(&self) -> Health;
     fn metrics(&self) -> String;
-    /// As JSON.
-    fn status(&self) -> String;
+    fn status_json(&self) -> String;
     /// Where the members are, `host:port`.
-    fn members(&self) -> Vec<String>;
-    /// `None` in a mode that does not know.
-    fn why(&self) -> BoxFuture<'_, Option<Why>>;
-    fn trace(&self, request: u128) -> BoxFuture<'_, Option<Trace>>;
+    fn addresses(&self) -> Vec<String>;
+    fn why(&self) -> BoxFuture<'_, Why>;
+    /// `None` in a mode that keeps no traces.
+    fn trace(&self, _request: u128) -> Option<BoxFuture<'_, Trace>> {
+        None
+    }
 }
 
 /// The hosts under which people know this node. An IP address and `localhost` need no entry: a foreign web site cannot own them.
@@ -101,10 +105,10 @@ pub(crate) fn bind(addr: String, names: Names) -> Result<Bound, StartError> {
 /// A listener that is bound already, so that no other process can take its address, and the names of that address.
 pub(crate) struct Bound(std::net::TcpListener, Names);
 
-/// Serves until the threads are dropped.
+/// Serves until the threads are dropped. It does not keep the node alive.
 pub(crate) async fn serve(
     Bound(listener, names): Bound,
-    node: Arc<dyn Shown>,
+    node: Weak<dyn Shown>,
 ) -> Result<Threads, StartError> {
     let ((), threads) = Threads::begin(1, async move || {
         let listener = TcpListener::from_std(listener);
@@ -116,7 +120,7 @@ pub(crate) async fn serve(
     Ok(threads)
 }
 
-async fn accept(listener: TcpListener, names: Arc<Names>, node: Arc<dyn Shown>) {
+async fn accept(listener: TcpListener, names: Arc<Names>, node: Weak<dyn Shown>) {
     let mut callers = VecDeque::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -150,16 +154,19 @@ async fn aside<T: Send + 'static>(
 }
 
 async fn answer(
-    node: &Arc<dyn Shown>,
+    node: &Weak<dyn Shown>,
     names: &Names,
     Asked { path, query, host }: Asked<'_>,
 ) -> Answer {
+    let Some(node) = &node.upgrade() else {
+        return Answer::text(503, "The node was shut down.\n".into());
+    };
     let panicked = || Answer::text(500, "The node failed to answer; its log says why.\n".into());
     let probe = |health: Health| {
         let status = if health.is_ok() { 200 } else { 503 };
         Answer::text(status, health.to_string())
     };
-    let is_known = |host| names.have(host) || Names::new(&node.members()).have(host);
+    let is_known = |host| names.have(host) || Names::new(&node.addresses()).have(host);
     if !matches!(path, "/livez" | "/readyz" | "/metrics") && !host.is_none_or(is_known) {
         return Answer::text(
             421,
@@ -181,19 +188,18 @@ async fn answer(
             let metrics = aside(node, |node| node.metrics()).await;
             metrics.map_or_else(panicked, |metrics| Answer::new(200, kind, metrics))
         }
-        "/status" => aside(node, |node| node.status()).await.map_or_else(panicked, Answer::json),
-        "/why" => match node.why().await {
-            Some(why) if query == "json" => Answer::json(json(&why)),
-            Some(why) => Answer::text(200, why.to_string()),
-            None => Answer::text(404, "This node is in eventual mode: see /status.\n".into()),
-        },
-        "/trace" => match trace::parse(query) {
+        "/status" => {
+            aside(node, |node| node.status_json()).await.map_or_else(panicked, Answer::json)
+        }
+        "/why" if query == "json" => Answer::json(json(&node.why().await)),
+        "/why" => Answer::text(200, node.why().await.to_string()),
+        "/trace" => match within::parse(query) {
             None => Answer::text(
                 400,
                 "Name a request: /trace?4bf92f3577b34da6a3ce929d0e0e4736\n".into(),
             ),
-            Some(request) => match node.trace(request).await {
-                Some(trace) => Answer::text(200, trace.to_string()),
+            Some(request) => match node.trace(request) {
+                Some(trace) => Answer::text(200, trace.await.to_string()),
                 None => Answer::text(
                     404,
                     "This node is in eventual mode, which keeps no traces.\n".into(),

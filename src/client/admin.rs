@@ -21,26 +21,25 @@ use super::{
     request::addresses,
 };
 use crate::{
-    codec,
-    error::{Error, StartError},
-    eventual::EventualStatus,
-    facts::Fact,
-    runtime::{AsyncRuntime, TokioRuntime},
-    serve::{
-        rpc::{self, Admin, Question},
-        versioned,
+    base::{
+        codec,
+        error::{Error, StartError},
+        fact::Fact,
+        runtime::{AsyncRuntime, TokioRuntime},
+        within,
     },
-    status::Status,
+    facts::{eventual::EventualStatus, report::Report, status::Status, trace::Trace},
     storage::Backup,
-    strong::{or_nothing, report::read_named},
-    trace::{self, Trace},
+    strong::or_nothing,
     transport::{
         CallError, Kind, Lane, Message, Peer, Transport,
         encryption::Encryption,
         may_be_one,
+        rpc::{self, Admin, Question, read_named},
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
+        versioned,
     },
-    why::{Report, Silent, Why},
+    why::{Silent, Why},
 };
 
 /// How long a member may take to say what is wrong: it asks the others.
@@ -101,7 +100,7 @@ impl AdminClient {
     pub fn connect_tls(
         addrs: impl IntoIterator<Item = impl Into<String>>,
         cluster: impl Into<String>,
-        tls: impl Into<crate::Tls>,
+        tls: impl Into<crate::transport::tls::Tls>,
     ) -> Result<Self, StartError> {
         let encryption: Arc<dyn Encryption> = Arc::new(tls.into());
         encryption.open(None)?;
@@ -183,7 +182,7 @@ impl AdminClient {
     /// # Errors
     /// [`Error::Refused`] if that is no name of a request. [`Error::Unavailable`] if no member can be reached.
     pub async fn trace(&self, request: &str) -> Result<Trace, Error> {
-        let id = trace::parse(request).ok_or_else(|| {
+        let id = within::parse(request).ok_or_else(|| {
             Error::invalid(format!("{request:?} is no request: it has 32 hexadecimal digits"))
         })?;
         let told = join_all(self.addrs.iter().map(async |addr| {

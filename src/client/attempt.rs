@@ -28,14 +28,16 @@ use super::{
     retry::Backoff,
 };
 use crate::{
-    command::proposal::RequestId,
-    error::Error,
-    facts::Fact,
-    mode::Mode,
-    runtime::{Instant, Runtime},
-    serve::{limits::overloaded, versioned},
-    status::CUT_OFF,
-    transport::{BoxFuture, Kind, Lane, Message, Peer, Unanswered},
+    base::{
+        BoxFuture,
+        error::{Error, overloaded},
+        fact::Fact,
+        ids::RequestId,
+        mode::Mode,
+        runtime::{Instant, Runtime},
+    },
+    facts::status::CUT_OFF,
+    transport::{Kind, Lane, Message, Peer, Unanswered, versioned},
 };
 
 /// How the reason of an attempt begins for which there was too little time.

@@ -14,14 +14,13 @@ use super::{
     request::{Failure, peer},
 };
 use crate::{
-    codec,
-    command::proposal::request_id,
-    error::Error,
-    runtime::Runtime,
-    serve::rpc::{self, Admin},
+    base::{BoxFuture, codec, error::Error, ids::request_id, runtime::Runtime},
+    serve::backup::{Piece, Progress, save},
     storage::Backup,
-    strong::backup::{Piece, Progress, save},
-    transport::{BoxFuture, Kind, Lane, Message},
+    transport::{
+        Kind, Lane, Message,
+        rpc::{self, Admin},
+    },
 };
 
 /// How often a piece is asked for.

@@ -80,7 +80,7 @@ impl Breakers {
         let before = breaker.state;
         *breaker = Breaker { state: before.failed(now), failed_at: now };
         if let (State::Closed { .. }, State::Open { .. }) = (before, breaker.state) {
-            crate::metric::BREAKER_OPEN.add(1);
+            crate::base::metric::BREAKER_OPEN.add(1);
             tracing::warn!(addr, "does not answer; passed over for a moment");
         }
         if self.0.len() > PEERS_MAX

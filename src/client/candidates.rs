@@ -29,9 +29,8 @@ use super::{
     request::{Aim, Failure},
 };
 use crate::{
-    error::Error,
-    facts::Fact,
-    status::Status,
+    base::{error::Error, fact::Fact},
+    facts::status::Status,
     transport::{Unanswered, may_be_one},
 };
 
@@ -422,7 +421,8 @@ impl Candidates {
 mod tests {
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-    use super::{super::request::peer, *};
+    use super::*;
+    use crate::client::request::peer;
 
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::{
+use crate::base::{
     config::{DURATION_MAX, PAYLOAD_BYTES_MAX},
     error::StartError,
     mode::Mode,

@@ -18,17 +18,19 @@ use super::{
     request::{Aim, Request},
 };
 use crate::{
-    codec,
-    command::proposal::request_id,
-    error::Error,
-    mode::Mode,
-    payload::{Encoding, Payload, dialect::Reread},
-    runtime::Runtime,
-    serve::{
-        limits::fits,
+    base::{
+        codec,
+        error::Error,
+        ids::request_id,
+        mode::Mode,
+        payload::{Encoding, Payload, dialect::Reread},
+        runtime::Runtime,
+    },
+    serve::limits::fits,
+    transport::{
+        Kind,
         rpc::{self, Admin},
     },
-    transport::Kind,
 };
 
 /// The encoding, once it is known, and the release that the members had agreed on by then.

@@ -38,31 +38,35 @@ use super::{
     watch::WATCHES_MAX,
 };
 use crate::{
-    codec,
+    base::{
+        BoxFuture, codec,
+        error::{Error, overloaded},
+        ids::{RequestId, request_id},
+        metric,
+        mode::Mode,
+        payload::Payload,
+        runtime::{Instant, Runtime},
+        within::new_request,
+    },
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal, RequestId, request_id},
+        proposal::{Origin, Proposal},
         sequencer::{SessionSlot, Ticket},
     },
-    error::Error,
-    eventual::{EventualStatus, Token},
-    handle::{Engine, no_age},
-    metric,
-    mode::Mode,
-    payload::Payload,
-    runtime::{Instant, Runtime},
-    serve::limits::overloaded,
-    serve::{
-        places::Places,
+    eventual::Token,
+    facts::{
+        eventual::EventualStatus,
+        news::{Applied, News, Seen},
+        status::Status,
+    },
+    handle::engine::{Engine, no_age},
+    serve::{backup::Progress, places::Places},
+    storage::Backup,
+    transport::{
+        Kind, Message, Transport,
         rpc::{self, Question},
         versioned,
     },
-    status::Status,
-    storage::Backup,
-    strong::backup::Progress,
-    trace::new_request,
-    transport::{BoxFuture, Kind, Message, Transport},
-    watch::{Applied, News, Seen},
 };
 
 /// An answer that takes longer is logged, so that its way can be looked at.
@@ -208,29 +212,18 @@ impl<R: Runtime> Remote<R> {
         id: RequestId,
         deadline: R::Instant,
     ) -> Result<Ticket, Error> {
-        if let Some(ticket) = self.slot.ticket_at_hand() {
-            return Ok(ticket);
-        }
-        let me = self.me.upgrade().expect("invariant: the caller holds it");
-        // Seldom, so it is not to make every command's future larger.
-        Box::pin(self.slot.ticket::<R>(deadline, me.open_session(id, deadline))).await
-    }
-
-    /// Opens a session. Harmless if done twice: the unused session is crowded out in time.
-    async fn open_session(
-        self: Arc<Self>,
-        id: RequestId,
-        deadline: R::Instant,
-    ) -> Result<u64, Error> {
-        let origin = Origin::Open { sessions_max: LIMIT_OF_THE_LEADER };
-        // In eventual mode its name is the session's, so a second one for the same command needs its own.
-        let id = if self.config.mode == Mode::Eventual { request_id::<R>() } else { id };
-        let proposal = Proposal::new(id, origin, &[]);
-        let opened = |outcome| match outcome {
-            Outcome::Opened(session) => Ok(session),
-            other => Err(Error::Unknown(format!("a session was answered with {other:?}"))),
+        // Opening twice is harmless: the unused session is crowded out in time.
+        let open = || {
+            let me = self.me.upgrade().expect("invariant: the caller holds it");
+            async move {
+                // In eventual mode the request's name is the session's, so a second session for the same command needs its own.
+                let id = if me.config.mode == Mode::Eventual { request_id::<R>() } else { id };
+                let open =
+                    Proposal::new(id, Origin::Open { sessions_max: LIMIT_OF_THE_LEADER }, &[]);
+                me.propose(id, Aim::Leader, &|| open.clone(), Ok, deadline).await
+            }
         };
-        self.propose(id, Aim::Leader, &|| proposal.clone(), opened, deadline).await
+        self.slot.ticket::<R, _>(deadline, open).await
     }
 
     async fn write_once(
@@ -422,7 +415,7 @@ impl<R: Runtime> RemoteEngine for Remote<R> {
     }
 
     #[cfg(test)]
-    fn assume(&self, encoding: crate::payload::Encoding) {
+    fn assume(&self, encoding: crate::base::payload::Encoding) {
         self.encoding.set(encoding);
     }
 

@@ -25,20 +25,19 @@ use super::{
     request::{Aim, Request, as_meant, peer},
 };
 use crate::{
-    codec,
-    command::{
-        applier::Outcome,
-        proposal::{Proposal, RequestId},
-        sequencer::Ticket,
+    base::{
+        BoxFuture, codec,
+        error::Error,
+        fact::Fact,
+        ids::RequestId,
+        mode::Mode,
+        payload::Payload,
+        runtime::{Instant, Runtime},
     },
-    error::Error,
-    eventual::{EventualStatus, SessionEngine, Token},
-    facts::Fact,
-    mode::Mode,
-    payload::Payload,
-    runtime::{Instant, Runtime},
-    serve::{rpc, versioned},
-    transport::{BoxFuture, Kind, Message},
+    command::{applier::Outcome, proposal::Proposal, sequencer::Ticket},
+    eventual::{SessionEngine, Token},
+    facts::eventual::EventualStatus,
+    transport::{Kind, Message, rpc, versioned},
 };
 
 /// How is the node that answers?

@@ -17,10 +17,8 @@ use std::{
 };
 
 use crate::{
-    error::Error,
-    facts::Fact,
-    node::address::are_same,
-    status::{CUT_OFF, Role, Status},
+    base::{address::are_same, error::Error, fact::Fact},
+    facts::status::{CUT_OFF, Role, Status},
 };
 
 /// Members that are remembered.

@@ -21,7 +21,7 @@
 //! - An error is definite only if every attempt was definite.
 //! - Each limit gives an error at once: requests under way, retries, bytes.
 //!
-//! Does not: change the cluster's membership, or start tasks, except to open a session and to ask who the members are.
+//! Does not: start tasks, except to open a session and to ask who the members are.
 
 mod admin;
 mod attempt;
@@ -51,23 +51,30 @@ use std::{
 use bytes::Bytes;
 
 use self::engine::Remote;
-pub use self::{admin::AdminClient, config::ClientConfig};
 use crate::{
-    error::{Error, StartError},
-    eventual::{
-        EventualSession, EventualStatus, Receipt, ReceiptId, Receipts, RevokedAnswers,
-        SessionEngine, Settled, Token,
+    base::{
+        BoxFuture,
+        error::{Error, StartError},
+        payload::Payload,
+        runtime::{Runtime, TokioRuntime},
     },
-    handle::{Engine, Handle, answer},
+    eventual::{
+        EventualSession, Receipt, ReceiptId, Receipts, RevokedAnswers, SessionEngine, Settled,
+        Token,
+    },
+    facts::{eventual::EventualStatus, status::Status},
+    handle::{
+        Handle,
+        engine::{Engine, answer},
+        watch::{Changes, Watch},
+    },
     machine::StateMachine,
-    payload::Payload,
-    runtime::{Runtime, TokioRuntime},
-    status::Status,
+    serve::backup::Progress,
     storage::Backup,
-    strong::backup::Progress,
-    transport::{BoxFuture, Transport, encryption::Encryption, tcp::TcpTransport},
-    watch::{Changes, Watch},
+    transport::{Transport, encryption::Encryption, tcp::TcpTransport},
 };
+
+pub use self::{admin::AdminClient, config::ClientConfig};
 
 /// What a client needs from its engine, apart from reading and writing.
 trait RemoteEngine: Engine + SessionEngine + Receipts {
@@ -90,7 +97,7 @@ trait RemoteEngine: Engine + SessionEngine + Receipts {
 
     /// Spares a test the question for the encoding.
     #[cfg(test)]
-    fn assume(&self, encoding: crate::payload::Encoding);
+    fn assume(&self, encoding: crate::base::payload::Encoding);
 }
 
 /// Reads and writes over the network. It finds the leader, and retries within [`ClientConfig::deadline`]. Clones are
@@ -171,7 +178,7 @@ impl<S: StateMachine> Client<S> {
     pub async fn connect_tls(
         addrs: impl IntoIterator<Item = impl Into<String>>,
         config: ClientConfig,
-        tls: impl Into<crate::Tls>,
+        tls: impl Into<crate::transport::tls::Tls>,
     ) -> Result<Self, StartError> {
         let encryption = Arc::new(tls.into());
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
@@ -380,7 +387,7 @@ fn real(
     if let Some(encryption) = &encryption {
         encryption.open(None)?;
     }
-    crate::metric::describe();
+    crate::base::metric::describe();
     let transport = Arc::new(TcpTransport::client(config.cluster.clone()).encrypted(encryption));
     remote::<TokioRuntime>(transport, addrs, config)
 }

@@ -12,17 +12,16 @@ use super::{
     request::{Aim, Request, as_meant, peer},
 };
 use crate::{
-    codec,
-    command::{
-        applier::Outcome,
-        proposal::{Proposal, RequestId},
+    base::{
+        BoxFuture, codec,
+        error::Error,
+        ids::RequestId,
+        payload::Payload,
+        runtime::{Instant, Runtime},
     },
-    error::Error,
+    command::{applier::Outcome, proposal::Proposal},
     eventual::{Ask, ReceiptId, Receipts, Revoked, Token, Told},
-    payload::Payload,
-    runtime::{Instant, Runtime},
-    serve::rpc,
-    transport::{BoxFuture, Kind, Message},
+    transport::{Kind, Message, rpc},
 };
 
 impl<R: Runtime> Remote<R> {

@@ -5,11 +5,12 @@
 use bytes::Bytes;
 
 use crate::{
-    command::proposal::RequestId,
-    error::{Error, StartError},
-    facts::Fact,
-    node::address,
-    serve::limits::overloaded,
+    base::{
+        address,
+        error::{Error, StartError, overloaded},
+        fact::Fact,
+        ids::RequestId,
+    },
     transport::{Kind, Message, Peer, Unanswered},
 };
 

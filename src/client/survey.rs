@@ -19,9 +19,11 @@ use super::{
     request::{Request, peer},
 };
 use crate::{
-    error::Error,
-    runtime::{Instant, Runtime, spawn},
-    status::Status,
+    base::{
+        error::Error,
+        runtime::{Instant, Runtime, spawn},
+    },
+    facts::status::Status,
     transport::may_be_one,
 };
 

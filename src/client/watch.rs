@@ -17,16 +17,21 @@ use super::{
     request::{Aim, Failure, Request, peer},
 };
 use crate::{
-    codec,
-    command::proposal::request_id,
-    error::Error,
-    facts::Fact,
-    mode::Mode,
-    payload::Payload,
-    runtime::{Instant, Runtime},
-    serve::{limits::overloaded, rpc, rpc::Question},
-    transport::{Kind, Message},
-    watch::{Applied, News, Seen, given_up, only_strong},
+    base::{
+        codec,
+        error::{Error, overloaded},
+        fact::Fact,
+        ids::request_id,
+        mode::Mode,
+        payload::Payload,
+        runtime::{Instant, Runtime},
+    },
+    facts::news::{Applied, News, Seen},
+    handle::{engine::only_strong, watch::given_up},
+    transport::{
+        Kind, Message,
+        rpc::{self, Question},
+    },
 };
 
 /// How many watches and change streams may wait at once. A node takes twice as many requests from one client before it reads no more.

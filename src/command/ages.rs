@@ -14,7 +14,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::time::Time;
+use crate::base::time::Time;
 
 /// The first format of members that know this rule.
 pub(crate) const READS_KEEP: u16 = 5;

@@ -16,23 +16,24 @@ use std::io::{self, Read as _};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::{
+    ages::{Ages, Keep},
+    batch, fencing,
+    proposal::{Origin, Proposal},
+    session::{Sessions, Verdict, Young},
+    version::ClusterVersion,
+};
 use crate::{
-    codec::{self, CodecError},
-    command::{
-        ages::{Ages, Keep},
-        batch, fencing,
-        proposal::{Origin, Proposal},
-        session::{Sessions, Verdict, Young},
-        version::ClusterVersion,
+    base::{
+        codec::{self, CodecError},
+        error::{Error, overloaded},
+        metric,
+        payload::{Encoding, shape::Outline, walk},
+        plant::{Bug, planted},
+        time::Time,
     },
-    error::Error,
-    machine::{At, Check, Machine},
-    metric,
-    payload::{self, Encoding, place::Counted, shape::Outline, walk},
-    plant::{Bug, planted},
-    serve::limits::overloaded,
-    storage::{Checksummed, Layout},
-    time::Time,
+    machine::{At, erased::Machine},
+    storage::{Check, Checksummed, Layout, contents::other_name},
 };
 
 /// Whether a proposal came after others that stand behind it.
@@ -118,7 +119,7 @@ pub(crate) struct Applier {
     duplicates: u64,
     repeated: Vec<u64>,
     /// Only where places may change until the order is final: the release that computed what came before the members agreed on
-    /// one. See `eventual::version`.
+    /// one. See `eventual::members::version`.
     began: Option<u32>,
 }
 
@@ -491,24 +492,10 @@ impl Applier {
         }))
     }
 
-    /// Where in a saved state [`load`](Self::load) fails, which it cannot say itself: `open` gives the bytes anew.
-    pub(crate) fn place_unread(&self, open: &dyn Fn(Look<'_>) -> io::Result<()>) -> String {
-        let (mut bytes, mut place) = (0, String::new());
-        let encoding = |head: &Head| head.version.unwrap_or(ClusterVersion::FIRST).encoding;
-        let _ = open(&mut |input| {
-            let head = load_head(input)?;
-            let mut counted = Counted::of(input);
-            let read = self.machine.read(encoding(&head), &mut counted);
-            bytes = if read.is_err() { counted.bytes } else { 0 };
-            Ok(())
-        });
-        if bytes > 0 {
-            let _ = open(&mut |input| {
-                place = payload::place::place(encoding(&load_head(input)?), input, bytes);
-                Ok(())
-            });
-        }
-        place
+    /// Where in a saved state [`load`](Self::load) fails.
+    pub(crate) fn place_unread(&self, input: &mut dyn io::Read) -> io::Result<String> {
+        let version = load_head(input)?.version.unwrap_or(ClusterVersion::FIRST);
+        Ok(self.machine.place_unread(version.encoding, input))
     }
 
     /// A number that is the same for equal states, if they are serialized alike. Slow.
@@ -560,17 +547,6 @@ impl Applier {
     }
 }
 
-/// A callback that reads a saved state.
-pub(crate) type Look<'a> = &'a mut dyn FnMut(&mut dyn io::Read) -> io::Result<()>;
-
-/// What is said of the data of another service.
-pub(crate) fn other_name(found: &str, machine: &str) -> String {
-    format!(
-        "it is the data of `{found}`, and this program's is called `{machine}`: it belongs to another service; or if you have renamed \
-         the type, return its old name from `StateMachine::data_name`"
-    )
-}
-
 /// What comes behind the machine.
 fn load_name(input: &mut dyn io::Read) -> io::Result<Option<String>> {
     let mut first = Vec::new();
@@ -613,7 +589,7 @@ mod tests {
     use super::*;
     use crate::{
         command::sum::Sum,
-        machine::{StateMachine, Typed},
+        machine::{StateMachine, erased::Typed},
     };
 
     fn add(session: u64, sequence: u64, n: u64) -> Proposal {

@@ -15,16 +15,16 @@
 //!   well formed.
 //! - Each proposal has a [`position`] of its own in the order of all.
 //!
-//! Does not: decide what is proposed together; `strong::propose` does.
+//! Does not: decide what is proposed together; `strong::requests::queue` does.
 
 use std::{fmt, ops::Range};
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{
+use super::proposal::Proposal;
+use crate::base::{
     codec::{CodecError, FORMAT},
-    command::proposal::Proposal,
     time::Time,
 };
 

@@ -8,7 +8,7 @@
 //!
 //! Does not: decide who leads, or when the work begins.
 
-use crate::time::Time;
+use crate::base::time::Time;
 
 /// The first format of members that read the entry in which the work begins.
 pub(crate) const READS_BEGIN: u16 = 5;

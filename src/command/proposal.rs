@@ -25,24 +25,14 @@
 use std::fmt;
 
 use bytes::Bytes;
-use rand::Rng;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{
+use super::{ages::Keep, version::ClusterVersion};
+use crate::base::{
     codec::{CodecError, FORMAT},
-    command::{ages::Keep, version::ClusterVersion},
     config::Config,
-    runtime::Runtime,
+    ids::RequestId,
 };
-
-/// Names one request of a user, from the client's first attempt to the log entry: 128 random bits.
-pub(crate) type RequestId = u128;
-
-/// A new request's name.
-pub(crate) fn request_id<R: Runtime>() -> RequestId {
-    let mut rng = R::thread_rng();
-    (u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64())
-}
 
 const HEADER_BYTES: usize = 42;
 const OPEN: u8 = 0;
@@ -286,7 +276,7 @@ impl<'de> Deserialize<'de> for Proposal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::payload::Encoding;
+    use crate::base::payload::Encoding;
 
     #[test]
     fn carries_each_origin() {

@@ -20,12 +20,12 @@ use std::sync::{
 
 use tracing::Instrument;
 
-use crate::{
-    command::{ascending::Ascending, proposal::Origin, session::WINDOW},
+use super::{applier::Outcome, ascending::Ascending, proposal::Origin, session::WINDOW};
+use crate::base::{
+    BoxFuture,
     error::Error,
     plant::{Bug, planted},
     runtime::Runtime,
-    transport::BoxFuture,
 };
 
 /// The place of a sender's current session.
@@ -52,24 +52,25 @@ pub(crate) struct Ticket {
 }
 
 impl SessionSlot {
-    /// A number for a new command, if there is one without waiting.
-    pub(crate) fn ticket_at_hand(&self) -> Option<Ticket> {
-        lock(&self.current).as_ref().and_then(Session::ticket)
-    }
-
-    /// A number for a new command. `open` opens a session; it runs only if there is none, or if the
-    /// current one is full: one command that hangs must not hold up those behind it. Commands that
-    /// come meanwhile wait for it.
+    /// A number for a new command. `open` proposes an [`Origin::Open`]. It runs only if there is no session, or if the current one is
+    /// full: one command that hangs must not hold up those behind it. Commands that come meanwhile wait for it.
     ///
     /// # Errors
-    /// Whatever became of the session, the command was not sent yet: all are definite, but that the node has
-    /// stopped.
-    pub(crate) async fn ticket<R: Runtime>(
+    /// The command was not sent yet, whatever became of the session. So every error is definite, except `Stopped`.
+    pub(crate) async fn ticket<R: Runtime, F>(
         &self,
         deadline: R::Instant,
-        open: impl Future<Output = Result<u64, Error>> + Send + 'static,
-    ) -> Result<Ticket, Error> {
-        match R::timeout_at(deadline, self.current_or_new::<R>(open)).await {
+        open: impl FnOnce() -> F,
+    ) -> Result<Ticket, Error>
+    where
+        F: Future<Output = Result<Outcome, Error>> + Send + 'static,
+    {
+        if let Some(ticket) = self.ticket_at_hand() {
+            return Ok(ticket);
+        }
+        // Boxed, because it is rare and would make every command's future larger.
+        let opened = Box::pin(R::timeout_at(deadline, self.current_or_new::<R>(open())));
+        match opened.await {
             Ok(Err(Error::Unknown(reason))) => {
                 Err(Error::Unavailable(format!("no session yet: {reason}")))
             }
@@ -78,9 +79,13 @@ impl SessionSlot {
         }
     }
 
+    fn ticket_at_hand(&self) -> Option<Ticket> {
+        lock(&self.current).as_ref().and_then(Session::ticket)
+    }
+
     async fn current_or_new<R: Runtime>(
         &self,
-        open: impl Future<Output = Result<u64, Error>> + Send + 'static,
+        open: impl Future<Output = Result<Outcome, Error>> + Send + 'static,
     ) -> Result<Ticket, Error> {
         let opening = self.opening.clone().lock_owned().await;
         if let Some(ticket) = self.ticket_at_hand() {
@@ -89,7 +94,13 @@ impl SessionSlot {
         let (current, forgotten) = (self.current.clone(), self.forgotten.clone());
         let before = forgotten.load(Ordering::Relaxed);
         let opened = async move {
-            let session = Arc::new(Session { id: open.await?, sequencer: Mutex::default() });
+            let id = match open.await? {
+                Outcome::Opened(id) => id,
+                other => {
+                    return Err(Error::Unknown(format!("a session was answered with {other:?}")));
+                }
+            };
+            let session = Arc::new(Session { id, sequencer: Mutex::default() });
             let ticket = session.ticket().expect("invariant: a new session is not full");
             {
                 let mut current = lock(&current);
@@ -194,7 +205,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::runtime::{AsyncRuntime, Instant, TokioRuntime};
+    use crate::base::runtime::{AsyncRuntime, Instant, TokioRuntime};
 
     #[test]
     fn the_sequencer_moves_its_floor_past_what_is_ended() {
@@ -217,16 +228,16 @@ mod tests {
     }
 
     /// Opens sessions 1, 2 and so on, each after a second.
-    async fn open(opened: Arc<AtomicU64>) -> Result<u64, Error> {
+    async fn open(opened: Arc<AtomicU64>) -> Result<Outcome, Error> {
         TokioRuntime::sleep(Duration::from_secs(1)).await;
-        Ok(opened.fetch_add(1, Ordering::Relaxed) + 1)
+        Ok(Outcome::Opened(opened.fetch_add(1, Ordering::Relaxed) + 1))
     }
 
     /// Commands start together; one session is opened, and an expired one is replaced once.
     #[tokio::test(start_paused = true)]
     async fn one_session_is_opened_for_all_that_wait() {
         let (slot, opened) = (SessionSlot::default(), Arc::<AtomicU64>::default());
-        let ticket = || slot.ticket::<TokioRuntime>(late(), open(opened.clone()));
+        let ticket = || slot.ticket::<TokioRuntime, _>(late(), || open(opened.clone()));
         let (a, b) = tokio::join!(ticket(), ticket());
         let (a, b) = (a.unwrap(), b.unwrap());
         assert_eq!(a.origin(), Origin::Session { session: 1, sequence: 0, floor: 0 });
@@ -244,7 +255,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn callers_that_hang_up_leave_no_session_behind() {
         let (slot, opened) = (SessionSlot::default(), Arc::<AtomicU64>::default());
-        let ticket = || slot.ticket::<TokioRuntime>(late(), open(opened.clone()));
+        let ticket = || slot.ticket::<TokioRuntime, _>(late(), || open(opened.clone()));
         for _ in 0..100 {
             let hung_up = TokioRuntime::timeout(Duration::from_millis(5), ticket()).await;
             assert!(hung_up.is_err(), "there is no session yet");

@@ -9,8 +9,8 @@
 //!
 //! Invariants
 //! - A function of the log alone: no clock; limits come with the entries.
-//! - Bounded: the session unused for longest is dropped beyond `sessions_max`, or a little beyond if a thousand are
-//!   in use that were opened earlier; the oldest key beyond `keys_max`. A session holds at most [`WINDOW`] responses.
+//! - Bounded: beyond `sessions_max`, the session is dropped that was unused for longest. The table may exceed the limit a little while
+//!   it looks for an idle session. Beyond `keys_max`, the oldest key is dropped. A session holds at most [`WINDOW`] responses.
 //! - A command of a session is applied only while the session is remembered and its sequence is at
 //!   or above the session's floor: once forgotten, never applied again.
 //! - Cloning is O(1), for snapshots are captured while commands wait.
@@ -19,7 +19,7 @@
 
 mod late;
 
-pub(crate) use late::session_of;
+pub(crate) use self::late::session_of;
 
 use std::collections::VecDeque;
 
@@ -27,10 +27,8 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    command::proposal::Origin,
-    plant::{Bug, planted},
-};
+use super::proposal::Origin;
+use crate::base::plant::{Bug, planted};
 
 /// Commands from the oldest under way to the newest in one session. A sender beyond it opens another
 /// session.
@@ -39,8 +37,7 @@ pub(crate) const WINDOW: u64 = 1_024;
 /// Sessions that are looked at for the one to expire, while other commands wait.
 const LOOKED_AT_MAX: usize = 1_000;
 
-/// If all of them are in use, none expires yet: there may be a part of the limit, of this size, more. Beyond that one
-/// of them does.
+/// If all of them are in use, none expires yet. The table may exceed its limit by one part in this many; then one expires.
 const OVER: usize = 64;
 
 /// What the session table says of a command.
@@ -331,7 +328,7 @@ impl Responses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec;
+    use crate::base::codec;
 
     fn command(session: u64, sequence: u64, floor: u64) -> Origin<'static> {
         Origin::Session { session, sequence, floor }

@@ -19,10 +19,8 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::{
-    command::applier::Applier,
-    runtime::{self, Instant, Runtime},
-};
+use super::applier::Applier;
+use crate::base::runtime::{self, Instant, Runtime};
 
 /// Hashes remembered: a member that is behind by less can be compared with.
 const TAKEN_MAX: usize = 16;
@@ -165,7 +163,7 @@ impl Hashes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{command::sum::Sum, machine::Typed, runtime::TokioRuntime};
+    use crate::{base::runtime::TokioRuntime, command::sum::Sum, machine::erased::Typed};
 
     #[test]
     fn the_newest_are_kept() {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{machine::StateMachine, payload::Encoding};
+use crate::{base::payload::Encoding, machine::StateMachine};
 
 /// See the module.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

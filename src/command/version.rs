@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::payload::Encoding;
+use crate::base::payload::Encoding;
 
 /// See the module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

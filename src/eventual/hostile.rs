@@ -3,16 +3,18 @@
 use bytes::Bytes;
 
 use super::{
-    Ask, ReceiptId, Revoked, Token, Told,
-    digest::Digest,
-    log::Entry,
-    standing::{Acquaintance, Greeting},
-    sync::News,
-    tail::Base,
+    log::{Entry, revoked::Revoked},
+    members::standing::{Acquaintance, Greeting},
+    replica::{digest::Digest, tail::Base},
+    requests::{
+        receipt::{Ask, ReceiptId, Told},
+        token::Token,
+    },
+    sync::exchange::News,
 };
 use crate::{
+    base::error::Error,
     command::{applier::Outcome, proposal::Proposal},
-    error::Error,
     hostile::Coded,
 };
 

@@ -1,6 +1,6 @@
 //! Eventual mode: apply, then agree on the order.
 //!
-//! Owns [`Eventual`], one replica with its disk and its peers: accepting, answering, and its faults.
+//! Owns [`Eventual`], one replica with its disk and its peers: its parts, its start, and its faults.
 //! Machine, commands, sessions, wire and client verbs are those of strong mode. The modes differ in when
 //! the order is agreed on. So a write needs no other member, also in a partition, and what it is answered
 //! may turn out untrue: once the replicas have heard of each other, an operation that comes before it
@@ -9,8 +9,15 @@
 //! In: proposals and queries, of this process and of others. Out: outcomes and answers, all of them
 //! tentative but those of [`Eventual::read_stable`].
 //!
-//! Walk of a write: `Handle` encodes it -> `propose` (or `together`) admits it -> `replica` stamps it and
-//! applies it -> the log makes it durable, and it is acknowledged -> `sync` sends it to the others.
+//! | where | what |
+//! |---|---|
+//! | `replica` | the rules, without disk, network or clock: what is accepted, in which order, and when it is final |
+//! | `requests/` | writes, reads and receipts, of this process and of others |
+//! | `log/` | operations and answers on disk |
+//! | `sync/` | what replicas tell each other |
+//! | `members/` | who belongs to the cluster |
+//! | `snapshots/` | snapshots and backups |
+//! | `health/` | statuses, probes and the clock |
 //!
 //! Invariants
 //! - An outcome is returned only after its operation is durable here; it was applied before.
@@ -21,47 +28,15 @@
 //!
 //! Does not: make a write wait for the other members' acknowledgements. It waits for this node's disk.
 
-mod agreement;
-mod answer;
-mod backup;
-mod ballot;
-mod batching;
-#[cfg(test)]
-mod clients;
-mod digest;
-mod finality;
-#[cfg(test)]
-mod guards;
+mod health;
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod hostile;
-#[cfg(test)]
-mod late_test;
-mod leaving;
-mod log;
-mod members;
-mod node;
-mod peer;
-mod propose;
-mod receipt;
-mod replica;
-mod revoked;
-mod serve;
-mod session;
-mod snapshot;
-mod stamp;
-mod standing;
-mod status;
-#[cfg(test)]
-mod suite;
+pub(crate) mod log;
+pub(crate) mod members;
+pub(crate) mod replica;
+pub(crate) mod requests;
+mod snapshots;
 mod sync;
-mod tail;
-mod trouble;
-mod unreplicated;
-mod version;
-mod vitals;
-mod voting;
-mod wall;
-mod why;
 
 use std::{
     collections::BTreeMap,
@@ -71,53 +46,51 @@ use std::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
-use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 
-pub(crate) use self::{
-    backup::restore,
-    node::RunningEventual,
-    receipt::{Ask, Receipts, Told},
-    revoked::Revoked,
-    serve::Server,
-    session::SessionEngine,
-    standing::Acquaintance,
-};
 use self::{
+    health::{vitals, wall::Wall},
     log::OperationLog,
-    members::{Known, Members},
-    replica::{Fault, Limits, Replica},
-    tail::{Base, State},
-    wall::Wall,
-};
-pub use self::{
-    log::{Author, Vector},
-    node::EventualNode,
-    receipt::{Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled},
-    session::{EventualSession, Token},
-    status::{EventualStatus, Waits},
-    unreplicated::{UnreplicatedWrite, unreplicated_writes},
+    members::list::{Known, Members},
+    replica::{
+        Fault, Limits, Replica,
+        tail::{Base, State},
+    },
+    snapshots::file as snapshot,
 };
 use crate::{
-    command::{
-        applier::{Applier, Outcome},
-        proposal::{Origin, Proposal, RequestId, request_id},
-        sequencer::{SessionSlot, Ticket},
+    base::{
+        config::Config,
+        error::{Error, StartError},
+        fact::{Explained, Fact},
+        runtime::Runtime,
     },
-    config::Config,
-    error::{Error, StartError},
-    facts::{Explained, Fact},
-    handle::{Engine, encode_query, no_age},
-    machine::Erased,
-    payload::{Encoding, Payload},
-    runtime::{Instant, Runtime},
-    serve::{limits::Admission, readers::Readers, snapshot_transfer::Inbox},
+    command::{applier::Applier, sequencer::SessionSlot},
+    machine::erased::Erased,
+    serve::{backup::Outgoing, limits::Admission, readers::Readers, snapshot_transfer::Inbox},
     storage::{Disk, Identity, LogStore, Reading, SnapshotFile, Snapshots},
-    strong::backup::Outgoing,
-    transport::{BoxFuture, Transport},
+    transport::Transport,
+};
+
+pub(crate) use self::{
+    log::revoked::Revoked,
+    requests::{
+        receipt::{Ask, Receipts, Told},
+        serve::Server,
+        session::SessionEngine,
+    },
+    snapshots::backup::restore,
+};
+
+pub use self::{
+    log::unreplicated::{UnreplicatedWrite, unreplicated_writes},
+    requests::{
+        receipt::{Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled},
+        session::EventualSession,
+        token::Token,
+    },
 };
 
 /// How many earlier releases may have computed what a directory of an earlier build holds.
@@ -133,7 +106,7 @@ struct Stored {
 
 /// A replica in eventual mode.
 pub(crate) struct Eventual<R: Runtime> {
-    /// For what goes on when its caller has hung up.
+    /// Lets a method spawn a task that outlives its caller.
     me: Weak<Self>,
     pub(crate) identity: Identity,
     pub(crate) config: Arc<Config>,
@@ -358,151 +331,8 @@ impl<R: Runtime> Eventual<R> {
         self.fail(Fact::Unknown.because("it was shut down or dropped"));
     }
 
-    async fn write_here(
-        &self,
-        request: RequestId,
-        key: Option<Bytes>,
-        command: &dyn Payload,
-    ) -> Result<Bytes, Error> {
-        let deadline = R::Instant::now() + self.config.request_timeout;
-        let command = self.encoded(command, deadline).await?;
-        if let Some(key) = key {
-            let origin = Origin::Once { key: &key, keys_max: self.config.keys_max };
-            let proposal = Proposal::new(request, origin, &command);
-            let (outcome, _) = self.propose(proposal, &mut Token::default(), deadline).await?;
-            return outcome.into_response();
-        }
-        let mut token = Token::default();
-        Ok(self.write_numbered(request, &command, &mut token, deadline).await?.0)
-    }
-
-    /// Carries out a command under this node's own session.
-    async fn write_numbered(
-        &self,
-        request: RequestId,
-        command: &[u8],
-        token: &mut Token,
-        deadline: R::Instant,
-    ) -> Result<(Bytes, ReceiptId), Error> {
-        let ticket = self.ticket(deadline).await?;
-        let proposal = Proposal::new(request, ticket.origin(), command);
-        let response = self.propose(proposal, token, deadline).await;
-        let response =
-            response.and_then(|(outcome, receipt)| Ok((outcome.into_response()?, receipt)));
-        if response == Err(Error::SessionExpired) {
-            self.slot.expired(&ticket);
-        }
-        response
-    }
-
-    /// A number for a new command.
-    async fn ticket(&self, deadline: R::Instant) -> Result<Ticket, Error> {
-        if let Some(ticket) = self.slot.ticket_at_hand() {
-            return Ok(ticket);
-        }
-        self.slot.ticket::<R>(deadline, self.me().open_session(deadline)).await
-    }
-
-    fn me(&self) -> Arc<Self> {
+    pub(crate) fn me(&self) -> Arc<Self> {
         self.me.upgrade().expect("invariant: the caller holds it")
-    }
-
-    async fn open_session(self: Arc<Self>, deadline: R::Instant) -> Result<u64, Error> {
-        let origin = Origin::Open { sessions_max: self.config.sessions_max };
-        let proposal = Proposal::new(request_id::<R>(), origin, &[]);
-        match self.propose(proposal, &mut Token::default(), deadline).await?.0 {
-            Outcome::Opened(session) => Ok(session),
-            other => Err(Error::Unknown(format!("opening a session was answered with {other:?}"))),
-        }
-    }
-
-    /// How queries of this process are written.
-    fn encoding(&self) -> Result<Encoding, Error> {
-        let version = self.with(|replica| Ok(replica.version()))?;
-        Ok(version.map_or(self.machine.encoding, |version| version.encoding))
-    }
-
-    /// Answers from the state as it is here, with all that has arrived.
-    pub(crate) fn read_local(&self, query: &[u8]) -> Result<Bytes, Error> {
-        self.admission.fits("query", query)?;
-        self.with(|replica| {
-            Ok(match replica.knows_nothing() {
-                Some(why) => Err(why),
-                None => answer(replica.tail().current(), query),
-            })
-        })?
-    }
-
-    /// As [`read_local`](Self::read_local), but a new node waits until it has heard from another member.
-    async fn read_soon(&self, query: &dyn Payload) -> Result<Bytes, Error> {
-        let deadline = R::Instant::now() + self.config.request_timeout;
-        loop {
-            let arrived = self.arrived.notified();
-            let answer = self.read_local(&encode_query(query, self.encoding()?)?);
-            if !matches!(answer, Err(Error::Unavailable(_)))
-                || R::timeout_at(deadline, arrived).await.is_err()
-            {
-                return answer.map_err(|error| self.explained(error));
-            }
-        }
-    }
-
-    /// Answers from the state up to the frontier: an answer that nothing will revoke.
-    pub(crate) fn read_stable(&self, query: &[u8]) -> Result<Bytes, Error> {
-        self.admission.fits("query", query)?;
-        self.with(|replica| {
-            Ok(match replica.knows_nothing() {
-                Some(why) => Err(why),
-                None => answer(replica.final_state()?.0, query),
-            })
-        })?
-    }
-
-    pub(crate) fn status(&self) -> EventualStatus {
-        let status = {
-            let replica = self.replica();
-            let silent = self.vitals.silent_for(replica.promises_counted());
-            EventualStatus::of(
-                &self.identity,
-                &replica,
-                self.wall.now_ms(),
-                &silent,
-                self.fault.get(),
-            )
-        };
-        let warnings = self.vitals.warnings().chain(self.transport.warnings_explained());
-        status.with(&self.config, &self.known().members, self.log().as_deref(), warnings)
-    }
-}
-
-fn answer(state: &State, query: &[u8]) -> Result<Bytes, Error> {
-    let answer = state.applier.query(query);
-    answer.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
-}
-
-impl<R: Runtime> Engine for Eventual<R> {
-    fn write<'a>(
-        &'a self,
-        key: Option<Bytes>,
-        command: &'a dyn Payload,
-    ) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(self.write_here(request_id::<R>(), key, command))
-    }
-
-    fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(self.read_soon(query))
-    }
-
-    fn read_within<'a>(
-        &'a self,
-        _age: Duration,
-        _query: &'a dyn Payload,
-    ) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(async { Err(no_age()) })
-    }
-
-    fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(self.read_soon(query))
     }
 }
 

@@ -20,29 +20,48 @@
 //! Does not: decide who is a member, or drop what it cannot order. A stamp from a clock far ahead is taken like any other.
 
 mod accept;
+#[cfg(test)]
+mod clients;
+pub(super) mod digest;
 mod finality;
+#[cfg(test)]
+mod guards;
+#[cfg(test)]
+mod late_test;
+mod opinions;
 mod others;
+pub(super) mod peer;
+pub(super) mod stamp;
+#[cfg(test)]
+mod suite;
+pub(super) mod tail;
 
-pub(crate) use others::Met;
+pub(crate) use self::others::Met;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::agreement::{Opinions, said};
-use super::answer::Answer;
-use super::digest::{Digest, covers, holds};
-use super::log::{Author, Finality, Found, Operation, Vector, give_back};
-use super::peer::Peer;
-use super::stamp::{Clock, Stamp};
-use super::tail::{Base, State, Tail, TailError};
-use crate::command::applier::{Applier, Outcome};
-use crate::command::proposal::Proposal;
-use crate::command::state_hash::Hashes;
-use crate::command::version::ClusterVersion;
-use crate::error::Error;
-use crate::plant::{Bug, planted};
+use self::{
+    digest::{Digest, covers, holds},
+    opinions::{Opinions, said},
+    peer::Peer,
+    stamp::{Clock, Stamp},
+    tail::{Base, State, Tail, TailError},
+};
+use super::log::{Finality, Found, Operation, answer::Answer, give_back};
 use crate::{
-    codec::CodecError,
-    facts::{Explained, Fact, words::DIVERGED},
+    base::{
+        codec::CodecError,
+        error::Error,
+        fact::{Explained, Fact, words::DIVERGED},
+        plant::{Bug, planted},
+    },
+    command::{
+        applier::{Applier, Outcome},
+        proposal::Proposal,
+        state_hash::Hashes,
+        version::ClusterVersion,
+    },
+    facts::eventual::{Author, Vector},
 };
 
 /// The clock's ceiling is not durable yet, which takes a moment. Definite: no stamp was given. Not counted: it is waited for.

@@ -10,16 +10,14 @@ use std::{
     path::Path,
 };
 
-use crate::{
-    config::Config,
-    error::StartError,
+use super::{
+    Node,
     eventual::EventualNode,
-    machine::{StateMachine, Typed},
-    node::{
-        Node,
-        setup::{Environment, Lost, Setup},
-    },
-    runtime::Runtime,
+    setup::{Environment, Lost, Setup},
+};
+use crate::{
+    base::{config::Config, error::StartError, runtime::Runtime},
+    machine::{StateMachine, erased::Typed},
     storage::LogEngine,
 };
 
@@ -158,13 +156,13 @@ impl<S: StateMachine> Builder<S> {
     /// # }
     /// ```
     #[cfg(feature = "tls")]
-    pub fn secret(self, secret: crate::Secret) -> Self {
+    pub fn secret(self, secret: crate::transport::tls::Secret) -> Self {
         self.tls(secret)
     }
 
     /// Encrypts all connections, with a secret or with your own certificates. See [`Tls`](crate::Tls).
     #[cfg(feature = "tls")]
-    pub fn tls(mut self, tls: impl Into<crate::Tls>) -> Self {
+    pub fn tls(mut self, tls: impl Into<crate::transport::tls::Tls>) -> Self {
         self.setup.encryption = Some(std::sync::Arc::new(tls.into()));
         self
     }

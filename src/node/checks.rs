@@ -7,10 +7,8 @@
 //!
 //! Does not: look at the disk or resolve a name. `Config::check` compares the limits with each other.
 
-use crate::{
-    error::StartError,
-    node::{address, setup::Setup},
-};
+use super::setup::Setup;
+use crate::base::{address, error::StartError};
 
 /// The longest name of a cluster. A longer one leaves no room in the identity file and in a hello.
 const CLUSTER_BYTES_MAX: usize = 4_000;
@@ -110,7 +108,7 @@ mod tests {
     use std::{collections::BTreeMap, time::Duration};
 
     use super::*;
-    use crate::config::Config;
+    use crate::base::config::Config;
 
     const ADDRS: [&str; 3] = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
 

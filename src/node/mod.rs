@@ -1,35 +1,36 @@
 //! A node: how it is configured, and what a program does with it apart from reading and writing.
 //!
 //! Owns [`Node`]: membership, leadership, snapshots, status, and shutdown. [`builder`] has the user's settings,
-//! `checks` refuses wrong ones, `recovery` reads the disk, `setup` connects the parts.
+//! `checks` refuses wrong ones, `recovery` reads the disk, `setup` connects the parts. `eventual` has the node of the other mode.
 //!
 //! Invariants
 //! - When `shutdown` returns, the data directory and the port are free.
 //! - A dropped node serves nothing, and its handles return `Stopped`.
 
-pub(crate) mod address;
 pub(crate) mod builder;
 mod checks;
+pub(crate) mod eventual;
 mod recovery;
 pub(crate) mod running;
 pub(crate) mod setup;
+mod strong;
 
 use std::{fmt, path::Path, pin::pin};
 
 use futures_util::future::{Either, select};
 
-pub(crate) use self::running::Control;
-use self::running::Running;
+use self::strong::RunningStrong;
 use crate::{
-    error::Error,
-    handle::Handle,
-    health::Health,
-    leadership::{Lead, LeadershipChanges},
+    base::error::Error,
+    facts::{health::Health, status::Status},
+    handle::{
+        Handle,
+        leadership::{Lead, LeadershipChanges},
+    },
     machine::StateMachine,
-    serve::rpc::Admin,
-    status::Status,
     storage::Backup,
     strong::or_nothing,
+    transport::rpc::Admin,
     why::Why,
 };
 
@@ -67,7 +68,7 @@ use crate::{
 /// last [`Handle`] is dropped too.
 pub struct Node<S> {
     handle: Handle<S>,
-    running: Running,
+    running: RunningStrong,
 }
 
 impl<S> fmt::Debug for Node<S> {
@@ -77,7 +78,7 @@ impl<S> fmt::Debug for Node<S> {
 }
 
 impl<S: StateMachine> Node<S> {
-    pub(crate) fn of(running: Running) -> Self {
+    pub(crate) fn of(running: RunningStrong) -> Self {
         Self { handle: Handle::new(running.control.clone()), running }
     }
 
@@ -127,7 +128,7 @@ impl<S: StateMachine> Node<S> {
     /// `Refused` if the id was ever used with another disk. `Unknown` if the node did not catch up within
     /// `Config::snapshot_timeout`. It is a learner then, and calling this again continues from there.
     pub async fn add(&self, id: u64, addr: impl Into<String>) -> Result<(), Error> {
-        self.running.control.order(Admin::Add { node: id, addr: addr.into() }).await
+        self.running.order(Admin::Add { node: id, addr: addr.into() }).await
     }
 
     /// Removes a member. Its id can never be used again. If there is no such member, nothing happens.
@@ -135,7 +136,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// `Refused` for the last voter.
     pub async fn remove(&self, id: u64) -> Result<(), Error> {
-        or_nothing(self.running.control.order(Admin::Remove { node: id }).await)
+        or_nothing(self.running.order(Admin::Remove { node: id }).await)
     }
 
     /// Replaces a member that lost its disk, or whose disk is damaged, with a new node under a new id.
@@ -145,7 +146,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// `Refused` if the new id was used before.
     pub async fn replace(&self, lost: u64, id: u64, addr: impl Into<String>) -> Result<(), Error> {
-        self.running.control.order(Admin::Replace { lost, node: id, addr: addr.into() }).await
+        self.running.order(Admin::Replace { lost, node: id, addr: addr.into() }).await
     }
 
     /// Hands the leadership over to another voter. Returns once that node leads.
@@ -155,7 +156,7 @@ impl<S: StateMachine> Node<S> {
     /// within `Config::request_timeout`, or if another node was elected. Nothing is lost then, and some node will
     /// lead.
     pub async fn transfer_leadership(&self, to: u64) -> Result<(), Error> {
-        self.running.control.order(Admin::TransferLeadership { to }).await
+        self.running.order(Admin::TransferLeadership { to }).await
     }
 
     /// Takes a snapshot of this node's state. Returns once it is durable.
@@ -186,7 +187,7 @@ impl<S: StateMachine> Node<S> {
         path: impl AsRef<Path>,
         progress: impl Fn(u64, u64) + Send + Sync,
     ) -> Result<Backup, Error> {
-        self.running.control.backup(path.as_ref().to_owned(), &progress).await
+        self.running.backup(path.as_ref(), &progress).await
     }
 
     /// Does work that one member at a time is to do: call this on every member. The work begins when this node leads, and is dropped

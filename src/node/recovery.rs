@@ -15,16 +15,18 @@
 use std::{io, path::Path, sync::Arc};
 
 use crate::{
-    error::{Damage, StartError},
-    machine::Erased,
-    plant::{Bug, planted},
-    runtime::Runtime,
+    base::{
+        error::{Damage, StartError},
+        ids::LogId,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    machine::{erased::Erased, table::Saves},
     storage::{
-        Disk, Identity, LOG_FORMAT_FILE, LogId, LogState, LogStore, SnapshotFile, SnapshotOrigin,
+        Disk, Identity, LOG_FORMAT_FILE, LogState, LogStore, SnapshotFile, SnapshotOrigin,
         Snapshots, contents,
     },
     strong::SharedState,
-    table::Saves,
     transport::Transport,
 };
 

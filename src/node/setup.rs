@@ -21,38 +21,41 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     net::SocketAddr,
-    path::Path,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
 use futures_util::future::LocalBoxFuture;
 
+use super::{
+    eventual::RunningEventual,
+    recovery::{self, Recovered},
+    running::Held,
+    strong::RunningStrong,
+};
 use crate::{
-    admin::{self, Bound, Names, process},
-    config::Config,
-    error::StartError,
-    eventual::{self, Eventual, RunningEventual},
-    machine::Erased,
-    metric,
-    node::{
-        address,
-        recovery::{self, Recovered},
-        running::{Held, Running},
+    admin::{self, Bound, Names},
+    base::{
+        BoxFuture, address,
+        config::Config,
+        error::StartError,
+        ids::LogId,
+        metric, process,
+        runtime::{Runtime, TokioRuntime},
+        threads::Threads,
     },
-    runtime::{self, Runtime, Threads, TokioRuntime},
+    eventual::{self, Eventual},
+    machine::erased::Erased,
     storage::{
-        Belonging, Disk, Identity, LogEngine, LogId, LogStore, OsDisk, backup::PLACED, contents,
-        open_log,
+        Belonging, Disk, Identity, LogEngine, LogStore, OsDisk, backup::PLACED, contents, open_log,
     },
     strong::{
-        Addresses, Lenders, Log, Networks, Raft, Server, SharedState, StateMachineStore, Strong,
-        backup::Restored,
-        metrics, raft_config,
+        Addresses, Lenders, Log, Networks, Raft, Restored, Server, SharedState, StateMachineStore,
+        Strong, raft_config,
         recovery::{Survivor, begin_anew, has_gone_on, number_anew},
     },
     transport::{
-        BoxFuture, Transport,
+        Transport,
         encryption::{Encryption, member_name},
         tcp::{NodeOptions, TcpTransport},
     },
@@ -148,7 +151,7 @@ const RECOVER: &str = "SIXBELLS_RECOVER";
 
 impl Setup {
     /// Starts a node in strong mode in the real environment, and on threads of its own.
-    pub(crate) fn real_strong(mut self, machine: Erased) -> Starting<Running> {
+    pub(crate) fn real_strong(mut self, machine: Erased) -> Starting<RunningStrong> {
         Box::pin(async move {
             metric::describe();
             if let Some(lost) = std::env::var(RECOVER).ok().filter(|lost| !lost.trim().is_empty()) {
@@ -163,7 +166,8 @@ impl Setup {
                 self.strong::<TokioRuntime>(machine, environment).await
             });
             let (running, threads) = started.await?;
-            running.on(threads).shown(admin).await
+            let node = Arc::downgrade(&running.control);
+            running.on(threads, admin.map(|bound| (bound, node as _))).await
         })
     }
 
@@ -172,7 +176,7 @@ impl Setup {
         self,
         machine: Erased,
         environment: Environment,
-    ) -> StartingHere<Running> {
+    ) -> StartingHere<RunningStrong> {
         Box::pin(self.strong::<TokioRuntime>(machine, environment))
     }
 
@@ -181,7 +185,7 @@ impl Setup {
         mut self,
         machine: Erased,
         environment: Environment,
-    ) -> Result<Running, StartError> {
+    ) -> Result<RunningStrong, StartError> {
         self.config.check()?;
         let Environment { disk, log, transport } = environment;
         let Recovered { identity, is_new, snapshots, mut snapshot, mut state } = {
@@ -307,8 +311,8 @@ impl Setup {
             held.release::<R>().await;
             return Err(error);
         }
-        live(&strong);
-        Ok(Running::new(strong, held))
+        strong.start_tasks();
+        Ok(RunningStrong::new(strong, held))
     }
 
     /// Starts a node in eventual mode in the real environment, and on threads of its own.
@@ -325,7 +329,8 @@ impl Setup {
                 self.eventual::<TokioRuntime>(machine, environment).await
             });
             let (running, threads) = started.await?;
-            running.on(threads).shown(admin).await
+            let node = Arc::downgrade(&running.control);
+            running.on(threads, admin.map(|bound| (bound, node as _))).await
         })
     }
 
@@ -491,22 +496,6 @@ impl Setup {
             Arc::new(TcpTransport::node(options).encrypted(encryption)) as Arc<dyn Transport>
         }))
     }
-}
-
-/// What a node in strong mode does by itself.
-fn live<R: Runtime>(strong: &Arc<Strong<R>>) {
-    let (metrics, pulse) = (strong.raft.metrics(), strong.pulse.clone());
-    runtime::spawn::<R>(metrics::watch::<R>(strong.identity.node, metrics, pulse));
-    runtime::spawn::<R>(strong.clone().beat());
-    runtime::spawn::<R>(strong.clone().propose_submitted());
-    runtime::spawn::<R>(strong.clone().keep_pace());
-    runtime::spawn::<R>(strong.clone().agree());
-    let forming = strong.clone();
-    runtime::spawn::<R>(async move {
-        if let Err(error) = forming.form().await {
-            tracing::error!(%error, "forming the cluster failed");
-        }
-    });
 }
 
 /// A log engine's name in the identity of a node in eventual mode: its log means something else.

@@ -1,7 +1,7 @@
 //! What a node takes on at once.
 //!
-//! Owns [`Admission`], the bounds on requests and bytes under way, and the two refusals: [`fits`] for what is too large,
-//! [`overloaded`] for what comes at a bad time. A request beyond a bound is refused at once, with a definite error. A queue
+//! Owns [`Admission`], the bounds on requests and bytes under way, and [`fits`], which refuses what is too large.
+//! A request beyond a bound is refused at once, with a definite error. A queue
 //! would only make all callers wait until their deadlines pass.
 //!
 //! Invariant: what is admitted never exceeds `Config::in_flight_max` requests and
@@ -11,18 +11,19 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use super::places::{Places, Taken};
 use crate::{
+    base::{
+        config::Config,
+        error::{Error, overloaded},
+        fact::Fact,
+        payload::{Encoding, encoding_of},
+    },
     command::{
         proposal::{Origin, Proposal},
         version::ClusterVersion,
     },
-    config::Config,
-    error::Error,
-    facts::Fact,
-    machine::Accepts,
-    metric,
-    payload::{Encoding, encoding_of},
-    serve::places::{Places, Taken},
+    machine::erased::Accepts,
 };
 
 #[derive(Debug)]
@@ -145,14 +146,6 @@ pub(crate) fn fits(what: &str, found: usize, limit: usize) -> Result<(), Error> 
         true => Ok(()),
         false => Err(Error::TooLarge(format!("{what} of {found} bytes, the limit is {limit}"))),
     }
-}
-
-/// Refuses a request for which there is no room or no time now, and counts it.
-pub(crate) fn overloaded(reason: &'static str, text: impl Into<String>) -> Error {
-    metric::OVERLOADED.add_for(&[("reason", reason)], 1);
-    // Its former name.
-    metric::SHED.add_for(&[("reason", reason)], 1);
-    Error::Overloaded(text.into())
 }
 
 fn other_encoding(what: &str, encoding: Encoding) -> Error {

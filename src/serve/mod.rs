@@ -3,17 +3,20 @@
 //! | where | what |
 //! |---|---|
 //! | `limits`, `places` | what a node takes on at once |
-//! | `rpc` | what the bodies of messages mean |
-//! | `readers` | which formats the members read |
-//! | `versioned` | replies that older releases can read, too |
 //! | `pending` | requests that arrived together and wait for the same |
+//! | `readers` | which formats the members read |
 //! | `snapshot_transfer`, `no_room` | snapshots on their way, and those that found no room |
+//! | `backup` | backups on their way |
+//! | `warnings` | problems around a node that still works |
+//! | `spans` | requests in the traces of their callers |
 
+pub(crate) mod backup;
 pub(crate) mod limits;
 pub(crate) mod no_room;
 pub(crate) mod pending;
 pub(crate) mod places;
 pub(crate) mod readers;
-pub(crate) mod rpc;
 pub(crate) mod snapshot_transfer;
-pub(crate) mod versioned;
+#[cfg(feature = "otel")]
+pub(crate) mod spans;
+pub(crate) mod warnings;

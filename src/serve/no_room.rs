@@ -3,7 +3,7 @@
 //! Owns [`NoRoom`]. The sender tries again every few seconds. Each try would fill the disk, which the log needs, and carry
 //! gigabytes for nothing.
 //!
-//! Invariant: the first of those that are refused is begun after twice as many tries as before, and after [`MOST`] at most.
+//! Invariant: after each failure, about twice as many tries are refused before one is let through, and [`MOST`] at most.
 //!
 //! Does not: know how much room there is. Only a write finds that out.
 

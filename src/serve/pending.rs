@@ -18,18 +18,20 @@ use std::{
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::limits::Permit;
 use crate::{
-    error::Error,
-    runtime::{Instant, Runtime},
-    serve::{limits::Permit, rpc},
-    transport::{Message, Request},
+    base::{
+        error::Error,
+        runtime::{Instant, Runtime},
+    },
+    transport::{Message, Request, rpc},
 };
 
-/// A request that waits.
-pub(crate) struct Pending<'a, I> {
+/// A request that waits. `A` leads to its caller.
+pub(crate) struct Pending<'a, I, A = Box<dyn FnOnce(Message) + Send>> {
     pub(crate) id: u128,
     pub(crate) deadline: I,
-    pub(crate) answer: Box<dyn FnOnce(Message) + Send>,
+    pub(crate) answer: A,
     pub(crate) _permit: Permit<'a>,
 }
 
@@ -71,10 +73,10 @@ pub(crate) fn alone<T>(work: impl FnOnce() -> T) -> Option<T> {
 
 /// Waits for what all of them need; meanwhile each whose deadline passes is answered with `late`, which gets its place, too.
 /// `None` if no request is left.
-pub(crate) async fn all<'a, R: Runtime, T>(
-    asked: &mut [Option<Pending<'a, R::Instant>>],
+pub(crate) async fn all<'a, R: Runtime, T, A>(
+    asked: &mut [Option<Pending<'a, R::Instant, A>>],
     needed: impl Future<Output = T> + Send,
-    mut late: impl FnMut(usize, Pending<'a, R::Instant>),
+    mut late: impl FnMut(usize, Pending<'a, R::Instant, A>),
 ) -> Option<T> {
     let mut needed = pin!(needed);
     loop {

@@ -25,20 +25,23 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::sync::Mutex;
 
+use super::{
+    no_room::NoRoom,
+    warnings::{Cause, Warnings},
+};
 use crate::{
-    codec,
-    config::Config,
-    error::Error,
-    facts::{Explained, Fact},
-    runtime::{Instant, Runtime, Select2},
-    serve::limits::overloaded,
-    serve::{
-        no_room::NoRoom,
+    base::{
+        codec,
+        config::Config,
+        error::{Error, is_full, overloaded},
+        fact::{Explained, Fact},
+        runtime::{Instant, Runtime, Select2},
+    },
+    storage::{Pieces, Receiving, SnapshotFile, Snapshots},
+    transport::{
+        CallError, Kind, Lane, Message, Peer, Transport,
         rpc::{self, Chunk},
     },
-    storage::{Pieces, Receiving, SnapshotFile, Snapshots, is_full},
-    transport::{CallError, Kind, Lane, Message, Peer, Transport},
-    warnings::{Cause, Warnings},
 };
 
 /// The reply to a [`Chunk`].
@@ -275,7 +278,7 @@ enum Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::{AsyncRuntime, TokioRuntime};
+    use crate::base::runtime::{AsyncRuntime, TokioRuntime};
 
     #[tokio::test(start_paused = true)]
     async fn a_damaged_snapshot_is_written_again_once_a_minute_at_most() {

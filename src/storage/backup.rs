@@ -23,13 +23,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DiskReader, LogId,
+    DiskReader,
     disk::{private_dir, private_file},
     snapshots::{self, Reading},
 };
-use crate::{
+use crate::base::{
     codec,
     error::{Damage, StartError},
+    ids::LogId,
     payload::Encoding,
 };
 

@@ -2,7 +2,7 @@
 //!
 //! Owns the file `belonging`, beside `identity`: what a node has to remember of itself that changes.
 //!
-//! In: the peers that the user names, promises, and starts. Out: the [`Passport`] that the node shows at each connection.
+//! In: the peers that the user names, promises, and starts. Out: the `Passport` that the node shows at each connection.
 //!
 //! Invariants
 //! - The number of a start is durable before a peer sees it, and higher than that of every earlier start on this
@@ -22,12 +22,13 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, snapshots::is_full, whole};
+use super::{Disk, whole};
 use crate::{
-    error::{Error, StartError},
-    runtime::Runtime,
-    status::Member,
-    transport::Passport,
+    base::{
+        error::{Error, StartError, is_full},
+        runtime::Runtime,
+    },
+    facts::status::Member,
 };
 
 const FILE: &str = "belonging";
@@ -39,7 +40,7 @@ pub(crate) type Peers = BTreeMap<u64, String>;
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Kept {
-    /// See [`Passport::cluster`].
+    /// See `Passport::cluster`.
     pub(super) cluster: u64,
     pub(super) starts: u32,
     /// With whom this node has promised to form it. None if it was added to a cluster that was there.
@@ -49,7 +50,7 @@ pub(super) struct Kept {
 /// The cluster from which a recovered one began. It has a file of its own, for few nodes have one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Former {
-    /// See [`Passport::cluster`].
+    /// See `Passport::cluster`.
     pub(crate) cluster: u64,
     pub(crate) members: BTreeMap<u64, Member>,
 }
@@ -65,7 +66,7 @@ pub(crate) struct Belonging {
     former: Mutex<Option<Former>>,
     /// Held by the task that changes the file. `None` once the node has stopped.
     disk: tokio::sync::Mutex<Option<Arc<dyn Disk>>>,
-    /// See [`Passport::start`]. 0 if this start is not durable.
+    /// See `Passport::start`. 0 if this start is not durable.
     start: u64,
 }
 
@@ -101,12 +102,12 @@ impl Belonging {
         Ok(Self { peers, addr, kept: Mutex::new(kept), former, disk, start })
     }
 
-    /// What the node shows of itself.
-    pub(crate) fn passport(&self) -> Passport {
-        Passport::new(self.cluster(), self.start)
+    /// The number of this start; see `Passport::start`.
+    pub(crate) fn this_start(&self) -> u64 {
+        self.start
     }
 
-    /// The number of its cluster, or 0; see [`Passport::cluster`].
+    /// The number of its cluster, or 0; see `Passport::cluster`.
     pub(crate) fn cluster(&self) -> u64 {
         self.lock().cluster
     }
@@ -224,7 +225,7 @@ pub(crate) fn list(peers: &Peers) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{runtime::TokioRuntime, storage::MemoryDisk};
+    use crate::{base::runtime::TokioRuntime, storage::MemoryDisk};
 
     fn peers(addrs: &[&str]) -> Peers {
         (1..).zip(addrs.iter().map(ToString::to_string)).collect()
@@ -239,10 +240,10 @@ mod tests {
     async fn starts_are_counted_and_a_promise_is_kept_over_them() {
         let disk = MemoryDisk::default();
         let first = started(&disk).await;
-        assert_eq!((first.passport().start >> 16, first.cluster()), (1, 0));
+        assert_eq!((first.this_start() >> 16, first.cluster()), (1, 0));
         first.promise::<TokioRuntime>(7, peers(&["a", "x"])).await.unwrap();
         let second = started(&disk).await;
-        assert_eq!((second.passport().start >> 16, second.cluster()), (2, 7));
+        assert_eq!((second.this_start() >> 16, second.cluster()), (2, 7));
         let refused = second.promise::<TokioRuntime>(8, peers(&["b", "x"])).await.unwrap_err();
         assert!(refused.to_string().contains("1 at a"), "{refused}");
         assert_eq!(started(&disk).await.cluster(), 7);

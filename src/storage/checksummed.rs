@@ -47,7 +47,7 @@ impl<W: Write> Write for Checksummed<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::WAYS_GIVEN;
+    use crate::base::runtime::WAYS_GIVEN;
 
     #[test]
     fn what_passes_is_counted_in_turns() {

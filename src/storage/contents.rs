@@ -12,8 +12,8 @@
 
 use std::io::ErrorKind;
 
-use super::{Disk, snapshots::is_full, whole};
-use crate::{command::applier::other_name, error::StartError};
+use super::{Disk, whole};
+use crate::base::error::{StartError, is_full};
 
 const MACHINE: &str = "machine";
 const RESTORING: &str = "restoring";
@@ -61,6 +61,14 @@ pub(crate) fn end_restore(disk: &dyn Disk) -> std::io::Result<()> {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| disk.sync_names()),
     }
+}
+
+/// What is said of the data of another service.
+pub(crate) fn other_name(found: &str, machine: &str) -> String {
+    format!(
+        "it is the data of `{found}`, and this program's is called `{machine}`: it belongs to another service; or if you have renamed \
+         the type, return its old name from `StateMachine::data_name`"
+    )
 }
 
 #[cfg(test)]

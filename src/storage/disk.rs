@@ -23,11 +23,13 @@ use std::{
 };
 
 use super::{
-    cached,
-    file_system::{FileSystem as _, Opening, OsFiles, RandomAccessFile, sync_dir},
     lock,
+    log::{
+        cached,
+        file_system::{FileSystem as _, Opening, OsFiles, RandomAccessFile, sync_dir},
+    },
 };
-use crate::error::StartError;
+use crate::base::error::StartError;
 
 /// One flat directory. Calls block; the runtime's `blocking` keeps them off other tasks.
 pub trait Disk: Send + Sync + fmt::Debug + 'static {

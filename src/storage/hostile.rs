@@ -12,20 +12,22 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    Disk, Identity, Layout, LogId, LogState, MemoryDisk, Reading, Record, Saved, SnapshotMeta,
-    Snapshots, Vote,
+    Check, Disk, Identity, Layout, MemoryDisk, Reading, Saved, SnapshotMeta, Snapshots,
     backup::{self, Backup},
     belonging::Kept,
-    index::Index,
-    records::{self, Change, Replay, Said, Writer},
-    scan, slot, whole,
+    log::{
+        LogState, Record, Vote,
+        index::Index,
+        records::{self, Change, Replay, Said, Writer},
+        scan, slot,
+    },
+    whole,
 };
 use crate::{
-    codec,
+    base::{codec, ids::LogId, payload::Encoding},
     command::applier::Applier,
     hostile::{Keeper, appliers, comes_back},
-    machine::{Check, Typed},
-    payload::Encoding,
+    machine::erased::Typed,
 };
 
 /// The name of the one file on a disk.

@@ -15,7 +15,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Disk, backup::PLACED, contents::comes_first, whole};
-use crate::error::StartError;
+use crate::base::error::StartError;
 
 const FILE: &str = "identity";
 

@@ -24,7 +24,7 @@ use rustix::{
     process::{self, Pid, test_kill_process},
 };
 
-use crate::error::StartError;
+use crate::base::error::StartError;
 
 /// The locked file of a directory.
 pub(super) const FILE: &str = "lock";
@@ -138,7 +138,7 @@ fn patiently<T, E>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::Stopwatch;
+    use crate::base::runtime::Stopwatch;
 
     #[test]
     fn a_directory_in_use_is_refused_at_once() {

@@ -1,268 +1,47 @@
-//! Durable storage: its interfaces and types.
+//! Durable storage: what a node keeps in its data directory.
 //!
-//! Owns the types of the log ([`LogId`], [`Vote`], [`Record`]) and the trait [`LogStore`]. A log store keeps the
-//! vote, the committed position and the entries in ONE ordered stream of writes. What survives a crash is always a
-//! prefix of that stream.
+//! | what | interface | real | for tests and simulations |
+//! |---|---|---|---|
+//! | the log, with the vote | [`LogStore`] | [`open_log`] | [`MemoryLog`], [`SteppedLog`] |
+//! | snapshots, backups, and the node's [`Identity`] | [`Disk`] | [`OsDisk`] | [`MemoryDisk`] |
 //!
-//! In: ordered writes, each with a [`Done`] that is called once the write is on disk.
-//! Out: records by index, and the [`LogState`] that was found on opening.
-//!
-//! Invariants
-//! - A write can be read as soon as its call returns. It is durable only when its `Done` is called with `Ok`.
-//! - `Done`s are called in the order of their writes. One sync may serve many.
-//! - Entries have no gaps: `purged.index + 1 ..= last.index`.
-//! - A failed write closes the store. Its `Done` and every later one get the error. A failed sync is never retried,
-//!   because the kernel may have dropped the dirty pages (fsyncgate).
-//! - Damage is an error that names the file and the offset. An unfinished write at the end that was never
-//!   acknowledged is cut off and reported. Nothing else is repaired by forgetting.
+//! Invariant: damage is an error that names the file. An unfinished write at the end of the log that was never acknowledged is cut off
+//! and reported. Nothing else is repaired by forgetting.
 //!
 //! Does not: interpret payloads, know about openraft, or decide when to snapshot or purge.
 
 pub(crate) mod backup;
 mod belonging;
-mod blocks;
-mod cached;
 mod checksummed;
-mod commit;
 pub(crate) mod contents;
 mod disk;
-mod file_system;
-mod files;
-mod front;
-mod home;
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod hostile;
 mod identity;
-mod index;
 mod lock;
-mod memory;
-mod records;
+pub(crate) mod log;
 mod removal;
-mod scan;
-mod sled;
-mod slot;
-mod snapshots;
-mod state;
-mod stepped;
-mod wal;
+pub(crate) mod snapshots;
 mod whole;
 mod yielding;
 
-use std::{cmp::Ordering, fmt, io, ops::Range, path::Path, str::FromStr, sync::Arc};
+pub use crate::base::ids::LogId;
 
-use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, de};
-
-pub use backup::Backup;
-pub(crate) use belonging::{Belonging, Former, Peers, list};
-pub(crate) use checksummed::Checksummed;
-pub use disk::{Disk, DiskFile, DiskReader, MemoryDisk, OsDisk};
-pub use file_system::{FileSystem, Opening, OsFiles, RandomAccessFile};
-pub(crate) use home::FORMAT as LOG_FORMAT_FILE;
-pub use identity::Identity;
-pub use memory::MemoryLog;
-pub(crate) use snapshots::{
-    Layout, Pieces, Reading, Receiving, Saved, SnapshotFile, SnapshotMeta, SnapshotOrigin,
-    Snapshots, is_full,
+pub use self::backup::Backup;
+pub(crate) use self::belonging::{Belonging, Former, Peers, list};
+pub(crate) use self::checksummed::Checksummed;
+pub use self::disk::{Disk, DiskFile, DiskReader, MemoryDisk, OsDisk};
+pub use self::identity::Identity;
+pub use self::log::file_system::{FileSystem, Opening, OsFiles, RandomAccessFile};
+pub(crate) use self::log::home::FORMAT as LOG_FORMAT_FILE;
+pub use self::log::memory::MemoryLog;
+pub(crate) use self::snapshots::{
+    Check, Layout, Pieces, Reading, Receiving, Saved, SnapshotFile, SnapshotMeta, SnapshotOrigin,
+    Snapshots,
 };
 
-pub use stepped::{Batch, SteppedLog};
-
-use self::{commit::GroupCommit, files::Pace, home::Home};
-use crate::error::StartError;
-
-/// The position of an entry in the log.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct LogId {
-    /// The term of the leader that proposed the entry.
-    pub term: u64,
-    /// The place in the log. The first entry, the initial membership, has index 0.
-    #[serde(deserialize_with = "index")]
-    pub index: u64,
-}
-
-/// No log has so many entries. What is added to an index, and made of it, still has a number.
-const INDEX_MAX: u64 = 1 << 51;
-
-fn index<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
-    let index = u64::deserialize(input)?;
-    let fits = index <= INDEX_MAX;
-    fits.then_some(index).ok_or_else(|| de::Error::custom("no log has such an index"))
-}
-
-impl fmt::Display for LogId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.term, self.index)
-    }
-}
-
-/// A node's vote, and whether a quorum agreed. A node that forgets its vote could elect two leaders in one term, so
-/// the vote is durable before it is sent.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vote {
-    /// The term of the election.
-    pub term: u64,
-    /// The candidate that got the vote.
-    pub voted_for: u64,
-    /// Whether a quorum voted for the candidate. Then it is the leader of the term.
-    pub committed: bool,
-}
-
-impl PartialOrd for Vote {
-    /// Two candidates of one term cannot be compared, because a node may not change its vote. But once a quorum has
-    /// voted for one, that one is greater, and all nodes follow it.
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        match self.term.cmp(&other.term) {
-            Ordering::Equal if self.committed != other.committed => {
-                Some(self.committed.cmp(&other.committed))
-            }
-            Ordering::Equal if self.voted_for != other.voted_for => None,
-            unequal => Some(unequal),
-        }
-    }
-}
-
-/// One log entry as the store sees it: a position and bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
-    /// The entry's position.
-    pub id: LogId,
-    /// The entry's content. The network and the state machine share it without a copy.
-    pub payload: Bytes,
-}
-
-/// What a log store holds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct LogState {
-    /// The last vote that was saved.
-    pub vote: Option<Vote>,
-    /// The last committed position that was saved. More may be committed by now, never less.
-    pub committed: Option<LogId>,
-    /// The last entry that was purged.
-    pub purged: Option<LogId>,
-    /// The last entry. If the log is empty, this equals `purged`.
-    pub last: Option<LogId>,
-}
-
-/// Called exactly once, when a write is durable or has failed. This may happen on any thread, and before the call
-/// with the write returns. Must not block.
-pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
-
-/// The log. Its methods do not wait for the disk, except `read`. One writer calls them at a time. [`LogStore::read`]
-/// and [`LogStore::state`] may run on other threads meanwhile.
-pub trait LogStore: Send + Sync + fmt::Debug + 'static {
-    /// What the store holds, including writes that are not durable yet.
-    fn state(&self) -> LogState;
-
-    /// Returns the existing entries of `range`, oldest first. Stops once the payloads exceed `bytes_max`, but returns
-    /// at least one entry if there is any. May read the disk.
-    ///
-    /// # Errors
-    /// Damage (`InvalidData`, with file and offset) or an IO error. The store is unchanged.
-    fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>>;
-
-    /// Returns what [`read`](Self::read) would, if that does not need the disk. Never waits.
-    fn read_recent(&self, range: Range<u64>, bytes_max: u64) -> Option<Vec<Record>>;
-
-    /// Appends entries after the last one. Without records, this is a barrier: `done` is called once everything
-    /// before it is durable.
-    fn append(&self, records: Vec<Record>, done: Done);
-
-    /// Saves the vote.
-    fn save_vote(&self, vote: Vote, done: Done);
-
-    /// Saves the committed position, in order with the other writes, but without its own sync.
-    fn save_committed(&self, committed: LogId);
-
-    /// Removes every entry after `last`, or all entries if it is `None`.
-    fn truncate_after(&self, last: Option<LogId>, done: Done);
-
-    /// Removes every entry up to `upto`, including it. If `upto` is beyond the last entry, the log is then empty and
-    /// continues after `upto`.
-    fn purge(&self, upto: LogId, done: Done);
-}
-
-/// The engine that keeps the log on disk. A directory always keeps its first engine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LogEngine {
-    /// A write-ahead log in files of [`LOG_FILE_BYTES`], with a checksum for every record. The next file is made
-    /// while the newest one fills, so that a sync need not record a new length. Purging frees whole files.
-    #[default]
-    Wal,
-    /// The embedded store sled, with our own checksums and syncs. Purge a little, often, because it does not free
-    /// purged space at once.
-    Sled,
-}
-
-impl fmt::Display for LogEngine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            LogEngine::Wal => "wal",
-            LogEngine::Sled => "sled",
-        })
-    }
-}
-
-impl FromStr for LogEngine {
-    type Err = String;
-
-    fn from_str(name: &str) -> Result<Self, String> {
-        match name {
-            "wal" => Ok(LogEngine::Wal),
-            "sled" => Ok(LogEngine::Sled),
-            _ => Err(format!("unknown log engine {name:?}; use \"wal\" or \"sled\"")),
-        }
-    }
-}
-
-/// The size of a file of the write-ahead log. The first one has 1 MiB.
-pub const LOG_FILE_BYTES: u64 = 16 << 20;
-
-/// The largest size of a file.
-const FILE_BYTES_MAX: u64 = 1 << 30;
-
-/// Opens the log of this engine in `dir`, in a subdirectory with the engine's name. Creates the log if there is none.
-/// Blocks on the disk.
-///
-/// Dropping the last reference writes what is queued, and frees the directory.
-///
-/// # Errors
-/// - [`StartError::Locked`] if another process uses the log.
-/// - [`StartError::Foreign`] if `dir` has another format, or another engine's log.
-/// - [`StartError::Damaged`] if acknowledged data is missing or changed.
-/// - [`StartError::Io`] if the disk fails.
-///
-/// An error leaves the disk unchanged, with two exceptions. An unfinished write at the end that was never
-/// acknowledged is cut off. And sled repairs its own files while it opens. What it found damaged stays refused, but
-/// copy the directory first if you want to look into it.
-pub fn open_log(engine: LogEngine, dir: &Path) -> Result<Arc<dyn LogStore>, StartError> {
-    open_log_sized(engine, dir, LOG_FILE_BYTES)
-}
-
-/// [`open_log`] with another file size, up to 1 GiB. Smaller files free space sooner, but cost more syncs. The engine
-/// sled has one file and ignores this.
-///
-/// # Errors
-/// As [`open_log`].
-pub fn open_log_sized(
-    engine: LogEngine,
-    dir: &Path,
-    file_bytes: u64,
-) -> Result<Arc<dyn LogStore>, StartError> {
-    for other in [LogEngine::Wal, LogEngine::Sled].into_iter().filter(|other| *other != engine) {
-        Home::refuse_other(&dir.join(other.to_string()), engine)?;
-    }
-    let home = Home::open(&dir.join(engine.to_string()), engine)?;
-    let started = match engine {
-        LogEngine::Wal => start(wal::open(home, file_bytes, Pace::Thread)?),
-        LogEngine::Sled => start(sled::open(home)?),
-    };
-    started.map_err(|e| StartError::io("start the log's writer thread", e))
-}
-
-fn start<E: commit::Engine>(opened: commit::Opened<E>) -> io::Result<Arc<dyn LogStore>> {
-    Ok(Arc::new(GroupCommit::start(opened)?))
-}
+pub use self::log::stepped::{Batch, SteppedLog};
+pub use self::log::{
+    Done, LOG_FILE_BYTES, LogEngine, LogState, LogStore, Record, Vote,
+    open::{open_log, open_log_sized},
+};

@@ -23,7 +23,7 @@ use std::{
 };
 
 use super::{Disk, DiskReader};
-use crate::runtime::and_rest;
+use crate::base::runtime::and_rest;
 
 /// Begins the name of a file that goes away.
 const REPLACED: &str = "temporary-replaced-";
@@ -128,7 +128,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        runtime::Stopwatch,
+        base::runtime::Stopwatch,
         storage::{DiskFile, MemoryDisk, OsDisk},
     };
 

@@ -16,7 +16,7 @@
 //! - A file under a snapshot's name is complete: it was written under a temporary name, synced,
 //!   renamed, and the directory synced, in that order.
 //! - An older snapshot is removed only after a newer one is durable; a large one step by step where it can be, see
-//!   [`replaced`].
+//!   [`removal`].
 //! - In format 2, a snapshot takes the place of the last one only after its state was read back.
 //! - *Built* snapshots hold nothing that the log did not hold durably; that lets the node tell a lost
 //!   log from a received snapshot that the log never reached.
@@ -37,18 +37,17 @@ use lz4_flex::frame::{FrameDecoder, FrameEncoder};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Disk, DiskFile, DiskReader, LogId,
+    Disk, DiskFile, DiskReader,
     checksummed::Checksummed,
     removal::{self, Reader, Readers},
     yielding::Yielding,
 };
-use crate::{
+use crate::base::{
     codec,
     error::Damage,
-    machine::Check,
+    ids::LogId,
     plant::{Bug, planted},
     runtime::{Runtime, spawn},
-    table,
 };
 
 const MAGIC: &[u8; 4] = b"6BSN";
@@ -109,11 +108,6 @@ pub(crate) enum SnapshotOrigin {
     Built,
     /// The leader sent it; the own log may never have held these entries.
     Received,
-}
-
-/// Whether an error says that there is no room: the only one of a disk that passes.
-pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// A verified snapshot file. Clones name the same file.
@@ -415,12 +409,9 @@ impl SnapshotFile {
         !self.name.is_empty()
     }
 
-    /// Reads the state back that was written. Of its tables, a sum is enough.
+    /// Reads the state back that was written.
     fn check(&self, state: impl Saved) -> io::Result<()> {
-        table::summing(|| {
-            let check = state.into_check()?;
-            self.load(Reading::InTurns, check)
-        })
+        self.load(Reading::InTurns, state.into_check()?)
     }
 
     /// Hands the state to `load`.
@@ -677,6 +668,9 @@ fn state_start(reader: &mut dyn DiskReader) -> io::Result<(Layout, u64)> {
     let (layout, length) = read_header(reader)?;
     Ok((layout, HEADER_BYTES + u64::from(length)))
 }
+
+/// Reads a saved state, and fails if that is not the one that was written.
+pub(crate) type Check = Box<dyn FnOnce(&mut dyn io::Read) -> io::Result<()> + Send>;
 
 #[cfg(test)]
 #[path = "snapshots_test.rs"]

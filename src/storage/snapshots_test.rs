@@ -1,7 +1,7 @@
 //! Stories of snapshot files: cut, flipped, overtaken, unwanted.
 
 use super::*;
-use crate::{runtime::WAYS_GIVEN, storage::MemoryDisk};
+use crate::{base::runtime::WAYS_GIVEN, storage::MemoryDisk};
 
 impl Saved for Vec<u8> {
     fn layout(&self) -> Layout {

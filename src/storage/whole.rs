@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::Disk;
-use crate::{
+use crate::base::{
     codec::{self, CodecError},
     error::{Damage, StartError},
 };

@@ -8,7 +8,7 @@
 
 use std::io::{self, Read, Write};
 
-use crate::runtime::give_way;
+use crate::base::runtime::give_way;
 
 /// A turn: so many bytes of a state take a few hundred microseconds.
 pub(crate) const TURN_BYTES: usize = 1 << 16;
@@ -62,7 +62,7 @@ impl<R: Read> Read for Yielding<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::WAYS_GIVEN;
+    use crate::base::runtime::WAYS_GIVEN;
 
     static STATE: [u8; 1 << 20] = [7; 1 << 20];
 

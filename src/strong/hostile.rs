@@ -9,13 +9,12 @@ use openraft::{
     },
 };
 
-use super::{backup::Piece, types};
+use super::raft::types;
 use crate::{
-    error::Error,
+    base::{error::Error, ids::LogId, runtime::TokioRuntime},
     hostile::Coded,
-    runtime::TokioRuntime,
-    serve::snapshot_transfer::SnapshotReply,
-    storage::{LogId, Record},
+    serve::{backup::Piece, snapshot_transfer::SnapshotReply},
+    storage::Record,
 };
 
 type Types = types::Types<TokioRuntime>;

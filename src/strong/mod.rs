@@ -1,17 +1,17 @@
 //! Strong mode: agree on the order, then apply.
 //!
-//! Owns [`Strong`], a member of a Raft cluster: proposing, and the map from openraft's errors to ours.
+//! Owns [`Strong`], a member of a Raft cluster: its parts, and how it stops. Its methods stand in the folders by topic.
+//! `docs/architecture.md` follows a write, a read, an election and a snapshot through them.
 //!
-//! In: proposals and queries, of this process and of others. Out: outcomes and answers.
-//!
-//! Walk of a write
-//! 1. `requests::write` takes the command from a `Handle`. It encodes the command, and numbers it in a session unless it has a key.
-//!    It proposes here or forwards to the leader, and retries.
-//! 2. On the leader, [`Strong::propose`] admits the proposal and queues it. Proposals of clients and of other members come in through
-//!    `requests::serve`; `requests::batching` admits and queues those that arrive together.
-//! 3. [`Strong::propose_submitted`] hands the queued proposals to openraft as one batch.
-//! 4. `raft::log` makes the entry durable. `raft::network` and `raft::replicate` send it to the other members.
-//! 5. `raft::store` applies the committed entry to `raft::state`, and answers.
+//! | where | what |
+//! |---|---|
+//! | `tasks` | everything that a member does by itself |
+//! | `requests/` | writes, reads and watches, of this process and of others |
+//! | `leader/` | who leads, and what the leader does |
+//! | `members/` | who belongs to the cluster, and where each member is |
+//! | `snapshots/` | snapshots, backups and recovery |
+//! | `health/` | statuses, probes, reports and warnings |
+//! | `raft/` | what openraft calls, and what it is given |
 //!
 //! Invariants
 //! - An outcome is returned only after the entry was committed and applied here.
@@ -27,11 +27,10 @@ mod leader;
 mod members;
 mod raft;
 mod requests;
-#[cfg(test)]
-mod restore;
 mod snapshots;
 #[cfg(test)]
 mod suite;
+mod tasks;
 
 use std::{
     collections::BTreeMap,
@@ -40,71 +39,49 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
-use bytes::Bytes;
-use openraft::{
-    async_runtime::{Instant, watch::WatchReceiver},
-    errors::ForwardToLeader,
-};
+use openraft::{async_runtime::watch::WatchReceiver, errors::ForwardToLeader};
 
-use tracing::Instrument;
-
-pub(crate) use self::{
-    health::{metrics, report, vitals::Vitals},
-    leader::{clock::Clock, heartbeat::Pulse},
-    members::{addresses::Addresses, membership::or_nothing},
-    raft::{
-        campaign::Campaign,
-        log::Log,
-        network::Networks,
-        settings::raft_config,
-        state::{Facts, SharedState},
-        store::StateMachineStore,
-        types::{Types, content},
-    },
-    requests::serve::Server,
-    snapshots::{backup, borrowed::Lenders, compaction::Compaction, recovery},
-};
 use self::{
-    health::{report::Asked, slow},
-    members::schism::Refusals,
-    raft::types,
+    health::{asked::Asked, vitals::Vitals},
+    leader::{clock::Clock, pulse::Pulse},
+    members::refusals::Refusals,
+    raft::{campaign::Campaign, types::Types},
     requests::{
-        history::History, overdue::Overdue, propose::Proposals, read::Moment, watch::Watches,
+        history::History, overdue::Overdue, queue::Proposals, recency::Recency, watchers::Watches,
     },
-    snapshots::backup::{Outgoing, Restored},
+    snapshots::compaction::Compaction,
 };
 use crate::{
-    command::{proposal::RequestId, sequencer::SessionSlot, state_hash::Hashes},
-    config::Config,
-    error::Error,
-    handle::{Engine, encode_query},
-    machine::Erased,
-    payload::{Encoding, Payload},
-    runtime::Runtime,
+    base::{config::Config, error::Error, payload::Encoding, runtime::Runtime},
+    command::{sequencer::SessionSlot, state_hash::Hashes},
+    machine::erased::Erased,
     serve::{
-        limits::{Admission, overloaded},
-        readers::Readers,
-        snapshot_transfer::Inbox,
+        backup::Outgoing, limits::Admission, readers::Readers, snapshot_transfer::Inbox,
+        warnings::Warnings,
     },
     storage::{Belonging, Disk, Identity, LogStore},
-    trace::new_request,
-    transport::{BoxFuture, Transport},
-    warnings::Warnings,
-    watch::{Applied, News, Seen},
+    transport::Transport,
+};
+
+pub(crate) use self::{
+    health::metrics,
+    members::{addresses::Addresses, membership::or_nothing},
+    raft::{
+        log::Log, network::Networks, settings::raft_config, state::SharedState,
+        store::StateMachineStore, types::content,
+    },
+    requests::serve::Server,
+    snapshots::{borrowed::Lenders, recovery, restored::Restored},
 };
 
 /// The consensus engine, as it is used here.
 pub(crate) type Raft<R> = openraft::Raft<Types<R>, StateMachineStore<R>>;
 
-/// How long to wait before a snapshot is asked for again.
-const PAUSE: Duration = Duration::from_millis(50);
-
 /// A member of a cluster in strong mode.
 pub(crate) struct Strong<R: Runtime> {
-    /// For what goes on when its caller has hung up.
+    /// Lets a method spawn a task that outlives its caller.
     me: Weak<Self>,
     pub(crate) identity: Identity,
     pub(crate) belonging: Arc<Belonging>,
@@ -130,8 +107,7 @@ pub(crate) struct Strong<R: Runtime> {
     readers: Readers,
     history: Arc<History>,
     watches: Watches,
-    /// The last moment of which it is known that the state holds all that had been acknowledged.
-    current: Mutex<Option<Moment>>,
+    recency: Recency,
     disk: Weak<dyn Disk>,
     asked: Asked<R>,
     /// Held for each change of the members, so that none is carried out on members of a moment ago.
@@ -153,7 +129,7 @@ pub(crate) struct Strong<R: Runtime> {
 /// The leader, as far as this node knows.
 enum Leader {
     Here,
-    There(u64, crate::status::Member),
+    There(u64, crate::facts::status::Member),
     Unknown,
 }
 
@@ -212,7 +188,7 @@ impl<R: Runtime> Strong<R> {
             readers: Readers::default(),
             history,
             watches: Watches::default(),
-            current: Mutex::default(),
+            recency: Recency::default(),
             disk,
             asked: Asked::default(),
             changes: tokio::sync::Mutex::default(),
@@ -262,30 +238,6 @@ impl<R: Runtime> Strong<R> {
         self.transport.closed().await;
     }
 
-    /// Takes a snapshot of what is applied now; returns once it is durable.
-    pub(crate) async fn snapshot(&self) -> Result<(), Error> {
-        let wanted = self.state.facts(Facts::applied)?;
-        let stopped = |e: &dyn fmt::Display| Error::Stopped(e.to_string());
-        let mut metrics = self.raft.metrics();
-        let mut again = R::Instant::now();
-        drop(self.pace.no_room());
-        while metrics.borrow_watched().snapshot.as_ref().map(types::from_raft::<R>) < wanted {
-            // Ignored while an older one is being taken; so it is asked for until it is there. But not
-            // at every change of the metrics: asking is one.
-            if R::Instant::now() >= again {
-                self.raft.trigger().snapshot().await.map_err(|e| stopped(&e))?;
-                again = R::Instant::now() + PAUSE;
-            }
-            if let Ok(changed) = R::timeout_at(again, metrics.changed()).await {
-                changed.map_err(|e| stopped(&e))?;
-            }
-            if let Some(reason) = self.pace.no_room() {
-                return Err(overloaded("disk", format!("snapshot: {reason}")));
-            }
-        }
-        Ok(())
-    }
-
     /// Whether this node still works: it was neither closed nor stopped by a fault.
     fn works(&self) -> Result<(), Error> {
         if let Some(reason) = self.state.fault() {
@@ -300,31 +252,9 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    fn span(&self, verb: &'static str, request: RequestId) -> tracing::Span {
-        let request = format_args!("{request:032x}");
-        tracing::debug_span!("request", node = self.identity.node, verb, %request)
-    }
-
     /// How queries of this process are written.
     fn encoding(&self) -> Encoding {
         self.state.version().map_or(self.machine.encoding, |version| version.encoding)
-    }
-
-    /// Answers from the state as it is here. A node that a failed disk has stopped still can.
-    fn answer_locally(&self, query: &[u8]) -> Result<Bytes, Error> {
-        self.admission.fits("query", query)?;
-        self.evaluate(query)
-    }
-
-    /// Runs a query on the state as it is here.
-    fn evaluate(&self, query: &[u8]) -> Result<Bytes, Error> {
-        let began = R::Instant::now();
-        let answer = self.state.query(query);
-        let took = R::Instant::now() - began;
-        if took >= slow::SLOW {
-            slow::queried(&self.warnings, query, took);
-        }
-        answer
     }
 
     fn leader(&self) -> Leader {
@@ -344,62 +274,6 @@ impl<R: Runtime> Strong<R> {
 fn not_leader<R: Runtime>(forward: ForwardToLeader<Types<R>>) -> Error {
     let ForwardToLeader { leader_id, leader_node, .. } = forward;
     Error::NotLeader { leader: leader_id.zip(leader_node.map(|member| member.addr)) }
-}
-
-impl<R: Runtime> Engine for Strong<R> {
-    fn write<'a>(
-        &'a self,
-        key: Option<Bytes>,
-        command: &'a dyn Payload,
-    ) -> BoxFuture<'a, Result<Bytes, Error>> {
-        let request = new_request::<R>();
-        Box::pin(self.write_named(request, key, command).instrument(self.span("write", request)))
-    }
-
-    fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
-        let request = new_request::<R>();
-        Box::pin(self.read_here(request, query).instrument(self.span("read", request)))
-    }
-
-    fn read_within<'a>(
-        &'a self,
-        age: Duration,
-        query: &'a dyn Payload,
-    ) -> BoxFuture<'a, Result<Bytes, Error>> {
-        let request = new_request::<R>();
-        let read = self.read_recent(request, age, query);
-        Box::pin(read.instrument(self.span("read within", request)))
-    }
-
-    fn watch<'a>(
-        &'a self,
-        query: &'a dyn Payload,
-        seen: Option<Seen>,
-    ) -> BoxFuture<'a, Result<News, Error>> {
-        let request = new_request::<R>();
-        let watch = async move {
-            self.watch_here(request, encode_query(query, self.encoding())?, seen).await
-        };
-        Box::pin(watch.instrument(self.span("watch", request)))
-    }
-
-    fn changes(&self, from: u64) -> BoxFuture<'_, Result<Vec<Applied>, Error>> {
-        Box::pin(self.changes_here(new_request::<R>(), from))
-    }
-
-    fn explained(&self, error: Error) -> Error {
-        match error {
-            Error::NotLeader { leader: None } => Error::Unavailable(self.why_unled()),
-            error => error,
-        }
-    }
-
-    fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(async move {
-            let _place = self.state.turn().await;
-            self.answer_locally(&encode_query(query, self.encoding())?)
-        })
-    }
 }
 
 impl<R: Runtime> fmt::Debug for Strong<R> {

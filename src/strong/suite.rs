@@ -9,11 +9,11 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::{Log, SharedState, StateMachineStore, Types};
+use super::raft::{log::Log, state::SharedState, store::StateMachineStore, types::Types};
 use crate::{
     Config,
-    machine::{StateMachine, Typed},
-    runtime::TokioRuntime,
+    base::runtime::TokioRuntime,
+    machine::{StateMachine, erased::Typed},
     storage::{LogEngine, LogStore, MemoryDisk, MemoryLog, Snapshots, open_log},
 };
 

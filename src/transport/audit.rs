@@ -10,11 +10,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::{
-    error::Error,
-    serve::rpc,
-    transport::{Message, encryption::Proven},
-};
+use super::{Message, encryption::Proven, rpc};
+use crate::base::error::Error;
 
 /// The caller at the other end of a connection.
 #[derive(Clone, Debug)]

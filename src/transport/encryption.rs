@@ -19,8 +19,8 @@ use tokio::{
     },
 };
 
-use super::{BoxFuture, rights::Rights};
-use crate::{error::StartError, facts::Explained};
+use super::rights::Rights;
+use crate::base::{BoxFuture, error::StartError, fact::Explained};
 
 /// Encrypts connections, and proves who is at the other end.
 pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {

@@ -23,13 +23,14 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-use super::{
-    BoxFuture, CallError, Caller, Lane, Message, Passport, Peer, Service, Transport, Unanswered,
-};
+use super::{CallError, Caller, Lane, Message, Passport, Peer, Service, Transport, Unanswered};
 use crate::{
-    error::StartError,
-    facts::{Explained, Fact},
-    runtime::{Runtime, Select3},
+    base::{
+        BoxFuture,
+        error::StartError,
+        fact::{Explained, Fact},
+        runtime::{Runtime, Select3},
+    },
     storage::Identity,
 };
 

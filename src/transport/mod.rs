@@ -21,31 +21,29 @@ pub(crate) mod encryption;
 pub mod memory;
 mod passport;
 mod rights;
+pub(crate) mod rpc;
 pub mod tcp;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+pub(crate) mod versioned;
 pub mod wire;
 
-use std::{
-    fmt,
-    future::{Future, ready},
-    pin::Pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt, future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::{
+use crate::base::{
     error::StartError,
-    facts::{Explained, Fact, words},
+    fact::{Explained, Fact, words},
 };
-pub(crate) use passport::may_be_one;
-pub use passport::{Caller, Passport};
-pub use rights::{Needs, Rights};
-pub use wire::Kind;
 
-/// A boxed future, because these traits must be object-safe.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub use crate::base::BoxFuture;
+
+pub(crate) use self::passport::may_be_one;
+pub use self::passport::{Caller, Passport};
+pub use self::rights::{Needs, Rights};
+pub use self::wire::Kind;
 
 /// Kinds of traffic. Each lane has its own connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

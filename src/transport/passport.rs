@@ -13,8 +13,11 @@
 //! Does not: prove anything. Anyone who can connect can show any passport.
 
 use crate::{
-    codec::READS,
-    facts::{Explained, Fact},
+    base::{
+        codec::NEWEST,
+        fact::{Explained, Fact},
+    },
+    storage::Belonging,
 };
 
 /// The highest number that a start can have.
@@ -55,7 +58,12 @@ pub(crate) fn may_be_one(one: u64, other: u64) -> bool {
 impl Passport {
     /// The passport of this release.
     pub fn new(cluster: u64, start: u64) -> Self {
-        Self { cluster, start, reads: READS }
+        Self { cluster, start, reads: NEWEST }
+    }
+
+    /// What a node in strong mode shows of itself.
+    pub(crate) fn of(belonging: &Belonging) -> Self {
+        Self::new(belonging.cluster(), belonging.this_start())
     }
 
     /// Checks that two ends belong together.

@@ -6,8 +6,7 @@
 //!
 //! Does not: decide what is wrong.
 
-use super::Cause;
-use crate::facts::Fact;
+use crate::{base::fact::Fact, facts::cause::Cause};
 
 /// What to do about something that a member has found by itself.
 pub(super) fn for_cause(cause: Cause) -> &'static str {

@@ -7,10 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Cause, Finding, Report, Silent, advice,
+    advice,
+    finding::{Finding, Silent},
     view::{View, capital, finding, nodes, show_ms},
 };
-use crate::facts::{Fact, words::RECOVER};
+use crate::{
+    base::fact::{Fact, words::RECOVER},
+    facts::{cause::Cause, report::Report},
+};
 
 const FIREWALLS: &str = "Look at the network and the firewalls between them.";
 

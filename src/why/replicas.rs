@@ -10,13 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Cause, Finding, Silent, advice,
-    report::explained,
+    advice,
+    finding::{Finding, Silent},
     view::{capital, finding},
 };
 use crate::{
-    eventual::EventualStatus,
-    facts::{Fact, words},
+    base::fact::{Fact, words},
+    facts::{cause::Cause, eventual::EventualStatus, report::explained},
 };
 
 /// How far a clock may be from most others, in milliseconds.
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(causes(&replicas, &[]), [Cause::TwoClusters]);
         assert_eq!(with(|one| (one.tentative, one.tentative_max) = (95, 100)), [Cause::Overload]);
         assert_eq!(
-            with(|one| one.waits = Some(crate::eventual::Waits { node: 1, ms: 9_000 })),
+            with(|one| one.waits = Some(crate::facts::eventual::Waits { node: 1, ms: 9_000 })),
             [Cause::BrokenLink]
         );
         let mut replicas = [replica(1), replica(2)];

@@ -12,12 +12,18 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Cause, Finding, Report, Second, Silent, advice, reach,
+    advice,
+    finding::{Finding, Silent},
+    reach,
     view::{View, capital, finding, nodes, show_ms},
 };
 use crate::{
-    facts::{Fact, words},
-    health::DISK_HANGS,
+    base::fact::{Fact, words},
+    facts::{
+        cause::Cause,
+        health::DISK_HANGS,
+        report::{Report, Second},
+    },
 };
 
 /// A write to the log that takes longer is slow, in microseconds.

@@ -2,11 +2,16 @@
 
 use super::*;
 use crate::{
-    facts::words::{DIVERGED, ENTRIES_LOST},
-    status::{Member, Role, Status},
-    storage::LogId,
-    time::Time,
-    why::{Recovery, Sending, Trouble, Why},
+    base::{
+        fact::words::{DIVERGED, ENTRIES_LOST},
+        ids::LogId,
+        time::Time,
+    },
+    facts::{
+        report::{Recovery, Sending, Trouble},
+        status::{Member, Role, Status},
+    },
+    why::Why,
 };
 
 const PEERS: [u64; 3] = [1, 2, 3];

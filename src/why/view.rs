@@ -8,10 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Cause, Finding, Report, Silent};
+use super::finding::{Finding, Silent};
 use crate::{
-    facts::{Explained, Fact},
-    status::CUT_OFF,
+    base::fact::{Explained, Fact},
+    facts::{cause::Cause, report::Report, status::CUT_OFF},
 };
 
 /// See the module.

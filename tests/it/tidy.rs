@@ -8,14 +8,17 @@ use std::{
 
 /// Each of these outside crates is named in one place.
 const NAMED_ONCE: [(&str, &[&str]); 6] = [
-    ("bincode::", &["src/codec.rs"]),
-    ("rmp_serde::", &["src/payload/msgpack.rs"]),
+    ("bincode::", &["src/base/codec.rs"]),
+    ("rmp_serde::", &["src/base/payload/msgpack.rs"]),
     // The first two are the crate's; the third names our module of the same name.
-    ("sled::", &["src/storage/sled.rs", "src/storage/sled_test.rs", "src/storage/mod.rs"]),
-    ("openraft::", &["src/strong/", "src/runtime.rs"]),
+    (
+        "sled::",
+        &["src/storage/log/sled.rs", "src/storage/log/sled_test.rs", "src/storage/log/open.rs"],
+    ),
+    ("openraft::", &["src/strong/", "src/base/runtime.rs"]),
     ("tokio::net", &["src/transport/tcp/", "src/admin/"]),
     // Tests of tables flip bits in their file.
-    ("std::fs", &["src/storage/", "src/table/tests.rs"]),
+    ("std::fs", &["src/storage/", "src/machine/table/tests.rs"]),
 ];
 
 struct Source {
@@ -77,7 +80,8 @@ fn is_vague(line: &str) -> bool {
 #[test]
 fn comments_and_the_manual_name_their_subject() {
     none_breaks("name the client, member, leader or caller; say what the item is", |source| {
-        let counts = source.path.starts_with("src/") || source.path.starts_with("jepsen/");
+        // Released programs stay as they were, and this file has to name the words.
+        let counts = !source.path.starts_with("tests/released/") && source.path != file!();
         let comments = source
             .text
             .lines()
@@ -92,6 +96,153 @@ fn comments_and_the_manual_name_their_subject() {
     });
     for (page, text) in manual() {
         assert_eq!(text.lines().find(|line| is_vague(line)), None, "{}", page.display());
+    }
+}
+
+/// The folders of the library, from the table in the tour. Each imports only those of earlier rows.
+fn floors() -> Vec<Vec<String>> {
+    let tour = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
+    let table = tour.split("\n## ").find(|section| section.starts_with("Folders")).unwrap();
+    let folders = |row: &str| {
+        let names = row.split("[`").skip(1).map(|link| link.split_once("/`]").unwrap().0);
+        names.map(str::to_owned).collect()
+    };
+    table.lines().filter(|line| line.starts_with("| [")).map(folders).collect()
+}
+
+/// The first names of the paths that code takes from the root of its crate. The file is so many modules deep.
+fn imported(code: &str, depth: usize) -> BTreeSet<String> {
+    let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//"));
+    let code = lines.collect::<String>();
+    // A `super` inside braces would hide how far up a path goes.
+    let hides = ["{super::", ", super::", ",super::"].iter().any(|nested| {
+        code.split("use super::")
+            .skip(1)
+            .any(|tree| tree.split(';').next().unwrap().contains(nested))
+    });
+    if hides {
+        return BTreeSet::from(["by a nested `super`".to_owned()]);
+    }
+    let code = code.replace(&"super::".repeat(depth), "crate::");
+    let name = |path: &str| path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+    let mut names = BTreeSet::new();
+    for path in code.split("crate::").skip(1) {
+        let mut level = 0;
+        names.insert(name(path));
+        for (at, c) in path.char_indices().take_while(|_| path.starts_with('{')) {
+            level += i32::from(c == '{') - i32::from(c == '}');
+            match (level, c) {
+                (0, _) => break,
+                (1, '{' | ',') => drop(names.insert(name(path[at + 1..].trim_start()))),
+                _ => {}
+            }
+        }
+    }
+    names.remove("");
+    names
+}
+
+/// What a file of the library imports against the order of the folders. Names at the crate's root count, too: they hide their folder.
+fn against_the_order(floors: &[Vec<String>], path: &str, code: &str) -> Vec<String> {
+    let Some((folder, _)) = path.strip_prefix("src/").and_then(|path| path.split_once('/')) else {
+        return Vec::new();
+    };
+    let floor = |name: &str| floors.iter().position(|row| row.iter().any(|known| known == name));
+    let Some(own) = floor(folder) else { return vec!["is in no folder of the tour".into()] };
+    let depth = path.trim_end_matches("/mod.rs").matches('/').count();
+    let is_allowed = |name: &String| name == folder || floor(name).is_some_and(|other| other < own);
+    let against = imported(code, depth).into_iter().filter(|name| !is_allowed(name));
+    against.map(|name| format!("imports {name}")).collect()
+}
+
+#[test]
+fn a_folder_imports_only_those_above_it() {
+    let floors = floors();
+    none_breaks("see the order in docs/architecture.md", |source| {
+        against_the_order(&floors, &source.path, without_tests(source).unwrap_or_default())
+    });
+}
+
+#[test]
+fn an_import_against_the_order_is_found() {
+    let found = |path, code| against_the_order(&floors(), path, code);
+    let nested = "use crate::{\n base::{error, node},\n strong::{a, b},\n why,\n};";
+    assert_eq!(found("src/eventual/mod.rs", nested), ["imports strong"]);
+    assert_eq!(found("src/base/error.rs", "crate::storage::is_full(e)"), ["imports storage"]);
+    assert_eq!(found("src/why/mod.rs", "use super::client::Client;"), ["imports client"]);
+    assert_eq!(found("src/why/view.rs", "use super::super::Node;"), ["imports Node"]);
+    assert_eq!(found("src/why/view.rs", "use super::{super::Node};").len(), 1);
+    assert_eq!(found("src/extra/mod.rs", ""), ["is in no folder of the tour"]);
+    assert!(found("src/why/view.rs", "use super::rules;\n// crate::node").is_empty());
+}
+
+/// A part that names its mode's struct cannot be read or tested without all the rest.
+#[test]
+fn the_parts_of_a_mode_do_not_name_it() {
+    let sources = sources();
+    for (folder, mode) in [("src/strong/", "Strong<R>"), ("src/eventual/", "Eventual<R>")] {
+        let top = sources.iter().find(|source| source.path == format!("{folder}mod.rs")).unwrap();
+        let fields =
+            top.text.split_once(&format!("struct {}: Runtime> {{", &mode[..mode.len() - 1]));
+        let fields = fields.unwrap().1.split_once("\n}").unwrap().0;
+        let fields = fields.lines().filter_map(|line| Some(line.split_once(": ")?.1));
+        let parts: BTreeSet<&str> =
+            fields.flat_map(|of| of.split(|c: char| !c.is_alphanumeric())).collect();
+        assert!(parts.len() > 15, "only {parts:?}");
+        none_breaks("a part has a file of its own, apart from the methods of its mode", |source| {
+            let code = without_tests(source).unwrap_or_default();
+            let has_methods =
+                source.path.starts_with(folder) && source.path != top.path && code.contains(mode);
+            let own = parts.iter().filter(|part| has_methods && defines(code, part));
+            own.map(|part| format!("holds {part}")).collect()
+        });
+    }
+}
+
+/// Whether code defines a function or a type of this name.
+fn defines(code: &str, name: &str) -> bool {
+    let ends = |after: &str| !after.starts_with(|c: char| c.is_alphanumeric() || c == '_');
+    let items = ["fn", "struct", "enum", "trait"].map(|kind| format!("{kind} {name}"));
+    let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
+    !name.is_empty()
+        && lines
+            .flat_map(|line| items.iter().filter_map(|item| line.split_once(item.as_str())))
+            .any(|(_, after)| ends(after))
+}
+
+/// Each link of the tour names a function or a type, and leads to the file that defines it.
+#[test]
+fn the_tour_names_what_exists() {
+    let tour = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
+    let links = tour.split("[`").skip(1).map(|link| link.split_once("`](../").unwrap());
+    let links: Vec<_> = links.filter(|(name, _)| !name.ends_with('/')).collect();
+    assert!(links.len() > 40, "only {links:?}");
+    for (name, rest) in links {
+        let path = rest.split_once(')').unwrap().0;
+        let code = fs::read_to_string(root().join(path)).unwrap_or_default();
+        let code = code.split("mod tests {").next().unwrap();
+        let found = match name.split_once("::") {
+            None => defines(code, name),
+            Some((owner, item)) => code.split("\nimpl").skip(1).any(|block| {
+                let (head, body) = block.split_once("{\n").unwrap();
+                let is_owner = head.split(|c: char| !c.is_alphanumeric()).any(|word| word == owner);
+                is_owner && defines(body.split("\n}").next().unwrap(), item)
+            }),
+        };
+        assert!(found, "{path} does not define {name}");
+    }
+}
+
+#[test]
+fn every_path_in_the_manual_exists() {
+    for (page, text) in manual() {
+        let quoted = text.split('`').skip(1).step_by(2);
+        let tops = ["src/", "jepsen/", "tests/", "examples/", "benches/"];
+        let paths = quoted.filter(|quoted| tops.iter().any(|top| quoted.starts_with(top)));
+        for path in paths.filter(|path| !path.contains(['*', ' ', '<'])) {
+            let found = [root(), page.parent().unwrap()].iter().any(|dir| dir.join(path).exists());
+            assert!(found, "{}: there is no {path}", page.display());
+        }
     }
 }
 
@@ -126,23 +277,23 @@ fn names(text: &str, name: &str) -> bool {
 }
 
 /// The files that read what older builds say, and the code at the end of an error.
-const READS_ERRORS: [&str; 2] = ["src/facts/words.rs", "src/facts/code.rs"];
+const READS_ERRORS: [&str; 2] = ["src/base/fact/words.rs", "src/base/fact/code.rs"];
 
 /// Files that look into text which is no error, each with what that is.
 const READS_TEXT: [(&str, &str); 13] = [
     ("src/admin/http.rs", "headers"),
-    ("src/admin/process.rs", "/proc"),
+    ("src/base/process.rs", "/proc"),
     ("src/client/engine.rs", "labels of metrics"),
-    ("src/eventual/unreplicated.rs", "the name of a log engine"),
-    ("src/node/address.rs", "addresses"),
+    ("src/eventual/log/unreplicated.rs", "the name of a log engine"),
+    ("src/base/address.rs", "addresses"),
     ("src/node/setup.rs", "names of files"),
-    ("src/payload/mod.rs", "names of types"),
-    ("src/storage/cached.rs", "/proc"),
-    ("src/storage/file_system.rs", "/proc"),
+    ("src/base/payload/mod.rs", "names of types"),
+    ("src/storage/log/cached.rs", "/proc"),
+    ("src/storage/log/file_system.rs", "/proc"),
     ("src/storage/removal.rs", "names of files"),
     ("src/storage/snapshots.rs", "names of files"),
     ("src/strong/members/moving.rs", "addresses"),
-    ("src/tls/files.rs", "PEM"),
+    ("src/transport/tls/files.rs", "PEM"),
 ];
 
 /// Ways to look into a text.
@@ -204,20 +355,24 @@ fn decisions_by_words(code: &str, reads_text: bool) -> Vec<String> {
     found.map(around).collect()
 }
 
-/// The code of a file of the library, without its tests. `None` for other files, and for those that may read errors.
-fn library_code(Source { path, text }: &Source) -> Option<&str> {
-    let is_test = ["_test.rs", "/tests", "/suite", "/guards.rs", "hostile.rs"]
+/// The code of a file of the library, without its tests. `None` for other files.
+fn without_tests(Source { path, text }: &Source) -> Option<&str> {
+    let is_test = ["_test.rs", "/tests", "/suite", "/guards.rs", "/clients.rs", "hostile.rs"]
         .iter()
         .any(|part| path.contains(part));
-    let counts = path.starts_with("src/") && !is_test && !READS_ERRORS.contains(&path.as_str());
-    text.split("mod tests {").next().filter(|_| counts)
+    text.split("mod tests {").next().filter(|_| path.starts_with("src/") && !is_test)
+}
+
+/// As [`without_tests`], and `None` for the files that may read errors.
+fn library_code(source: &Source) -> Option<&str> {
+    without_tests(source).filter(|_| !READS_ERRORS.contains(&source.path.as_str()))
 }
 
 /// With another prefix before a refusal, a recovery would have taken a living member for lost.
 #[test]
 fn no_text_of_an_error_decides_anything() {
     none_breaks(
-        "decide by a `Fact`; what older builds say is read in src/facts/words.rs",
+        "decide by a `Fact`; what older builds say is read in src/base/fact/words.rs",
         |source| {
             let reads_text = READS_TEXT.iter().any(|(file, _)| *file == source.path);
             decisions_by_words(library_code(source).unwrap_or_default(), reads_text)
@@ -230,7 +385,7 @@ fn no_text_of_an_error_decides_anything() {
 fn every_refusal_names_its_fact() {
     none_breaks("make it with `Error::refused` or `Error::invalid`", |source| {
         let code =
-            library_code(source).filter(|_| source.path != "src/error.rs").unwrap_or_default();
+            library_code(source).filter(|_| source.path != "src/base/error.rs").unwrap_or_default();
         let made = code
             .lines()
             .filter(|line| line.replace("Error::Refused(_)", "").contains("Error::Refused("));
@@ -271,7 +426,7 @@ fn metrics<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
 
 #[test]
 fn the_manual_names_every_metric() {
-    let table = fs::read_to_string(root().join("src/metric.rs")).unwrap();
+    let table = fs::read_to_string(root().join("src/base/metric.rs")).unwrap();
     let table = metrics(table.lines().filter(|line| line.ends_with("\";")));
     assert!(table.len() > 30, "only {table:?}");
     let manual = metrics(fs::read_to_string(root().join("docs/reference.md")).unwrap().lines());

@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use super::*;
 use crate::{
-    Config, Environment, Node, codec,
+    Config, Environment, Node,
+    base::codec,
     storage::{MemoryDisk, MemoryLog},
     transport::memory::MemoryNetwork,
 };

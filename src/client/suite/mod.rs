@@ -22,19 +22,23 @@ use std::{
 
 use super::{Client, ClientConfig};
 use crate::{
+    base::{
+        BoxFuture,
+        error::{Error, StartError},
+        fact::words::FULL,
+        payload::Encoding,
+        runtime::{AsyncRuntime, Instant, TokioRuntime},
+    },
     command::{
         applier::{Applier, Outcome},
         proposal::{Origin, Proposal},
         sum::Sum,
     },
-    error::{Error, StartError},
-    facts::words::FULL,
-    machine::Typed,
-    payload::Encoding,
-    runtime::{AsyncRuntime, Instant, TokioRuntime},
-    serve::{rpc, versioned},
-    status::{Role, Status},
-    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport, may_be_one},
+    facts::status::{Role, Status},
+    machine::erased::Typed,
+    transport::{
+        CallError, Kind, Lane, Message, Peer, Service, Transport, may_be_one, rpc, versioned,
+    },
 };
 
 /// What becomes of a message.

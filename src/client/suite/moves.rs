@@ -3,7 +3,7 @@
 //! Each guards a way in which a client could lose its cluster, or write to a foreign one.
 
 use super::*;
-use crate::status::Member;
+use crate::facts::status::Member;
 
 impl Net {
     /// A client of `a`, `b` and `c` that has asked nothing yet.

@@ -6,28 +6,21 @@
 //!
 //! Does not: make anything durable.
 
-use super::{
-    super::{
-        log::{Author, Operation},
-        peer::Peer,
-        stamp::Stamp,
-    },
-    Fault, Replica, low_ceiling,
-};
+use super::{Fault, Replica, low_ceiling, peer::Peer, stamp::Stamp};
 use crate::{
+    base::{
+        error::{Error, overloaded},
+        fact::Fact,
+        plant::{Bug, planted},
+    },
     command::proposal::{Origin, Proposal},
-    error::Error,
-    facts::Fact,
-    plant::{Bug, planted},
-    serve::limits::overloaded,
+    eventual::log::Operation,
+    facts::eventual::Author,
 };
 
 impl Replica {
-    /// Accepts a proposal: it is part of the state from now on, but to be acknowledged only once it is
-    /// durable. Returns the operation to be appended to the log.
-    ///
-    /// # Errors
-    /// Definite: nothing was accepted.
+    /// [`accept_all`](Self::accept_all) for one proposal.
+    #[cfg(test)]
     pub(crate) fn accept(
         &mut self,
         proposal: Proposal,
@@ -37,7 +30,8 @@ impl Replica {
         Ok(answers.pop().expect("invariant: each proposal is answered"))
     }
 
-    /// Accepts several proposals, in this order. Each is acknowledged only once it is durable.
+    /// Accepts proposals, in this order. Each is part of the state from now on, but is acknowledged only once it is durable. Returns
+    /// for each the operation for the log, or a definite error.
     pub(crate) fn accept_all(
         &mut self,
         proposals: Vec<Proposal>,
@@ -119,6 +113,19 @@ impl Replica {
             Error::Unavailable("this node is new, and has not heard from another one yet".into())
         });
         is_new.or_else(|| self.outdated())
+    }
+
+    /// Why a proposal cannot be accepted here, whatever arrives soon.
+    pub(crate) fn refuses(&self, proposal: &Proposal) -> Option<Error> {
+        match proposal.origin() {
+            // Another member's proposal may have arrived first.
+            Origin::Agree(version) => {
+                let agreed =
+                    version.said().map_or(self.version().is_some(), |said| self.has_agreed(said));
+                agreed.then(|| Error::invalid("the members have agreed on that already"))
+            }
+            _ => (!self.knows_session(proposal)).then_some(Error::SessionExpired),
+        }
     }
 
     /// Whether the session of a command is known here; it may have been opened elsewhere, a moment ago.

@@ -1,7 +1,7 @@
 //! What may become final, and with whom.
 //!
-//! Owns the *frontier*: the least of all members' promises to give no stamp up to there. Each counts only once everything
-//! is here that its member had by then. Below it nothing can come, so what is there is final. A member that is away holds
+//! Owns the *frontier*. Each member promises to stamp new operations later than some time, and the frontier is the earliest of these
+//! times. A promise counts only once all that its member had by then is here. Below it nothing can come, so what is there is final. A member that is away holds
 //! it back.
 //!
 //! Invariants
@@ -12,13 +12,11 @@
 //! Does not: write it down.
 
 use super::{
-    super::{
-        log::Finality,
-        stamp::Stamp,
-        tail::{Base, State},
-    },
     Fault, Replica,
+    stamp::Stamp,
+    tail::{Base, State},
 };
+use crate::eventual::log::Finality;
 
 impl Replica {
     /// Counts the promises that may be counted by now.

@@ -9,23 +9,23 @@
 use std::collections::BTreeSet;
 
 use super::{
-    super::{
-        digest::{Digest, covers, holds},
-        log::{Author, Operation, Vector},
-        peer::Peer,
-        stamp::Stamp,
-        vitals::Promises,
-    },
     GIVEN_UP, Replica,
+    digest::{Digest, covers, holds},
+    peer::{Peer, Promises},
+    stamp::Stamp,
 };
 use crate::{
-    error::Error,
-    facts::{
-        Fact,
-        words::{REPLACED, TOO_LATE},
+    base::{
+        error::Error,
+        fact::{
+            Fact,
+            words::{REPLACED, TOO_LATE},
+        },
+        offset::Offset,
+        plant::{Bug, planted},
     },
-    offset::Offset,
-    plant::{Bug, planted},
+    eventual::log::Operation,
+    facts::eventual::{Author, Vector},
 };
 
 /// What a member says of itself when it is greeted.

@@ -25,15 +25,19 @@ use futures_util::future::join_all;
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
 use crate::{
-    codec,
+    base::{
+        codec,
+        error::Error,
+        fact::{Fact, words::DIVERGED},
+        payload::shape::{Outline, difference},
+        runtime::Runtime,
+    },
     command::opinion::{most_hold, outvoted},
-    error::Error,
-    facts::{Fact, words::DIVERGED},
-    payload::shape::{Outline, difference},
-    runtime::Runtime,
-    serve::rpc::{self, Question},
     strong::Strong,
-    transport::{Kind, Lane, Message, Peer, Transport},
+    transport::{
+        Kind, Lane, Message, Peer, Transport,
+        rpc::{self, Question},
+    },
 };
 
 /// How often to ask those who are not there yet.

@@ -14,12 +14,14 @@ use std::{fmt, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 
 use crate::{
-    error::Error,
-    facts::{Explained, Fact, words::REMOVED},
-    runtime::{self, Runtime},
+    base::{
+        error::Error,
+        fact::{Explained, Fact, words::REMOVED},
+        runtime::{self, Runtime},
+    },
     strong::{
         Strong,
-        leader::heartbeat::patience,
+        leader::pulse::patience,
         members::former::{self, Opinion, Removed},
     },
 };
@@ -36,7 +38,7 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// Stops this node if its tables cannot be read. A query or a hash may have found that out, and no command. Says whether it did.
-    pub(super) fn end_if_broken(self: &Arc<Self>) -> bool {
+    pub(in crate::strong) fn end_if_broken(self: &Arc<Self>) -> bool {
         self.state.saves.fault().map(|reason| self.wind_down(reason)).is_some()
     }
 
@@ -75,7 +77,7 @@ impl<R: Runtime> Strong<R> {
 
     /// Stops this node if it was removed. Its own state says so, or other members do, because a removed member may
     /// no longer receive the log.
-    pub(super) async fn end_if_removed(self: &Arc<Self>, fresh: bool) {
+    pub(in crate::strong) async fn end_if_removed(self: &Arc<Self>, fresh: bool) {
         let me = self.identity.node;
         let mut removed = self.was_removed(me).unwrap_or(false);
         let led = self.living_leader().is_some();

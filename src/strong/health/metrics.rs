@@ -19,11 +19,10 @@ use openraft::{
 };
 
 use crate::{
-    metric,
-    runtime::Runtime,
+    base::{metric, runtime::Runtime},
     strong::{
-        Types,
-        leader::heartbeat::{Pulse, quorum_acked},
+        leader::pulse::{Pulse, quorum_acked},
+        raft::types::Types,
     },
 };
 

@@ -3,6 +3,7 @@
 //! Does not: judge what is wrong; `why` does.
 
 pub(super) mod agreement;
+pub(super) mod asked;
 mod catching_up;
 pub(super) mod ending;
 pub(super) mod flight;
@@ -12,4 +13,5 @@ pub(super) mod reach;
 pub(crate) mod report;
 pub(super) mod slow;
 mod status;
+mod trace;
 pub(super) mod vitals;

@@ -12,12 +12,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::vitals::Standing;
 use crate::{
-    admin::process,
-    health::{DISK_DEAD, DISK_HANGS, Health, hung_disk},
-    metric,
-    runtime::Runtime,
+    base::{metric, process, runtime::Runtime},
+    facts::health::{DISK_DEAD, DISK_HANGS, Health, hung_disk},
+    serve::warnings::Cause,
     strong::Strong,
-    warnings::Cause,
 };
 
 /// How often the room on the disk is looked at.

@@ -1,11 +1,9 @@
 //! Which members this node can reach, and why there is no leader.
 //!
-//! Owns the task that checks the other members while there is no leader, and its warnings: members cannot be
+//! Owns the check of the other members while there is no leader, and its warnings: members cannot be
 //! reached, the round trip to them is too long for `Config::election_timeout`, or this node cannot call the leader that it hears.
 //!
 //! Invariants
-//! - While there is a leader, members are only asked for their dates, the leader whether it leads, and in the first minute all whether
-//!   this node was removed.
 //! - A warning names each missing member and the reason, or the setting to change.
 //! - A recovery is offered only if nothing suggests that the missing members live.
 //!
@@ -13,7 +11,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
@@ -22,25 +19,19 @@ use futures_util::future::join_all;
 use openraft::async_runtime::Instant;
 
 use crate::{
-    facts::{Explained, Fact, words::RECOVER},
-    runtime::Runtime,
-    strong::{
-        Strong,
-        leader::heartbeat::{patience, round_trip_max},
-        raft::network::peer,
+    base::{
+        fact::{Explained, Fact, words::RECOVER},
+        runtime::Runtime,
     },
+    facts::report::Recovery,
+    serve::warnings::Cause,
+    strong::{Strong, leader::pulse::round_trip_max, raft::types::peer},
     transport::{Kind, Lane, Message, Peer, Transport, Unanswered},
-    warnings::Cause,
-    why::Recovery,
 };
 
 /// A warning needs a leader's round trips to be too long for all of this time. A busy machine makes some of them
 /// long.
 const SLOW: Duration = Duration::from_secs(3);
-
-/// How long after its start a node asks whether it was removed, although it has a leader. The others may have been declared
-/// lost with it, and be a majority.
-const FRESH: Duration = Duration::from_secs(60);
 
 /// A warning needs calls to the leader to fail for all of this time. After one failure, a link pauses for up to a second.
 const MUTE: Duration = Duration::from_secs(3);
@@ -52,55 +43,6 @@ const OWN_WAIT: Duration = Duration::from_millis(500);
 type Way = Result<Duration, Explained>;
 
 impl<R: Runtime> Strong<R> {
-    /// Checks regularly whether there is a leader, and if not, why.
-    pub(in crate::strong) async fn look_out(self: &Arc<Self>) {
-        let fresh_until = R::Instant::now() + FRESH;
-        // Since when this node leads.
-        let mut leads_since = None;
-        // Since when no call to the leader has left this node.
-        let mut mute_since = None;
-        let mut time_ahead = Duration::ZERO;
-        while !self.end_if_broken() {
-            // First at once: a member that was declared lost while it was down must not vote.
-            let fresh = R::Instant::now() < fresh_until;
-            if self.works().is_ok() {
-                self.end_if_removed(fresh).await;
-            }
-            let messages = self.vitals.catching_up.messages();
-            R::sleep(patience(&self.config)).await;
-            self.outgoing.tidy().await;
-            let all_know_time = self.look_at_clocks(false).await;
-            self.warn_of_time_ahead(&mut time_ahead);
-            let asked = self.ask_leader_whether_it_leads().await;
-            let hears = self.vitals.catching_up.messages() > messages;
-            self.warn_if_mute(asked, hears, &mut mute_since);
-            match self.living_leader() {
-                None => {
-                    leads_since = None;
-                    self.look_around().await;
-                }
-                Some(leader) => {
-                    self.warnings.clear(Cause::NoLeader);
-                    let membership = self.membership();
-                    self.warnings.keep_members(|node| membership.get_node(&node).is_some());
-                    let slow = self.pulse.slow_for(SLOW);
-                    let leads = leader == self.identity.node;
-                    self.warn_of_long_way(slow.filter(|_| leads));
-                    if !leads {
-                        leads_since = None;
-                        self.warnings.forget_silent();
-                    } else {
-                        let since = *leads_since.get_or_insert_with(R::Instant::now);
-                        self.warn_of_silent(R::Instant::now() - since);
-                        self.write_addresses().await;
-                        self.begin_time(all_know_time).await;
-                        self.raise_release().await;
-                    }
-                }
-            }
-        }
-    }
-
     /// Why an order that needs a majority cannot be carried out.
     pub(in crate::strong) fn why_unled(&self) -> String {
         let peers = self.belonging.peers.keys().map(|node| Cause::Peers(*node));
@@ -109,7 +51,16 @@ impl<R: Runtime> Strong<R> {
         reason.unwrap_or_else(|| "no leader has a majority".into())
     }
 
-    async fn look_around(&self) {
+    /// With a living leader, no member is missed. The leader warns if its round trips are too long.
+    pub(in crate::strong) fn look_at_leader(&self, leads: bool) {
+        self.warnings.clear(Cause::NoLeader);
+        let membership = self.membership();
+        self.warnings.keep_members(|node| membership.get_node(&node).is_some());
+        self.warn_of_long_way(self.pulse.slow_for(SLOW).filter(|_| leads));
+    }
+
+    /// Without a leader: calls all voters, and warns of those that keep a majority from forming.
+    pub(in crate::strong) async fn look_for_majority(&self) {
         let (voters, members) = self.voters_or_peers();
         if members.is_empty() {
             // This node waits to be added.
@@ -166,7 +117,7 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// Warns while this node `hears` its leader, and cannot connect to it. That lasts until a call succeeds, whichever node leads.
-    fn warn_if_mute(
+    pub(in crate::strong) fn warn_if_mute(
         &self,
         asked: Option<Result<(), Unanswered>>,
         hears: bool,

@@ -2,16 +2,14 @@
 //!
 //! In: how long an `apply`, a `tick` or a `query` took, and the bytes that it was for. Out: a warning that names the type, and a metric.
 //!
-//! Does not: keep the node alive meanwhile; [`spare`](crate::spare) does.
+//! Does not: keep the node alive meanwhile; [`spare`](crate::base::spare) does.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
+    base::{metric, payload::name_of, runtime::Runtime},
     command::batch::Batch,
-    metric,
-    payload::name_of,
-    runtime::Runtime,
-    warnings::{Cause, Warnings},
+    serve::warnings::{Cause, Warnings},
 };
 
 /// From then on it is named. Nothing else is carried out meanwhile.

@@ -14,11 +14,13 @@ use openraft::{
 };
 
 use crate::{
-    runtime::Runtime,
-    status::{Role, Status},
+    base::runtime::Runtime,
+    facts::status::{Role, Status},
     strong::{
-        Strong, Types, leader::heartbeat::quorum_acked, raft::types::from_raft,
-        snapshots::backup::Restored,
+        Strong,
+        leader::pulse::quorum_acked,
+        raft::types::{Types, from_raft},
+        snapshots::restored::Restored,
     },
     transport::Transport,
 };

@@ -2,13 +2,13 @@
 //!
 //! Owns [`Vitals`]: figures by the second, snapshots that are on their way, and the [`Flight`] recorder.
 //!
-//! In: what happens, from where it happens. Out: [`Second`]s, for a [`Report`](crate::why::Report).
+//! In: what happens, from where it happens. Out: [`Second`]s, for a [`Report`](crate::facts::report::Report).
 //!
 //! Invariants
 //! - All times are the runtime's, so a simulated member remembers the same each time.
 //! - Memory is bounded: two minutes, and one entry for each member.
 //!
-//! Does not: judge; [`why`](crate::why) does. Metrics go to [`metric`](crate::metric).
+//! Does not: judge; [`why`](crate::why) does. Metrics go to [`metric`](crate::base::metric).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -29,9 +29,11 @@ use super::{
     flight::{Flight, Span, Step},
 };
 use crate::{
-    facts::{Explained, Fact},
-    runtime::{Instant, Runtime},
-    why::{Second, Sending},
+    base::{
+        fact::{Explained, Fact},
+        runtime::{Instant, Runtime},
+    },
+    facts::report::{Second, Sending},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -222,7 +224,7 @@ impl<R: Runtime> Vitals<R> {
     }
 
     /// Another member asks whether this one is there.
-    pub(super) fn hears(&self, node: u64) {
+    pub(in crate::strong) fn hears(&self, node: u64) {
         self.heard().insert(node, self.now_us());
     }
 

@@ -1,6 +1,6 @@
 //! The time that this node gives to entries while it leads.
 //!
-//! Owns [`Clock`], and the questions to the other members for their dates.
+//! Owns [`Clock`].
 //!
 //! In: the members' dates, and the time of entries that were applied. Out: a [`Time`] for each entry.
 //!
@@ -8,9 +8,8 @@
 //! - Most members' dates have reached the time that is given. So one wrong clock does no harm, even if it is the leader's.
 //! - It never goes back. If it was ahead, it runs at half speed until the dates have caught up.
 //! - Until a majority has said its date, time goes on from the last entry.
-//! - Time is given only once every member knows it.
 //!
-//! Does not: wait for what is due; `timers` does.
+//! Does not: ask the members, `dates` does; or wait for what is due, `timers` does.
 
 use std::{
     collections::BTreeMap,
@@ -18,18 +17,12 @@ use std::{
     time::Duration,
 };
 
-use crate::{
+use crate::base::{
     offset::Offset,
     plant::{Bug, planted},
     runtime::Runtime,
-    strong::Strong,
     time::Time,
-    warnings::Cause,
 };
-use futures_util::{StreamExt, stream::FuturesUnordered};
-
-/// How far the time may be ahead of the dates without a warning.
-const AHEAD_MAX: Duration = Duration::from_secs(5);
 
 /// See the module. "Now" is always in microseconds since this node was started.
 #[derive(Debug, Default)]
@@ -60,7 +53,7 @@ impl Clock {
     }
 
     /// How far the time is ahead of the date that most members have reached.
-    fn ahead(&self, now_us: u64) -> Duration {
+    pub(super) fn ahead(&self, now_us: u64) -> Duration {
         let known = self.known();
         let ahead = |dates_us| known.time_us(now_us).saturating_sub(now_us + dates_us);
         Duration::from_micros(known.ahead_us.map_or(0, ahead))
@@ -91,7 +84,7 @@ impl Clock {
     }
 
     /// Goes by what most of these members say. Returns whether a majority has said its date.
-    fn settle(&self, own: u64, voters: &[u64]) -> bool {
+    pub(super) fn settle(&self, own: u64, voters: &[u64]) -> bool {
         let mut known = self.known();
         let dates =
             voters.iter().filter_map(|node| known.dates.get(node).map(Offset::ahead_at_least_ms));
@@ -127,81 +120,6 @@ impl Known {
         match self.ahead_us {
             Some(ahead_us) => (now_us + ahead_us).max(self.last_us + passed_us / 2),
             None => self.last_us + passed_us,
-        }
-    }
-}
-
-impl<R: Runtime> Strong<R> {
-    /// The time for the next entry, if that is known without asking the other members.
-    pub(in crate::strong) fn time_at_hand(&self) -> Option<Time> {
-        let settled = self.state.time().is_some() && self.clock.is_settled();
-        settled.then(|| self.clock.next(self.vitals.now_us()))
-    }
-
-    /// The time for the next entry. `None` as long as members may be there that do not know time, unless they were `asked`.
-    pub(in crate::strong) async fn next_time(&self, asked: bool) -> Option<Time> {
-        if !asked && self.state.time().is_none() {
-            return None;
-        }
-        // After an outage of the whole cluster, time would jump a moment after the first entry.
-        if !self.clock.is_settled() {
-            self.look_at_clocks(true).await;
-        }
-        Some(self.clock.next(self.vitals.now_us()))
-    }
-
-    /// Asks all members for their dates. In a `hurry`, a majority will do. Returns whether all know time.
-    pub(in crate::strong) async fn look_at_clocks(&self, hurry: bool) -> bool {
-        let (own, membership) = (self.identity.node, self.membership());
-        let voters: Vec<u64> = membership.voter_ids().collect();
-        let now_us = self.vitals.now_us();
-        self.clock.measure(own, date_ms::<R>(), now_us, now_us);
-        let patience = self.config.election_timeout.start;
-        let others = membership.nodes().filter(|(node, _)| **node != own);
-        let mut asked: FuturesUnordered<_> = others
-            .map(async |(node, member)| {
-                let probe = R::timeout(patience, self.ask(*node, &member.addr)).await;
-                matches!(probe, Ok(Ok(probe)) if probe.date_ms.is_some())
-            })
-            .collect();
-        let mut all = true;
-        while !(hurry && self.clock.settle(own, &voters))
-            && let Some(knows) = asked.next().await
-        {
-            all &= knows;
-        }
-        self.clock.settle(own, &voters);
-        all
-    }
-
-    /// Warns while the time runs at half speed. `before` is how far it was ahead at the last call.
-    pub(in crate::strong) fn warn_of_time_ahead(&self, before: &mut Duration) {
-        let ahead = self.clock.ahead(self.vitals.now_us());
-        // Where a test lets time race, the dates stand still, and nothing catches up.
-        let catches_up = ahead < std::mem::replace(before, ahead);
-        let text = (ahead > AHEAD_MAX && catches_up).then(|| {
-            let seconds = ahead.as_secs();
-            format!(
-                "the cluster's time is {seconds} s ahead of most members' clocks, so it runs at half speed for the next {} s",
-                2 * seconds
-            )
-        });
-        self.warnings.set(Cause::TimeAhead, text);
-    }
-
-    /// Logs the first time as the leader, if every member knows it.
-    pub(in crate::strong) async fn begin_time(&self, all_know: bool) {
-        if !all_know || self.state.time().is_some() || self.state.version().is_none() {
-            return;
-        }
-        // Without this lock, a member that does not know time could be added meanwhile.
-        let _alone = self.changes.lock().await;
-        if !self.look_at_clocks(false).await {
-            return;
-        }
-        let written = self.proposals.submit_timed(Vec::new(), self.vitals.now_us());
-        if matches!(R::timeout(self.config.request_timeout, written).await, Ok(Ok(Ok(_)))) {
-            tracing::info!("every member knows time from now on");
         }
     }
 }

@@ -14,20 +14,25 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::heartbeat::quorum_acked;
+use super::pulse::quorum_acked;
 use crate::{
+    base::{
+        BoxFuture,
+        error::Error,
+        ids::request_id,
+        payload::Payload,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
     command::{
         applier::Outcome,
         fencing::READS_BEGIN,
-        proposal::{Origin, Proposal, request_id},
+        proposal::{Origin, Proposal},
     },
-    error::Error,
-    leadership::{Beginning, Leadership, Tenure},
-    payload::Payload,
-    plant::{Bug, planted},
-    runtime::Runtime,
+    handle::leadership::{Beginning, Leadership, Leads, Tenure},
     strong::Strong,
 };
 
@@ -155,5 +160,27 @@ impl<R: Runtime> Strong<R> {
             drop(R::timeout(self.config.heartbeat, known.changed()).await);
         }
         None
+    }
+}
+
+impl<R: Runtime> Leads for Strong<R> {
+    fn until_leading(&self) -> BoxFuture<'_, Option<Beginning>> {
+        Box::pin(self.until_leading())
+    }
+
+    fn until_deposed(&self, term: u64) -> BoxFuture<'_, ()> {
+        Box::pin(self.until_deposed(term))
+    }
+
+    fn leadership_after(&self, last: Option<Leadership>) -> BoxFuture<'_, Option<Leadership>> {
+        Box::pin(self.leadership_after(last))
+    }
+
+    fn write_as_leader<'a>(
+        &'a self,
+        tenure: &'a Tenure,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(self.write_as_leader(tenure, command))
     }
 }

@@ -1,7 +1,12 @@
 //! Which member leads, and what a leader does: it beats, gives time to entries, runs timers, and has a duty.
+//!
+//! `round` lists what the leader does regularly.
 
 pub(super) mod clock;
+mod dates;
 pub(super) mod duty;
 pub(super) mod heartbeat;
+pub(super) mod pulse;
+mod round;
 mod succession;
 pub(super) mod timers;

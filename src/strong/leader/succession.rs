@@ -2,7 +2,7 @@
 //!
 //! A follower that hears nothing waits for the end of the leader's lease, and then for a random time, for the leader may only be slow, and
 //! the others may ask for votes as well. But if the leader's host says that no process listens at its address, the leader has ended: no
-//! random time is needed. Of several followers that ask at once, [`Campaign`](crate::strong::Campaign) prefers one.
+//! random time is needed. Of several followers that ask at once, [`Campaign`](crate::strong::raft::campaign::Campaign) prefers one.
 //!
 //! Invariant: no follower asks for votes before the lease has ended by its own clock. The others refuse until it has by theirs.
 //!
@@ -11,8 +11,8 @@
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
 use crate::{
-    runtime::Runtime,
-    strong::{Strong, raft::network},
+    base::runtime::Runtime,
+    strong::{Strong, raft::types::peer},
 };
 
 impl<R: Runtime> Strong<R> {
@@ -27,7 +27,7 @@ impl<R: Runtime> Strong<R> {
             return;
         }
         // The call has a timeout: the next beat waits for it, and a host without power never answers.
-        let gone = network::peer(leader, &member);
+        let gone = peer(leader, &member);
         if !matches!(R::timeout(self.config.heartbeat, self.is_gone(&gone)).await, Ok(true)) {
             return;
         }

@@ -13,11 +13,11 @@ use std::time::Duration;
 use openraft::async_runtime::Instant;
 
 use crate::{
-    runtime::Runtime,
+    base::runtime::Runtime,
     strong::{Leader, Strong},
 };
 
-/// How soon a machine is called again, at most.
+/// The shortest pause between two entries for timers.
 const AGAIN: Duration = Duration::from_millis(10);
 
 /// How long to sleep at most: the agreed time may jump, or run faster than this clock.
@@ -25,7 +25,7 @@ const LOOK: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> Strong<R> {
     /// Wakes the machine as long as this node leads. Ends with the node.
-    pub(super) async fn keep_time(&self) {
+    pub(in crate::strong) async fn keep_time(&self) {
         while self.works().is_ok() {
             let changed = self.state.due_changed();
             let Some(due) = self.state.due() else {

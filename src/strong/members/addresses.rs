@@ -19,9 +19,8 @@ use std::{
 };
 
 use crate::{
-    error::StartError,
-    facts::Explained,
-    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport, Unanswered},
+    base::{BoxFuture, error::StartError, fact::Explained},
+    transport::{CallError, Lane, Message, Peer, Service, Transport, Unanswered},
 };
 
 /// See the module.

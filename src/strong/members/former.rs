@@ -17,9 +17,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    facts::Fact,
-    plant::{Bug, planted},
-    status::Member,
+    base::{
+        fact::Fact,
+        plant::{Bug, planted},
+    },
+    facts::status::Member,
     storage::Former,
 };
 

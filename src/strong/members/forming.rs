@@ -21,23 +21,24 @@ use std::{
     time::Duration,
 };
 
-use openraft::async_runtime::Instant as _;
-use openraft::async_runtime::watch::WatchReceiver;
+use openraft::async_runtime::{Instant as _, watch::WatchReceiver};
 
 use crate::{
-    codec,
-    error::Error,
-    facts::{Explained, Fact},
-    runtime::Runtime,
-    serve::{
+    base::{
+        codec,
+        error::Error,
+        fact::{Explained, Fact},
+        runtime::Runtime,
+    },
+    facts::status::Member,
+    serve::warnings::Cause,
+    storage::{Peers, list},
+    strong::Strong,
+    transport::{
+        Caller, Kind, Lane, Message, Passport, Peer, Transport,
         rpc::{Greeting, Probe},
         versioned,
     },
-    status::Member,
-    storage::{Peers, list},
-    strong::Strong,
-    transport::{Caller, Kind, Lane, Message, Peer, Transport},
-    warnings::Cause,
     why,
 };
 
@@ -319,7 +320,7 @@ impl<R: Runtime> Strong<R> {
                 return self.belonging.join::<R>(theirs).await.map_err(|e| refused(&e));
             }
         }
-        self.belonging.passport().check(caller.passport)?;
+        Passport::of(&self.belonging).check(caller.passport)?;
         if let Some(node) = caller.node.filter(|_| caller.knows_disk)
             && self.was_removed(node).is_ok_and(|removed| removed)
         {

@@ -13,7 +13,10 @@ use openraft::{ChangeMembers, async_runtime::Instant};
 
 use super::forming::POLL;
 use crate::{
-    error::Error, facts::Fact, runtime::Runtime, serve::rpc::Probe, status::Member, strong::Strong,
+    base::{error::Error, fact::Fact, runtime::Runtime},
+    facts::status::Member,
+    strong::Strong,
+    transport::rpc::Probe,
 };
 
 impl<R: Runtime> Strong<R> {

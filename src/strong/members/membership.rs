@@ -20,16 +20,21 @@ use openraft::{
 
 use super::forming::POLL;
 use crate::{
-    codec,
-    command::proposal::request_id,
-    error::Error,
-    facts::{Fact, words::NO_MEMBER},
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::rpc::Admin,
-    status::Member,
-    strong::{Leader, Strong, Types, leader::heartbeat::patience, raft::network::peer},
-    transport::{Kind, Message},
+    base::{
+        codec,
+        error::Error,
+        fact::{Fact, words::NO_MEMBER},
+        ids::request_id,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    facts::status::Member,
+    strong::{
+        Leader, Strong,
+        leader::pulse::patience,
+        raft::types::{Types, peer},
+    },
+    transport::{Kind, Message, rpc::Admin},
     why::BEHIND,
 };
 

@@ -20,16 +20,20 @@ use futures_util::future::join_all;
 use openraft::ChangeMembers;
 
 use crate::{
-    codec,
-    facts::{Explained, Fact},
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::rpc::{Greeting, Probe},
-    status::Member,
+    base::{
+        codec,
+        fact::{Explained, Fact},
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    facts::status::Member,
+    serve::warnings::Cause,
     storage::Peers,
     strong::Strong,
-    transport::Caller,
-    warnings::Cause,
+    transport::{
+        Caller,
+        rpc::{Greeting, Probe},
+    },
 };
 
 /// The first and the longest pause before a member tells its address again.

@@ -24,19 +24,21 @@ use futures_util::future::join_all;
 use openraft::async_runtime::Instant;
 
 use crate::{
-    codec,
+    base::{
+        codec,
+        error::Error,
+        fact::Fact,
+        ids::request_id,
+        payload::dialect::Reread,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
     command::{
-        proposal::{Origin, Proposal, request_id},
+        proposal::{Origin, Proposal},
         version::ClusterVersion,
     },
-    error::Error,
-    facts::Fact,
-    payload::dialect::Reread,
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::rpc::Admin,
     strong::Strong,
-    transport::{Kind, Message},
+    transport::{Kind, Message, rpc::Admin},
 };
 
 impl<R: Runtime> Strong<R> {

@@ -16,15 +16,18 @@ use bytes::Bytes;
 use openraft::async_runtime::Instant;
 
 use crate::{
+    base::{
+        BoxFuture,
+        error::Error,
+        ids::request_id,
+        payload::{Encoding, Payload},
+        runtime::Runtime,
+    },
     command::{
-        proposal::{Origin, Proposal, request_id},
+        proposal::{Origin, Proposal},
         version::ClusterVersion,
     },
-    error::Error,
-    payload::{Encoding, Payload},
-    runtime::Runtime,
     strong::{Leader, Strong},
-    transport::BoxFuture,
 };
 
 /// How long to look at what was applied before the leader is asked again.

@@ -24,10 +24,8 @@ use openraft::{
 
 use super::types::{Types, from_raft};
 use crate::{
-    facts::words::ENTRIES_LOST,
-    runtime::Runtime,
-    storage::LogId,
-    warnings::{Cause, Warnings},
+    base::{fact::words::ENTRIES_LOST, ids::LogId, runtime::Runtime},
+    serve::warnings::{Cause, Warnings},
 };
 
 type Request<R> = AppendEntriesRequest<Types<R>>;

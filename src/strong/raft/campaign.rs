@@ -23,7 +23,7 @@ use std::{
 use openraft::{async_runtime::Instant, raft::VoteRequest};
 
 use super::types::{Types, from_raft};
-use crate::{runtime::Runtime, storage::LogId};
+use crate::base::{ids::LogId, runtime::Runtime};
 
 /// Whether this node is asking for pre-votes.
 #[derive(Debug)]

@@ -18,18 +18,20 @@ use super::{
     acknowledged::Acknowledged, campaign::Campaign, store::StateMachineStore, types::Types,
 };
 use crate::{
-    codec,
-    config::Config,
-    error::Error,
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::rpc,
-    storage::{Belonging, LogId},
+    base::{
+        codec,
+        config::Config,
+        error::Error,
+        ids::LogId,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    storage::Belonging,
     strong::{
         health::{flight::Step, vitals::Vitals},
         snapshots::compaction::Compaction,
     },
-    transport::{CallError, Kind, Lane, Message, Peer, Transport},
+    transport::{CallError, Kind, Lane, Message, Peer, Transport, rpc},
 };
 
 /// What the ways to all members share.

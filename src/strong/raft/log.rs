@@ -25,13 +25,12 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::{
-    replicate::LITTLE_BYTES,
-    types::{Types, from_raft, to_entry, to_raft, to_record, vote_from_raft, vote_to_raft},
-};
+use super::types::{Types, from_raft, to_entry, to_raft, to_record, vote_from_raft, vote_to_raft};
 use crate::{
-    plant::{Bug, planted},
-    runtime::Runtime,
+    base::{
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
     storage::{Done, LogStore, Record},
     strong::health::vitals::Vitals,
 };
@@ -195,18 +194,21 @@ impl<R: Runtime> RaftLogStorage<Types<R>> for Log<R> {
     }
 }
 
+/// The longest batch that is read from the disk: what a member that is far behind is sent at once.
+pub(super) const LITTLE_BYTES: u64 = 64 << 10;
+
 #[cfg(test)]
 mod tests {
     use openraft::EntryPayload;
 
     use super::*;
     use crate::{
+        base::{ids::LogId, runtime::TokioRuntime},
         command::{
             batch::Batch,
             proposal::{Origin, Proposal},
         },
-        runtime::TokioRuntime,
-        storage::{LogEngine, LogId, open_log},
+        storage::{LogEngine, open_log},
     };
 
     /// What a member asks for that keeps up is in memory, and comes at once. For one that is far behind, a mebibyte

@@ -4,6 +4,8 @@
 
 pub(super) mod acknowledged;
 pub(super) mod campaign;
+#[cfg(test)]
+mod leader_restore_test;
 pub(super) mod link;
 pub(super) mod log;
 pub(super) mod network;

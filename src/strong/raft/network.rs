@@ -31,22 +31,20 @@ use super::{
     link::{Network, Shared},
     replicate,
     store::StateMachineStore,
-    types::Types,
+    types::{Types, peer},
 };
 use crate::{
-    codec,
-    config::Config,
-    error::Error,
-    facts::Fact,
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::{
-        limits::overloaded,
-        snapshot_transfer::{self, Undelivered},
+    base::{
+        BoxFuture, codec,
+        config::Config,
+        error::{Error, overloaded},
+        fact::Fact,
+        runtime::Runtime,
     },
-    status::Member,
+    facts::status::Member,
+    serve::snapshot_transfer::{self, Undelivered},
     storage::{Belonging, SnapshotFile},
-    transport::{BoxFuture, Kind, Lane, Peer, Transport},
+    transport::{Kind, Lane, Transport},
 };
 
 type StreamOutcome<R> = Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>;
@@ -81,12 +79,6 @@ impl<R: Runtime> Networks<R> {
     fn network(&self, target: u64, member: &Member, append_lane: Lane) -> Network<R> {
         Network { target, peer: peer(target, member), append_lane, shared: self.0.clone() }
     }
-}
-
-/// A member as the transport knows it. The disk id keeps a node that lost its disk out.
-pub(in crate::strong) fn peer(node: u64, member: &Member) -> Peer {
-    let disk = (!planted(Bug::WipedVotes)).then_some(member.disk);
-    Peer { addr: member.addr.clone(), node: Some(node), disk }
 }
 
 impl<R: Runtime> RaftNetworkFactory<Types<R>> for Networks<R> {

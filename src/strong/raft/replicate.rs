@@ -37,18 +37,15 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
 };
 
-use super::{link::Network, types::Types};
-use crate::{
+use super::{link::Network, log::LITTLE_BYTES, types::Types};
+use crate::base::{
+    BoxFuture,
     plant::{Bug, planted},
     runtime::Runtime,
-    transport::BoxFuture,
 };
 
 /// Requests to one member that are under way at once. What comes meanwhile becomes one.
 const UNDER_WAY_MAX: usize = 8;
-
-/// The longest batch that is read from the disk: what a member that is far behind is sent at once.
-pub(super) const LITTLE_BYTES: u64 = 64 << 10;
 
 /// How much later than it could a member hears of a commit, when no entries follow.
 const COMMIT_WAIT: Duration = Duration::from_millis(1);

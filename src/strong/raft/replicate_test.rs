@@ -11,19 +11,24 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::*;
 use crate::{
-    codec,
+    base::{
+        codec,
+        config::Config,
+        error::{Error, StartError},
+        ids::LogId,
+        runtime::{AsyncRuntime, TokioRuntime},
+    },
     command::{
         batch::Batch,
         proposal::{Origin, Proposal},
     },
-    config::Config,
-    error::{Error, StartError},
-    runtime::{AsyncRuntime, TokioRuntime},
-    serve::rpc,
-    status::Member,
-    storage::{Belonging, LogId, MemoryDisk, MemoryLog, Peers},
-    strong::{Networks, suite::store, types::to_raft},
-    transport::{CallError, Lane, Message, Peer, Service, Transport},
+    facts::status::Member,
+    storage::{Belonging, MemoryDisk, MemoryLog, Peers},
+    strong::{
+        raft::{network::Networks, types::to_raft},
+        suite::store,
+    },
+    transport::{CallError, Lane, Message, Peer, Service, Transport, rpc},
 };
 
 type Answer = oneshot::Sender<AppendEntriesResponse<Types<TokioRuntime>>>;

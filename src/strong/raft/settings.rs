@@ -7,7 +7,7 @@
 //! - openraft is told the longest interval between heartbeats that it takes, for it waits no longer for the answer to
 //!   one. The beats themselves are `heartbeat`'s.
 //! - Leader restore is off, always: with it, openraft lets a restarted leader go on in its old term,
-//!   and give a log id to a second entry if its log was not synced. `restore` shows it.
+//!   and give a log id to a second entry if its log was not synced. `leader_restore_test` shows it.
 //!
 //! Does not: check relations; [`Config`] did.
 
@@ -16,9 +16,11 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 
 use crate::{
-    config::Config,
-    error::StartError,
-    plant::{Bug, planted},
+    base::{
+        config::Config,
+        error::StartError,
+        plant::{Bug, planted},
+    },
     storage::Identity,
 };
 

@@ -31,25 +31,29 @@ use tokio::sync::{Notify, futures::Notified};
 
 use super::types::{Types, decode_membership, encode_membership, to_raft};
 use crate::{
-    codec::{self, CodecError},
+    base::{
+        codec::{self, CodecError},
+        error::Error,
+        fact::{Explained, Fact},
+        ids::LogId,
+        payload::shape::Outline,
+        plant::{Bug, planted},
+        runtime::{Instant, Runtime},
+        spare::{Place, hold, is_wary, place},
+        time::Time,
+    },
     command::{
         applier::{Applier, Outcome},
         batch::{Batch, position},
         version::ClusterVersion,
     },
-    error::Error,
-    facts::{Explained, Fact},
-    machine::{Check, Machine},
-    payload::shape::Outline,
-    plant::{Bug, planted},
-    runtime::{Instant, Runtime},
-    spare::{Place, hold, is_wary, place},
-    status::Member,
-    storage::{Layout, LogId, Reading, Saved, SnapshotFile, SnapshotMeta, SnapshotOrigin},
+    facts::{news::Seen, status::Member},
+    machine::{
+        erased::Machine,
+        table::{Head, Opened, Saves, Sealed, Store},
+    },
+    storage::{Check, Layout, Reading, Saved, SnapshotFile, SnapshotMeta, SnapshotOrigin},
     strong::{health::slow::Took, leader::clock::date_ms, requests::history::end_of},
-    table::{Head, Opened, Saves, Sealed, Store},
-    time::Time,
-    watch::Seen,
 };
 
 type Payload = EntryPayload<Batch, u64, Member>;
@@ -679,11 +683,12 @@ impl<R: Runtime> State<R> {
         if error.kind() != io::ErrorKind::InvalidData {
             return error;
         }
-        let place = self.applier.place_unread(&|look| {
-            file.load(Reading::InTurns, |input| {
-                let _: BTreeSet<u64> = codec::read(input)?;
-                look(input)
-            })
+        let mut place = String::new();
+        // The first error stands, whatever this second reading finds.
+        let _ = file.load(Reading::InTurns, |input| {
+            let _: BTreeSet<u64> = codec::read(input)?;
+            place = self.applier.place_unread(input)?;
+            Ok(())
         });
         match place.as_str() {
             "" => error,

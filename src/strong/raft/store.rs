@@ -28,28 +28,34 @@ use super::{
     types::{Types, decode_membership, from_raft, to_raft},
 };
 use crate::{
+    base::{
+        config::Config,
+        error::is_full,
+        fact::{Explained, Fact},
+        ids::LogId,
+        metric,
+        plant::{Bug, planted},
+        runtime::{Instant as _, Runtime, spawn, yield_now},
+    },
     command::{
         applier::Outcome,
         batch::{Batch, position},
         proposal::{Origin, Proposal},
         state_hash::Hashes,
     },
-    config::Config,
-    facts::{Explained, Fact},
-    metric,
-    plant::{Bug, planted},
-    runtime::{Instant as _, Runtime, spawn, yield_now},
-    serve::snapshot_transfer::Renewal,
-    status::Member,
-    storage::{LogId, LogStore, SnapshotFile, Snapshots, is_full},
+    facts::status::Member,
+    machine::table::{Done, Head, take_changed},
+    serve::{
+        snapshot_transfer::Renewal,
+        warnings::{Cause, Warnings},
+    },
+    storage::{LogStore, SnapshotFile, Snapshots},
     strong::{
         health::{slow, vitals::Vitals},
         leader::clock::Clock,
         requests::history::History,
         snapshots::{borrowed::Lenders, compaction::Compaction},
     },
-    table::{Done, Head, take_changed},
-    warnings::{Cause, Warnings},
 };
 
 /// openraft's state machine and snapshot builder. Clones share the state.

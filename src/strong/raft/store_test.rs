@@ -14,14 +14,20 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::{
-    Config, codec,
+    Config,
+    base::{
+        codec,
+        payload::Encoding,
+        runtime::{AsyncRuntime, TokioRuntime},
+    },
     command::proposal::{Origin, Proposal},
-    machine::{StateMachine, Typed},
-    payload::Encoding,
-    runtime::{AsyncRuntime, TokioRuntime},
+    machine::{
+        StateMachine,
+        erased::Typed,
+        table::{Saves, Table},
+    },
     storage::{Disk, MemoryDisk, MemoryLog, OsDisk, SnapshotMeta},
     strong::suite::Nothing,
-    table::{Saves, Table},
 };
 
 type R = TokioRuntime;

@@ -18,11 +18,16 @@ use openraft::{
 };
 
 use crate::{
-    codec::{self, CodecError, FORMAT},
+    base::{
+        codec::{self, CodecError, FORMAT},
+        ids::LogId,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
     command::{applier::Outcome, batch::Batch, content::Content},
-    runtime::Runtime,
-    status::Member,
-    storage::{LogId, Record, Vote},
+    facts::status::Member,
+    storage::{Record, Vote},
+    transport::Peer,
 };
 
 /// openraft's type configuration.
@@ -169,14 +174,20 @@ pub(super) fn decode_membership<R: Runtime>(
     codec::decode_tagged(bytes)
 }
 
+/// A member as the transport knows it. The disk id keeps a node that lost its disk out.
+pub(in crate::strong) fn peer(node: u64, member: &Member) -> Peer {
+    let disk = (!planted(Bug::WipedVotes)).then_some(member.disk);
+    Peer { addr: member.addr.clone(), node: Some(node), disk }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
     use crate::{
+        base::runtime::TokioRuntime,
         command::proposal::{Origin, Proposal},
-        runtime::TokioRuntime,
     };
 
     type C = Types<TokioRuntime>;

@@ -14,22 +14,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::async_runtime::Instant;
 
-use super::{
-    propose::{self, Written},
-    serve::refused,
-};
+use super::{propose::expired, serve::refused};
 use crate::{
-    command::{applier::Outcome, proposal::Proposal, version::ClusterVersion},
-    error::Error,
-    metric,
-    runtime::{Runtime, spawn, yield_now},
-    serve::{
-        limits::Permit,
-        pending::{self, Pending, alone},
-        rpc,
+    base::{
+        error::Error,
+        runtime::{Runtime, spawn, yield_now},
     },
+    command::proposal::Proposal,
+    serve::pending::{self, Pending, alone},
     strong::Strong,
-    transport::{Kind, Request},
+    transport::{Kind, Request, rpc},
 };
 
 /// How long queries are answered before others have their turn.
@@ -63,63 +57,16 @@ impl<R: Runtime> Strong<R> {
         let version = self.version_to_propose(began + latest).await;
         let version = works.and(version.map_err(rpc::not_me));
         let (mut asked, proposals) = pending::admitted::<R, _>(requests, |body, remaining| {
-            version.clone().and_then(|version| self.admit_proposal(body, remaining, version))
+            let version = version.clone()?;
+            let proposal = Proposal::from_bytes(body).map_err(|e| refused(&e))?;
+            let admitted = self.take_on(proposal, version)?;
+            if remaining.is_zero() { Err(expired()) } else { Ok(admitted) }
         });
-        if proposals.is_empty() {
-            return;
-        }
-        metric::PROPOSALS.add(proposals.len() as u64);
-        let (number, mut submitted) =
-            self.proposals.enqueue(proposals, false, None, self.vitals.us(began));
-        let mut overdue = Vec::new();
-        let late = |nth, one: Pending<'_, _>| {
-            self.count_failed(&propose::late());
-            self.overdue.expect(one.id);
-            overdue.push((nth, one.id));
-            one.reply::<Outcome>(&Err(propose::late()));
-        };
-        let Some(answer) = pending::all::<R, _>(&mut asked, &mut submitted, late).await else {
-            return self.outlive(overdue, (number, submitted));
-        };
-        self.record_commit(began);
-        let written = self.settled(answer);
-        if !overdue.is_empty() {
-            self.overdue.settle(&overdue, Some(&written));
-        }
-        self.answer_each(asked, written);
-    }
-
-    fn admit_proposal(
-        &self,
-        body: Bytes,
-        remaining: Duration,
-        version: ClusterVersion,
-    ) -> Result<(Proposal, Permit<'_>), Error> {
-        let proposal = Proposal::from_bytes(body).map_err(|e| refused(&e))?;
-        let admitted = self.admission.take_on(proposal, self.machine.accepts, version)?;
-        if remaining.is_zero() {
-            return Err(propose::expired());
-        }
-        let (proposal, permit) = admitted;
-        Ok((self.with_keep(proposal)?, permit))
-    }
-
-    fn answer_each(&self, asked: pending::All<'_, R::Instant>, written: Written) {
-        match written {
-            Ok((id, outcomes)) => {
-                for (one, outcome) in asked.into_iter().zip(outcomes) {
-                    let Some(one) = one else { continue };
-                    self.trace_committed(one.id, id);
-                    one.reply(&Ok(outcome));
-                }
-            }
-            Err(error) => {
-                let error = rpc::unknown(error);
-                for one in asked.into_iter().flatten() {
-                    self.count_failed(&error);
-                    one.reply::<Outcome>(&Err(error.clone()));
-                }
-            }
+        if !proposals.is_empty() {
+            self.commit(None, &mut asked, proposals, began, |one, outcome| {
+                one.reply(&outcome.map_err(rpc::unknown));
+            })
+            .await;
         }
     }
 
@@ -137,7 +84,7 @@ impl<R: Runtime> Strong<R> {
         let late = |_, one: Pending<'_, _>| {
             one.reply::<Bytes>(&Err(Error::NotLeader { leader: None }));
         };
-        let Some(ready) = pending::all::<R, _>(&mut asked, ready, late).await else { return };
+        let Some(ready) = pending::all::<R, _, _>(&mut asked, ready, late).await else { return };
         let (_place, ready) = match ready {
             Ok(place) => (place, Ok(())),
             Err(error) => (None, Err(error)),

@@ -8,15 +8,18 @@ use std::sync::{
 use serde::{Deserialize, Serialize};
 
 use super::*;
+use crate::command::applier::Outcome;
 use crate::{
-    Config, Encoding, Environment, Node, Role, StateMachine, codec,
-    command::{batch::Batch, proposal::Origin, sum::Sum},
-    error::StartError,
-    runtime::{AsyncRuntime, TokioRuntime},
-    storage::{LogId, LogStore, MemoryDisk, MemoryLog, Record},
-    transport::{
-        BoxFuture, CallError, Lane, Message, Peer, Service, Transport, memory::MemoryNetwork,
+    Config, Encoding, Environment, Node, Role, StateMachine,
+    base::{
+        BoxFuture, codec,
+        error::StartError,
+        ids::LogId,
+        runtime::{AsyncRuntime, TokioRuntime},
     },
+    command::{batch::Batch, proposal::Origin, sum::Sum},
+    storage::{LogStore, MemoryDisk, MemoryLog, Record},
+    transport::{CallError, Lane, Message, Peer, Service, Transport, memory::MemoryNetwork},
 };
 
 /// A door that shows the service behind it, and counts what goes out on [`Lane::Control`].

@@ -13,17 +13,22 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use openraft::{Membership, async_runtime::Instant};
 
 use crate::{
-    codec,
-    command::{batch::PROPOSALS_MAX, proposal::RequestId},
-    error::Error,
-    facts::Fact,
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::rpc::{self, Question},
-    status::Member,
+    base::{
+        codec,
+        error::Error,
+        fact::Fact,
+        ids::RequestId,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    command::batch::PROPOSALS_MAX,
+    facts::{news::Applied, status::Member},
+    handle::watch::given_up,
     strong::Strong,
-    transport::{Kind, Message},
-    watch::{Applied, given_up},
+    transport::{
+        Kind, Message,
+        rpc::{self, Question},
+    },
 };
 
 impl<R: Runtime> Strong<R> {

@@ -19,13 +19,15 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
+    base::{
+        plant::{Bug, planted},
+        time::Time,
+    },
     command::{
         applier::Outcome,
         batch::{Batch, PROPOSALS_MAX, position},
     },
-    plant::{Bug, planted},
-    time::Time,
-    watch::Applied,
+    facts::news::Applied,
 };
 
 /// How much is kept: commands, responses, and what they need in memory.

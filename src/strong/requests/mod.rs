@@ -1,13 +1,17 @@
 //! The way of a request: it arrives, waits for company, is proposed or read, and is answered.
 //!
-//! `write` and `read` take requests of this process, and `serve` those of others.
+//! `engine` takes the requests of this process, and `serve` those of others.
 
 pub(super) mod batching;
 pub(super) mod changes;
+mod engine;
 pub(super) mod history;
 pub(crate) mod overdue;
 pub(super) mod propose;
+pub(super) mod queue;
 pub(super) mod read;
+pub(super) mod recency;
 pub(super) mod serve;
 pub(super) mod watch;
+pub(super) mod watchers;
 pub(super) mod write;

@@ -18,12 +18,10 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::propose::Written;
+use super::queue::Written;
 use crate::{
-    command::{applier::Outcome, proposal::RequestId},
-    error::Error,
-    runtime::{Runtime, spawn},
-    strong::Strong,
+    base::{error::Error, ids::RequestId},
+    command::applier::Outcome,
 };
 
 type Answer = Result<Outcome, Error>;
@@ -85,29 +83,10 @@ impl Overdue {
     }
 }
 
-impl<R: Runtime> Strong<R> {
-    /// The callers of all these requests, which were submitted together, have given up. If the requests were proposed, a task awaits
-    /// their outcomes for later repeats.
-    pub(super) fn outlive(
-        &self,
-        overdue: Vec<(usize, RequestId)>,
-        submitted: (u64, oneshot::Receiver<Written>),
-    ) {
-        let (number, written) = submitted;
-        let Some(me) = self.me.upgrade().filter(|_| self.proposals.has_cut(number)) else {
-            return self.overdue.settle(&overdue, None);
-        };
-        spawn::<R>(async move {
-            let written = me.settled(written.await);
-            me.overdue.settle(&overdue, Some(&written));
-        });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::LogId;
+    use crate::base::ids::LogId;
 
     /// A second repeat took the place of the first one, which took that for "not proposed", and proposed the command again.
     #[test]

@@ -1,272 +1,59 @@
-//! From proposals to log entries: what waits together is proposed together.
+//! From a proposal to its outcome, on the leader.
 //!
-//! Owns the queue of proposals, and the task that hands them to openraft as [`Batch`]es. Also owns [`Strong::propose`], which admits
-//! one proposal, queues it, and waits for its outcome until the deadline.
+//! Owns [`Strong::commit`], which queues proposals that came together and tells each caller its outcome. One proposal is a group of one.
+//! Also owns the task that hands the queue's batches to openraft.
 //!
 //! In: proposals of this process and of clients. Out: an [`Outcome`] each.
 //!
-//! When a batch is cut: at once while none is under way, so that a lone proposal does not wait. Otherwise
-//! when those that are have been applied, when a full batch waits, or [`PACE`] after the last one was cut. So
-//! batches grow with the load, as syncs do, and a sync and a round trip are paid for as many as come meanwhile;
-//! where they take longer than that, batches follow each other as in a pipeline, and a proposal waits for
-//! a fraction of what it takes anyway. And a leader that has lost its followers gets to hear from openraft
-//! that it leads no more, which is a definite answer for those who wait. Where tables cannot be saved as fast as they change, there is a
-//! pause after each batch.
+//! A batch is due [`PACE`] after the last one was cut. So where a sync and a round trip take longer than that, batches follow each other as
+//! in a pipeline. A leader that has lost its followers also keeps handing batches over, so openraft refuses them, and their callers get
+//! a definite answer. Where tables cannot be saved as fast as they change, the task pauses after each batch.
 //!
 //! Invariants
-//! - Proposals are logged in the order in which they were submitted; those submitted together are not
-//!   torn apart.
-//! - What was submitted is proposed once, or answered with an error; when in doubt, with an indefinite one.
 //! - An outcome is given only after the entry was committed and applied here.
+//! - A caller whose deadline passes after its proposal was queued is told `Unknown`.
 //!
-//! Does not: retry; `write` and the client do. The queue itself neither admits nor times out: [`Strong::propose`] does both for one
-//! proposal, and `batching` for requests that arrive together.
+//! Does not: retry; `write` and the client do.
 
-use std::{
-    collections::VecDeque,
-    mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::{
     alias::CommittedLeaderIdOf, async_runtime::Instant, errors::ClientWriteError,
     raft::ClientWriteResult,
 };
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
+use super::queue::Written;
 use crate::{
+    base::{
+        config::Config,
+        error::{Error, overloaded},
+        ids::{LogId, RequestId},
+        metric,
+        runtime::{Runtime, spawn},
+    },
     command::{
         ages::{Keep, READS_KEEP},
         applier::Outcome,
-        batch::Batch,
         proposal::{Origin, Proposal},
+        version::ClusterVersion,
     },
-    config::Config,
-    error::Error,
-    leadership::Tenure,
-    metric,
-    runtime::Runtime,
-    serve::limits::overloaded,
-    storage::LogId,
-    strong::{Strong, Types, health::flight::Step, not_leader, raft::types},
-    time::Time,
+    handle::leadership::Tenure,
+    serve::{
+        limits::Permit,
+        pending::{self, Pending},
+    },
+    strong::{
+        Strong,
+        health::flight::Step,
+        not_leader,
+        raft::types::{self, Types},
+    },
 };
 
 /// How long a proposal waits at most for others, while a batch is under way.
 const PACE: Duration = Duration::from_millis(2);
-
-/// A batch is full with so many bytes. One proposal may be longer.
-const BATCH_BYTES: usize = 1 << 16;
-
-/// Where a batch was logged, and what became of its proposals.
-pub(super) type Written = Result<(LogId, Vec<Outcome>), Error>;
-
-/// What waits to be proposed, and how much is under way.
-#[derive(Debug, Default)]
-pub(crate) struct Proposals {
-    queue: Mutex<Queue>,
-    changed: Notify,
-}
-
-#[derive(Debug, Default)]
-struct Queue {
-    waiting: VecDeque<Submission>,
-    bytes: usize,
-    /// How many were ever submitted.
-    submitted: u64,
-    /// Whether the next batch is only apart from the last one because its term counts.
-    torn: bool,
-    /// Batches that are proposed and not answered.
-    under_way: usize,
-    closed: bool,
-}
-
-/// Proposals that came together.
-#[derive(Debug)]
-struct Submission {
-    proposals: Vec<Proposal>,
-    bytes: usize,
-    /// Whether its batch gets a time in any case.
-    timed: bool,
-    /// If it counts only where this node leads in this term.
-    term: Option<u64>,
-    /// When they arrived, in microseconds since the node was started.
-    arrived_us: u64,
-    answer: oneshot::Sender<Written>,
-}
-
-/// The submissions of one batch, until they are answered. If this is dropped without an answer, openraft has ended, and it is
-/// unknown whether the batch was logged.
-struct Answering {
-    proposals: Arc<Proposals>,
-    submissions: Vec<Submission>,
-}
-
-impl Proposals {
-    /// Puts proposals into the queue: [`PROPOSALS_MAX`](crate::command::batch::PROPOSALS_MAX) at most, which fit a frame.
-    pub(in crate::strong) fn submit(
-        &self,
-        proposals: Vec<Proposal>,
-        arrived_us: u64,
-    ) -> oneshot::Receiver<Written> {
-        self.enqueue(proposals, false, None, arrived_us).1
-    }
-
-    /// As [`submit`](Self::submit), but the batch gets a time. Call it only once all members know time. `proposals` may be empty.
-    pub(in crate::strong) fn submit_timed(
-        &self,
-        proposals: Vec<Proposal>,
-        arrived_us: u64,
-    ) -> oneshot::Receiver<Written> {
-        self.enqueue(proposals, true, None, arrived_us).1
-    }
-
-    /// Submits the entry in which a duty begins, with a time. It counts only in the term of that duty.
-    pub(in crate::strong) fn submit_beginning(
-        &self,
-        begin: Proposal,
-        tenure: &Tenure,
-        arrived_us: u64,
-    ) -> oneshot::Receiver<Written> {
-        self.enqueue(vec![begin], true, Some(tenure), arrived_us).1
-    }
-
-    /// Puts proposals into the queue. Also returns the number of the submission; see [`has_cut`](Self::has_cut).
-    pub(super) fn enqueue(
-        &self,
-        proposals: Vec<Proposal>,
-        timed: bool,
-        tenure: Option<&Tenure>,
-        arrived_us: u64,
-    ) -> (u64, oneshot::Receiver<Written>) {
-        let bytes = proposals.iter().map(|proposal| proposal.bytes().len()).sum();
-        let (answer, written) = oneshot::channel();
-        let mut queue = self.lock();
-        // Asked under the lock: the entry in which the next duty begins comes through this queue, after this one is over.
-        if tenure.is_some_and(Tenure::is_over) {
-            drop(answer.send(Err(Error::NotLeader { leader: None })));
-            return (0, written);
-        }
-        queue.submitted += 1;
-        let number = queue.submitted;
-        // Once closed, the answer is dropped, and that is one.
-        if !queue.closed {
-            queue.bytes += bytes;
-            queue.waiting.push_back(Submission {
-                proposals,
-                bytes,
-                timed,
-                term: tenure.map(|tenure| tenure.term),
-                arrived_us,
-                answer,
-            });
-            drop(queue);
-            self.changed.notify_one();
-        }
-        (number, written)
-    }
-
-    /// Whether a submission has been proposed.
-    pub(super) fn has_cut(&self, number: u64) -> bool {
-        let queue = self.lock();
-        number + queue.waiting.len() as u64 <= queue.submitted
-    }
-
-    /// The next batch, if it is to be cut now; if `due`, whatever is under way.
-    fn cut(self: &Arc<Self>, due: bool) -> Option<Answering> {
-        let mut queue = self.lock();
-        if queue.under_way > 0 && queue.bytes < BATCH_BYTES && !due && !queue.torn {
-            return None;
-        }
-        queue.torn = false;
-        let (mut submissions, mut bytes) = (Vec::new(), 0);
-        while let Some(next) = queue.waiting.front() {
-            if let Some(first) = submissions.first() {
-                let first: &Submission = first;
-                let torn = next.term != first.term;
-                if torn || bytes + next.bytes > BATCH_BYTES {
-                    queue.torn = torn;
-                    break;
-                }
-            }
-            queue.bytes -= next.bytes;
-            let next = queue.waiting.pop_front().expect("invariant: there is a front");
-            // A caller that gave up was told that the outcome is unknown. So its proposals need not be logged.
-            if !next.answer.is_closed() {
-                bytes += next.bytes;
-                submissions.push(next);
-            }
-        }
-        if submissions.is_empty() {
-            return None;
-        }
-        queue.under_way += 1;
-        Some(Answering { proposals: self.clone(), submissions })
-    }
-
-    /// Nothing is proposed any more; what waits is answered.
-    pub(in crate::strong) fn close(&self) {
-        let mut queue = self.lock();
-        queue.closed = true;
-        let waiting = mem::take(&mut queue.waiting);
-        queue.bytes = 0;
-        drop(queue);
-        drop(waiting);
-        self.changed.notify_one();
-    }
-
-    /// Whether something waits; `None` once closed.
-    fn waits(&self) -> Option<bool> {
-        let queue = self.lock();
-        (!queue.closed).then_some(!queue.waiting.is_empty())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Answering {
-    /// When the first of them arrived.
-    fn arrived_us(&self) -> u64 {
-        self.submissions.iter().map(|submission| submission.arrived_us).min().unwrap_or(0)
-    }
-
-    /// The only term in which it counts, if there is one: the same for all of them.
-    fn term(&self) -> Option<u64> {
-        self.submissions.first().and_then(|submission| submission.term)
-    }
-
-    fn is_timed(&self) -> bool {
-        self.submissions.iter().any(|submission| submission.timed)
-    }
-
-    fn batch(&self, time: Option<Time>) -> Batch {
-        let proposals = self.submissions.iter().flat_map(|submission| &submission.proposals);
-        Batch::of(&proposals.collect::<Vec<_>>(), time)
-    }
-
-    fn answer(mut self, written: Written) {
-        let mut written = written.map(|(id, outcomes)| (id, outcomes.into_iter()));
-        for Submission { proposals, answer, .. } in mem::take(&mut self.submissions) {
-            let its = match &mut written {
-                Ok((id, outcomes)) => Ok((*id, outcomes.by_ref().take(proposals.len()).collect())),
-                Err(error) => Err(error.clone()),
-            };
-            // The caller may have stopped waiting.
-            let _ = answer.send(its);
-        }
-    }
-}
-
-impl Drop for Answering {
-    fn drop(&mut self) {
-        self.proposals.lock().under_way -= 1;
-        self.proposals.changed.notify_one();
-    }
-}
 
 impl<R: Runtime> Strong<R> {
     /// Proposes what is submitted. Ends with the node.
@@ -323,9 +110,7 @@ impl<R: Runtime> Strong<R> {
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
         let version = self.version_to_propose(deadline).await?;
-        let (proposal, _permit) =
-            self.admission.take_on(proposal, self.machine.accepts, version)?;
-        let proposal = self.with_keep(proposal)?;
+        let (proposal, _permit) = self.take_on(proposal, version)?;
         let request = proposal.request();
         if self.is_mixed() && !proposal.command().is_empty() {
             let command = Bytes::copy_from_slice(proposal.command());
@@ -345,31 +130,76 @@ impl<R: Runtime> Strong<R> {
                 Err(_elapsed) => return Err(late()),
             }
         }
-        metric::PROPOSALS.add(1);
-        let arrived_us = self.vitals.us(began);
+        let mut told = Err(late());
+        let caller = Pending { id: request, deadline, answer: (), _permit };
+        self.commit(tenure, &mut [Some(caller)], vec![proposal], began, |_, outcome| {
+            told = outcome;
+        })
+        .await;
+        told
+    }
+
+    /// Queues proposals as one, and tells the caller of each its outcome, or that its deadline has passed.
+    pub(super) async fn commit<'a, A: Send>(
+        &self,
+        tenure: Option<&Tenure>,
+        callers: &mut [Option<Pending<'a, R::Instant, A>>],
+        proposals: Vec<Proposal>,
+        began: R::Instant,
+        mut tell: impl FnMut(Pending<'a, R::Instant, A>, Result<Outcome, Error>) + Send,
+    ) {
+        metric::PROPOSALS.add(proposals.len() as u64);
         let (number, mut submitted) =
-            self.proposals.enqueue(vec![proposal], false, tenure, arrived_us);
-        let result = R::timeout_at(deadline, &mut submitted).await;
-        self.record_commit(began);
-        let outcome = match result {
-            Ok(written) => self.settled(written).map(|(id, mut outcomes)| {
-                self.trace_committed(request, id);
-                outcomes.pop().unwrap_or(Outcome::Nothing)
-            }),
-            Err(_elapsed) => {
-                self.overdue.expect(request);
-                self.outlive(vec![(0, request)], (number, submitted));
-                Err(late())
-            }
+            self.proposals.enqueue(proposals, false, tenure, self.vitals.us(began));
+        let mut overdue = Vec::new();
+        let gives_up = |nth, caller: Pending<'a, _, A>| {
+            self.count_failed(&late());
+            self.overdue.expect(caller.id);
+            overdue.push((nth, caller.id));
+            tell(caller, Err(late()));
         };
-        outcome.inspect_err(|error| self.count_failed(error))
+        let answer = pending::all::<R, _, A>(callers, &mut submitted, gives_up).await;
+        // Proposals that came together count as one.
+        let took = R::Instant::now() - began;
+        metric::COMMIT_DURATION.record(took.as_secs_f64());
+        self.vitals.committed(took);
+        let Some(answer) = answer else { return self.outlive(overdue, (number, submitted)) };
+        let written = self.settled(answer);
+        if !overdue.is_empty() {
+            self.overdue.settle(&overdue, Some(&written));
+        }
+        match written {
+            Ok((LogId { term, index }, outcomes)) => {
+                for (caller, outcome) in callers.iter_mut().zip(outcomes) {
+                    let Some(caller) = caller.take() else { continue };
+                    tracing::debug!(node = self.identity.node, request = %format_args!("{:032x}", caller.id), term, index, "committed");
+                    tell(caller, Ok(outcome));
+                }
+            }
+            Err(error) => {
+                for caller in callers.iter_mut().filter_map(Option::take) {
+                    self.count_failed(&error);
+                    tell(caller, Err(error.clone()));
+                }
+            }
+        }
+    }
+
+    /// Admits a proposal, and gives it this leader's limits.
+    pub(super) fn take_on(
+        &self,
+        proposal: Proposal,
+        version: ClusterVersion,
+    ) -> Result<(Proposal, Permit<'_>), Error> {
+        let (proposal, permit) = self.admission.take_on(proposal, self.machine.accepts, version)?;
+        Ok((self.with_keep(proposal)?, permit))
     }
 
     /// Says how long the key of a command is to be kept, once every member knows that.
     ///
     /// # Errors
     /// `Overloaded` if there is no room for another key.
-    pub(super) fn with_keep(&self, proposal: Proposal) -> Result<Proposal, Error> {
+    fn with_keep(&self, proposal: Proposal) -> Result<Proposal, Error> {
         let key = match proposal.origin() {
             Origin::Once { key, .. } if self.state.time().is_some() => key,
             _ => return Ok(proposal),
@@ -394,14 +224,7 @@ impl<R: Runtime> Strong<R> {
         Ok(proposal.keeping(Keep { time, bytes }))
     }
 
-    /// Those that were submitted together count as one.
-    pub(super) fn record_commit(&self, began: R::Instant) {
-        let took = R::Instant::now() - began;
-        metric::COMMIT_DURATION.record(took.as_secs_f64());
-        self.vitals.committed(took);
-    }
-
-    pub(super) fn count_failed(&self, error: &Error) {
+    fn count_failed(&self, error: &Error) {
         let reason = if error.is_definite() { "refused" } else { "unknown" };
         metric::PROPOSALS_FAILED.add_for(&[("reason", reason)], 1);
         if !error.is_definite() {
@@ -421,14 +244,26 @@ impl<R: Runtime> Strong<R> {
         })
     }
 
-    pub(super) fn trace_committed(&self, request: u128, LogId { term, index }: LogId) {
-        let request = format_args!("{request:032x}");
-        tracing::debug!(node = self.identity.node, %request, term, index, "committed");
+    /// The callers of all these requests, which were submitted together, have given up. If the requests were proposed, a task awaits
+    /// their outcomes for later repeats.
+    fn outlive(
+        &self,
+        overdue: Vec<(usize, RequestId)>,
+        submitted: (u64, oneshot::Receiver<Written>),
+    ) {
+        let (number, written) = submitted;
+        let Some(me) = self.me.upgrade().filter(|_| self.proposals.has_cut(number)) else {
+            return self.overdue.settle(&overdue, None);
+        };
+        spawn::<R>(async move {
+            let written = me.settled(written.await);
+            me.overdue.settle(&overdue, Some(&written));
+        });
     }
 }
 
 /// The error for a caller whose deadline passed after its proposal was submitted.
-pub(super) fn late() -> Error {
+fn late() -> Error {
     Error::Unknown("no majority answered in time".into())
 }
 
@@ -456,7 +291,3 @@ fn write_error<R: Runtime>(error: ClientWriteError<Types<R>>) -> Error {
         | ClientWriteError::PreconditionFailed(_)) => Error::Unknown(other.to_string()),
     }
 }
-
-#[cfg(test)]
-#[path = "propose_test.rs"]
-mod tests;

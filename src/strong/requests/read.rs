@@ -7,11 +7,11 @@
 //!
 //! Invariants
 //! - A read sees every write that was acknowledged anywhere before the read began.
-//! - No clock is relied on: not a lease but a round of messages confirms the leader.
+//! - A linearizable read uses no clock: a round of messages confirms the leader. Only a read that accepts an age uses clocks.
 //!
 //! Does not: write anything, to the log or elsewhere. A read that failed had no effect.
 
-use std::{sync::PoisonError, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::{
@@ -20,25 +20,25 @@ use openraft::{
     errors::{LinearizableReadError, RaftError},
 };
 
+use super::recency::Moment;
 use crate::{
-    command::proposal::RequestId,
-    error::Error,
-    handle::encode_query,
-    payload::Payload,
-    plant::{Bug, planted},
-    runtime::Runtime,
-    spare::Place,
-    storage::LogId,
-    strong::{Leader, Strong, Types, not_leader, raft::types},
+    base::{
+        error::Error,
+        ids::{LogId, RequestId},
+        payload::Payload,
+        plant::{Bug, planted},
+        runtime::Runtime,
+        spare::Place,
+    },
+    handle::engine::encode_query,
+    strong::{
+        Leader, Strong,
+        health::slow,
+        not_leader,
+        raft::types::{self, Types},
+    },
     transport::{Kind, Message},
 };
-
-/// A moment, by the time since the start and by the date.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::strong) struct Moment {
-    now: Duration,
-    date: Duration,
-}
 
 impl<R: Runtime> Strong<R> {
     pub(in crate::strong) async fn read_here(
@@ -83,7 +83,7 @@ impl<R: Runtime> Strong<R> {
         }
         let began = self.moment();
         let answer = self.once_ready(request, query.len(), || self.evaluate(&query)).await?;
-        self.was_current(began);
+        self.recency.was_current(began);
         Ok(answer)
     }
 
@@ -102,37 +102,23 @@ impl<R: Runtime> Strong<R> {
         let _permit = self.admission.admit(query.len())?;
         let began = self.moment();
         let answer = self.answer_when_ready(request, query, deadline).await?;
-        self.was_current(began);
+        self.recency.was_current(began);
         Ok(answer)
     }
 
     fn recent_answer(&self, age: Duration, query: &[u8]) -> Result<Option<Bytes>, Error> {
-        if !self.is_recent(age) {
+        if !self.recency.is_within(age, self.moment()) {
             return Ok(None);
         }
         self.refusals.may_read()?;
         let answer = self.evaluate(query)?;
         // The process may have stood still before it answered.
-        Ok(self.is_recent(age).then_some(answer))
+        Ok(self.recency.is_within(age, self.moment()).then_some(answer))
     }
 
     /// Now, by both clocks: the monotonic one stands still while the machine is suspended.
     fn moment(&self) -> Moment {
         Moment { now: Duration::from_micros(self.vitals.now_us()), date: R::wall() }
-    }
-
-    /// The state holds all that had been acknowledged at this moment.
-    fn was_current(&self, then: Moment) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        *current = current.filter(|current| current.now > then.now).or(Some(then));
-    }
-
-    fn is_recent(&self, age: Duration) -> bool {
-        let (now, current) = (self.moment(), self.current.lock());
-        let current = *current.unwrap_or_else(PoisonError::into_inner);
-        let since =
-            |then: Moment| now.now.saturating_sub(then.now).max(now.date.saturating_sub(then.date));
-        current.is_some_and(|then| since(then) <= age || planted(Bug::AgeIgnored))
     }
 
     /// Makes sure that the state is no older than that.
@@ -142,10 +128,10 @@ impl<R: Runtime> Strong<R> {
         age: Duration,
         deadline: R::Instant,
     ) -> Result<(), Error> {
-        if !self.is_recent(age) {
+        if !self.recency.is_within(age, self.moment()) {
             let began = self.moment();
             drop(self.ready_to_answer(request, deadline).await?);
-            self.was_current(began);
+            self.recency.was_current(began);
         }
         Ok(())
     }
@@ -220,6 +206,23 @@ impl<R: Runtime> Strong<R> {
             }
         }
         Ok(())
+    }
+
+    /// Answers from the state as it is here. A node that a failed disk has stopped still can.
+    pub(super) fn answer_locally(&self, query: &[u8]) -> Result<Bytes, Error> {
+        self.admission.fits("query", query)?;
+        self.evaluate(query)
+    }
+
+    /// Runs a query on the state as it is here.
+    pub(super) fn evaluate(&self, query: &[u8]) -> Result<Bytes, Error> {
+        let began = R::Instant::now();
+        let answer = self.state.query(query);
+        let took = R::Instant::now() - began;
+        if took >= slow::SLOW {
+            slow::queried(&self.warnings, query, took);
+        }
+        answer
     }
 }
 

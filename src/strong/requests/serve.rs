@@ -10,11 +10,10 @@
 //!
 //! Does not: trust a body. What cannot be decoded is refused.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::{
-    alias::VoteOf,
     async_runtime::Instant,
     raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest},
 };
@@ -22,34 +21,30 @@ use serde::de::DeserializeOwned;
 use tracing::Instrument;
 
 use crate::{
-    codec::{self, CodecError},
-    command::{
-        applier::Outcome,
-        proposal::{Proposal, RequestId},
+    base::{
+        BoxFuture,
+        codec::{self, CodecError},
+        error::Error,
+        fact::{Explained, Fact},
+        ids::RequestId,
+        mode::Mode,
+        runtime::Runtime,
     },
-    error::Error,
-    facts::{Explained, Fact},
-    mode::Mode,
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::{
-        rpc::{self, Admin, Chunk, Greeting, Probe, Question},
-        snapshot_transfer::SnapshotReply,
-        versioned,
-    },
-    status::Status,
-    storage::{SnapshotFile, is_full},
+    command::{applier::Outcome, proposal::Proposal},
+    facts::status::Status,
     strong::{
         Strong,
         leader::clock::date_ms,
         raft::{
             acknowledged::Lost,
-            store::to_snapshot,
             types::{Types, from_raft},
         },
     },
-    transport::{BoxFuture, Caller, Kind, Message, Needs, Passport, Request, Rights, Service},
-    warnings::Cause,
+    transport::{
+        Caller, Kind, Message, Needs, Passport, Request, Rights, Service,
+        rpc::{self, Admin, Greeting, Probe, Question, named},
+        versioned,
+    },
 };
 
 /// Serves the requests of others. The node holds the engine; this may outlive it for a moment.
@@ -66,12 +61,12 @@ impl<R: Runtime> Service for Server<R> {
             request = %format_args!("{:032x}", request.request),
         );
         #[cfg(feature = "otel")]
-        crate::otel::join(&span, &request);
+        crate::serve::spans::join(&span, &request);
         Box::pin(async move { strong.answer(request, deadline).await }.instrument(span))
     }
 
     fn passport(&self) -> Passport {
-        self.0.belonging.passport()
+        Passport::of(&self.0.belonging)
     }
 
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
@@ -129,7 +124,7 @@ impl<R: Runtime> Service for Server<R> {
         #[cfg(feature = "otel")]
         let requests = {
             let node = strong.identity.node;
-            requests.into_iter().map(|request| crate::otel::apart(node, request)).collect()
+            requests.into_iter().map(|request| crate::serve::spans::apart(node, request)).collect()
         };
         Box::pin(async move { strong.answer_together(requests).await }.instrument(span))
     }
@@ -279,70 +274,6 @@ impl<R: Runtime> Strong<R> {
         Ok(reply)
     }
 
-    async fn take_chunk(&self, chunk: Chunk) -> Result<SnapshotReply<VoteOf<Types<R>>>, Error> {
-        let (vote, from) = (decode(&chunk.vote)?, chunk.from);
-        let taken = self.inbox.take::<R>(chunk).await;
-        let refused = |error: io::Error| {
-            if is_full(&error) {
-                let text = format!(
-                    "no room for the snapshot that node {from} sends, so this node stays behind until there is: {error}"
-                );
-                self.warnings.raise(Cause::NoRoom, text);
-            }
-            Error::of(Error::Refused, Explained::of_io(&error).after("snapshot: "))
-        };
-        match taken.map_err(refused)? {
-            Err(next) => Ok(SnapshotReply::Next(next)),
-            Ok(file) => {
-                let file = self.keep_before_cut(from, file).await.map_err(refused)?;
-                let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
-                let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-                // Was it not taken, because it was old or its sender no leader, it would stay for ever.
-                drop(self.state.arrived().take());
-                let discarded = R::blocking(move || file.discard()).await;
-                discarded.and_then(|discarded| discarded).map_err(stopped)?;
-                installed.map(|response| SnapshotReply::Done(response.vote)).map_err(stopped)
-            }
-        }
-    }
-
-    /// Reads a snapshot. openraft would end if it could not, and so would the node.
-    ///
-    /// openraft cuts the log first if it has other entries than the snapshot, down to what this node knows to be committed. More
-    /// may be, such as a change of the members. Without that, this node could elect a leader with the voters of before. So the
-    /// snapshot is made durable first.
-    async fn keep_before_cut(&self, from: u64, file: SnapshotFile) -> io::Result<SnapshotFile> {
-        let (state, arriving) = (self.state.clone(), file.clone());
-        let read = R::aside(move || state.arrive(&arriving)).await.and_then(|read| read);
-        if let Err(error) = read {
-            // Whatever became of it, it is not wanted.
-            let _ = R::blocking(move || file.discard()).await;
-            if Fact::of_io(&error) != Fact::Unknown {
-                return Err(error);
-            }
-            let text = format!(
-                "the snapshot that node {from} sends cannot be read, so this node stays behind until it runs the same release of the \
-                 service: {error}"
-            );
-            self.warnings.raise(Cause::Unread, text);
-            return Err(io::Error::other(Fact::Unreadable.because(error.to_string())));
-        }
-        let (Some(last), Some(log), false) =
-            (file.meta.last, self.log.upgrade(), planted(Bug::CutBeforeKept))
-        else {
-            return Ok(file);
-        };
-        let snapshots = self.inbox.snapshots().await;
-        let kept = R::blocking(move || {
-            let own = log.read(last.index..last.index.saturating_add(1), u64::MAX)?;
-            match (own.first().is_some_and(|own| own.id != last), snapshots) {
-                (true, Some(snapshots)) => snapshots.publish(file),
-                _ => Ok(file),
-            }
-        });
-        kept.await?
-    }
-
     async fn say_who(&self, greeting: &[u8]) -> Result<Probe, Error> {
         let mut removed = false;
         if !greeting.is_empty() {
@@ -360,7 +291,7 @@ impl<R: Runtime> Strong<R> {
             hashes: self.hashes.taken(),
             cluster: self.belonging.cluster(),
             peers: self.belonging.peers.clone(),
-            start: self.belonging.passport().start,
+            start: self.belonging.this_start(),
             removed,
             release: Some(self.machine.release),
             restores: self.restored().is_some(),
@@ -369,17 +300,41 @@ impl<R: Runtime> Strong<R> {
             moved: Some(self.transport.all_moved().into_iter().collect()),
         })
     }
+
+    /// Answers a question about this node.
+    async fn say(self: &Arc<Self>, id: u128, question: Question, deadline: R::Instant) -> Message {
+        match question {
+            Question::Status | Question::EventualStatus => versioned::reply(id, &Ok(self.status())),
+            Question::Here(from) => {
+                if self.members().iter().any(|(node, _)| *node == from) {
+                    self.vitals.hears(from);
+                }
+                rpc::reply(id, &Ok(()))
+            }
+            Question::Report => named(id, &self.report().await),
+            Question::Why => named(id, &self.why().await),
+            Question::Trace(request, entry) => named(id, &self.sighting(request, entry).await),
+            Question::TraceAll(request) => named(id, &self.trace(request).await),
+            Question::Watch { query, seen } => {
+                rpc::reply(id, &self.watch_for_client(id, query, seen, deadline).await)
+            }
+            Question::ReadWithin { query, age } => {
+                let read = self.read_recent_for_client(id, age, &query, deadline).await;
+                rpc::reply(id, &read.map_err(rpc::not_me))
+            }
+            Question::Changes { from } => {
+                rpc::reply(id, &self.changes_for_client(id, from, deadline).await)
+            }
+            Question::Outline => rpc::reply(id, &self.outline().await),
+        }
+    }
 }
 
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+pub(in crate::strong) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     codec::decode(body).map_err(|e| refused(&e))
 }
 
 /// What cannot be read is not carried out. A newer build may have sent it.
 pub(in crate::strong) fn refused(error: &CodecError) -> Error {
     Error::refused(Fact::OlderBuild, error.to_string())
-}
-
-fn stopped(error: impl std::fmt::Display) -> Error {
-    Error::Stopped(error.to_string())
 }

@@ -1,6 +1,6 @@
 //! Watched queries: a watcher waits until the answer to its query changes.
 //!
-//! Owns [`Watches`], the waiting watchers by query, and the task that looks for new answers.
+//! Owns the wait of a watcher, of this process or a client, and the task that looks for new answers.
 //!
 //! In: a query, and what its watcher knows. Out: the first other answer, of a state that is no older.
 //!
@@ -11,32 +11,24 @@
 //!
 //! Does not: keep answers. A watcher says what it knows each time.
 
-use std::{
-    collections::BTreeMap,
-    mem,
-    pin::pin,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use openraft::async_runtime::{Instant, Select2};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
-use super::history::end_of;
+use super::{history::end_of, watchers::Watcher};
 use crate::{
-    command::proposal::RequestId,
-    error::Error,
-    facts::Fact,
-    plant::{Bug, planted},
-    runtime::Runtime,
-    serve::{
-        limits::overloaded,
-        places::{Places, Taken},
-        rpc,
+    base::{
+        error::Error,
+        fact::Fact,
+        ids::RequestId,
+        plant::{Bug, planted},
+        runtime::Runtime,
     },
+    facts::news::{News, Seen},
     strong::{Strong, raft::state::Facts},
-    watch::{News, Seen},
+    transport::rpc,
 };
 
 /// After so much time, others have the processor.
@@ -48,132 +40,6 @@ const REST: u32 = 15;
 /// How long it is at least, and at most. News come that late.
 const REST_MIN: Duration = Duration::from_millis(1);
 const REST_MAX: Duration = Duration::from_secs(1);
-
-/// How many clients' watchers may wait at once. All requests of clients have twice as many places.
-const CLIENTS_MAX: usize = 1 << 15;
-
-/// The watchers that wait for news.
-#[derive(Debug)]
-pub(in crate::strong) struct Watches {
-    queries: Mutex<Queries>,
-    entered: Notify,
-    clients: Places,
-    /// Held by the watcher that makes sure, for all of them, that a majority still answers.
-    asks: tokio::sync::Mutex<()>,
-}
-
-#[derive(Debug, Default)]
-struct Queries {
-    /// Queries whose watchers came after the last look.
-    entered: Waiting,
-    /// Queries whose watchers had no news at the last look.
-    settled: Waiting,
-    closed: bool,
-}
-
-type Waiting = BTreeMap<Bytes, Group>;
-
-/// The watchers of one query.
-#[derive(Debug, Default)]
-struct Group {
-    watchers: Vec<Watcher>,
-    /// What the last look found.
-    now: Option<Seen>,
-}
-
-#[derive(Debug)]
-struct Watcher {
-    seen: Seen,
-    tell: oneshot::Sender<Result<News, Error>>,
-}
-
-impl Default for Watches {
-    fn default() -> Self {
-        Self {
-            queries: Mutex::default(),
-            entered: Notify::new(),
-            clients: Places::new(CLIENTS_MAX),
-            asks: tokio::sync::Mutex::default(),
-        }
-    }
-}
-
-impl Watches {
-    /// Tells all waiting watchers that the node has stopped.
-    pub(in crate::strong) fn close(&self) {
-        *self.queries() = Queries { closed: true, ..Queries::default() };
-    }
-
-    fn enter(&self, query: Bytes, watcher: Watcher) {
-        let mut queries = self.queries();
-        if !queries.closed {
-            queries.entered.entry(query).or_default().watchers.push(watcher);
-            drop(queries);
-            self.entered.notify_one();
-        }
-    }
-
-    /// Takes the watchers that have just entered. If the state has `changed`, takes all watchers.
-    fn take(&self, changed: bool) -> Waiting {
-        let mut queries = self.queries();
-        let entered = mem::take(&mut queries.entered);
-        if !changed {
-            return entered;
-        }
-        // There are more settled queries than entered ones, so the entered ones are moved.
-        let mut all = mem::take(&mut queries.settled);
-        for (query, group) in entered {
-            all.entry(query).or_default().watchers.extend(group.watchers);
-        }
-        all
-    }
-
-    /// A look found this, which is no news for these.
-    fn settle(&self, query: Bytes, now: Seen, watchers: Vec<Watcher>) {
-        let mut queries = self.queries();
-        if !queries.closed {
-            let group = queries.settled.entry(query).or_default();
-            group.now = Some(now);
-            group.add(watchers);
-        }
-    }
-
-    /// Settles those for whom the last look had no news either. Returns the others. If the state has changed since that look, the
-    /// next one is due anyway.
-    fn join(&self, query: &Bytes, mut watchers: Vec<Watcher>) -> Vec<Watcher> {
-        let mut queries = self.queries();
-        let Some(group) = queries.settled.get_mut(query) else { return watchers };
-        let Some(now) = group.now else { return watchers };
-        let behind = watchers.extract_if(.., |watcher| watcher.seen.is_before(now)).collect();
-        group.add(watchers);
-        behind
-    }
-
-    fn is_idle(&self) -> bool {
-        let queries = self.queries();
-        queries.entered.is_empty() && queries.settled.is_empty()
-    }
-
-    /// Room for a client's watcher, which takes one of the places of all requests.
-    pub(super) fn place(&self) -> Result<Taken<'_>, Error> {
-        let many = || overloaded("watches", format!("{CLIENTS_MAX} watchers wait at this node"));
-        self.clients.take(1).ok_or_else(many)
-    }
-
-    fn queries(&self) -> MutexGuard<'_, Queries> {
-        self.queries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Group {
-    fn add(&mut self, watchers: Vec<Watcher>) {
-        // A watcher leaves and comes back every few seconds. Without a change, no look removes those who have left.
-        if self.watchers.len() + watchers.len() > self.watchers.capacity() {
-            self.watchers.retain(|watcher| !watcher.tell.is_closed());
-        }
-        self.watchers.extend(watchers);
-    }
-}
 
 impl<R: Runtime> Strong<R> {
     /// The current answer to a query, or the first one that is another than its watcher knows.
@@ -345,27 +211,5 @@ impl<R: Runtime> Strong<R> {
         if !watchers.is_empty() {
             self.watches.settle(query, now, watchers);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// At a node without writes, memory grew with each watcher that had left.
-    #[test]
-    fn who_has_left_is_forgotten_without_a_change() {
-        let (watches, query) = (Watches::default(), Bytes::from("q"));
-        let seen = Seen { position: 1, digest: 1 };
-        let (tell, stays) = oneshot::channel();
-        watches.settle(query.clone(), seen, vec![Watcher { seen, tell }]);
-        for _ in 0..1_000 {
-            let (tell, _leaves) = oneshot::channel();
-            assert!(watches.join(&query, vec![Watcher { seen, tell }]).is_empty());
-        }
-        let group = watches.take(true).remove(&query).unwrap();
-        assert!(group.watchers.len() < 10, "{} are left", group.watchers.len());
-        assert!(group.watchers.iter().any(|watcher| !watcher.tell.is_closed()));
-        drop(stays);
     }
 }

@@ -13,7 +13,7 @@
 //!
 //! Does not: propose; [`Strong::propose`] does.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
@@ -21,18 +21,15 @@ use openraft::async_runtime::{Instant, watch::WatchReceiver};
 use serde::de::DeserializeOwned;
 
 use crate::{
+    base::{BoxFuture, error::Error, ids::RequestId, payload::Payload, runtime::Runtime},
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal, RequestId},
+        proposal::{Origin, Proposal},
         sequencer::Ticket,
     },
-    error::Error,
-    payload::Payload,
-    runtime::Runtime,
-    serve::rpc,
-    status::Member,
-    strong::{Leader, Strong, raft::network},
-    transport::{BoxFuture, Kind, Lane, Message, Transport},
+    facts::status::Member,
+    strong::{Leader, Strong, raft::types::peer},
+    transport::{Kind, Lane, Message, Transport, rpc},
 };
 
 /// How long to wait before asking again, at most.
@@ -80,26 +77,16 @@ impl<R: Runtime> Strong<R> {
         request: RequestId,
         deadline: R::Instant,
     ) -> Result<Ticket, Error> {
-        if let Some(ticket) = self.slot.ticket_at_hand() {
-            return Ok(ticket);
-        }
-        let me = self.me.upgrade().expect("invariant: the caller holds it");
-        // Seldom, so it is not to make every command's future larger.
-        Box::pin(self.slot.ticket::<R>(deadline, me.open_session(request, deadline))).await
-    }
-
-    async fn open_session(
-        self: Arc<Self>,
-        request: RequestId,
-        deadline: R::Instant,
-    ) -> Result<u64, Error> {
-        let origin = Origin::Open { sessions_max: self.config.sessions_max };
-        let proposal = Proposal::new(request, origin, &[]);
-        let opened = |outcome| match outcome {
-            Outcome::Opened(session) => Ok(session),
-            other => Err(Error::Unknown(format!("a session was answered with {other:?}"))),
+        let open = || {
+            let me = self.me.upgrade().expect("invariant: the caller holds it");
+            let open = Proposal::new(
+                request,
+                Origin::Open { sessions_max: self.config.sessions_max },
+                &[],
+            );
+            async move { me.carry_out(|| open.clone(), Ok, deadline).await }
         };
-        self.carry_out(|| proposal.clone(), opened, deadline).await
+        self.slot.ticket::<R, _>(deadline, open).await
     }
 
     /// Proposes until there is an answer, or an error that asking again cannot cure.
@@ -179,7 +166,7 @@ impl<R: Runtime> Strong<R> {
         request: Message,
         deadline: R::Instant,
     ) -> Result<T, Error> {
-        let peer = network::peer(id, member);
+        let peer = peer(id, member);
         let remaining = deadline - R::Instant::now();
         let reply = self.transport.call(&peer, Lane::Client, request, remaining).await?;
         rpc::read_reply(&reply)

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-/// So much is saved at once, and applied again after a crash. A row of many takes less from the disk than one of few.
+/// A save is due at this size. Large saves cost less for each row, and more is applied again after a crash.
 const SAVE_BYTES: u64 = 16 << 20;
 
 /// So much is saved if the last save was some time ago: then a crash costs little, unless clients write as fast as they can. What is not in

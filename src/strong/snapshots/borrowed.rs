@@ -19,19 +19,22 @@ use futures_util::future::join_all;
 use openraft::Membership;
 
 use crate::{
-    codec,
-    command::proposal::request_id,
-    config::Config,
-    error::Error,
-    runtime::{Instant, Runtime},
-    serve::{
+    base::{
+        codec,
+        config::Config,
+        error::Error,
+        ids::{LogId, request_id},
+        runtime::{Instant, Runtime},
+    },
+    facts::status::Member,
+    serve::backup::Piece,
+    storage::{SnapshotFile, Snapshots},
+    strong::raft::types::peer,
+    transport::{
+        Kind, Lane, Message, Transport,
         rpc::{self, Admin, Probe},
         versioned,
     },
-    status::Member,
-    storage::{LogId, SnapshotFile, Snapshots},
-    strong::{raft::network::peer, snapshots::backup::Piece},
-    transport::{Kind, Lane, Message, Transport},
 };
 
 /// How long members are asked anew: they may be starting, too.

@@ -1,43 +1,26 @@
 //! When a snapshot is due because the log has grown.
 //!
-//! Owns [`Compaction`], the count of what was applied, and the task that asks for snapshots and purges. openraft
+//! Owns [`Compaction`], the count of what was applied. openraft
 //! counts entries; but an entry may hold one small command or a batch of many, and what a restart reads, and a
 //! disk holds, is bytes.
 //!
-//! In: the bytes of each entry applied, the bytes of each snapshot. Out: orders for snapshots and purges.
+//! In: the bytes of each entry applied, the bytes of each snapshot. Out: whether a snapshot is due.
 //!
 //! Invariants
 //! - A snapshot is due when as many bytes were applied as the last one has, and no fewer than
 //!   `Config::snapshot_bytes`. So all snapshots together cost the disk no more than the log does (Ongaro's
 //!   dissertation, section 5.1.3).
 //! - A state with tables is saved earlier, if much of it is in memory alone: see [`Backlog`].
+//! - What is applied while a snapshot is taken counts for that one.
 //!
-//! Does not: decide what is purged, [`Retention`] does; take snapshots, or wait for them before the node is shut down. What is applied while
-//! one is taken counts for it.
+//! Does not: decide what is purged, [`Retention`] does; or take snapshots, `take` does.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use openraft::{alias::LogIdOf, async_runtime::watch::WatchReceiver, errors::Fatal};
 use tokio::sync::Notify;
 
 use super::{backlog::Backlog, retention::Retention};
-use crate::{
-    config::Config,
-    runtime::Runtime,
-    strong::{Strong, raft::types::Types},
-};
-
-/// How soon to look again, where what is to be purged is in no snapshot yet.
-const LOOK: Duration = Duration::from_secs(1);
-
-/// How soon to look again after a save was ordered: openraft may have ignored the order.
-const LOOK_SOON: Duration = Duration::from_millis(20);
-
-/// How long a shutdown waits for a save.
-const LAST_SAVE_MAX: Duration = Duration::from_secs(10);
+use crate::base::config::Config;
 
 #[derive(Debug)]
 pub(crate) struct Compaction {
@@ -45,7 +28,7 @@ pub(crate) struct Compaction {
     pub(in crate::strong) backlog: Backlog,
     counts: Mutex<Counts>,
     /// Told when there may be something to order.
-    changed: Notify,
+    pub(super) changed: Notify,
 }
 
 #[derive(Debug)]
@@ -111,7 +94,7 @@ impl Compaction {
     }
 
     /// Whether to ask for a snapshot. Said once.
-    fn snapshot_is_due(&self) -> bool {
+    pub(super) fn snapshot_is_due(&self) -> bool {
         std::mem::take(&mut self.counts().snapshot_is_due)
     }
 
@@ -128,60 +111,6 @@ impl Counts {
         let is_due = self.fresh >= self.distance && !was_due;
         self.snapshot_is_due |= is_due;
         is_due
-    }
-}
-
-impl<R: Runtime> Strong<R> {
-    /// Asks for a snapshot whenever one is due, and has purged what is not to be kept. Ends with the node.
-    pub(crate) async fn keep_pace(self: Arc<Self>) {
-        let mut look = None;
-        loop {
-            let changed = self.pace.changed.notified();
-            match look {
-                Some(look) => drop(R::timeout(look, changed).await),
-                None => changed.await,
-            }
-            if self.closing.load(Ordering::Relaxed) {
-                return;
-            }
-            match self.order_what_is_due().await {
-                Ok(next) => look = next,
-                Err(error) => {
-                    tracing::debug!(%error, "no snapshot, for the engine has ended");
-                    return;
-                }
-            }
-        }
-    }
-
-    /// Before a shutdown: saves what is new in tables, so that the next start need not apply it again. The others go on meanwhile.
-    pub(crate) async fn save_tables(&self) {
-        if self.pace.backlog.is_worth_a_save() {
-            // Otherwise the log has it.
-            let _ = R::timeout(LAST_SAVE_MAX, self.snapshot()).await;
-        }
-    }
-
-    /// Says when to look again, if there is more to order.
-    async fn order_what_is_due(&self) -> Result<Option<Duration>, Fatal<Types<R>>> {
-        // openraft ignores it while it believes that the last one is under way, which it does for a moment longer.
-        let save_in = self.pace.backlog.due_in(self.vitals.now_us());
-        let saves_now = save_in.is_some_and(|due| due.is_zero());
-        if self.pace.snapshot_is_due() || saves_now {
-            self.raft.trigger().snapshot().await?;
-        }
-        let (snapshot, purged, leads) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let index = |id: &Option<LogIdOf<Types<R>>>| id.as_ref().map_or(0, |id| id.index);
-            (index(&metrics.snapshot), index(&metrics.purged), metrics.state.is_leader())
-        };
-        let (upto, more) = self.pace.retention.order(snapshot, leads);
-        if upto > purged {
-            self.raft.trigger().purge_log(upto).await?;
-        }
-        let look = more.then_some(LOOK).into_iter().chain(save_in).min();
-        Ok(if saves_now { Some(LOOK_SOON) } else { look })
     }
 }
 

@@ -4,5 +4,8 @@ pub(in crate::strong) mod backlog;
 pub(crate) mod backup;
 pub(crate) mod borrowed;
 pub(super) mod compaction;
+mod receive;
 pub(crate) mod recovery;
+pub(super) mod restored;
 pub(super) mod retention;
+mod take;

@@ -26,23 +26,24 @@ use openraft::{Membership, alias::StoredMembershipOf};
 
 use super::backup::after_all;
 use crate::{
-    error::{Error, StartError},
-    facts::Fact,
-    plant::{Bug, planted},
-    runtime::{Instant, Runtime},
-    serve::{rpc::Probe, versioned},
-    status::Member,
-    storage::{Belonging, Former, Identity, LogId, LogStore, SnapshotFile, Snapshots},
+    base::{
+        error::{Error, StartError},
+        fact::Fact,
+        ids::LogId,
+        plant::{Bug, planted},
+        runtime::{Instant, Runtime},
+    },
+    facts::status::Member,
+    storage::{Belonging, Former, Identity, LogStore, SnapshotFile, Snapshots},
     strong::{
-        Types,
         members::former::{Found, not_lost},
         raft::{
             log::durable,
             state::{SharedState, State},
-            types::{to_entry, to_raft},
+            types::{Types, to_entry, to_raft},
         },
     },
-    transport::{Kind, Lane, Message, Peer, Transport},
+    transport::{Kind, Lane, Message, Peer, Transport, rpc::Probe, versioned},
 };
 
 /// How long one of the lost has to answer, and how often it is asked: who is slow is not lost.

@@ -18,7 +18,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use crate::config::Config;
+use crate::base::config::Config;
 
 /// How many times as much is kept for a member that needs it.
 const HELD: u64 = 4;

@@ -28,9 +28,11 @@ use tokio::sync::{Notify, oneshot};
 
 use super::stream::BATCH_BYTES;
 use crate::{
+    base::{
+        fact::{Explained, Fact},
+        runtime::{AsyncRuntime, Instant as _, TokioRuntime},
+    },
     command::ascending::Ascending,
-    facts::{Explained, Fact},
-    runtime::{AsyncRuntime, Instant as _, TokioRuntime},
     transport::{
         Message, may_be_one,
         wire::{self, Frame},

@@ -13,8 +13,8 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    facts::{Explained, Fact},
+use crate::base::{
+    fact::{Explained, Fact},
     runtime::{AsyncRuntime, Instant as _, TokioRuntime},
 };
 

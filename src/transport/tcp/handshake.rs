@@ -26,12 +26,14 @@ use tokio::{
 
 use super::stream::{self, Ended, FrameReader};
 use crate::{
-    codec,
-    facts::{
-        Explained, Fact,
-        words::{self, DATA_LOST, FULL, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE, SHUT_OUT},
+    base::{
+        codec,
+        fact::{
+            Explained, Fact,
+            words::{self, DATA_LOST, FULL, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE, SHUT_OUT},
+        },
+        runtime::{AsyncRuntime, TokioRuntime},
     },
-    runtime::{AsyncRuntime, TokioRuntime},
     transport::{
         Caller, Kind, Lane, Message, Passport, Peer, Service,
         audit::printable,

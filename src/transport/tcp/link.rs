@@ -33,9 +33,11 @@ use super::{
     stream::{self, Ended, FrameReader},
 };
 use crate::{
-    facts::{Explained, Fact},
-    metric,
-    runtime::{AsyncRuntime, Runtime, TokioRuntime},
+    base::{
+        fact::{Explained, Fact},
+        metric,
+        runtime::{AsyncRuntime, Runtime, TokioRuntime},
+    },
     transport::{
         Lane, Passport, Peer, Service,
         encryption::{Encryption, Halves, Met, Over},

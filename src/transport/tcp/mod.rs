@@ -41,27 +41,32 @@ use std::{
     time::Duration,
 };
 
-use calls::{Calls, Fault, NotQueued};
-use crowd::Crowd;
 use futures_util::TryFutureExt;
-use handshake::Identity;
-use link::{Link, Target};
-use names::Names;
-use serve::Server;
-use tasks::Tasks;
 use tokio::net::TcpListener;
 
+use self::{
+    calls::{Calls, Fault, NotQueued},
+    crowd::Crowd,
+    handshake::Identity,
+    link::{Link, Target},
+    names::Names,
+    serve::Server,
+    tasks::Tasks,
+};
 use super::{
-    BoxFuture, CallError, Lane, Message, Peer, Service, Transport, Unanswered,
+    CallError, Lane, Message, Peer, Service, Transport, Unanswered,
     encryption::Encryption,
     wire::{FRAME_BYTES_MAX, HEADER_BYTES},
 };
 use crate::{
-    error::StartError,
-    facts::{Explained, Fact},
-    metric,
-    runtime::{AsyncRuntime, Stopwatch, TokioRuntime},
-    warnings::REMINDER,
+    base::{
+        BoxFuture,
+        error::StartError,
+        fact::{Explained, Fact},
+        metric,
+        runtime::{AsyncRuntime, Stopwatch, TokioRuntime},
+    },
+    facts::cause::REMINDER,
 };
 
 /// Links that end before a request is queued at them, after which it is given up.
@@ -148,7 +153,7 @@ impl TcpTransport {
     /// # Errors
     /// [`StartError::Config`] if the secret or the certificates cannot be used.
     #[cfg(feature = "tls")]
-    pub fn tls(self, tls: impl Into<crate::Tls>) -> Result<Self, StartError> {
+    pub fn tls(self, tls: impl Into<super::tls::Tls>) -> Result<Self, StartError> {
         use super::encryption::member_name;
 
         let tls = tls.into();

@@ -19,9 +19,9 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use crate::{
+use crate::base::{
+    BoxFuture,
     runtime::{AsyncRuntime, TokioRuntime, spawn},
-    transport::BoxFuture,
 };
 
 /// How long the answer is waited for if there was one before.

@@ -38,15 +38,18 @@ use super::{
     tasks::Tasks,
 };
 use crate::{
-    error::Error,
-    facts::Fact,
-    metric,
-    runtime::{AsyncRuntime, Instant as _, TokioRuntime},
-    serve::rpc,
+    base::{
+        BoxFuture,
+        error::Error,
+        fact::Fact,
+        metric,
+        runtime::{AsyncRuntime, Instant as _, TokioRuntime},
+    },
     transport::{
-        BoxFuture, Lane, Message, Request, Rights, Service,
+        Lane, Message, Request, Rights, Service,
         audit::Who,
         encryption::{Encryption, Members, Met, ReadHalf, WriteHalf},
+        rpc,
         wire::{FRAME_BYTES_MAX, Frame, FrameError, HEADER_BYTES, HELLO_BYTES_MAX},
     },
 };

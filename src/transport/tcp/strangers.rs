@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 use super::handshake::Rejected;
 use crate::{
-    runtime::{AsyncRuntime, Instant as _, TokioRuntime},
+    base::runtime::{AsyncRuntime, Instant as _, TokioRuntime},
     transport::audit,
 };
 

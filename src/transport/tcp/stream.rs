@@ -19,9 +19,11 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    facts::{Explained, Fact},
-    metric,
-    runtime::{AsyncRuntime, TokioRuntime},
+    base::{
+        fact::{Explained, Fact},
+        metric,
+        runtime::{AsyncRuntime, TokioRuntime},
+    },
     transport::{
         encryption::{Encryption, is_hang_up},
         wire::{self, Frame, FrameError, Passing},

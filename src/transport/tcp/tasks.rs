@@ -19,7 +19,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::{runtime::Spawner, transport::BoxFuture};
+use crate::base::{BoxFuture, runtime::Spawner};
 
 #[derive(Debug, Default)]
 pub(super) struct Tasks {

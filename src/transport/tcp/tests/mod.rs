@@ -28,12 +28,13 @@ use tokio::{
 
 use super::{stream::FrameReader, *};
 use crate::{
-    codec,
-    error::Error,
-    runtime::{AsyncRuntime, Runtime, TokioRuntime},
-    serve::rpc,
+    base::{
+        codec,
+        error::Error,
+        runtime::{AsyncRuntime, Runtime, TokioRuntime},
+    },
     transport::{
-        Kind,
+        Kind, rpc,
         wire::{self, Frame, HELLO_BYTES_MAX, Hello, Welcome},
     },
 };

@@ -1,0 +1,457 @@
+//! The two errors: [`Error`] for a request, [`StartError`] for a node or client that cannot start.
+//!
+//! Every [`Error`] says whether the command may have run ([`Error::is_definite`]). The client's retries and the test
+//! kit's `fail` and `info` depend on that alone.
+//!
+//! [`Error::refusal`] says which kind of refusal an error is. The text of a variant may end with a code in brackets, which
+//! carries that [`Fact`]. `Display` leaves the code out.
+//!
+//! Does not: carry an application's refusals. Those are a `Response` like any other.
+
+use std::{fmt, io, path::PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    fact::{Explained, Fact, code, words},
+    metric,
+};
+
+/// Why a request failed. Every error says whether the command may have run.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Error {
+    /// This node is not the leader, or lost the leadership before it took the command.
+    ///
+    /// **Definitely not executed.** Ask the leader that is named here. If none is named, wait for the election, then
+    /// ask again.
+    #[error("not the leader{}", match leader {
+        Some((id, addr)) => format!("; ask node {id} at {addr}"),
+        None => "; no leader is known".into(),
+    })]
+    NotLeader {
+        /// The leader that this node knows: id and address.
+        leader: Option<(u64, String)>,
+    },
+
+    /// The node cannot take the request now. A limit was reached (requests in flight, or their bytes), or the
+    /// deadline passed before the command was proposed. In eventual mode, too many operations may not be final yet. The
+    /// text says which.
+    ///
+    /// **Definitely not executed.** Wait, then ask again, here or at another node.
+    #[error("overloaded: {}; not executed", code::text(.0))]
+    Overloaded(String),
+
+    /// The encoded command, key or query is over a limit of `Config`. Or the answer to a query is over 32 MiB, the
+    /// limit of a message.
+    ///
+    /// **Definitely not executed.** It will never be accepted. Make it smaller, or ask for less.
+    #[error("too large: {}; not executed", code::text(.0))]
+    TooLarge(String),
+
+    /// The request cannot be carried out as it is. **Definitely not executed.**
+    ///
+    /// [`Error::refusal`] says which kind of refusal it is, and whether it helps to come back later. The text says what to change.
+    #[error("refused: {}; not executed", code::text(.0))]
+    Refused(String),
+
+    /// Eventual mode: this node lacks something that the session has seen. Or the answer to a read would show writes
+    /// that this node's disk has not synced yet. The text says what is missing.
+    ///
+    /// **Definitely not executed.** Wait, or continue at the node where the session was.
+    #[error("the node is behind: {}; not executed", code::text(.0))]
+    NotYet(String),
+
+    /// The deadline passed, or the connection or the leadership was lost, after the command may have been proposed.
+    ///
+    /// The command **may have been executed, may be executed later, or never**. Sending it again can execute it
+    /// twice. It is safe only with the same idempotency key, or with the same session and sequence, as
+    /// [`Client`](crate::Client) does.
+    #[error("outcome unknown: {}", code::text(.0))]
+    Unknown(String),
+
+    /// The cluster has forgotten this session, because many others were used since.
+    ///
+    /// This attempt was not executed, but an **earlier attempt may have been**. Its response is forgotten. The next
+    /// command opens a new session.
+    #[error("session expired; an earlier attempt may have been executed")]
+    SessionExpired,
+
+    /// The node is shutting down, or stopped because of a fault. The fault is in its log and in `Status`.
+    ///
+    /// The command **may have been executed**.
+    #[error("the node has stopped: {}", code::text(.0))]
+    Stopped(String),
+
+    /// No node could take the request in time. Either no node answered or accepted a connection, or no session was
+    /// opened, or a node has not heard from the others yet. The text says which. Check the network and the cluster.
+    ///
+    /// **Definitely not executed.** Wait, then ask again.
+    #[error("unavailable: {}; not executed", code::text(.0))]
+    Unavailable(String),
+}
+
+impl Error {
+    /// Whether this call definitely did not execute the command. `false` means that it may have. The text can say that
+    /// it did.
+    pub fn is_definite(&self) -> bool {
+        match self {
+            Error::NotLeader { .. }
+            | Error::Overloaded(_)
+            | Error::Unavailable(_)
+            | Error::TooLarge(_)
+            | Error::NotYet(_)
+            | Error::Refused(_) => true,
+            Error::Unknown(_) | Error::SessionExpired | Error::Stopped(_) => false,
+        }
+    }
+
+    /// Which kind of refusal this is. Each [`Error::Refused`] has one. So has an [`Error::Unavailable`] if a node does not let the
+    /// caller in, such as with another secret.
+    ///
+    /// ```
+    /// # use sixbells::{Error, Refusal};
+    /// fn http_status(error: &Error) -> u16 {
+    ///     match error.refusal() {
+    ///         Some(refusal) if refusal.is_temporary() => 503,
+    ///         Some(Refusal::Invalid) => 400,
+    ///         Some(Refusal::Forbidden) => 403,
+    ///         Some(Refusal::Gone) => 410,
+    ///         Some(_) => 500,
+    ///         None if matches!(error, Error::TooLarge(_)) => 413,
+    ///         None if error.is_definite() => 503,
+    ///         None => 504,
+    ///     }
+    /// }
+    /// ```
+    pub fn refusal(&self) -> Option<Refusal> {
+        match (self, self.fact()) {
+            (Error::Refused(_), fact) => Some(Refusal::of(fact)),
+            (Error::Unavailable(_), Fact::ShutOut) => Some(Refusal::Forbidden),
+            (Error::Unavailable(_), fact) if fact.lasts() || fact.is_about_tls() => {
+                Some(Refusal::Misconfigured)
+            }
+            _ => None,
+        }
+    }
+
+    /// What happened, as far as it is known.
+    pub(crate) fn fact(&self) -> Fact {
+        let coded = self.string().and_then(|string| code::split(string).1);
+        coded.unwrap_or_else(|| match self {
+            Error::Refused(text) => words::of_request(text),
+            Error::Unknown(text) => words::of_outcome(text),
+            Error::Stopped(text) => words::of_fault(text),
+            _ => Fact::Unknown,
+        })
+    }
+
+    /// The fact and the sentence, without the words that the variant adds.
+    pub(crate) fn explained(&self) -> Explained {
+        let text = self.string().map_or_else(|| self.to_string(), |s| code::text(s).to_owned());
+        self.fact().because(text)
+    }
+
+    fn string(&self) -> Option<&str> {
+        match self {
+            Error::NotLeader { .. } | Error::SessionExpired => None,
+            Error::Overloaded(string)
+            | Error::TooLarge(string)
+            | Error::Refused(string)
+            | Error::NotYet(string)
+            | Error::Unknown(string)
+            | Error::Stopped(string)
+            | Error::Unavailable(string) => Some(string),
+        }
+    }
+
+    /// A refusal for this cause.
+    pub(crate) fn refused(fact: Fact, text: impl AsRef<str>) -> Self {
+        Error::Refused(code::join(text.as_ref(), fact))
+    }
+
+    /// A refusal of a request that is wrong.
+    pub(crate) fn invalid(text: impl fmt::Display) -> Self {
+        Error::refused(Fact::Invalid, text.to_string())
+    }
+
+    /// An error of this variant that carries a fact.
+    pub(crate) fn of(variant: fn(String) -> Self, Explained { fact, text }: Explained) -> Self {
+        let plain = variant(text.clone());
+        // Without a code, these would be read by their words.
+        let needs_code = matches!(plain, Error::Refused(_) | Error::Stopped(_));
+        if fact == Fact::Unknown && !needs_code { plain } else { variant(code::join(&text, fact)) }
+    }
+
+    /// Adds the id of the request, if its trace may tell more: see `sixbells trace`.
+    pub(crate) fn of_request(self, request: u128) -> Self {
+        let variant = match &self {
+            Error::Unknown(_) if !self.is_final() => Error::Unknown,
+            Error::Unavailable(_) => Error::Unavailable,
+            _ => return self,
+        };
+        let Explained { fact, text } = self.explained();
+        Error::of(variant, fact.because(format!("{text}; request {request:032x}")))
+    }
+
+    /// The command ran, but its response cannot be sent. `but` says why.
+    pub(crate) fn carried_out(but: &str) -> Self {
+        Error::of(Error::Unknown, Fact::CarriedOut.because(format!("{}{but}", words::CARRIED_OUT)))
+    }
+
+    /// Whether this is an `Unknown` that asking again cannot resolve.
+    pub(crate) fn is_final(&self) -> bool {
+        matches!(self, Error::Unknown(_)) && self.fact() == Fact::CarriedOut
+    }
+}
+
+/// The kind of a refusal, for a program that acts on it. The command was not executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The request is wrong: for example, it adds a node under an id that was used before. Change it.
+    Invalid,
+    /// The caller lacks the [right](crate::Rights) to do this, or is not let in.
+    Forbidden,
+    /// The caller's settings do not fit the cluster: it has another mode, encoding, name or secret, or its addresses lead to two clusters. Or its
+    /// program sends a command that a newer release has dropped.
+    Misconfigured,
+    /// A member runs a release that does not know the request, as it does during an upgrade. Send the same request after the upgrade.
+    NotUpgraded,
+    /// The members do not allow this order now: one is away, is behind, or still runs, or a disk has no room. Give it again when that has changed.
+    NotNow,
+    /// The position of a change, or a receipt, is no longer known. Read the state anew, and go on from there.
+    Gone,
+}
+
+impl Refusal {
+    fn of(fact: Fact) -> Self {
+        match fact {
+            Fact::Forbidden => Self::Forbidden,
+            Fact::Misconfigured | Fact::OtherCluster => Self::Misconfigured,
+            Fact::OlderRelease | Fact::OlderBuild | Fact::Unreadable => Self::NotUpgraded,
+            Fact::NotNow | Fact::DiskFull => Self::NotNow,
+            Fact::NoLongerKept => Self::Gone,
+            // Listed, so that a new fact is not called invalid by default.
+            Fact::Invalid
+            | Fact::NeverMember
+            | Fact::TooLate
+            | Fact::Unknown
+            | Fact::Deadline
+            | Fact::NotListening
+            | Fact::NameNotFound
+            | Fact::HungUp
+            | Fact::NotANode
+            | Fact::Refused
+            | Fact::Full
+            | Fact::OtherClusterName
+            | Fact::OtherNode
+            | Fact::OtherDisk
+            | Fact::OtherSecret
+            | Fact::OneSidedTls
+            | Fact::CertificateName
+            | Fact::CertificateInvalid
+            | Fact::ShutOut
+            | Fact::Removed
+            | Fact::Replaced
+            | Fact::Strangers
+            | Fact::CarriedOut
+            | Fact::Diverged
+            | Fact::EntriesLost
+            | Fact::DiskHangs
+            | Fact::Damaged => Self::Invalid,
+        }
+    }
+
+    /// Whether it helps to come back later with the same request. An upgrade may take hours, so a `Client` does not wait.
+    pub fn is_temporary(self) -> bool {
+        matches!(self, Self::NotUpgraded | Self::NotNow)
+    }
+}
+
+/// Why a node or a client could not start. It served nothing. A node may have created its data directory, with an empty
+/// log.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// A setting contradicts another or is out of range. The text names them.
+    #[error("invalid configuration: {0}")]
+    Config(String),
+
+    /// The node cannot listen on the address.
+    #[error("cannot listen on {addr}: {source}")]
+    Bind {
+        /// The address to listen on.
+        addr: String,
+        /// The system's error.
+        source: io::Error,
+    },
+
+    /// Another process uses the data directory. Two nodes would destroy the log.
+    #[error("{} is in use by another process", .0.display())]
+    Locked(PathBuf),
+
+    /// The directory has another format, from another release or another program.
+    #[error("{}: {reason}", file.display())]
+    Foreign {
+        /// The file with the other format.
+        file: PathBuf,
+        /// What was expected and what was found.
+        reason: String,
+    },
+
+    /// The directory belongs to another node or cluster.
+    #[error("{} belongs to {found}, but this is {expected}", dir.display())]
+    WrongIdentity {
+        /// The data directory.
+        dir: PathBuf,
+        /// The node that wrote it.
+        found: String,
+        /// The node that is starting.
+        expected: String,
+    },
+
+    /// Data on the disk is damaged. The node does not start, because it may have lost a vote or an acknowledged
+    /// entry. Replace it with a new node under a new id (`Node::replace`).
+    #[error(transparent)]
+    Damaged(#[from] Damage),
+
+    /// The disk failed.
+    #[error("{context}: {source}")]
+    Io {
+        /// What the node was doing, with the file.
+        context: String,
+        /// The system's error.
+        source: io::Error,
+    },
+}
+
+impl StartError {
+    /// An IO error, with what the node was doing. If it holds a [`Damage`], it becomes [`StartError::Damaged`].
+    pub(crate) fn io(context: impl Into<String>, source: io::Error) -> Self {
+        match source.get_ref().and_then(|inner| inner.downcast_ref::<Damage>()) {
+            Some(damage) => StartError::Damaged(damage.clone()),
+            None => StartError::Io { context: context.into(), source },
+        }
+    }
+}
+
+/// Bytes on disk that are not what was written. The node stops and says where they are.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("damaged: {} at byte {offset}: {reason}", file.display())]
+pub struct Damage {
+    /// The damaged file.
+    pub file: PathBuf,
+    /// Where in the file the first bad byte or record begins.
+    pub offset: u64,
+    /// What was expected and what was found.
+    pub reason: String,
+}
+
+impl From<Damage> for io::Error {
+    fn from(damage: Damage) -> Self {
+        io::Error::new(io::ErrorKind::InvalidData, damage)
+    }
+}
+
+/// Refuses a request for which there is no room or no time now, and counts it.
+pub(crate) fn overloaded(reason: &'static str, text: impl Into<String>) -> Error {
+    metric::OVERLOADED.add_for(&[("reason", reason)], 1);
+    // Its former name.
+    metric::SHED.add_for(&[("reason", reason)], 1);
+    Error::Overloaded(text.into())
+}
+
+/// Whether the disk is full. That is the only error of a disk that can go away.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+impl Fact {
+    /// What an error of a disk says.
+    pub(crate) fn of_io(error: &io::Error) -> Self {
+        let inner = error.get_ref();
+        match inner.and_then(|inner| inner.downcast_ref::<Explained>()) {
+            Some(explained) => explained.fact,
+            None if inner.is_some_and(|inner| inner.is::<Damage>()) => Self::Damaged,
+            None if is_full(error) => Self::DiskFull,
+            None => Self::Unknown,
+        }
+    }
+}
+
+impl Explained {
+    /// An error of a disk.
+    pub(crate) fn of_io(error: &io::Error) -> Self {
+        Fact::of_io(error).because(error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A valid payment was called the customer's mistake during an upgrade.
+    #[test]
+    fn the_fact_decides_the_kind_of_a_refusal_and_the_words_do_not() {
+        let table = [
+            (Fact::Invalid, Refusal::Invalid, false),
+            (Fact::Forbidden, Refusal::Forbidden, false),
+            (Fact::Misconfigured, Refusal::Misconfigured, false),
+            (Fact::OlderRelease, Refusal::NotUpgraded, true),
+            (Fact::Unreadable, Refusal::NotUpgraded, true),
+            (Fact::OlderBuild, Refusal::NotUpgraded, true),
+            (Fact::NotNow, Refusal::NotNow, true),
+            (Fact::NoLongerKept, Refusal::Gone, false),
+        ];
+        for (fact, kind, is_temporary) in table {
+            let error = Error::refused(fact, "this client may only read");
+            assert_eq!((error.refusal(), kind.is_temporary()), (Some(kind), is_temporary));
+            assert_eq!(error.to_string(), "refused: this client may only read; not executed");
+        }
+        assert_eq!(Error::Refused("made by a program".into()).refusal(), Some(Refusal::Invalid));
+        let unavailable = |fact: Fact| Error::of(Error::Unavailable, fact.because("x")).refusal();
+        assert_eq!(unavailable(Fact::NotListening), None);
+        assert_eq!(unavailable(Fact::ShutOut), Some(Refusal::Forbidden));
+        assert_eq!(unavailable(Fact::OtherSecret), Some(Refusal::Misconfigured));
+    }
+
+    #[test]
+    fn the_id_of_a_request_does_not_hide_the_fact() {
+        let error = Error::of(Error::Unavailable, Fact::OtherSecret.because("no")).of_request(255);
+        assert_eq!(error.fact(), Fact::OtherSecret);
+        assert!(error.to_string().ends_with("00ff; not executed"), "{error}");
+    }
+
+    /// Nodes of two releases talk to each other. A new variant must come last, or an older node reads an unknown
+    /// outcome as a definite one.
+    #[test]
+    fn a_variant_keeps_its_number_on_the_wire() {
+        let text = || String::from("x");
+        let variants = [
+            Error::NotLeader { leader: None },
+            Error::Overloaded(text()),
+            Error::TooLarge(text()),
+            Error::Refused(text()),
+            Error::NotYet(text()),
+            Error::Unknown(text()),
+            Error::SessionExpired,
+            Error::Stopped(text()),
+            Error::Unavailable(text()),
+        ];
+        for (number, error) in (0_u32..).zip(variants) {
+            let bytes = crate::base::codec::encode(&error);
+            assert_eq!(bytes[..4], number.to_le_bytes(), "{error}: {bytes:?}");
+        }
+    }
+
+    #[test]
+    fn an_error_of_a_disk_keeps_its_fact() {
+        let damage = Damage { file: "log".into(), offset: 7, reason: "a checksum".into() };
+        assert_eq!(Fact::of_io(&damage.into()), Fact::Damaged);
+        assert_eq!(Fact::of_io(&io::ErrorKind::QuotaExceeded.into()), Fact::DiskFull);
+        assert_eq!(Fact::of_io(&io::Error::other("No space left on device")), Fact::Unknown);
+        let unread = io::Error::other(Fact::Unreadable.because("a new variant"));
+        assert_eq!(Fact::of_io(&unread), Fact::Unreadable);
+    }
+}

@@ -1,0 +1,154 @@
+//! What older builds say in words. This is the only file in which a sentence decides anything.
+//!
+//! Builds up to `43e5b3a` send no [`Fact`], and another program's `Transport` may name none. They are understood by their phrases.
+//!
+//! Invariants
+//! - Words are read only where no fact came with them.
+//! - Those builds look for the same phrases in what this one sends. So each sender builds its sentence from a constant here, and the
+//!   constants never change.
+//!
+//! Does not: grow. A new fact needs no phrase.
+
+use super::Fact;
+use crate::base::ids::LogId;
+
+// In a refused handshake.
+pub(crate) const FULL: &str = "has too many connections";
+pub(crate) const OTHER_CLUSTER_NAME: &str = "this is cluster ";
+pub(crate) const OTHER_NODE: &str = "this is node ";
+pub(crate) const DATA_LOST: &str = "its data was lost";
+pub(crate) const NO_DNS_NAME: &str = "the caller's certificate has no DNS name";
+pub(crate) const SHUT_OUT: &str = "is not let in: see `Tls::refuse` and `Tls::only_granted`";
+
+// In an error. The first two begin it.
+pub(crate) const CARRIED_OUT: &str = "the command was carried out, but ";
+pub(crate) const TOO_LATE: &str = "your operations come before what is final";
+pub(crate) const REPLACED: &str = "another process runs";
+pub(crate) const NO_MEMBER: &str = "is not a member; the members are";
+pub(crate) const NOT_DECODABLE: &str = "not decodable as";
+
+// In the reason why a node stopped.
+pub(crate) const DIVERGED: &str = "`apply` is not deterministic, or equal states are serialized differently: look for a \
+    clock, a random number, IO, a static variable, or a HashMap";
+pub(crate) const ENTRIES_LOST: &str = "has lost entries that it had acknowledged";
+pub(crate) const REMOVED: &str = "was removed from the cluster";
+
+// In a warning. The order follows, up to a space or a semicolon.
+pub(crate) const RECOVER: &str = "SIXBELLS_RECOVER=";
+
+/// The first row whose phrase is in the text counts.
+type Table = [(&'static str, Fact)];
+
+/// Why a node refuses a handshake.
+const REFUSALS: &Table = &[
+    (DATA_LOST, Fact::OtherDisk),
+    (OTHER_NODE, Fact::OtherNode),
+    (OTHER_CLUSTER_NAME, Fact::OtherClusterName),
+    (FULL, Fact::Full),
+    (SHUT_OUT, Fact::ShutOut),
+    (NO_DNS_NAME, Fact::CertificateName),
+    ("its certificate lacks the name", Fact::CertificateName),
+    ("another cluster", Fact::OtherCluster),
+    (", which was removed", Fact::Removed),
+    ("has been started again since", Fact::Replaced),
+    ("stop the copy", Fact::Replaced),
+];
+
+/// What a caller finds out by itself.
+const CALLS: &Table = &[
+    ("nobody listens", Fact::NotListening),
+    ("Connection refused", Fact::NotListening),
+    ("failed to lookup address", Fact::NameNotFound),
+    ("does not accept this one's secret or certificate", Fact::OtherSecret),
+    ("it has another secret, or a certificate of another authority", Fact::OtherSecret),
+    ("the other side uses TLS, and this one does not", Fact::OneSidedTls),
+    ("the other side does not use TLS", Fact::OneSidedTls),
+    ("does not have the host that was called", Fact::CertificateName),
+    ("the other side: its certificate", Fact::CertificateInvalid),
+    ("the other side refuses the certificate", Fact::CertificateInvalid),
+    ("an HTTP server answers there", Fact::NotANode),
+    ("refused: ", Fact::Refused),
+    ("the other side", Fact::HungUp),
+    ("cannot find ", Fact::NameNotFound),
+];
+
+/// Why a request is refused.
+const REQUESTS: &Table = &[
+    // What the service's own types say comes behind these, and may be anything.
+    ("not a command of this machine", Fact::Unreadable),
+    ("not a query", Fact::Unreadable),
+    ("which does not know this command", Fact::OlderRelease),
+    ("this command needs release", Fact::OlderRelease),
+    ("; upgrade it first", Fact::OlderRelease),
+    (NOT_DECODABLE, Fact::OlderBuild),
+    (REPLACED, Fact::Replaced),
+    (NO_MEMBER, Fact::NeverMember),
+    ("this client may ", Fact::Forbidden),
+    ("only members of the cluster ask for this", Fact::Forbidden),
+    ("this node is in strong mode", Fact::Misconfigured),
+    ("this node is in eventual mode", Fact::Misconfigured),
+    ("this cluster takes ", Fact::Misconfigured),
+    ("is beyond the log's end", Fact::NoLongerKept),
+    ("has revoked too many answers since", Fact::NoLongerKept),
+    ("does not know what it answered", Fact::NoLongerKept),
+    ("the rest would be no majority", Fact::NotNow),
+    ("cannot reach node", Fact::NotNow),
+    ("still lacks", Fact::NotNow),
+    ("still runs", Fact::NotNow),
+];
+
+/// Why a node has stopped, or takes no snapshot.
+const FAULTS: &Table = &[
+    (DIVERGED, Fact::Diverged),
+    ("No space left", Fact::DiskFull),
+    ("no storage space", Fact::DiskFull),
+    ("quota exceeded", Fact::DiskFull),
+    ("Disk quota", Fact::DiskFull),
+    (ENTRIES_LOST, Fact::EntriesLost),
+    (REMOVED, Fact::Removed),
+];
+
+fn look_up(table: &Table, text: &str) -> Option<Fact> {
+    table.iter().find(|(phrase, _)| text.contains(phrase)).map(|(_, fact)| *fact)
+}
+
+/// Why a node refuses a handshake with this sentence.
+pub(crate) fn of_refusal(text: &str) -> Fact {
+    look_up(REFUSALS, text).unwrap_or(Fact::Refused)
+}
+
+/// Why a call was not sent.
+pub(crate) fn of_call(text: &str) -> Fact {
+    look_up(REFUSALS, text).or_else(|| look_up(CALLS, text)).unwrap_or(Fact::Unknown)
+}
+
+/// Why a node has stopped.
+pub(crate) fn of_fault(text: &str) -> Fact {
+    look_up(FAULTS, text).unwrap_or(Fact::Unknown)
+}
+
+/// Why a request was refused.
+pub(crate) fn of_request(text: &str) -> Fact {
+    match text.starts_with(TOO_LATE) {
+        true => Fact::TooLate,
+        false => look_up(REQUESTS, text).unwrap_or(Fact::Invalid),
+    }
+}
+
+/// Why the outcome of a command is not told.
+pub(crate) fn of_outcome(text: &str) -> Fact {
+    if text.starts_with(CARRIED_OUT) { Fact::CarriedOut } else { Fact::Unknown }
+}
+
+/// The lost members and the last entry, if a warning says how to go on without a majority.
+pub(crate) fn recovery(warning: &str) -> Option<(Vec<u64>, LogId)> {
+    let order = warning.split_once(RECOVER)?.1.split([' ', ';']).next()?;
+    let (lost, last) = order.split_once('@')?;
+    let (term, index) = last.split_once('.')?;
+    let lost = lost.split(',').map(|node| node.parse().ok()).collect::<Option<_>>()?;
+    Some((lost, LogId { term: term.parse().ok()?, index: index.parse().ok()? }))
+}
+
+#[cfg(test)]
+#[path = "words_test.rs"]
+mod tests;

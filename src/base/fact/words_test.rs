@@ -1,0 +1,122 @@
+//! What older builds send is understood, and what they look for is still sent.
+
+use super::*;
+use crate::{
+    base::{codec, error::Error, mode::Mode},
+    transport::rpc,
+};
+
+/// Released builds search for exactly these. `tests/it/refusals.rs` finds the first ones in real handshakes.
+#[test]
+fn the_phrases_that_older_builds_look_for_never_change() {
+    let phrases = [
+        (FULL, "has too many connections"),
+        (OTHER_CLUSTER_NAME, "this is cluster "),
+        (OTHER_NODE, "this is node "),
+        (DATA_LOST, "its data was lost"),
+        (NO_DNS_NAME, "the caller's certificate has no DNS name"),
+        (SHUT_OUT, "is not let in: see `Tls::refuse` and `Tls::only_granted`"),
+        (CARRIED_OUT, "the command was carried out, but "),
+        (TOO_LATE, "your operations come before what is final"),
+        (REPLACED, "another process runs"),
+        (NO_MEMBER, "is not a member; the members are"),
+        (NOT_DECODABLE, "not decodable as"),
+        (
+            DIVERGED,
+            "`apply` is not deterministic, or equal states are serialized differently: look for a clock, a random number, IO, a \
+             static variable, or a HashMap",
+        ),
+        (ENTRIES_LOST, "has lost entries that it had acknowledged"),
+        (REMOVED, "was removed from the cluster"),
+        (RECOVER, "SIXBELLS_RECOVER="),
+    ];
+    for (sent, released) in phrases {
+        assert_eq!(sent, released);
+    }
+}
+
+/// An older build has only the words, and takes the code for a part of them.
+#[test]
+fn the_words_of_an_error_say_what_its_code_says() {
+    let newer_question = codec::encode(&99_u32);
+    let errors = [
+        (
+            Error::carried_out("its response is too long"),
+            of_outcome as fn(&str) -> Fact,
+            Fact::CarriedOut,
+        ),
+        (rpc::asks_for(Mode::Strong, &newer_question).unwrap_err(), of_request, Fact::OlderBuild),
+    ];
+    for (error, read, fact) in errors {
+        assert_eq!((error.fact(), read(&error.explained().text)), (fact, fact), "{error:?}");
+    }
+}
+
+#[test]
+fn the_calls_of_older_builds_and_other_transports_are_understood() {
+    let table = [
+        ("refused: the caller is not node 1, as it says", Fact::Refused),
+        ("refused: cannot find node 1 in the list", Fact::Refused),
+        ("refused: node 1 has too many connections", Fact::Full),
+        ("refused: this is cluster \"a\", not \"b\"", Fact::OtherClusterName),
+        ("refused: node 1 refuses node 2, which was removed", Fact::Removed),
+        (
+            "handshake: it has another secret, or a certificate of another authority",
+            Fact::OtherSecret,
+        ),
+        ("node 2 belongs to another cluster of the same name", Fact::OtherCluster),
+        ("the other side ended the TLS handshake; perhaps it does not use TLS", Fact::HungUp),
+        ("handshake: the other side uses TLS, and this one does not", Fact::OneSidedTls),
+        (
+            "the other side: its certificate has expired, or a clock is wrong",
+            Fact::CertificateInvalid,
+        ),
+        (
+            "the other side: its certificate does not have the host that was called",
+            Fact::CertificateName,
+        ),
+        ("no answer to the handshake within 2s", Fact::Unknown),
+        ("node 2 at a answered, but this is node 3, not node 2", Fact::OtherNode),
+        ("refused: node 2 has another disk: its data was lost", Fact::OtherDisk),
+        ("cannot connect: Connection refused (os error 111)", Fact::NotListening),
+        ("cannot connect: No route to host (os error 113)", Fact::Unknown),
+        ("cannot find b2:7001: failed to lookup address information", Fact::NameNotFound),
+    ];
+    for (text, fact) in table {
+        assert_eq!(of_call(text), fact, "{text}");
+    }
+}
+
+#[test]
+fn the_refusals_of_older_builds_are_understood() {
+    let table = [
+        ("this client may only read: nobody gave it the right to write", Fact::Forbidden),
+        (
+            "this command needs release 2 of the service, and not every member runs that yet",
+            Fact::OlderRelease,
+        ),
+        (
+            "node 1 runs release 1 of the service, which does not know this command: not decodable as C",
+            Fact::OlderRelease,
+        ),
+        (
+            "not a command of this machine: not decodable as C: unknown variant `still runs`",
+            Fact::Unreadable,
+        ),
+        ("node 9 is not a member; the members are [1, 2, 3]", Fact::NeverMember),
+        ("another process runs as node 2", Fact::Replaced),
+        ("your operations come before what is final: one of 2", Fact::TooLate),
+        ("operations of another node come too late: one of 2", Fact::Invalid),
+        ("node 1 is the last voter", Fact::Invalid),
+    ];
+    for (text, fact) in table {
+        assert_eq!(Error::Refused(text.into()).fact(), fact, "{text}");
+    }
+}
+
+#[test]
+fn the_recovery_that_an_older_build_offers_is_understood() {
+    let warning = "no leader; start one survivor with SIXBELLS_RECOVER=2,3@5.160; warning: more";
+    assert_eq!(recovery(warning), Some((vec![2, 3], LogId { term: 5, index: 160 })));
+    assert_eq!(recovery("no leader"), None);
+}

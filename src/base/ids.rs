@@ -1,0 +1,46 @@
+//! The names of log entries and of requests.
+//!
+//! Owns [`LogId`] and [`RequestId`]. Logs, messages and statuses carry them, so their bytes never change.
+
+use std::fmt;
+
+use rand::Rng;
+use serde::{Deserialize, Deserializer, Serialize, de};
+
+use super::runtime::Runtime;
+
+/// The position of an entry in the log.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct LogId {
+    /// The term of the leader that proposed the entry.
+    pub term: u64,
+    /// The place in the log. The first entry, the initial membership, has index 0.
+    #[serde(deserialize_with = "index")]
+    pub index: u64,
+}
+
+/// No log has so many entries. What is added to an index, and made of it, still has a number.
+const INDEX_MAX: u64 = 1 << 51;
+
+fn index<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
+    let index = u64::deserialize(input)?;
+    let fits = index <= INDEX_MAX;
+    fits.then_some(index).ok_or_else(|| de::Error::custom("no log has such an index"))
+}
+
+impl fmt::Display for LogId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.term, self.index)
+    }
+}
+
+/// Names one request of a user, from the client's first attempt to the log entry: 128 random bits.
+pub(crate) type RequestId = u128;
+
+/// A new request's name.
+pub(crate) fn request_id<R: Runtime>() -> RequestId {
+    let mut rng = R::thread_rng();
+    (u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64())
+}

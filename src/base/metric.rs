@@ -1,0 +1,417 @@
+//! Every metric that the library emits: its name, its meaning, and its values in this process.
+//!
+//! Owns the table. A metric is emitted by its name here, as in `PROPOSALS.add(1)`, so no other name exists. Each value goes to
+//! three places: to this process's own values, whose text is [`render`]ed for Prometheus, and to the recorder that the program has
+//! installed for `metrics` 0.24 or 0.25. A program with the other version would otherwise get nothing, and no error.
+//!
+//! Invariants
+//! - Labels have few values: reasons, kinds of messages, members. Never a key or a request.
+//! - To emit costs some additions, and no lock where there are no labels.
+//!
+//! Does not: install a recorder, or serve anything.
+
+use std::{
+    fmt::Write,
+    sync::{
+        Arc, PoisonError, RwLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use super::runtime::{Runtime, TokioRuntime};
+
+/// Upper bounds of a histogram in seconds. Most figures are between a sync and an election.
+const SECONDS: [f64; BUCKETS] = [
+    0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+    5.0, 10.0,
+];
+
+/// Upper bounds of a histogram of counts.
+const NUMBERS: [f64; BUCKETS] = [
+    1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0, 8_192.0,
+    16_384.0, 32_768.0,
+];
+
+const BUCKETS: usize = 16;
+
+/// A histogram's sum is kept in billionths of a second, so that it can be added to.
+const NANOS: f64 = 1e9;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Counter,
+    Gauge,
+    /// Of seconds.
+    Seconds,
+    /// Of things that are counted.
+    Numbers,
+}
+
+/// A metric of the table.
+pub(crate) struct Metric {
+    kind: Kind,
+    name: &'static str,
+    help: &'static str,
+    /// Without labels.
+    plain: Sample,
+    labelled: RwLock<Vec<Arc<Sample>>>,
+}
+
+/// The names and values of labels.
+type Labels<'a> = &'a [(&'static str, &'a str)];
+
+/// One value, or one histogram.
+struct Sample {
+    labels: Vec<(&'static str, String)>,
+    older: metrics::Key,
+    newer: metrics_next::Key,
+    /// A count. In a histogram, the sum. In a gauge, its bits and one, for 0 says that it was never set.
+    value: AtomicU64,
+    /// The last is for what is beyond all bounds.
+    buckets: [AtomicU64; BUCKETS + 1],
+}
+
+const OLDER: metrics::Metadata<'_> =
+    metrics::Metadata::new("sixbells", metrics::Level::INFO, Some("sixbells"));
+const NEWER: metrics_next::Metadata<'_> =
+    metrics_next::Metadata::new("sixbells", metrics_next::Level::INFO, Some("sixbells"));
+
+impl Sample {
+    const fn plain(name: &'static str) -> Self {
+        Self {
+            labels: Vec::new(),
+            older: metrics::Key::from_static_name(name),
+            newer: metrics_next::Key::from_static_name(name),
+            value: AtomicU64::new(0),
+            buckets: [const { AtomicU64::new(0) }; BUCKETS + 1],
+        }
+    }
+
+    fn labelled(name: &'static str, labels: Labels<'_>) -> Self {
+        let owned = labels.iter().map(|(label, value)| (*label, (*value).to_owned()));
+        let owned: Vec<_> = owned.collect();
+        let older = owned.iter().map(|(label, value)| metrics::Label::new(*label, value.clone()));
+        let newer =
+            owned.iter().map(|(label, value)| metrics_next::Label::new(*label, value.clone()));
+        Self {
+            older: metrics::Key::from_parts(name, older.collect::<Vec<_>>()),
+            newer: metrics_next::Key::from_parts(name, newer.collect::<Vec<_>>()),
+            labels: owned,
+            ..Self::plain(name)
+        }
+    }
+
+    fn has(&self, labels: Labels<'_>) -> bool {
+        let own = self.labels.iter().map(|(label, value)| (*label, value.as_str()));
+        own.eq(labels.iter().copied())
+    }
+
+    fn add(&self, count: u64) {
+        self.value.fetch_add(count, Relaxed);
+        metrics::with_recorder(|r| r.register_counter(&self.older, &OLDER).increment(count));
+        metrics_next::with_recorder(|r| r.register_counter(&self.newer, &NEWER).increment(count));
+    }
+
+    fn set(&self, value: f64) {
+        self.value.store(value.to_bits().wrapping_add(1), Relaxed);
+        metrics::with_recorder(|r| r.register_gauge(&self.older, &OLDER).set(value));
+        metrics_next::with_recorder(|r| r.register_gauge(&self.newer, &NEWER).set(value));
+    }
+
+    fn shift(&self, by: f64) {
+        let shifted = |value| Some((gauge(value).unwrap_or(0.0) + by).to_bits().wrapping_add(1));
+        // It always says yes.
+        let _ = self.value.fetch_update(Relaxed, Relaxed, shifted);
+        metrics::with_recorder(|r| r.register_gauge(&self.older, &OLDER).increment(by));
+        metrics_next::with_recorder(|r| r.register_gauge(&self.newer, &NEWER).increment(by));
+    }
+
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a cast from a float ends at the bounds of the integer"
+    )]
+    fn record(&self, kind: Kind, value: f64) {
+        let (bounds, unit) = scale(kind);
+        self.buckets[bounds.partition_point(|bound| *bound < value)].fetch_add(1, Relaxed);
+        self.value.fetch_add((value * unit) as u64, Relaxed);
+        metrics::with_recorder(|r| r.register_histogram(&self.older, &OLDER).record(value));
+        metrics_next::with_recorder(|r| r.register_histogram(&self.newer, &NEWER).record(value));
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "metrics are floating point")]
+    fn render(&self, kind: Kind, name: &str, out: &mut String) -> std::fmt::Result {
+        let value = self.value.load(Relaxed);
+        match kind {
+            Kind::Counter => writeln!(out, "{name}{} {value}", self.braces(None)),
+            Kind::Gauge => match gauge(value) {
+                Some(value) => writeln!(out, "{name}{} {value}", self.braces(None)),
+                None => Ok(()),
+            },
+            Kind::Seconds | Kind::Numbers => {
+                let (bounds, unit) = scale(kind);
+                let mut count = 0;
+                for (bucket, bound) in
+                    self.buckets.iter().zip(bounds.into_iter().chain([f64::INFINITY]))
+                {
+                    count += bucket.load(Relaxed);
+                    let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".into() };
+                    writeln!(out, "{name}_bucket{} {count}", self.braces(Some(&bound)))?;
+                }
+                writeln!(out, "{name}_sum{} {}", self.braces(None), value as f64 / unit)?;
+                writeln!(out, "{name}_count{} {count}", self.braces(None))
+            }
+        }
+    }
+
+    fn braces(&self, bound: Option<&str>) -> String {
+        let escaped =
+            |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        let own = self.labels.iter().map(|(label, value)| (*label, value.as_str()));
+        let all = own.chain(bound.map(|bound| ("le", bound)));
+        let all = all.map(|(label, value)| format!("{label}=\"{}\"", escaped(value)));
+        let all: Vec<String> = all.collect();
+        if all.is_empty() { String::new() } else { format!("{{{}}}", all.join(",")) }
+    }
+}
+
+/// What a gauge shows, if it was ever set.
+fn gauge(value: u64) -> Option<f64> {
+    (value != 0).then(|| f64::from_bits(value.wrapping_sub(1)))
+}
+
+fn scale(kind: Kind) -> ([f64; BUCKETS], f64) {
+    if kind == Kind::Numbers { (NUMBERS, 1.0) } else { (SECONDS, NANOS) }
+}
+
+impl Metric {
+    const fn new(kind: Kind, name: &'static str, help: &'static str) -> Self {
+        Self { kind, name, help, plain: Sample::plain(name), labelled: RwLock::new(Vec::new()) }
+    }
+
+    /// Counts more.
+    pub(crate) fn add(&self, count: u64) {
+        self.plain.add(count);
+    }
+
+    /// Counts more, for these labels.
+    pub(crate) fn add_for(&self, labels: Labels<'_>, count: u64) {
+        self.with(labels, |sample| sample.add(count));
+    }
+
+    /// Sets a gauge.
+    pub(crate) fn set(&self, value: f64) {
+        self.plain.set(value);
+    }
+
+    /// Sets a gauge, for these labels.
+    pub(crate) fn set_for(&self, labels: Labels<'_>, value: f64) {
+        self.with(labels, |sample| sample.set(value));
+    }
+
+    /// Changes a gauge.
+    pub(crate) fn shift(&self, by: f64) {
+        self.plain.shift(by);
+    }
+
+    /// Adds to a histogram.
+    pub(crate) fn record(&self, value: f64) {
+        self.plain.record(self.kind, value);
+    }
+
+    /// Adds to a histogram, for these labels.
+    pub(crate) fn record_for(&self, labels: Labels<'_>, value: f64) {
+        self.with(labels, |sample| sample.record(self.kind, value));
+    }
+
+    fn with(&self, labels: Labels<'_>, emit: impl FnOnce(&Sample)) {
+        let known = self.labelled.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sample) = known.iter().find(|sample| sample.has(labels)) {
+            return emit(sample);
+        }
+        drop(known);
+        let mut known = self.labelled.write().unwrap_or_else(PoisonError::into_inner);
+        // Another thread may have been faster.
+        let sample = match known.iter().find(|sample| sample.has(labels)) {
+            Some(sample) => sample.clone(),
+            None => {
+                let sample = Arc::new(Sample::labelled(self.name, labels));
+                known.push(sample.clone());
+                sample
+            }
+        };
+        drop(known);
+        emit(&sample);
+    }
+
+    fn render(&self, out: &mut String) -> std::fmt::Result {
+        let kind = match self.kind {
+            Kind::Counter => "counter",
+            Kind::Gauge => "gauge",
+            Kind::Seconds | Kind::Numbers => "histogram",
+        };
+        let Self { name, help, .. } = self;
+        writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
+        let labelled = self.labelled.read().unwrap_or_else(PoisonError::into_inner).clone();
+        if labelled.is_empty() {
+            return self.plain.render(self.kind, name, out);
+        }
+        labelled.iter().try_for_each(|sample| sample.render(self.kind, name, out))
+    }
+
+    fn describe(&self) {
+        let (older, newer) = (self.name.into(), self.name.into());
+        let (help, next) = (self.help.into(), self.help.into());
+        match self.kind {
+            Kind::Counter => {
+                metrics::with_recorder(|r| r.describe_counter(older, None, help));
+                metrics_next::with_recorder(|r| r.describe_counter(newer, None, next));
+            }
+            Kind::Gauge => {
+                metrics::with_recorder(|r| r.describe_gauge(older, None, help));
+                metrics_next::with_recorder(|r| r.describe_gauge(newer, None, next));
+            }
+            Kind::Seconds | Kind::Numbers => {
+                metrics::with_recorder(|r| r.describe_histogram(older, None, help));
+                metrics_next::with_recorder(|r| r.describe_histogram(newer, None, next));
+            }
+        }
+    }
+}
+
+macro_rules! table {
+    ($($metric:ident $kind:ident $name:literal $help:literal;)*) => {
+        $(pub(crate) static $metric: Metric = Metric::new(Kind::$kind, $name, $help);)*
+
+        static TABLE: &[&Metric] = &[$(&$metric),*];
+    };
+}
+
+#[rustfmt::skip]
+table! {
+    HAS_LEADER Gauge "sixbells_raft_has_leader" "Whether this node knows a leader that lives and has a majority";
+    IS_LEADER Gauge "sixbells_raft_is_leader" "Whether this node leads";
+    TERM Gauge "sixbells_raft_term" "The current term";
+    LAST_LOG_INDEX Gauge "sixbells_raft_last_log_index" "The last entry in the log";
+    COMMITTED_INDEX Gauge "sixbells_raft_committed_index" "The last entry known to be committed";
+    APPLIED_INDEX Gauge "sixbells_raft_applied_index" "The last entry applied";
+    SNAPSHOT_INDEX Gauge "sixbells_raft_snapshot_index" "The last entry in the newest snapshot";
+    QUORUM_ACK_AGE Gauge "sixbells_raft_quorum_ack_age_seconds" "On the leader: since when no majority has answered; else -1";
+    REPLICATION_LAG Gauge "sixbells_raft_replication_lag_entries" "On the leader, by peer: entries that the member lacks; else -1";
+    LEADER_CHANGES Counter "sixbells_raft_leader_changes_total" "Changes of the leader that this node has seen";
+    SLOW_CODE Counter "sixbells_slow_code_total" "Calls of the service's `apply` or `query`, by `op`, that took over 200 ms";
+    PROPOSALS Counter "sixbells_raft_proposals_total" "Commands proposed by this node";
+    PROPOSALS_FAILED Counter "sixbells_raft_proposals_failed_total" "Those that failed, by reason: refused, or unknown";
+    COMMIT_DURATION Seconds "sixbells_raft_commit_duration_seconds" "From proposing a command to applying it";
+    DEDUP_HITS Counter "sixbells_session_dedup_hits_total" "Retries answered with the first response";
+    OVERLOADED Counter "sixbells_overloaded_total" "Requests refused with Overloaded, by reason";
+    SHED Counter "sixbells_shed_total" "Former name of sixbells_overloaded_total";
+    IN_FLIGHT Gauge "sixbells_requests_in_flight" "Requests that this node works on";
+    LOG_BYTES Counter "sixbells_log_bytes_total" "Bytes written to the log";
+    LOG_SYNCS Counter "sixbells_log_syncs_total" "Syncs of the log";
+    LOG_SYNC Seconds "sixbells_log_sync_seconds" "How long a sync of the log takes";
+    LOG_WAITS Gauge "sixbells_log_sync_waiting_seconds" "How long the log has waited for a sync that has not ended";
+    LOG_GROUP_WRITES Numbers "sixbells_log_group_writes" "Writes that share a sync";
+    LOG_CUT_TAILS Counter "sixbells_log_cut_tails_total" "Starts that removed incomplete records at the end of the log";
+    SNAPSHOT Seconds "sixbells_snapshot_seconds" "How long it takes to build a snapshot";
+    DISK_FREE Gauge "sixbells_disk_free_bytes" "Room on the disk of the data directory; -1 if it is not known";
+    CONNECTIONS Gauge "sixbells_connections" "Connections that this node serves";
+    CONNECTIONS_REFUSED Counter "sixbells_connections_refused_total" "Connections refused, by reason";
+    FRAMES_REFUSED Counter "sixbells_frames_refused_total" "Messages that could not be read";
+    REPLIES_LATE Counter "sixbells_replies_late_total" "Replies that came after their caller had given up";
+    PEER_BYTES Counter "sixbells_peer_bytes_total" "Bytes on all connections, by direction";
+    RPC_DURATION Seconds "sixbells_rpc_duration_seconds" "How long a request to another node takes, by kind";
+    RPC_ERRORS Counter "sixbells_rpc_errors_total" "Requests to another node that failed, by kind";
+    CLIENT_REQUESTS Counter "sixbells_client_requests_total" "Requests of clients, by kind and outcome";
+    CLIENT_RETRIES Counter "sixbells_client_retries_total" "Attempts after the first";
+    CLIENT_BUDGET_EXHAUSTED Counter "sixbells_client_retry_budget_exhausted_total" "Requests not retried, for too many were";
+    BREAKER_OPEN Counter "sixbells_breaker_open_total" "Times that a client stopped asking a node for a while";
+    TENTATIVE Gauge "sixbells_eventual_tentative_operations" "In eventual mode: operations whose order is not final";
+    REVOKED Counter "sixbells_eventual_revoked_answers_total" "In eventual mode: answers of this node that turned out untrue";
+    PROMISE_AGE Gauge "sixbells_eventual_promise_age_seconds" "In eventual mode, by peer: how long ago its last promise came; the oldest one holds finality up";
+    WARNINGS Gauge "sixbells_warnings" "How many warnings the status has";
+    ALIVE Gauge "sixbells_alive" "Whether the node works";
+    READY Gauge "sixbells_ready" "Whether the node can serve requests";
+    STARTED Gauge "sixbells_start_time_seconds" "When the node was started, since 1970";
+    BUILD_INFO Gauge "sixbells_build_info" "1, with the version of sixbells";
+}
+
+/// Gives the help texts to the recorders, if there are any. A node begins with this.
+pub(crate) fn describe() {
+    STARTED.set(TokioRuntime::wall().as_secs_f64());
+    BUILD_INFO.set_for(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
+    TABLE.iter().for_each(|metric| metric.describe());
+}
+
+/// All values of this process, as Prometheus reads them.
+pub(crate) fn render() -> String {
+    let mut out = String::new();
+    for metric in TABLE {
+        // A text takes everything.
+        let _ = metric.render(&mut out);
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_shown_as_prometheus_reads_them() {
+        let show = |metric: &Metric| {
+            let mut out = String::new();
+            metric.render(&mut out).unwrap();
+            out
+        };
+        let count = Metric::new(Kind::Counter, "c_total", "Counts");
+        assert_eq!(show(&count), "# HELP c_total Counts\n# TYPE c_total counter\nc_total 0\n");
+        count.add_for(&[("reason", "a \"b\"\\")], 2);
+        count.add_for(&[("reason", "a \"b\"\\")], 1);
+        assert!(
+            show(&count).ends_with("\nc_total{reason=\"a \\\"b\\\"\\\\\"} 3\n"),
+            "{}",
+            show(&count)
+        );
+
+        let gauge = Metric::new(Kind::Gauge, "g", "Is");
+        assert!(show(&gauge).ends_with("# TYPE g gauge\n"), "nobody knows yet");
+        gauge.set(-1.0);
+        gauge.shift(2.5);
+        assert!(show(&gauge).ends_with("\ng 1.5\n"));
+
+        let took = Metric::new(Kind::Seconds, "s", "Takes");
+        [0.0002, 0.3, 70.0].into_iter().for_each(|seconds| took.record(seconds));
+        let text = show(&took);
+        for line in [
+            "s_bucket{le=\"0.0001\"} 0",
+            "s_bucket{le=\"0.00025\"} 1",
+            "s_bucket{le=\"0.5\"} 2",
+            "s_bucket{le=\"+Inf\"} 3",
+            "s_sum 70.3002",
+            "s_count 3",
+        ] {
+            assert!(text.lines().any(|found| found == line), "no {line} in\n{text}");
+        }
+    }
+
+    /// A service has the recorder of one version, and would get no warning if the library used the other.
+    #[test]
+    fn recorders_of_both_versions_get_every_value() {
+        use metrics_exporter_next::PrometheusBuilder as Newer;
+        use metrics_exporter_prometheus::PrometheusBuilder as Older;
+
+        let (older, newer) = (Older::new().build_recorder(), Newer::new().build_recorder());
+        metrics::with_local_recorder(&older, || {
+            metrics_next::with_local_recorder(&newer, || {
+                describe();
+                LOG_CUT_TAILS.add(7);
+                RPC_ERRORS.add_for(&[("kind", "timeout")], 3);
+            });
+        });
+        for text in [older.handle().render(), newer.handle().render()] {
+            assert!(text.contains("sixbells_log_cut_tails_total 7"), "{text}");
+            assert!(text.contains("sixbells_rpc_errors_total{kind=\"timeout\"} 3"), "{text}");
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The self-describing encoding of the user's types, and the only file that names `rmp_serde`.
+//!
+//! Owns MessagePack as it is written here: structs with the names of their fields, and text forms where a type has
+//! one, as in JSON.
+//!
+//! Invariants
+//! - Bytes from elsewhere are looked at before they are decoded: they are one value, and at most [`LEVELS_MAX`] deep.
+//!   `rmp_serde` notices neither (3Hren/msgpack-rust#381).
+//!
+//! Does not: notice what changes on the way; the module above does.
+
+use std::io;
+
+use serde::{Serialize, de::DeserializeOwned};
+use serde_path_to_error::{Segment, Track};
+
+use crate::base::careful;
+
+/// Levels of lists and maps, as in `serde_json`.
+pub(super) const LEVELS_MAX: usize = 128;
+
+/// How much of a key an error shows.
+const NAME_CHARS_MAX: usize = 40;
+
+pub(super) fn write<T: Serialize + ?Sized>(
+    value: &T,
+    out: impl io::Write,
+) -> Result<(), rmp_serde::encode::Error> {
+    let serializer = rmp_serde::Serializer::new(out);
+    value.serialize(&mut serializer.with_struct_map().with_human_readable())
+}
+
+pub(super) fn read_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    if behind(bytes).is_none_or(|rest| !rest.is_empty()) {
+        return Err("not one value of at most 128 levels".into());
+    }
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    careful::read(&mut deserializer).map_err(|e| e.to_string())
+}
+
+pub(super) fn read<T: DeserializeOwned>(input: &mut dyn io::Read) -> io::Result<T> {
+    let mut deserializer = rmp_serde::Deserializer::new(input).with_human_readable();
+    careful::read(&mut deserializer).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+}
+
+/// The names on the way to the place where [`read`] fails. Empty if it does not. Slower than `read`, so it is for after an error.
+pub(super) fn place_unread<T: DeserializeOwned>(input: &mut dyn io::Read) -> String {
+    let mut deserializer = rmp_serde::Deserializer::new(input).with_human_readable();
+    let mut track = Track::new();
+    if careful::read::<T, _>(serde_path_to_error::Deserializer::new(&mut deserializer, &mut track))
+        .is_ok()
+    {
+        return String::new();
+    }
+    let name = |segment: &Segment| match segment {
+        Segment::Seq { index } => index.to_string(),
+        other => other.to_string().chars().take(NAME_CHARS_MAX).collect(),
+    };
+    track.path().iter().map(name).collect::<Vec<_>>().join(".")
+}
+
+/// Whether a value says all that an older one said. It may have more fields, at any place.
+pub(super) fn extends(new: &[u8], old: &[u8]) -> bool {
+    if new == old {
+        return true;
+    }
+    match (parts(new), parts(old)) {
+        (Some((true, new)), Some((true, old))) => old.chunks_exact(2).all(|field| {
+            let found = new.chunks_exact(2).find(|found| found[0] == field[0]);
+            found.is_some_and(|found| extends(found[1], field[1]))
+        }),
+        (Some((false, new)), Some((false, old))) => {
+            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| extends(new, old))
+        }
+        _ => false,
+    }
+}
+
+/// The elements of a list, or the keys and values of a map, and whether it is one.
+fn parts(value: &[u8]) -> Option<(bool, Vec<&[u8]>)> {
+    let (&marker, _) = value.split_first()?;
+    let (is_map, skipped) = match marker {
+        0x80..=0x8f => (true, 1),
+        0x90..=0x9f => (false, 1),
+        0xde | 0xdc => (marker == 0xde, 3),
+        0xdf | 0xdd => (marker == 0xdf, 5),
+        _ => return None,
+    };
+    let (mut rest, mut parts) = (value.get(skipped..)?, Vec::new());
+    while !rest.is_empty() {
+        let next = behind(rest)?;
+        parts.push(&rest[..rest.len() - next.len()]);
+        rest = next;
+    }
+    Some((is_map, parts))
+}
+
+/// What follows the first value, if there is a whole one that is not too deep.
+fn behind(mut bytes: &[u8]) -> Option<&[u8]> {
+    // Values still to come: in the innermost list or map, and in those around it.
+    let mut left = 1;
+    let mut around = [0; LEVELS_MAX];
+    let mut level = 0;
+    loop {
+        while left == 0 {
+            if level == 0 {
+                return Some(bytes);
+            }
+            level -= 1;
+            left = around[level];
+        }
+        left -= 1;
+        let (&marker, rest) = bytes.split_first()?;
+        let number = |length| {
+            Some(rest.get(..length)?.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)))
+        };
+        let low = |bits: u8| usize::from(marker & bits);
+        let (skipped, values) = match marker {
+            0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => (0, 0),
+            0xcc | 0xd0 => (1, 0),
+            0xcd | 0xd1 => (2, 0),
+            0xca | 0xce | 0xd2 => (4, 0),
+            0xcb | 0xcf | 0xd3 => (8, 0),
+            0xa0..=0xbf => (low(31), 0),
+            0xc4 | 0xd9 => (1 + number(1)?, 0),
+            0xc5 | 0xda => (2 + number(2)?, 0),
+            0xc6 | 0xdb => (4 + number(4)?, 0),
+            0x90..=0x9f => (0, low(15)),
+            0xdc => (2, number(2)?),
+            0xdd => (4, number(4)?),
+            0x80..=0x8f => (0, 2 * low(15)),
+            0xde => (2, 2 * number(2)?),
+            0xdf => (4, 2 * number(4)?),
+            // Extensions, which no type of serde's is written as.
+            0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
+        };
+        bytes = rest.get(skipped..)?;
+        if values > 0 {
+            *around.get_mut(level)? = left;
+            level += 1;
+            left = values;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_may_gain_fields_and_still_say_the_same() {
+        let written = |value: serde_json::Value| {
+            let mut bytes = Vec::new();
+            write(&value, &mut bytes).unwrap();
+            bytes
+        };
+        let is_part = |old, new| extends(&written(new), &written(old));
+        use serde_json::json;
+        assert!(is_part(json!({"Paid": {"left": 3}}), json!({"Paid": {"fee": 1, "left": 3}})));
+        assert!(is_part(json!([1, {"a": [2]}]), json!([1, {"b": null, "a": [2]}])));
+        assert!(!is_part(json!({"left": 3}), json!({"left": 4, "fee": 1})));
+        assert!(!is_part(json!({"left": 3}), json!({"fee": 3})));
+        assert!(!is_part(json!([1]), json!([1, 2])));
+        assert!(!is_part(json!("Paid"), json!({"Paid": 1})));
+    }
+
+    #[test]
+    fn the_way_to_what_cannot_be_read_is_named() {
+        use std::collections::BTreeMap;
+        let orders = |key: &str| {
+            BTreeMap::from([(key.to_owned(), BTreeMap::from([(7_u64, vec![1_u64, 70_000])]))])
+        };
+        let place = |key: &str| {
+            let mut bytes = Vec::new();
+            write(&orders(key), &mut bytes).unwrap();
+            assert_eq!(
+                place_unread::<BTreeMap<String, BTreeMap<u64, Vec<u64>>>>(&mut &bytes[..]),
+                ""
+            );
+            place_unread::<BTreeMap<String, BTreeMap<u64, Vec<u8>>>>(&mut &bytes[..])
+        };
+        assert_eq!(place("open"), "open.7.1");
+        assert_eq!(place(&"ä".repeat(1_000)), format!("{}.7.1", "ä".repeat(40)));
+    }
+
+    #[test]
+    fn bytes_of_anybody_cost_no_more_than_their_length() {
+        let mut good = Vec::new();
+        write(&(1, "two", vec![3.5]), &mut good).unwrap();
+        assert!(read_slice::<(u8, String, Vec<f64>)>(&good).is_ok());
+        for cut in 0..good.len() {
+            assert!(read_slice::<(u8, String, Vec<f64>)>(&good[..cut]).is_err(), "cut at {cut}");
+        }
+        let followed = [&good[..], &[0]].concat();
+        assert!(read_slice::<(u8, String, Vec<f64>)>(&followed).is_err());
+        // Four billion elements in five bytes, and a hundred thousand lists in each other.
+        assert!(read_slice::<Vec<u64>>(&[0xdd, 255, 255, 255, 255]).is_err());
+        assert!(read_slice::<Vec<u64>>(&[0x91; 100_000]).is_err());
+    }
+}

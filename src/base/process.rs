@@ -1,0 +1,69 @@
+//! What Prometheus users expect of every process: memory, processor time, open files.
+//!
+//! Owns [`render`] and [`hostname`], which read `/proc`. Where that is missing, they say nothing.
+
+use std::{fmt::Write, fs};
+
+/// What Linux tells programs, whatever its own clock does.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// The figures of this process, as Prometheus reads them.
+pub(crate) fn render() -> String {
+    figures().unwrap_or_default()
+}
+
+/// What this machine calls itself.
+pub(crate) fn hostname() -> Option<String> {
+    let name = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    Some(name.trim().to_owned())
+}
+
+fn figures() -> Option<String> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    // The name in brackets may have spaces.
+    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+    let ticks = |field: usize| Some(fields.get(field)?.parse::<f64>().ok()? / TICKS_PER_SECOND);
+    let kib = |name: &str| {
+        let status = fs::read_to_string("/proc/self/status").ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
+        line.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    let system = fs::read_to_string("/proc/stat").ok()?;
+    let booted =
+        system.lines().find_map(|line| line.strip_prefix("btime "))?.parse::<f64>().ok()?;
+    let files = fs::read_dir("/proc/self/fd").ok()?.count();
+    let all = [
+        ("cpu_seconds_total", "counter", "Processor time", ticks(11)? + ticks(12)?),
+        ("resident_memory_bytes", "gauge", "Memory in use", kib("VmRSS:")? as f64 * 1_024.0),
+        ("open_fds", "gauge", "Open files and connections", files as f64),
+        ("start_time_seconds", "gauge", "The start, since 1970", booted + ticks(19)?),
+    ];
+    let mut out = String::new();
+    for (name, kind, help, value) in all {
+        writeln!(
+            out,
+            "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}"
+        )
+        .ok()?;
+    }
+    Some(out)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::base::runtime::{Runtime, TokioRuntime};
+
+    #[test]
+    fn the_figures_are_those_of_this_process() {
+        let text = render();
+        let value = |name: &str| {
+            let line = text.lines().find_map(|line| line.strip_prefix(name));
+            line.unwrap().trim().parse::<f64>().unwrap()
+        };
+        assert!(value("process_resident_memory_bytes ") > 1e6, "{text}");
+        assert!(value("process_open_fds ") >= 3.0, "{text}");
+        let age = TokioRuntime::wall().as_secs_f64() - value("process_start_time_seconds ");
+        assert!((-2.0..86_400.0).contains(&age), "{age} s\n{text}");
+    }
+}

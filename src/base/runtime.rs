@@ -1,0 +1,238 @@
+//! The runtime: time, tasks and random numbers.
+//!
+//! Owns [`Runtime`], which is openraft's `AsyncRuntime` with some additions. The rest of the library is generic over
+//! it. So a cluster runs on tokio in production, and in a simulation on one thread from one seed.
+//!
+//! Invariants: no other module of the library reads a clock, sleeps, spawns or draws a random number. Clippy's
+//! `disallowed-methods` checks this. Code that exists only in the real world uses this module too, such as the TCP
+//! transport and the log engines' threads. One exception: a thread may wait for its queue with a timeout.
+//!
+//! Does not: trust one wall clock. The time that state machines see goes by those of most members.
+
+use std::{
+    any::Any,
+    fmt,
+    future::{Future, poll_fn},
+    io, mem,
+    panic::resume_unwind,
+    pin::Pin,
+    sync::OnceLock,
+    task::Poll,
+    thread,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use rand::RngExt;
+
+pub use openraft::async_runtime::{
+    AsyncRuntime, Instant, Select2, Select3, Select4, mpsc, mutex, oneshot, watch,
+};
+pub use openraft::{OptionalSend, OptionalSync};
+
+/// The niceness of background work. Such a thread gets a tenth of the processor time of a normal one. So if all
+/// processors are busy, a snapshot takes ten times as long.
+#[cfg(target_os = "linux")]
+const NICE: i32 = 10;
+
+/// The shortest possible sleep. The kernel turns it into some 60 microseconds.
+const TURN: Duration = Duration::from_micros(1);
+
+/// The longest pause after a piece of work on a disk. The caller waits for all pieces, and so for all pauses.
+const REST_MAX: Duration = Duration::from_millis(50);
+
+/// The runtime for production: tokio.
+pub type TokioRuntime = openraft::impls::TokioRuntime;
+
+/// What the library needs from its environment: openraft's runtime, blocking work and the wall clock.
+///
+/// To write your own, also implement [`AsyncRuntime`] for the same type. That needs:
+///
+/// - an [`Instant`] of your clock, and futures for a task, a sleep and a timeout, all of them `Send`;
+/// - a random number generator with `rand`'s trait `Rng` (in a simulation, one with a seed);
+/// - channels and a lock: the traits in [`mpsc`], [`oneshot`], [`watch`] and [`mutex`]. You can use those of
+///   [`TokioRuntime`], such as `<TokioRuntime as AsyncRuntime>::Mpsc`. They run on any executor and wake in order,
+///   except `Watch`, which wakes in a random order. So a simulation needs its own `Watch`.
+///
+/// All functions are associated functions, because no value of the runtime is passed around. A simulation finds its
+/// world in a thread-local, and runs [`blocking`](Runtime::blocking) work at once in the same thread.
+/// `tests/it/runtime.rs` is a complete example.
+pub trait Runtime:
+    AsyncRuntime<Sleep: Send, Instant: Send + Sync, TimeoutError: Send> + Send + Sync
+{
+    /// Runs work that may block, such as reading a file, without blocking other tasks.
+    fn blocking<T: Send + 'static>(
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = io::Result<T>> + Send;
+
+    /// Runs long work that no request waits for, such as hashing, writing or freeing a state. Other work gets the
+    /// processor first.
+    fn aside<T: Send + 'static>(
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = io::Result<T>> + Send {
+        Self::blocking(work)
+    }
+
+    /// The time since 1970. [`At::time`](crate::At::time) goes by what most members say here. Nothing else is decided by it in strong
+    /// mode.
+    fn wall() -> Duration;
+
+    /// A random number in `0..bound`, or 0 if `bound` is 0.
+    fn random_below(bound: u64) -> u64 {
+        if bound == 0 { 0 } else { Self::thread_rng().random_range(0..bound) }
+    }
+}
+
+/// Work on another thread, and its result. Behind pointers, for a task of tokio's is compiled anew for each type: otherwise a tenth
+/// of the library would be that.
+type Work = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
+
+fn boxed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Work {
+    Box::new(move || Box::new(work()))
+}
+
+fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
+    *done.downcast().expect("invariant: the result has the type of the work")
+}
+
+#[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
+async fn work_elsewhere(work: Work) -> io::Result<Box<dyn Any + Send>> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+}
+
+async fn work_aside(work: Work) -> io::Result<Box<dyn Any + Send>> {
+    let nice = move || {
+        // On Linux this is for one thread, elsewhere for the whole process. If it is not allowed, the work runs
+        // at normal priority.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::nice(NICE);
+        work()
+    };
+    // A thread cannot take its niceness back, so the work gets a thread of its own. Its memory goes to the next one: that of a state that was
+    // read and dropped would otherwise stay with a thread that does something else.
+    let wait = move || {
+        let thread = thread::Builder::new().name("sixbells-aside".into()).spawn(nice)?;
+        io::Result::Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    };
+    unboxed(work_elsewhere(boxed(wait)).await?)
+}
+
+impl Runtime for TokioRuntime {
+    async fn blocking<T: Send + 'static>(
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        work_elsewhere(boxed(work)).await.map(unboxed)
+    }
+
+    async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        work_aside(boxed(work)).await.map(unboxed)
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
+    fn wall() -> Duration {
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    }
+}
+
+/// Lets other threads have the processor, during long work that no request waits for. It really sleeps, also in a
+/// simulation.
+///
+/// Otherwise a thread keeps the processor for some milliseconds, even a nice one. The kernel's worker that begins a
+/// sync waits as long, and one write waits for several syncs. Yielding is not enough: in a control group of its
+/// own, a service's threads yield only to each other.
+#[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
+pub(crate) fn give_way() {
+    #[cfg(test)]
+    WAYS_GIVEN.set(WAYS_GIVEN.get() + 1);
+    thread::sleep(TURN);
+}
+
+/// Does a piece of work on a disk, then pauses for twice as long. So others have the disk most of the time. The pause has
+/// a limit, because work that takes very long probably waits for something else. It really sleeps, also in a simulation.
+#[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
+pub(crate) fn and_rest<T>(work: impl FnOnce() -> T) -> T {
+    let began = std::time::Instant::now();
+    let done = work();
+    thread::sleep((2 * began.elapsed()).min(REST_MAX));
+    done
+}
+
+#[cfg(test)]
+thread_local! {
+    /// How often this thread let others have the processor.
+    pub(crate) static WAYS_GIVEN: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// A detached task. Behind a pointer, so that the machinery around tasks is compiled once.
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Runs a detached task. It ends by itself, or with the runtime.
+pub(crate) fn spawn<R: Runtime>(task: impl Future<Output = ()> + Send + 'static) {
+    let task: Task = Box::pin(task);
+    drop(R::spawn(task));
+}
+
+/// Spawns detached tasks, all on the runtime of the first one.
+#[derive(Debug, Default)]
+pub(crate) struct Spawner(OnceLock<tokio::runtime::Handle>);
+
+impl Spawner {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        drop(self.0.get_or_init(tokio::runtime::Handle::current).spawn(task));
+    }
+
+    /// Whether the caller is on the runtime of these tasks.
+    pub(crate) fn is_here(&self) -> bool {
+        let there = self.0.get().map(tokio::runtime::Handle::id);
+        there == tokio::runtime::Handle::try_current().ok().map(|here| here.id())
+    }
+}
+
+/// Lets other ready tasks run first, on any executor. (tokio's own function needs tokio.)
+pub(crate) async fn yield_now() {
+    let mut yielded = false;
+    poll_fn(|context| {
+        if mem::replace(&mut yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Measures how long something took, on the real monotonic clock. This is for metrics of the real disk and network,
+/// never for a decision.
+#[derive(Clone, Copy)]
+pub(crate) struct Stopwatch(std::time::Instant);
+
+impl Stopwatch {
+    #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
+    pub(crate) fn start() -> Self {
+        Self(std::time::Instant::now())
+    }
+
+    pub(crate) fn seconds(self) -> f64 {
+        self.0.elapsed().as_secs_f64()
+    }
+}
+
+impl fmt::Debug for Stopwatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.6} s", self.seconds())
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    /// Otherwise hashes and snapshots of a large state would take the processor from requests.
+    #[tokio::test]
+    async fn what_no_request_waits_for_steps_back() {
+        let nice = || rustix::process::nice(0).unwrap();
+        let before = nice();
+        assert_eq!(TokioRuntime::aside(nice).await.unwrap(), (before + NICE).min(19));
+        assert_eq!(TokioRuntime::blocking(nice).await.unwrap(), before, "and nobody else");
+        assert_eq!(nice(), before);
+    }
+}

@@ -1,0 +1,77 @@
+//! The threads on which a node runs.
+//!
+//! Owns [`Threads`], a tokio runtime apart from the program's own, with a [`Spare`] thread.
+//!
+//! Invariant: dropping them never blocks, because a task may drop its node.
+
+use std::{io, pin::pin, sync::Arc, thread};
+
+use futures_util::future::{Either, select};
+
+use super::{error::StartError, spare::Spare};
+
+/// How many threads may wait for slow code of the user's, or for a disk, at once.
+const BLOCKED_MAX: usize = 4_096;
+
+/// The threads on which a node runs. They are apart from the program's own threads, so a task of the program that
+/// blocks cannot delay a heartbeat. Dropping this ends them, and everything that they run.
+pub(crate) struct Threads(Option<tokio::runtime::Runtime>, Arc<Spare>);
+
+impl Threads {
+    fn start(count: usize) -> Result<Self, StartError> {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let spare = Arc::new(Spare::default());
+        let belonging = spare.clone();
+        builder.worker_threads(count + 1).max_blocking_threads(BLOCKED_MAX);
+        builder.thread_name("sixbells").on_thread_start(move || belonging.belongs_to_thread());
+        let built = builder.enable_all().build();
+        let runtime = built.map_err(|e| StartError::io("start threads", e))?;
+        drop(runtime.spawn(spare.clone().stand_by()));
+        drop(runtime.spawn(spare.clone().tick()));
+        Ok(Self(Some(runtime), spare))
+    }
+
+    /// Starts something on new threads. The caller may wait for it on any executor. Dropping this future cancels the
+    /// start. If the start has just finished, what was started is dropped.
+    pub(crate) async fn begin<T: Send + 'static, W: Future<Output = Result<T, StartError>>>(
+        count: usize,
+        start: impl FnOnce() -> W + Send + 'static,
+    ) -> Result<(T, Self), StartError> {
+        let threads = Self::start(count)?;
+        let dispatch = tracing::dispatcher::get_default(Clone::clone);
+        let span = tracing::Span::current();
+        let (mut asked, started) = tokio::sync::oneshot::channel();
+        let work = move || {
+            let start = async {
+                match select(pin!(start()), pin!(asked.closed())).await {
+                    Either::Left((started, _)) => Some(started),
+                    Either::Right(_) => None,
+                }
+            };
+            let started = tracing::dispatcher::with_default(&dispatch, || {
+                span.in_scope(|| threads.run(start))
+            });
+            if let Some(started) = started {
+                drop(asked.send(started.map(|started| (started, threads))));
+            }
+        };
+        let thread = thread::Builder::new().name("sixbells-start".into()).spawn(work);
+        thread.map_err(|e| StartError::io("start threads", e))?;
+        let panicked = |_| StartError::io("start the node", io::Error::other("it panicked"));
+        started.await.map_err(panicked)?
+    }
+
+    fn run<T>(&self, work: impl Future<Output = T>) -> T {
+        self.0.as_ref().expect("invariant: the runtime exists until the drop").block_on(work)
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.1.close();
+        // This must not block, because a task may drop the node.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

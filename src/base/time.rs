@@ -1,0 +1,94 @@
+//! Time that all members of a cluster agree on.
+//!
+//! Owns [`Time`], a point in time as a state machine sees it.
+//!
+//! Does not: read a clock. In strong mode the leader does, see `strong::leader::clock`; in eventual mode, time is the stamp of an
+//! operation.
+
+use std::{
+    fmt,
+    ops::{Add, Sub},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use serde::{Deserialize, Serialize};
+
+/// A point in time, in milliseconds since 1970, as [`At::time`](crate::At::time) gives it.
+///
+/// ```
+/// # use std::time::Duration;
+/// # use sixbells::Time;
+/// let start = Time::from_millis(5_000);
+/// let end = start + Duration::from_secs(30);
+/// assert_eq!(end - start, Duration::from_secs(30));
+/// assert_eq!(start - end, Duration::ZERO, "it never panics");
+/// assert_eq!(Time::from_millis(1_709_210_096_007).to_string(), "2024-02-29T12:34:56.007Z");
+/// ```
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Time(u64);
+
+impl Time {
+    /// So many milliseconds after the beginning of 1970.
+    pub const fn from_millis(ms: u64) -> Self {
+        Self(ms)
+    }
+
+    /// Milliseconds since the beginning of 1970.
+    pub const fn as_millis(self) -> u64 {
+        self.0
+    }
+}
+
+impl fmt::Display for Time {
+    /// In UTC, as RFC 3339 writes it.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (seconds, ms) = (self.0 / 1_000, self.0 % 1_000);
+        let (hour, minute, second) = (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
+        // Days since 1 March of the year 0, so that a leap day ends its year. 400 years have 146,097 days.
+        let days = seconds / 86_400 + 719_468;
+        let (era, days) = (days / 146_097, days % 146_097);
+        let year = (days - days / 1_460 + days / 36_524 - days / 146_096) / 365;
+        let days = days - (365 * year + year / 4 - year / 100);
+        let month = (5 * days + 2) / 153;
+        let day = days - (153 * month + 2) / 5 + 1;
+        let (year, month) = (400 * era + year + u64::from(month >= 10), (month + 2) % 12 + 1);
+        write!(f, "{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Add<Duration> for Time {
+    type Output = Time;
+
+    fn add(self, duration: Duration) -> Time {
+        Time(self.0.saturating_add(millis(duration)))
+    }
+}
+
+impl Sub<Duration> for Time {
+    type Output = Time;
+
+    fn sub(self, duration: Duration) -> Time {
+        Time(self.0.saturating_sub(millis(duration)))
+    }
+}
+
+impl Sub for Time {
+    type Output = Duration;
+
+    /// How long after the other one this is, or zero if it is before.
+    fn sub(self, other: Time) -> Duration {
+        Duration::from_millis(self.0.saturating_sub(other.0))
+    }
+}
+
+impl From<Time> for SystemTime {
+    fn from(time: Time) -> Self {
+        UNIX_EPOCH + Duration::from_millis(time.0)
+    }
+}

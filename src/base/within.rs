@@ -1,0 +1,138 @@
+//! Requests that belong to a trace from outside, such as that of an HTTP request.
+//!
+//! Owns [`within_trace`], and [`new_request`], which names a request after its trace.
+//!
+//! Does not: record anything.
+
+use std::{
+    cell::Cell,
+    pin::{Pin, pin},
+    task::{Context, Poll},
+};
+
+use super::{
+    ids::{RequestId, request_id},
+    runtime::Runtime,
+};
+
+/// Reads a request's name, as errors and logs show it, or a `traceparent`.
+pub(crate) fn parse(typed: &str) -> Option<RequestId> {
+    // People copy what stands around it, too.
+    let mut words = typed.split(|c: char| !c.is_ascii_hexdigit());
+    let id = words.find(|word| word.len() == 32)?;
+    let id = u128::from_str_radix(id, 16).ok()?;
+    (id != 0).then_some(id)
+}
+
+/// Reads the header `traceparent` (W3C Trace Context): the trace, and whether it is recorded. The name of a request alone will do.
+fn traceparent(text: &str) -> Option<(RequestId, bool)> {
+    let text = text.trim();
+    if text.len() == 32 {
+        return parse(text).map(|id| (id, true));
+    }
+    // `-` is a separator, and a later version may have more behind the flags.
+    let mut parts = text.splitn(5, '-');
+    let mut next = |digits: usize| {
+        let is_hex = |b: u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
+        let part = parts.next().filter(|part| part.len() == digits && part.bytes().all(is_hex))?;
+        u128::from_str_radix(part, 16).ok()
+    };
+    let (version, trace, parent, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
+    let is_whole = version != 0 || parts.next().is_none();
+    (is_whole && version != 0xff && trace != 0 && parent != 0).then_some((trace, flags & 1 == 1))
+}
+
+thread_local! {
+    static CURRENT: Cell<Option<RequestId>> = const { Cell::new(None) };
+}
+
+/// Lets the requests of a future belong to a trace from outside, such as that of an HTTP request: the trace's id is then the
+/// name of these requests, in errors, logs and `sixbells trace`. `traceparent` is the header of that name (W3C Trace Context).
+/// Of several writes in one trace, `sixbells trace` shows the last. One that cannot be read is ignored, as the standard asks for. In eventual mode, this does nothing.
+///
+/// ```no_run
+/// # use sixbells::{Error, Handle, StateMachine, within_trace};
+/// # async fn pay<S: StateMachine>(bank: Handle<S>, command: S::Command, traceparent: &str) -> Result<(), Error> {
+/// within_trace(traceparent, bank.write(command)).await?;
+/// # Ok(())
+/// # }
+/// ```
+pub fn within_trace<F: Future>(
+    traceparent: &str,
+    future: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    let id = self::traceparent(traceparent).map(|(id, _is_recorded)| {
+        #[cfg(feature = "otel")]
+        super::otel::note(id, _is_recorded);
+        id
+    });
+    async move {
+        let mut future = pin!(future);
+        std::future::poll_fn(move |context| poll_within(id, future.as_mut(), context)).await
+    }
+}
+
+fn poll_within<F: Future>(
+    id: Option<RequestId>,
+    future: Pin<&mut F>,
+    context: &mut Context<'_>,
+) -> Poll<F::Output> {
+    struct Restore(Option<RequestId>);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            CURRENT.set(self.0);
+        }
+    }
+    let _restore = Restore(CURRENT.replace(id.or(CURRENT.get())));
+    future.poll(context)
+}
+
+/// The name of a new request of the user's.
+pub(crate) fn new_request<R: Runtime>() -> RequestId {
+    let outside = CURRENT.get();
+    #[cfg(feature = "otel")]
+    let outside = outside.or_else(super::otel::current);
+    outside.unwrap_or_else(request_id::<R>)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trace_from_outside_names_the_requests_in_it() {
+        use crate::base::runtime::TokioRuntime;
+
+        let outside = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let id = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736;
+        let name = || async { new_request::<TokioRuntime>() };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async {
+            assert_eq!(within_trace(outside, name()).await, id);
+            let inner = within_trace("nonsense", name());
+            assert_eq!(within_trace(outside, inner).await, id, "what cannot be read is ignored");
+            assert_ne!(name().await, id);
+        });
+        for (outside, is_valid) in [
+            (outside.to_owned(), true),
+            (format!("{id:032x}"), true),
+            (outside.replace("00-4b", "cc-4b") + "-more", true),
+            (format!("{outside}-more"), false),
+            (outside.replace("00-4b", "ff-4b"), false),
+            (outside.replace("00f067aa0ba902b7", "0000000000000000"), false),
+            (outside.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32)), false),
+            (outside.to_uppercase(), false),
+            (outside[..50].to_owned(), false),
+        ] {
+            assert_eq!(traceparent(&outside).is_some(), is_valid, "{outside}");
+        }
+        for typed in
+            ["4bf92f3577b34da6a3ce929d0e0e4736", "; request 4bf92f3577b34da6a3ce929d0e0e4736."]
+        {
+            assert_eq!(parse(typed), Some(id), "{typed}");
+        }
+        for wrong in ["", "4bf9", "00-00000000000000000000000000000000-00f067aa0ba902b7-01"] {
+            assert_eq!(parse(wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! What a replica says to probes and to metrics.
+//!
+//! Invariant: it answers at once, whatever the disk and the other members do.
+
+use std::time::Duration;
+
+use crate::{
+    base::{metric, process, runtime::Runtime},
+    eventual::Eventual,
+    facts::{
+        eventual::{EventualStatus, Waits},
+        health::{DISK_DEAD, DISK_HANGS, Health, hung_disk},
+    },
+};
+
+impl<R: Runtime> Eventual<R> {
+    /// Whether this node works at all. This depends on no other node.
+    pub(crate) fn alive(&self) -> Health {
+        self.works_with_disk(DISK_DEAD)
+    }
+
+    /// Whether this node works, and its disk has answered within this time.
+    fn works_with_disk(&self, limit: Duration) -> Health {
+        let stopped = self.works().err().map(|error| error.to_string());
+        Health::default()
+            .check("node", stopped.or_else(|| hung_disk(self.vitals.log_waits(), limit)))
+    }
+
+    /// A member that is away holds finality up everywhere. That is only a note: otherwise one dead member would take all out of service.
+    pub(crate) fn ready(&self) -> Health {
+        let EventualStatus { waits_for, outdated, waits, tentative, .. } = self.status();
+        let new =
+            waits_for.map(|node| format!("it accepts nothing until it hears from node {node}"));
+        let waits = waits.map(|Waits { node, ms }| {
+            format!(
+                "{tentative} operations wait for node {node}, which was not heard of for {} s",
+                ms / 1_000
+            )
+        });
+        self.works_with_disk(DISK_HANGS)
+            .check("member", new)
+            .check("release", outdated)
+            .note("finality", waits)
+    }
+
+    /// All metrics of this process.
+    pub(crate) fn metrics(&self) -> String {
+        let flag = |good: bool| f64::from(u8::from(good));
+        metric::ALIVE.set(flag(self.alive().is_ok()));
+        metric::READY.set(flag(self.ready().is_ok()));
+        metric::render() + &process::render()
+    }
+}

@@ -1,0 +1,101 @@
+//! How a replica is, in its own view: it fills in an [`EventualStatus`].
+//!
+//! Does not: ask other replicas, or judge.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    base::{config::Config, fact::Explained, runtime::Runtime},
+    eventual::{
+        Eventual,
+        log::{OperationLog, revoked::Revocations},
+        members::list::Members,
+        replica::Replica,
+    },
+    facts::eventual::{EventualStatus, Waits},
+    storage::Identity,
+};
+
+/// Promises come with each heartbeat. One that is older holds finality up.
+const LATE_MS: u64 = 1_000;
+
+impl EventualStatus {
+    fn of(
+        identity: &Identity,
+        replica: &Replica,
+        wall_ms: u64,
+        silent: &BTreeMap<u64, Duration>,
+        fault: Option<&Explained>,
+    ) -> Self {
+        let tail = replica.tail();
+        Self {
+            cluster: identity.cluster.clone(),
+            id: identity.node,
+            have: replica.have().clone(),
+            stable: tail.stable(),
+            tentative: tail.len(),
+            revised: tail.work.revised,
+            rollbacks: tail.work.rollbacks,
+            applies: tail.work.applies,
+            heard: replica.promises().map(|(node, stamp)| (node, stamp.wall_ms())).collect(),
+            clock_ahead_ms: replica.ahead_ms(wall_ms),
+            waits_for: replica.unheard(),
+            fault: fault.map(ToString::to_string),
+            fault_fact: fault.map(|fault| fault.fact),
+            encoding: replica.version().map(|version| version.encoding),
+            release: tail.current().applier.release(),
+            members: BTreeMap::new(),
+            revoked: 0,
+            tentative_max: 0,
+            number: 0,
+            waits: Waits::longest(silent).filter(|_| tail.len() > 0),
+            outdated: replica.outdated().map(|error| error.to_string()),
+            warnings: Vec::new(),
+            warning_facts: Vec::new(),
+        }
+    }
+
+    /// Adds what is known outside the replica.
+    fn with(
+        self,
+        config: &Config,
+        members: &Members,
+        log: Option<&OperationLog>,
+        warnings: impl Iterator<Item = Explained>,
+    ) -> Self {
+        let (warnings, warning_facts) =
+            warnings.map(|warning| (warning.text, warning.fact)).unzip();
+        let revoked = log.map_or(0, |log| log.revocations(Revocations::len) as u64);
+        let tentative_max = config.tentative_operations_max as u64;
+        let number = log.map_or(0, OperationLog::cluster);
+        let members = members.nodes.clone();
+        Self { members, revoked, tentative_max, number, warnings, warning_facts, ..self }
+    }
+}
+
+impl Waits {
+    fn longest(silent: &BTreeMap<u64, Duration>) -> Option<Self> {
+        // Of equals, the one with the lowest id.
+        let (node, silent) = silent.iter().rev().max_by_key(|(_, silent)| **silent)?;
+        let ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
+        (ms > LATE_MS).then_some(Self { node: *node, ms })
+    }
+}
+
+impl<R: Runtime> Eventual<R> {
+    pub(crate) fn status(&self) -> EventualStatus {
+        let status = {
+            let replica = self.replica();
+            let silent = self.vitals.silent_for(replica.promises_counted());
+            EventualStatus::of(
+                &self.identity,
+                &replica,
+                self.wall.now_ms(),
+                &silent,
+                self.fault.get(),
+            )
+        };
+        let warnings = self.vitals.warnings().chain(self.transport.warnings_explained());
+        status.with(&self.config, &self.known().members, self.log().as_deref(), warnings)
+    }
+}

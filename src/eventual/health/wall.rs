@@ -1,0 +1,53 @@
+//! The time of day on this node, without the jumps of its clock.
+//!
+//! Owns [`Wall`]. It goes on as time does. If the system clock is set, it follows once the replica says so (`sync` asks every
+//! heartbeat). So no stamp is given by a clock that has just jumped.
+//!
+//! Does not: say whether the clock is right. `offset` does.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use crate::base::runtime::{Instant, Runtime};
+
+/// A clock that differs by more than this from what it was to show counts as set.
+const STEP_MS: i64 = 20;
+
+/// See the module.
+pub(in crate::eventual) struct Wall<R: Runtime> {
+    born: R::Instant,
+    /// What the clock showed then.
+    began_ms: AtomicI64,
+}
+
+impl<R: Runtime> Wall<R> {
+    pub(in crate::eventual) fn new() -> Self {
+        let wall = Self { born: R::Instant::now(), began_ms: AtomicI64::new(0) };
+        wall.began_ms.store(wall.shown_ms(), Ordering::Relaxed);
+        wall
+    }
+
+    /// In milliseconds since 1970.
+    pub(in crate::eventual) fn now_ms(&self) -> u64 {
+        let now = self.began_ms.load(Ordering::Relaxed).saturating_add(self.age_ms());
+        u64::try_from(now).unwrap_or(0)
+    }
+
+    /// By how much the clock was set, if it was since the last time.
+    pub(in crate::eventual) fn was_set(&self) -> Option<i64> {
+        let by_ms = self.shown_ms() - self.age_ms() - self.began_ms.load(Ordering::Relaxed);
+        (by_ms.abs() > STEP_MS).then_some(by_ms)
+    }
+
+    pub(in crate::eventual) fn follow(&self, by_ms: i64) {
+        self.began_ms.fetch_add(by_ms, Ordering::Relaxed);
+    }
+
+    fn shown_ms(&self) -> i64 {
+        i64::try_from(R::wall().as_millis()).unwrap_or(i64::MAX >> 16)
+    }
+
+    fn age_ms(&self) -> i64 {
+        let age = R::Instant::now().saturating_duration_since(self.born);
+        i64::try_from(age.as_millis()).unwrap_or(i64::MAX >> 16)
+    }
+}

@@ -1,0 +1,67 @@
+//! What is wrong with a cluster in eventual mode: this node asks all members.
+//!
+//! Owns the questions, and the gauges that a node shows every second.
+//!
+//! Does not: judge; [`why`](crate::why) does.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+
+use crate::{
+    base::{codec, fact::Fact, metric, runtime::Runtime},
+    eventual::Eventual,
+    facts::eventual::EventualStatus,
+    transport::{Kind, Lane, Message, Unanswered, rpc::Question, versioned},
+    why::{Silent, Why},
+};
+
+/// How long a member may take for its status.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+impl<R: Runtime> Eventual<R> {
+    pub(crate) async fn why(&self) -> Why {
+        if self.works().is_err() {
+            // A stopped replica reaches no member, and must not report the others as down.
+            return Why::eventual(self.identity.node, vec![self.status()], BTreeMap::new());
+        }
+        let others: Vec<_> = self.known().others().collect();
+        let asked = others.iter().map(async |contact| {
+            let body = codec::encode(&Question::EventualStatus).into();
+            let request = Message { kind: Kind::Status, request: versioned::ASK, body };
+            // Not on the lane of the operations, which waits for the member's disk.
+            let call =
+                self.transport.call_explained(0, &contact.peer, Lane::Control, request, PATIENCE);
+            let status = call.await.map_err(Unanswered::reason).and_then(|reply| {
+                let status = versioned::read_reply::<EventualStatus>(&reply);
+                status.map_err(|error| Fact::Refused.because(error.to_string()))
+            });
+            (contact.node, contact.peer.addr.clone(), status)
+        });
+        let (mut replicas, mut silent) = (vec![self.status()], BTreeMap::new());
+        for (node, addr, status) in join_all(asked).await {
+            match status {
+                Ok(status) => replicas.push(status),
+                Err(reason) => drop(silent.insert(node, Silent::at(addr, reason))),
+            }
+        }
+        Why::eventual(self.identity.node, replicas, silent)
+    }
+
+    /// Sets the gauges.
+    #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
+    pub(in crate::eventual) fn show(&self) {
+        metric::LOG_WAITS.set(self.vitals.log_waits().as_secs_f64());
+        let warnings = self.vitals.warnings().count() + self.transport.warnings().len();
+        metric::WARNINGS.set(warnings as f64);
+        // The replica no longer waits for the promises of removed members.
+        for node in self.known().members.removed.keys() {
+            metric::PROMISE_AGE.set_for(&[("peer", &node.to_string())], 0.0);
+        }
+        let replica = self.replica();
+        metric::TENTATIVE.set(replica.tail().len() as f64);
+        for (node, silent) in self.vitals.silent_for(replica.promises_counted()) {
+            metric::PROMISE_AGE.set_for(&[("peer", &node.to_string())], silent.as_secs_f64());
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Writes that only one data directory has.
+//!
+//! Owns [`unreplicated_writes`]: what a node had accepted when the others went on without it, and they never got. Clients were told
+//! that these writes were done, and have to be told that they are not.
+//!
+//! In: the directory of a node that does not run. Out: its writes, oldest first. The directory is not changed.
+//!
+//! Does not: ask the others. A removed node that is started once hears what they hold, writes that down, and stops.
+
+use std::{collections::BTreeMap, fmt, path::Path, sync::Arc};
+
+use bytes::Bytes;
+use serde::{Serialize, Serializer, ser::SerializeStruct};
+
+use super::{Entry, Kept, Operation, READ_BYTES, answer::Answer};
+use crate::{
+    base::{
+        codec,
+        error::{Error, StartError},
+        payload,
+        time::Time,
+    },
+    command::{
+        applier::Outcome,
+        proposal::{Origin, Proposal},
+    },
+    facts::eventual::Author,
+    machine::StateMachine,
+    storage::{Identity, LogEngine, LogStore, OsDisk, open_log},
+};
+
+/// A write that a node had accepted, and that no other node has.
+#[derive(Clone)]
+pub struct UnreplicatedWrite {
+    accepted: Time,
+    client: Option<String>,
+    command: Bytes,
+    response: Option<Bytes>,
+}
+
+impl UnreplicatedWrite {
+    /// When the node accepted it.
+    pub fn accepted(&self) -> Time {
+        self.accepted
+    }
+
+    /// The client that sent it, as [`At::client`](crate::At::client) has it.
+    pub fn client(&self) -> Option<&str> {
+        self.client.as_deref()
+    }
+
+    /// The command.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if it is none of this machine's.
+    pub fn command<S: StateMachine>(&self) -> Result<S::Command, Error> {
+        payload::read(&self.command).map_err(Error::invalid)
+    }
+
+    /// What was answered, if the directory still says that. Long responses are not kept.
+    ///
+    /// # Errors
+    /// As [`command`](Self::command).
+    pub fn response<S: StateMachine>(&self) -> Result<Option<S::Response>, Error> {
+        let response = self.response.as_ref().map(|response| payload::read(response));
+        response.transpose().map_err(Error::invalid)
+    }
+}
+
+impl fmt::Debug for UnreplicatedWrite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "UnreplicatedWrite({self})")
+    }
+}
+
+/// A value of the user's, as far as its bytes say what it is.
+fn shown(bytes: &[u8]) -> serde_json::Value {
+    payload::read(bytes).unwrap_or_else(|_| {
+        let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
+        serde_json::Value::String(digits.collect())
+    })
+}
+
+/// In UTC, as `2026-12-22 10:33:05`.
+fn date(time: Time) -> String {
+    let seconds = time.as_millis() / 1_000;
+    let (mut days, second) = (seconds / 86_400, seconds % 86_400);
+    let is_leap = |year: u64| {
+        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
+    };
+    let mut year = 1970;
+    while days >= 365 + u64::from(is_leap(year)) {
+        days -= 365 + u64::from(is_leap(year));
+        year += 1;
+    }
+    let february = 28 + u64::from(is_leap(year));
+    let mut month = 1;
+    for length in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30] {
+        if days < length {
+            break;
+        }
+        days -= length;
+        month += 1;
+    }
+    let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
+    format!("{year}-{month:02}-{:02} {hour:02}:{minute:02}:{second:02}", days + 1)
+}
+
+impl fmt::Display for UnreplicatedWrite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}  {}", date(self.accepted), shown(&self.command))?;
+        match &self.response {
+            Some(response) => write!(f, "  was answered {}", shown(response)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Serialize for UnreplicatedWrite {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut out = serializer.serialize_struct("UnreplicatedWrite", 4)?;
+        out.serialize_field("accepted_ms", &self.accepted.as_millis())?;
+        out.serialize_field("client", &self.client)?;
+        out.serialize_field("command", &shown(&self.command))?;
+        out.serialize_field("response", &self.response.as_deref().map(shown))?;
+        out.end()
+    }
+}
+
+/// The writes that only the node with this data directory has, oldest first. The node must not run.
+///
+/// If the others have removed it, start it once before: it hears what they have, and stops. Otherwise all its writes are listed whose
+/// order is not final.
+///
+/// # Errors
+/// [`StartError`] if this is no data directory of a node in eventual mode, if the node runs, or if it cannot be read.
+pub fn unreplicated_writes(
+    data_dir: impl AsRef<Path>,
+) -> Result<Vec<UnreplicatedWrite>, StartError> {
+    let dir = data_dir.as_ref();
+    let is_none = |why: &str| StartError::Config(format!("{}: {why}", dir.display()));
+    if !dir.join("identity").is_file() {
+        return Err(is_none("this is no data directory of a node"));
+    }
+    let disk = OsDisk::open(dir)?;
+    let identity =
+        Identity::read(&disk)?.ok_or_else(|| is_none("this is no data directory of a node"))?;
+    let engine = match identity.engine.strip_prefix("eventual-") {
+        Some("wal") => LogEngine::Wal,
+        Some(_) => LogEngine::Sled,
+        None => {
+            return Err(is_none(
+                "this node is in strong mode, where no write is acknowledged before a majority has it",
+            ));
+        }
+    };
+    let log = open_log(engine, dir)?;
+    let found = read(&log, identity.node);
+    found.map_err(|error| StartError::io(format!("read the log in {}", dir.display()), error))
+}
+
+fn read(log: &Arc<dyn LogStore>, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>> {
+    let (mut kept, mut here, mut answers) = (Kept::default(), Vec::new(), BTreeMap::new());
+    let state = log.state();
+    let mut next = state.purged.map_or(0, |purged| purged.index + 1);
+    let end = state.last.map_or(0, |last| last.index + 1);
+    while next < end {
+        let records = log.read(next..end, READ_BYTES)?;
+        let Some(last) = records.last() else { break };
+        next = last.id.index + 1;
+        for record in records {
+            let entry: Entry = codec::decode_tagged(&record.payload)?;
+            kept.take(&entry);
+            match entry {
+                Entry::Operation(operation) => here.push(operation),
+                Entry::Answered { first, answers: given, .. } => {
+                    let author = Author { node, incarnation: record.id.term };
+                    answers.extend((first..).zip(given).map(|(n, answer)| ((author, n), answer)));
+                }
+                _ => {}
+            }
+        }
+    }
+    let is_elsewhere = |operation: &Operation| match &kept.left_out {
+        Some(held) => held.get(&operation.author).is_some_and(|upto| operation.sequence <= *upto),
+        // What is final is everywhere, and what another one accepted is there.
+        None => operation.stamp <= kept.finality.upto || operation.author.node != node,
+    };
+    let alone = here.into_iter().filter(|operation| !is_elsewhere(operation));
+    let writes = alone.filter_map(|operation| {
+        let Operation { author, sequence, stamp, payload } = operation;
+        let proposal = Proposal::from_bytes(payload).ok()?;
+        let is_command = matches!(proposal.origin(), Origin::Session { .. } | Origin::Once { .. });
+        let response = match answers.remove(&(author, sequence)) {
+            Some(Answer::Whole(Outcome::Response(response))) => Some(response),
+            _ => None,
+        };
+        is_command.then(|| UnreplicatedWrite {
+            accepted: Time::from_millis(stamp.wall_ms()),
+            client: proposal.client().map(str::to_owned),
+            command: Bytes::copy_from_slice(proposal.command()),
+            response,
+        })
+    });
+    Ok(writes.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_are_those_of_a_calendar() {
+        for (seconds, expected) in [
+            (0, "1970-01-01 00:00:00"),
+            (951_782_399, "2000-02-28 23:59:59"),
+            (951_782_400, "2000-02-29 00:00:00"),
+            (1_798_761_599, "2026-12-31 23:59:59"),
+        ] {
+            assert_eq!(date(Time::from_millis(seconds * 1_000)), expected);
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! How the list of members changes while they run, and its way to all nodes.
+//!
+//! In: `add`, `remove` and `recover` on any node. Out: a list that every member adopts once it hears of it.
+//!
+//! Invariants
+//! - A list is durable before a node goes by it.
+//! - Promises count only between nodes with the same list. So nothing becomes final that a member has a say in.
+//! - The members of a list vote on the next one, see [`ballot`](super::ballot). So of two sides of a partition, one at most goes on
+//!   without the other. The other one accepts writes, and makes nothing final.
+//! - `recover` needs no vote. If the others live after all, a list that was voted for wins. A node that is not in that list stops,
+//!   and says why.
+//!
+//! Does not: take over what a removed node alone had accepted. Shut it down first if it runs: it hands that over.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use tokio::sync::Notify;
+
+use super::list::{Contact, Known, Members};
+use crate::{
+    base::{
+        error::Error,
+        fact::Fact,
+        mode::Mode,
+        runtime::{self, Instant, Runtime},
+    },
+    eventual::{
+        Eventual,
+        log::Entry,
+        sync::{exchange::log_failed, trouble::CERTAIN},
+    },
+    transport::{
+        Kind, Peer,
+        rpc::{self, Admin},
+    },
+};
+
+impl<R: Runtime> Eventual<R> {
+    pub(in crate::eventual) fn known(&self) -> MutexGuard<'_, Known<R>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// There is something to tell.
+    pub(in crate::eventual) fn tell_others(&self) {
+        self.known().contacts.values().for_each(|contact| contact.news.notify_one());
+    }
+
+    /// Says why this node waits for others, if one of them was not told.
+    pub(in crate::eventual) fn explained(&self, error: Error) -> Error {
+        let known = self.known();
+        let mut troubles = known.contacts.values().filter_map(|contact| {
+            contact.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        });
+        match (error, troubles.next()) {
+            (Error::Unavailable(why), Some(trouble)) => {
+                Error::Unavailable(format!("{why} ({trouble})"))
+            }
+            (error, _) => error,
+        }
+    }
+
+    /// Whether this is still how to reach that member.
+    pub(in crate::eventual) fn is_current(&self, contact: &Arc<Contact>) -> bool {
+        self.known().contacts.get(&contact.node).is_some_and(|now| Arc::ptr_eq(now, contact))
+    }
+
+    /// Begins to speak to members that are new, or have another address, and ends it with those that are gone.
+    pub(in crate::eventual) fn speak_to_members(self: &Arc<Self>) {
+        let known = &mut *self.known();
+        let others = known.members.nodes.iter().filter(|(node, _)| **node != self.identity.node);
+        let others: BTreeMap<u64, String> = others.map(|(node, at)| (*node, at.clone())).collect();
+        known.contacts.retain(|node, contact| {
+            let stays = others.get(node) == Some(&contact.peer.addr);
+            contact.news.notify_one();
+            stays
+        });
+        for (node, addr) in others {
+            known.contacts.entry(node).or_insert_with(|| {
+                let peer = Peer { addr, node: Some(node), disk: None };
+                let contact = Arc::new(Contact {
+                    node,
+                    peer,
+                    news: Notify::new(),
+                    trouble: Mutex::default(),
+                });
+                runtime::spawn::<R>(self.clone().tell(contact.clone()));
+                contact
+            });
+        }
+    }
+
+    /// Adds a member, or gives it another address.
+    async fn add_member(self: &Arc<Self>, node: u64, addr: String) -> Result<(), Error> {
+        self.change(|members| {
+            let listed = members.nodes.get(&node) == Some(&addr);
+            (!listed).then(|| members.with(R::random_below(u64::MAX), node, addr.clone()))
+        })
+        .await
+    }
+
+    /// Removes a member that does not run any more.
+    async fn remove_member(self: &Arc<Self>, node: u64) -> Result<(), Error> {
+        self.may_remove(node)?;
+        self.change(|members| {
+            let listed = members.nodes.contains_key(&node);
+            listed.then(|| members.without(R::random_below(u64::MAX), node))
+        })
+        .await
+    }
+
+    /// Puts a new member in the place of one that does not run any more.
+    async fn replace_member(
+        self: &Arc<Self>,
+        lost: u64,
+        node: u64,
+        addr: String,
+    ) -> Result<(), Error> {
+        self.may_remove(lost)?;
+        self.change(|members| {
+            let is_done =
+                members.nodes.get(&node) == Some(&addr) && !members.nodes.contains_key(&lost);
+            let id = R::random_below(u64::MAX);
+            (!is_done).then(|| members.without(id, lost).with(id, node, addr.clone()))
+        })
+        .await
+    }
+
+    /// Goes on without members that are lost for good, although the others are too few to decide that.
+    async fn recover_members(self: &Arc<Self>, lost: &BTreeSet<u64>) -> Result<(), Error> {
+        lost.iter().try_for_each(|node| self.may_remove(*node))?;
+        let _alone = self.changing.lock().await;
+        let members = self.known().members.clone();
+        if members.ids().is_disjoint(lost) {
+            return Ok(());
+        }
+        tracing::warn!(
+            node = self.identity.node,
+            ?lost,
+            "goes on without members that are lost for good"
+        );
+        self.go_by(members.after_all(R::random_below(u64::MAX), lost)).await
+    }
+
+    fn may_remove(&self, node: u64) -> Result<(), Error> {
+        self.works()?;
+        if node == self.identity.node {
+            return Err(Error::invalid(format!(
+                "node {node} is this node; name a member that is lost, or ask another node"
+            )));
+        }
+        match self.with(|replica| Ok(replica.is_reached(node)))? {
+            true => Err(still_runs(node)),
+            false => Ok(()),
+        }
+    }
+
+    async fn change(
+        self: &Arc<Self>,
+        change: impl Fn(&Members) -> Option<Members>,
+    ) -> Result<(), Error> {
+        self.works()?;
+        if let Some(node) = self.with(|replica| Ok(replica.unheard().or(replica.old_release())))? {
+            return Err(Error::Unavailable(format!(
+                "node {node} was not heard of, or runs an earlier release that knows only `peers`"
+            )));
+        }
+        // One after the other, or the second would not know of the first.
+        let _alone = self.changing.lock().await;
+        let deadline = R::Instant::now() + self.config.request_timeout;
+        // No ballot is used twice, also after a restart.
+        let mut round = self.log().map_or(1, |log| log.voted().next_round());
+        loop {
+            let members = self.known().members.clone();
+            let Some(wanted) = change(&members) else { return Ok(()) };
+            // The vote may decide on another proposer's list. Then this change comes after it.
+            match self.decide(&members, wanted, round).await? {
+                Decided::On(next) => self.go_by(next).await?,
+                Decided::Outbid(higher) if R::Instant::now() < deadline => {
+                    round = higher + 1;
+                    R::sleep(self.config.heartbeat.mul_f64(R::random_below(1_000) as f64 / 1e3))
+                        .await;
+                }
+                Decided::Outbid(_) => {
+                    return Err(undecided("the members are being changed through another node"));
+                }
+            }
+        }
+    }
+
+    /// Goes by this list from now on, if it replaces the one that is known here.
+    pub(in crate::eventual) async fn adopt(self: &Arc<Self>, next: Members) -> Result<(), Error> {
+        let _alone = self.changing.lock().await;
+        if !next.replaces(&self.known().members) {
+            return Ok(());
+        }
+        self.go_by(next).await
+    }
+
+    async fn go_by(self: &Arc<Self>, next: Members) -> Result<(), Error> {
+        let me = self.identity.node;
+        if !next.nodes.contains_key(&me) {
+            if self.with(|replica| Ok(replica.is_new()))? {
+                return Err(Error::Unavailable(format!("node {me} is not a member yet; add it")));
+            }
+            // Another member may know a list that wins over this one.
+            if *self.known().left_out.get_or_insert_with(R::Instant::now) + CERTAIN
+                > R::Instant::now()
+            {
+                return Err(Error::Unavailable(format!("node {me} asks whether it was removed")));
+            }
+            let reason = format!(
+                "node {me} was removed; to let it in again, add it and start it on an empty directory; {}",
+                self.is_left_out(&next).await
+            );
+            self.fail(Fact::Removed.because(&reason));
+            return Err(Error::Stopped(reason));
+        }
+        let saved = self.save(|log, done| log.keep(Entry::Members(next.clone()), done)).await;
+        if let Err(error) = saved {
+            let reason = log_failed(&error);
+            self.fail(reason.clone());
+            return Err(Error::Unknown(reason.text));
+        }
+        tracing::info!(node = me, members = ?next.nodes, "the members have changed");
+        self.with(|replica| {
+            replica.set_members(&next.ids());
+            Ok(())
+        })?;
+        {
+            let mut known = self.known();
+            (known.members, known.left_out) = (next, None);
+        }
+        self.speak_to_members();
+        self.raised.notify_waiters();
+        self.promised.notify_one();
+        Ok(())
+    }
+
+    /// Carries out what an operator wants.
+    pub(crate) async fn order(self: &Arc<Self>, order: Admin) -> Result<(), Error> {
+        match order {
+            Admin::Add { node, addr } => self.add_member(node, addr).await,
+            Admin::Remove { node } => self.remove_member(node).await,
+            Admin::Replace { lost, node, addr } => self.replace_member(lost, node, addr).await,
+            Admin::Recover { lost } => self.recover_members(&lost).await,
+            Admin::TransferLeadership { .. } => {
+                Err(Error::refused(Fact::Misconfigured, "in eventual mode no node leads"))
+            }
+            Admin::Snapshot => Err(Error::refused(
+                Fact::Misconfigured,
+                "in eventual mode, nodes take snapshots by themselves",
+            )),
+            Admin::Backup { .. } | Admin::Reread { .. } | Admin::Lend { .. } => {
+                Err(rpc::other_mode(Mode::Eventual, Kind::Admin))
+            }
+        }
+    }
+}
+
+/// What became of a vote.
+pub(in crate::eventual) enum Decided {
+    On(Members),
+    /// Another proposer has a higher ballot, in this round.
+    Outbid(u64),
+}
+
+/// What is said where a list was proposed, and may come to count.
+pub(in crate::eventual) fn undecided(why: &str) -> Error {
+    Error::Unknown(format!("{why}; look who the members are, and ask again"))
+}
+
+/// What is said of a member that is to be removed and runs.
+pub(in crate::eventual) fn still_runs(node: u64) -> Error {
+    Error::refused(
+        Fact::NotNow,
+        format!(
+            "node {node} still runs; shut it down first, so that it hands over what it accepted"
+        ),
+    )
+}

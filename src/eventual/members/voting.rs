@@ -1,0 +1,134 @@
+//! How the members vote on their next list.
+//!
+//! Owns the calls: a member that changes the list asks all others, and votes itself. What a vote means is in
+//! [`ballot`](super::ballot).
+//!
+//! In: the list as it is, and the one that is wanted. Out: the list that was decided on, which may be another one.
+//!
+//! Does not: tell the members what was decided. They hear it when they are greeted next.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::{
+    ballot::{Motion, Vote, decides},
+    change::{Decided, still_runs, undecided},
+    list::Members,
+    standing::other_cluster,
+};
+use crate::{
+    base::{
+        codec,
+        error::Error,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    eventual::{Eventual, log::Entry, replica::Replica},
+    transport::{Kind, Message, Peer, may_be_one, rpc},
+};
+
+/// How long a member may take to vote.
+const PATIENCE: Duration = Duration::from_millis(1_000);
+
+impl<R: Runtime> Eventual<R> {
+    /// Has the members decide on what comes after their list.
+    pub(in crate::eventual) async fn decide(
+        &self,
+        members: &Members,
+        wanted: Members,
+        round: u64,
+    ) -> Result<Decided, Error> {
+        let all = members.ids();
+        let mut motion = Motion {
+            ballot: (round, self.identity.node),
+            after: members.clone(),
+            next: None,
+            gone: all.difference(&wanted.ids()).copied().collect(),
+            cluster: self.cluster(),
+        };
+        // What one of them has accepted may have been decided on.
+        let mut next = wanted;
+        for _ in 0..2 {
+            let votes = self.collect(&motion).await;
+            let (mut agreed, mut before, mut missing) = (BTreeSet::new(), Vec::new(), Vec::new());
+            for (node, vote) in votes {
+                match vote {
+                    Ok(Vote::Yes(accepted)) => {
+                        agreed.insert(node);
+                        before.extend(accepted);
+                    }
+                    Ok(Vote::Outbid((round, _))) => return Ok(Decided::Outbid(round)),
+                    Ok(Vote::Other(list)) if list.replaces(members) => {
+                        return Ok(Decided::On(list));
+                    }
+                    Ok(Vote::Other(_)) => missing.push(format!("node {node} has other members")),
+                    Ok(Vote::Lives(member)) => return Err(still_runs(member)),
+                    Err(why) => missing.push(format!("node {node}: {why}")),
+                }
+            }
+            // This node's own promise keeps it from using the ballot again.
+            let is_enough = decides(&all, &agreed) && agreed.contains(&self.identity.node);
+            if !is_enough && !planted(Bug::OneSidedList) {
+                let why = format!(
+                    "{} of {} members agree, which is too few ({}). If the others are lost for good, say so: `recover`",
+                    agreed.len(),
+                    all.len(),
+                    missing.join("; ")
+                );
+                return Err(match motion.next {
+                    None => Error::Unavailable(why),
+                    Some(_) => undecided(&why),
+                });
+            }
+            if motion.next.is_none() {
+                let last = before.into_iter().max_by_key(|(ballot, _)| *ballot);
+                next = last.map_or(next, |(_, list)| list);
+                motion.next = Some(next.clone());
+            }
+        }
+        Ok(Decided::On(next))
+    }
+
+    /// The votes of all members.
+    async fn collect(&self, motion: &Motion) -> Vec<(u64, Result<Vote, Error>)> {
+        let body = Bytes::from(codec::encode(motion));
+        let votes = motion.after.nodes.iter().map(async |(node, addr)| {
+            if *node == self.identity.node {
+                return (*node, self.vote(motion).await);
+            }
+            let peer = Peer { addr: addr.clone(), node: Some(*node), disk: None };
+            let request = Message { kind: Kind::Vote, request: 0, body: body.clone() };
+            let reply = self.call(&peer, request, PATIENCE).await;
+            let vote = reply.and_then(|reply| rpc::read_reply(&reply));
+            (*node, vote)
+        });
+        join_all(votes).await
+    }
+
+    /// Votes as this node.
+    pub(in crate::eventual) async fn vote(&self, motion: &Motion) -> Result<Vote, Error> {
+        let _one = self.voting.lock().await;
+        let members = self.known().members.clone();
+        let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        if !may_be_one(motion.cluster, log.cluster()) {
+            return Err(other_cluster(&format!("node {}, which proposes,", motion.ballot.1)));
+        }
+        if motion.next.is_none() {
+            let lives = |r: &Replica| motion.gone.iter().copied().find(|node| r.is_reached(*node));
+            if let Some(node) = self.with(|replica| Ok(lives(replica)))? {
+                return Ok(Vote::Lives(node));
+            }
+        }
+        let mut voted = log.voted();
+        let vote = voted.vote(&members, motion);
+        if matches!(vote, Vote::Yes(_)) {
+            let saved = self.save(|log, done| log.keep(Entry::Voted(voted), done)).await;
+            saved.map_err(|error| {
+                Error::Unavailable(format!("its vote was not written: {error}"))
+            })?;
+        }
+        Ok(vote)
+    }
+}

@@ -1,0 +1,149 @@
+//! The requests of this process: what each method of a [`Handle`](crate::Handle) does on a node in eventual mode.
+//!
+//! Owns the numbering of this process's commands, and all reads of the state.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{receipt::ReceiptId, token::Token};
+use crate::{
+    base::{
+        BoxFuture,
+        error::Error,
+        fact::Fact,
+        ids::{RequestId, request_id},
+        payload::{Encoding, Payload},
+        runtime::{Instant, Runtime},
+    },
+    command::{
+        proposal::{Origin, Proposal},
+        sequencer::Ticket,
+    },
+    eventual::{Eventual, replica::tail::State},
+    handle::engine::{Engine, encode_query, no_age},
+};
+
+impl<R: Runtime> Eventual<R> {
+    async fn write_here(
+        &self,
+        request: RequestId,
+        key: Option<Bytes>,
+        command: &dyn Payload,
+    ) -> Result<Bytes, Error> {
+        let deadline = R::Instant::now() + self.config.request_timeout;
+        let command = self.encoded(command, deadline).await?;
+        if let Some(key) = key {
+            let origin = Origin::Once { key: &key, keys_max: self.config.keys_max };
+            let proposal = Proposal::new(request, origin, &command);
+            let (outcome, _) = self.propose(proposal, &mut Token::default(), deadline).await?;
+            return outcome.into_response();
+        }
+        let mut token = Token::default();
+        Ok(self.write_numbered(request, &command, &mut token, deadline).await?.0)
+    }
+
+    /// Carries out a command under this node's own session.
+    pub(super) async fn write_numbered(
+        &self,
+        request: RequestId,
+        command: &[u8],
+        token: &mut Token,
+        deadline: R::Instant,
+    ) -> Result<(Bytes, ReceiptId), Error> {
+        let ticket = self.ticket(deadline).await?;
+        let proposal = Proposal::new(request, ticket.origin(), command);
+        let response = self.propose(proposal, token, deadline).await;
+        let response =
+            response.and_then(|(outcome, receipt)| Ok((outcome.into_response()?, receipt)));
+        if response == Err(Error::SessionExpired) {
+            self.slot.expired(&ticket);
+        }
+        response
+    }
+
+    /// A number for a new command.
+    async fn ticket(&self, deadline: R::Instant) -> Result<Ticket, Error> {
+        let open = || {
+            let (me, sessions_max) = (self.me(), self.config.sessions_max);
+            async move {
+                let open = Proposal::new(request_id::<R>(), Origin::Open { sessions_max }, &[]);
+                Ok(me.propose(open, &mut Token::default(), deadline).await?.0)
+            }
+        };
+        self.slot.ticket::<R, _>(deadline, open).await
+    }
+
+    /// How queries of this process are written.
+    pub(crate) fn encoding(&self) -> Result<Encoding, Error> {
+        let version = self.with(|replica| Ok(replica.version()))?;
+        Ok(version.map_or(self.machine.encoding, |version| version.encoding))
+    }
+
+    /// Answers from the state as it is here, with all that has arrived.
+    pub(crate) fn read_local(&self, query: &[u8]) -> Result<Bytes, Error> {
+        self.admission.fits("query", query)?;
+        self.with(|replica| {
+            Ok(match replica.knows_nothing() {
+                Some(why) => Err(why),
+                None => answer(replica.tail().current(), query),
+            })
+        })?
+    }
+
+    /// As [`read_local`](Self::read_local), but a new node waits until it has heard from another member.
+    async fn read_soon(&self, query: &dyn Payload) -> Result<Bytes, Error> {
+        let deadline = R::Instant::now() + self.config.request_timeout;
+        loop {
+            let arrived = self.arrived.notified();
+            let answer = self.read_local(&encode_query(query, self.encoding()?)?);
+            if !matches!(answer, Err(Error::Unavailable(_)))
+                || R::timeout_at(deadline, arrived).await.is_err()
+            {
+                return answer.map_err(|error| self.explained(error));
+            }
+        }
+    }
+
+    /// Answers from the state up to the frontier: an answer that nothing will revoke.
+    pub(crate) fn read_stable(&self, query: &[u8]) -> Result<Bytes, Error> {
+        self.admission.fits("query", query)?;
+        self.with(|replica| {
+            Ok(match replica.knows_nothing() {
+                Some(why) => Err(why),
+                None => answer(replica.final_state()?.0, query),
+            })
+        })?
+    }
+}
+
+pub(super) fn answer(state: &State, query: &[u8]) -> Result<Bytes, Error> {
+    let answer = state.applier.query(query);
+    answer.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
+}
+
+impl<R: Runtime> Engine for Eventual<R> {
+    fn write<'a>(
+        &'a self,
+        key: Option<Bytes>,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(self.write_here(request_id::<R>(), key, command))
+    }
+
+    fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(self.read_soon(query))
+    }
+
+    fn read_within<'a>(
+        &'a self,
+        _age: Duration,
+        _query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(async { Err(no_age()) })
+    }
+
+    fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(self.read_soon(query))
+    }
+}

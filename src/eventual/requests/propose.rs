@@ -1,0 +1,179 @@
+//! How a replica takes a proposal on.
+//!
+//! Owns the walk of a proposal from its admission to its acknowledgement, and the way of operations to the log. [`Eventual::accept`] takes
+//! proposals that came together. One proposal is a group of one.
+//!
+//! In: proposals of this process and of clients, and operations of other replicas. Out: outcomes, which may
+//! still be revoked, of operations that are durable here.
+//!
+//! Invariants
+//! - An outcome is returned only after its operation is durable here; it was applied before.
+//! - An error that says that nothing was executed is told before anything was taken up.
+//!
+//! Does not: number commands, or try again.
+
+use std::sync::atomic::Ordering;
+
+use tokio::sync::oneshot;
+
+use super::{receipt::ReceiptId, token::Token};
+use crate::{
+    base::{
+        error::Error,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    command::{applier::Outcome, proposal::Proposal},
+    eventual::{
+        Eventual,
+        log::{Operation, answer::Answer},
+        replica::{Fault, Replica, low_ceiling},
+        sync::exchange::log_failed,
+    },
+    storage::Done,
+};
+
+/// Word of the log that something is durable.
+pub(in crate::eventual) type Synced = oneshot::Receiver<std::io::Result<()>>;
+
+/// What becomes of a proposal.
+pub(super) enum Fate {
+    Accepted(Outcome, ReceiptId),
+    Refused(Error),
+    /// Something has to come first, and may come soon.
+    Waits(Error),
+}
+
+pub(super) fn late() -> Error {
+    Error::Unknown("the disk did not sync in time".into())
+}
+
+impl<R: Runtime> Eventual<R> {
+    /// Accepts a proposal; returns once it is durable here, and with it all that the token grew by.
+    pub(in crate::eventual) async fn propose(
+        &self,
+        proposal: Proposal,
+        token: &mut Token,
+        deadline: R::Instant,
+    ) -> Result<(Outcome, ReceiptId), Error> {
+        let version = self.version(deadline).await?;
+        let (proposal, _permit) =
+            self.admission.take_on(proposal, self.machine.accepts, version)?;
+        self.take_up(proposal, token, deadline).await
+    }
+
+    /// As [`propose`](Self::propose), but for a proposal that was already admitted.
+    pub(in crate::eventual) async fn take_up(
+        &self,
+        proposal: Proposal,
+        token: &mut Token,
+        deadline: R::Instant,
+    ) -> Result<(Outcome, ReceiptId), Error> {
+        // The refusal has to arrive in time.
+        let patience = Self::part_of(deadline);
+        let (outcome, receipt, synced) = loop {
+            let raised = self.raised.notified();
+            let (mut fates, synced) = self.with(|replica| {
+                let accepted = self.accept(replica, vec![Ok(proposal.clone())])?;
+                if matches!(accepted.0[..], [Fate::Accepted(..)]) {
+                    token.grow(replica);
+                }
+                Ok(accepted)
+            })?;
+            let waits_for = match fates.pop().expect("invariant: each proposal has a fate") {
+                Fate::Accepted(outcome, receipt) => break (outcome, receipt, synced),
+                Fate::Refused(error) => return Err(error),
+                Fate::Waits(waits_for) => waits_for,
+            };
+            if R::timeout_at(patience, raised).await.is_err() {
+                return Err(self.explained(waits_for));
+            }
+        };
+        if planted(Bug::AckBeforeSync) {
+            return Ok((outcome, receipt));
+        }
+        match R::timeout_at(deadline, self.synced(synced)).await {
+            Ok(synced) => synced?,
+            Err(_elapsed) => return Err(late()),
+        }
+        self.tell_others();
+        Ok((outcome, receipt))
+    }
+
+    /// Applies the proposals that need not wait, and hands them to the log as one. An `Err` among them waits for that reason. Returns the
+    /// fate of each, and word of when they are durable.
+    pub(super) fn accept(
+        &self,
+        replica: &mut Replica,
+        proposals: Vec<Result<Proposal, Error>>,
+    ) -> Result<(Vec<Fate>, Synced), Fault> {
+        let wall_ms = self.wall.now_ms();
+        let all_wait = replica.awaits(wall_ms);
+        let mut fresh = Vec::with_capacity(proposals.len());
+        let sort = |proposal: Result<Proposal, Error>| match proposal {
+            Err(waits_for) => Some(Fate::Waits(waits_for)),
+            Ok(proposal) => {
+                let refused = replica.refuses(&proposal).map(Fate::Refused);
+                let fate = refused.or_else(|| all_wait.clone().map(Fate::Waits));
+                fresh.extend(fate.is_none().then_some(proposal));
+                fate
+            }
+        };
+        let fates: Vec<Option<Fate>> = proposals.into_iter().map(sort).collect();
+        let mut stamped = replica.accept_all(fresh, wall_ms)?.into_iter();
+        let (mut operations, mut told) =
+            (Vec::with_capacity(stamped.len()), Vec::with_capacity(stamped.len()));
+        let mut next = || match stamped.next().expect("invariant: one for each fresh proposal") {
+            Ok(operation) => {
+                let (outcome, answer) = replica.answer(&operation);
+                let receipt = ReceiptId::of(&operation);
+                told.push(answer);
+                operations.push(operation);
+                Fate::Accepted(outcome, receipt)
+            }
+            // The stamps before it have reached the ceiling.
+            Err(refused) if refused == low_ceiling() => Fate::Waits(refused),
+            Err(refused) => Fate::Refused(refused),
+        };
+        let fates = fates.into_iter().map(|fate| fate.unwrap_or_else(&mut next)).collect();
+        let (durable, synced) = oneshot::channel();
+        if !operations.is_empty() {
+            self.append(replica, operations, told, durable);
+        }
+        Ok((fates, synced))
+    }
+
+    /// Waits until the log says that it has synced. If it could not, the replica stops.
+    pub(in crate::eventual) async fn synced(&self, durable: Synced) -> Result<(), Error> {
+        match durable.await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => {
+                self.fail(log_failed(&error));
+                Err(Error::Stopped(error.to_string()))
+            }
+            Err(_dropped) => Err(Error::Stopped("the log is gone".into())),
+        }
+    }
+
+    /// Hands operations to the log, with what was answered if they were accepted here. Under the replica's lock, so that they
+    /// come in order.
+    pub(in crate::eventual) fn append(
+        &self,
+        replica: &Replica,
+        operations: Vec<Operation>,
+        told: Vec<Answer>,
+        durable: oneshot::Sender<std::io::Result<()>>,
+    ) {
+        let (arrived, count) = (replica.arrived(), self.durable.clone());
+        let done: Done = Box::new(move |result| {
+            if result.is_ok() {
+                count.fetch_max(arrived, Ordering::Release);
+            }
+            // The caller may have stopped waiting.
+            let _ = durable.send(result);
+        });
+        if let Some(log) = self.log() {
+            log.append(operations, told, done);
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! Receipts: what became of an answer.
+//!
+//! Owns what a program learns of answers that may be revoked: [`Receipt`] for one write, and [`RevokedAnswers`] for all
+//! that a node revoked.
+//!
+//! In: writes. Out: a receipt for each that asks for one. It tells the final answer once the order is final.
+//!
+//! Invariants
+//! - The node that accepted a write knows what it answered, also after a restart. So it alone is asked.
+//! - "Final" is said only if the answer is as it was told. If the node can no longer tell, that is an error.
+//!
+//! Does not: compare answers. The replica does, when an operation becomes final.
+
+use std::{fmt, marker::PhantomData, sync::Arc};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::token::Token;
+use crate::{
+    base::{
+        BoxFuture,
+        error::Error,
+        fact::Fact,
+        ids::{RequestId, request_id},
+        payload::{self, Payload},
+        runtime::{Instant, Runtime},
+    },
+    command::{applier::Outcome, proposal::Proposal},
+    eventual::{
+        Eventual,
+        log::{Operation, revoked::Revoked},
+        replica::stamp::Stamp,
+    },
+    facts::eventual::Author,
+    handle::engine::{decode, of_release},
+    machine::StateMachine,
+    transport::{
+        Message,
+        rpc::{self, elsewhere},
+    },
+};
+
+/// Names a write and the node that accepted it. Keep it to ask after a restart what became of the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReceiptId {
+    author: Author,
+    sequence: u64,
+    stamp: Stamp,
+}
+
+impl ReceiptId {
+    pub(in crate::eventual) fn of(operation: &Operation) -> Self {
+        let Operation { author, sequence, stamp, .. } = operation;
+        Self { author: *author, sequence: *sequence, stamp: *stamp }
+    }
+
+    /// The node that accepted the write. It knows what became of it.
+    pub fn node(&self) -> u64 {
+        self.author.node
+    }
+}
+
+/// What became of an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Settled<T> {
+    /// It stands.
+    Final,
+    /// A command that came before this one in the order has changed it. This is the final answer. `None` if the command
+    /// was not executed in the end, because its session had expired.
+    Revoked(Option<T>),
+}
+
+/// What the client asks of a node, in the body of `Admin`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Ask {
+    /// A command, as in `ProposeAfter`. The reply has the receipt, too.
+    Write(Token, Proposal),
+    Settled(ReceiptId),
+    Revoked {
+        after: u64,
+    },
+}
+
+/// What became of an answer, in bytes: `None` if it stands.
+pub(crate) type Told = Option<Outcome>;
+
+/// Carries out what receipts need: a replica in this process, or a client's connections.
+pub(crate) trait Receipts: Send + Sync {
+    fn write_for_receipt<'a>(
+        &'a self,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<(Bytes, ReceiptId), Error>>;
+
+    /// Waits until the answer is final.
+    fn settled(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<Told, Error>>;
+
+    /// The answers that the node at `addr`, or this one, revoked after that number. Waits until there is one.
+    fn revoked<'a>(
+        &'a self,
+        addr: Option<&'a str>,
+        after: u64,
+    ) -> BoxFuture<'a, Result<Vec<Revoked>, Error>>;
+}
+
+/// The answer to a write in eventual mode, which may be revoked.
+pub struct Receipt<S: StateMachine> {
+    /// The answer as it is known so far.
+    pub response: S::Response,
+    id: ReceiptId,
+    engine: Arc<dyn Receipts>,
+}
+
+impl<S: StateMachine> fmt::Debug for Receipt<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receipt").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> Receipt<S> {
+    /// Runs a command and keeps its receipt.
+    pub(crate) async fn write(
+        engine: Arc<dyn Receipts>,
+        command: S::Command,
+    ) -> Result<Self, Error> {
+        let (response, id) = engine.write_for_receipt(&of_release::<S>(&command)).await?;
+        Ok(Self { response: decode(&response)?, id, engine })
+    }
+
+    /// Names the write. See [`EventualNode::settled`](crate::EventualNode::settled).
+    pub fn id(&self) -> ReceiptId {
+        self.id
+    }
+
+    /// Waits until the answer is final, and says whether it stands.
+    ///
+    /// Nothing becomes final while a member is away, so this may take long.
+    ///
+    /// # Errors
+    /// After an error, it is safe to ask again. [`Error::Refused`] if the node can no longer tell: its disk was lost,
+    /// or it has revoked 100,000 other answers since.
+    pub async fn settled(&self) -> Result<Settled<S::Response>, Error> {
+        Self::settle(&*self.engine, self.id).await
+    }
+
+    pub(crate) async fn settle(
+        engine: &dyn Receipts,
+        id: ReceiptId,
+    ) -> Result<Settled<S::Response>, Error> {
+        Ok(match engine.settled(id).await? {
+            None => Settled::Final,
+            Some(outcome) => Settled::Revoked(response::<S>(outcome)?),
+        })
+    }
+}
+
+fn response<S: StateMachine>(outcome: Outcome) -> Result<Option<S::Response>, Error> {
+    match outcome {
+        Outcome::Response(bytes) => decode(&bytes).map(Some),
+        _ => Ok(None),
+    }
+}
+
+/// An answer of a node that turned out untrue.
+#[non_exhaustive]
+pub struct RevokedAnswer<S: StateMachine> {
+    /// Counts the node's revoked answers. Keep the last one that you have dealt with. Each disk begins at another number.
+    pub number: u64,
+    /// The command that was answered.
+    pub command: S::Command,
+    /// The final answer. `None` if the command was not executed in the end, because its session had expired.
+    pub response: Option<S::Response>,
+    /// Names the write.
+    pub receipt: ReceiptId,
+}
+
+impl<S: StateMachine> fmt::Debug for RevokedAnswer<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("RevokedAnswer");
+        out.field("number", &self.number).field("receipt", &self.receipt).finish_non_exhaustive()
+    }
+}
+
+/// All answers that a node revokes, one after the other.
+pub struct RevokedAnswers<S> {
+    engine: Arc<dyn Receipts>,
+    addr: Option<String>,
+    after: u64,
+    waiting: std::vec::IntoIter<Revoked>,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S> fmt::Debug for RevokedAnswers<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RevokedAnswers").field("after", &self.after).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> RevokedAnswers<S> {
+    pub(crate) fn new(engine: Arc<dyn Receipts>, addr: Option<String>, after: u64) -> Self {
+        Self { engine, addr, after, waiting: Vec::new().into_iter(), machine: PhantomData }
+    }
+
+    /// Waits for the next one.
+    ///
+    /// # Errors
+    /// After an error, it is safe to ask again. [`Error::Refused`] if the node does not know the next one: it remembers the last
+    /// 100,000, and a new disk has other numbers. The text says from which number on to ask.
+    pub async fn next(&mut self) -> Result<RevokedAnswer<S>, Error> {
+        let revoked = loop {
+            match self.waiting.next() {
+                Some(revoked) => break revoked,
+                None => {
+                    let more = self.engine.revoked(self.addr.as_deref(), self.after).await?;
+                    self.waiting = more.into_iter();
+                }
+            }
+        };
+        let Revoked { number, author, sequence, stamp, command, outcome } = revoked;
+        self.after = number;
+        let command = payload::read(&command)
+            .map_err(|e| Error::Unknown(format!("the command of answer {number}: {e}")))?;
+        let receipt = ReceiptId { author, sequence, stamp };
+        Ok(RevokedAnswer { number, command, response: response::<S>(outcome)?, receipt })
+    }
+}
+
+impl<R: Runtime> Eventual<R> {
+    /// Looks until there is something to tell, or until the deadline.
+    async fn look<T>(
+        &self,
+        deadline: Option<R::Instant>,
+        look: impl Fn() -> Result<Option<T>, Error>,
+    ) -> Result<Option<T>, Error> {
+        loop {
+            let settled = self.settled.notified();
+            if let Some(found) = look()? {
+                return Ok(Some(found));
+            }
+            match deadline {
+                None => settled.await,
+                Some(deadline) if R::timeout_at(deadline, settled).await.is_err() => {
+                    return Ok(None);
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// What became of an answer, once that is final.
+    fn looked_up(&self, id: ReceiptId) -> Result<Option<Told>, Error> {
+        let node = self.identity.node;
+        if id.node() != node {
+            return Err(Error::Unavailable(format!("node {} has to be asked", id.node())));
+        }
+        let refused = |why| Err(Error::refused(Fact::NoLongerKept, format!("node {node} {why}")));
+        let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let known =
+            self.with(|replica| Ok(replica.has_settled(id.author, id.sequence, id.stamp)))?;
+        let Some(is_final) = known.filter(|_| log.remembers(id.author)) else {
+            return refused("does not know what it answered: its disk was lost");
+        };
+        if !is_final {
+            return Ok(None);
+        }
+        log.revocations(|all| match all.of(id.author, id.sequence) {
+            Some(revoked) => Ok(Some(Some(revoked.outcome.clone()))),
+            None if all.forgotten(id.stamp) => refused("has revoked too many answers since"),
+            None => Ok(Some(None)),
+        })
+    }
+
+    fn revoked_after(&self, after: u64) -> Result<Option<Vec<Revoked>>, Error> {
+        self.works()?;
+        let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        match log.revocations(|all| all.after(after)) {
+            Ok(revoked) => Ok(Some(revoked).filter(|revoked| !revoked.is_empty())),
+            Err(why) => Err(Error::refused(
+                Fact::NoLongerKept,
+                format!("node {} {why}", self.identity.node),
+            )),
+        }
+    }
+
+    pub(in crate::eventual) async fn serve_receipts(
+        &self,
+        id: RequestId,
+        ask: Ask,
+        deadline: R::Instant,
+    ) -> Message {
+        // The answer has to arrive in time.
+        let until = Some(Self::part_of(deadline));
+        match ask {
+            Ask::Write(token, proposal) => {
+                rpc::reply(id, &self.propose_for_receipt(token, proposal, deadline).await)
+            }
+            Ask::Settled(receipt) => {
+                let told = self.look(until, || self.looked_up(receipt)).await;
+                rpc::reply(id, &told.map_err(elsewhere))
+            }
+            Ask::Revoked { after } => {
+                let revoked = self.look(until, || self.revoked_after(after)).await;
+                rpc::reply(id, &revoked.map(Option::unwrap_or_default).map_err(elsewhere))
+            }
+        }
+    }
+}
+
+impl<R: Runtime> Receipts for Eventual<R> {
+    fn write_for_receipt<'a>(
+        &'a self,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<(Bytes, ReceiptId), Error>> {
+        Box::pin(async move {
+            let deadline = R::Instant::now() + self.config.request_timeout;
+            let command = self.encoded(command, deadline).await?;
+            let (request, mut token) = (request_id::<R>(), Token::default());
+            self.write_numbered(request, &command, &mut token, deadline).await
+        })
+    }
+
+    fn settled(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<Told, Error>> {
+        Box::pin(async move {
+            let told = self.look(None, || self.looked_up(receipt)).await?;
+            Ok(told.unwrap_or_default())
+        })
+    }
+
+    fn revoked<'a>(
+        &'a self,
+        _addr: Option<&'a str>,
+        after: u64,
+    ) -> BoxFuture<'a, Result<Vec<Revoked>, Error>> {
+        Box::pin(async move {
+            let revoked = self.look(None, || self.revoked_after(after)).await?;
+            Ok(revoked.unwrap_or_default())
+        })
+    }
+}

@@ -1,0 +1,208 @@
+//! What a replica answers to others: clients, and the other replicas.
+//!
+//! Owns the table from a message's kind to the work it stands for.
+//!
+//! Invariants: every request is answered with a `Result`; what cannot be decoded is refused, and so is
+//! what a client of the other mode asks: it would take the answer for more than it is.
+//!
+//! Does not: forward. The node that gets a request answers it.
+
+use std::{future::ready, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use super::{
+    receipt::{Ask, ReceiptId},
+    token::Token,
+};
+use crate::{
+    base::{
+        BoxFuture, codec,
+        error::Error,
+        fact::{Explained, Fact},
+        mode::Mode,
+        runtime::{Instant, Runtime},
+    },
+    command::{applier::Outcome, proposal::Proposal},
+    eventual::{
+        Eventual,
+        members::{ballot::Motion, standing::Greeting},
+    },
+    transport::{
+        Caller, Kind, Message, Needs, Request, Rights, Service,
+        rpc::{self, Admin, Question, elsewhere, named},
+        versioned,
+    },
+};
+
+/// Serves the requests of others. The node holds the replica; this may outlive it for a moment.
+pub(crate) struct Server<R: Runtime>(pub(crate) Arc<Eventual<R>>);
+
+impl<R: Runtime> Service for Server<R> {
+    fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
+        let (eventual, deadline) = (self.0.clone(), R::Instant::now() + remaining);
+        Box::pin(async move { eventual.answer(request, deadline).await })
+    }
+
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
+        let admitted = self.admit_explained(caller);
+        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
+    }
+
+    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), Explained>> {
+        let fits = self.passport().check(caller.passport);
+        if fits.is_ok() {
+            self.0.readers.connected(caller);
+        }
+        Box::pin(ready(fits))
+    }
+
+    fn needs(&self, request: &Message) -> Needs {
+        let rights = match request.kind {
+            Kind::Admin => match codec::decode::<Ask>(&request.body) {
+                Ok(Ask::Write(..)) => Rights::Write,
+                Ok(Ask::Settled(_) | Ask::Revoked { .. }) => Rights::Read,
+                Err(_) => Rights::Administer,
+            },
+            kind => return Needs::of(kind),
+        };
+        Needs::Client(rights)
+    }
+
+    fn sign(&self, request: Message, client: Option<&str>) -> Message {
+        let signed = match request.kind {
+            Kind::ProposeAfter => codec::decode(&request.body)
+                .ok()
+                .filter(|(_, proposal): &(Token, Proposal)| proposal.client() != client)
+                .map(|(token, proposal)| codec::encode(&(token, proposal.signed(client)))),
+            Kind::Admin => match codec::decode(&request.body) {
+                Ok(Ask::Write(token, proposal)) => {
+                    Some(codec::encode(&Ask::Write(token, proposal.signed(client))))
+                }
+                _ => None,
+            },
+            _ => None,
+        };
+        match signed {
+            Some(body) => Message { body: body.into(), ..request },
+            // It is refused where it is served, if it cannot be read.
+            None => request,
+        }
+    }
+
+    fn shares(&self, kind: Kind) -> bool {
+        kind == Kind::ProposeAfter
+    }
+
+    fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
+        let eventual = self.0.clone();
+        Box::pin(async move { eventual.propose_together(requests).await })
+    }
+}
+
+impl<R: Runtime> Eventual<R> {
+    async fn answer(self: &Arc<Self>, request: Message, deadline: R::Instant) -> Message {
+        let Message { kind, request: id, body } = request;
+        match kind {
+            Kind::ProposeAfter => {
+                let proposed = async {
+                    let (token, proposal) = decode(&body)?;
+                    self.propose_for_another(token, proposal, deadline).await
+                };
+                rpc::reply(id, &proposed.await)
+            }
+            Kind::ReadAfter => {
+                let read = async {
+                    let (token, query): (Token, Bytes) = decode(&body)?;
+                    self.takes_query(&query)?;
+                    let wait = Self::part_of(deadline);
+                    self.read_covered(token, &query, wait).await
+                };
+                rpc::reply(id, &read.await)
+            }
+            Kind::ReadLocal => {
+                rpc::reply(id, &self.takes_query(&body).and_then(|()| self.read_local(&body)))
+            }
+            Kind::Status => match rpc::asks_for(Mode::Eventual, &body) {
+                Ok(Question::Outline) => rpc::reply(id, &self.outline().await),
+                Ok(Question::Why) => named(id, &self.why().await),
+                asked => versioned::reply(id, &asked.map(|_| self.status())),
+            },
+            Kind::ReadStable => {
+                rpc::reply(id, &self.takes_query(&body).and_then(|()| self.read_stable(&body)))
+            }
+            Kind::Snapshot => {
+                let taken = async { self.take_chunk(decode(&body)?).await };
+                rpc::reply(id, &taken.await)
+            }
+            Kind::Probe => match codec::decode::<Greeting>(&body) {
+                Ok(greeting) => versioned::reply(id, &self.greeted(greeting, id).await),
+                Err(_) => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
+            },
+            Kind::Vote => match codec::decode::<Motion>(&body) {
+                Ok(motion) => rpc::reply(id, &self.vote(&motion).await),
+                Err(_) => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
+            },
+            // No bytes are both.
+            Kind::Admin => match (codec::decode::<Ask>(&body), codec::decode::<Admin>(&body)) {
+                (Ok(ask), _) => self.serve_receipts(id, ask, deadline).await,
+                (_, Ok(Admin::Backup { id: backup, offset })) => {
+                    rpc::reply(id, &self.piece(backup, offset).await)
+                }
+                // Operators mistype.
+                (_, Ok(Admin::Remove { node })) if !self.known().members.has_known(node) => {
+                    rpc::reply::<()>(
+                        id,
+                        &Err(Error::invalid(format!("node {node} never was a member"))),
+                    )
+                }
+                (_, Ok(order)) => rpc::reply(id, &self.order(order).await.map_err(elsewhere)),
+                _ => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
+            },
+            Kind::Sync => {
+                let taken = async { self.take(decode(&body)?).await };
+                rpc::reply(id, &taken.await)
+            }
+            _ => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
+        }
+    }
+
+    fn takes_query(&self, query: &[u8]) -> Result<(), Error> {
+        let version = self.with(|replica| Ok(replica.version()))?;
+        self.admission.takes_query(query, version)
+    }
+
+    pub(in crate::eventual) async fn propose_for_another(
+        &self,
+        token: Token,
+        proposal: Proposal,
+        deadline: R::Instant,
+    ) -> Result<(Outcome, Token), Error> {
+        let (outcome, token, _) = self.propose_for_receipt(token, proposal, deadline).await?;
+        Ok((outcome, token))
+    }
+
+    pub(in crate::eventual) async fn propose_for_receipt(
+        &self,
+        mut token: Token,
+        proposal: Proposal,
+        deadline: R::Instant,
+    ) -> Result<(Outcome, Token, ReceiptId), Error> {
+        self.covered(&token, Self::part_of(deadline)).await.map_err(elsewhere)?;
+        let proposed = self.propose(proposal, &mut token, deadline).await;
+        let (outcome, receipt) = proposed.map_err(rpc::unknown)?;
+        Ok((outcome, token, receipt))
+    }
+
+    /// How long to wait for what a token speaks of: half of the time, so that the refusal arrives
+    /// while there is time to ask another node.
+    pub(in crate::eventual) fn part_of(deadline: R::Instant) -> R::Instant {
+        let now = R::Instant::now();
+        now + deadline.saturating_duration_since(now) / 2
+    }
+}
+
+pub(in crate::eventual) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    codec::decode(body).map_err(|e| Error::refused(Fact::OlderBuild, e.to_string()))
+}

@@ -1,0 +1,199 @@
+//! Session guarantees: a client carries along what it has seen, from node to node.
+//!
+//! Owns [`EventualSession`], which carries a [`Token`]. The guarantees are those of Terry et al., "Session Guarantees for Weakly
+//! Consistent Replicated Data" (PDIS 1994): read your writes, monotonic reads, writes follow reads, monotonic writes.
+//! A replica answers only once it has everything in the token. It stamps a write after all of that.
+//!
+//! In: commands and queries. Out: a replica's answers, and a token of what was seen by then.
+//!
+//! Invariants
+//! - Everything in a token is durable on the replica that gave it, so a crash loses none of it. A write waits for
+//!   that anyway. A read waits for the sync under way if its answer contains operations that are not durable yet. The
+//!   token must name those too, because the session has seen them.
+//! - A token does not move a clock further ahead than `Config::clock_ahead_max`. Replicas may.
+//!
+//! Does not: promise that an answer stays true. An operation from another client may come before it in the order, and
+//! change it. A session knows which operations it has seen, not their results. Only a stable read is never revoked.
+
+use std::{marker::PhantomData, sync::Arc};
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::token::Token;
+use crate::{
+    base::{
+        BoxFuture,
+        error::Error,
+        ids::request_id,
+        payload::Payload,
+        runtime::{Instant, Runtime},
+    },
+    eventual::{Eventual, replica::Replica},
+    handle::engine::{self, decode, encode_query, of_release},
+    machine::StateMachine,
+};
+
+/// Carries out the methods of a session: a replica in this process, or a client's connections.
+pub(crate) trait SessionEngine: Send + Sync {
+    /// Runs a command after everything in the token. Returns the response, and what was seen by then.
+    fn write_after<'a>(
+        &'a self,
+        token: Token,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<(Bytes, Token), Error>>;
+
+    /// Answers a query from a state with everything in the token. Returns the answer, and what was seen by then.
+    fn read_after<'a>(
+        &'a self,
+        token: Token,
+        query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<(Bytes, Token), Error>>;
+}
+
+/// Reads and writes that see everything the session has seen before.
+///
+/// A session works through one node ([`EventualNode::session`](crate::EventualNode::session)), or through any node
+/// that can be reached ([`Client::session`](crate::Client::session)). To continue it elsewhere, take its
+/// [`token`](Self::token) along.
+pub struct EventualSession<S> {
+    engine: Arc<dyn SessionEngine>,
+    token: Token,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S> std::fmt::Debug for EventualSession<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EventualSession").field("token", &self.token).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> EventualSession<S> {
+    pub(crate) fn new(engine: Arc<dyn SessionEngine>, token: Token) -> Self {
+        Self { engine, token, machine: PhantomData }
+    }
+
+    /// Runs a command after everything that this session has seen. The response may be revoked.
+    ///
+    /// # Errors
+    /// [`Error::NotYet`] if the node does not receive all of that in time. A node in this process has
+    /// `Config::request_timeout`. A client asks one node after the other, within
+    /// [`ClientConfig::deadline`](crate::ClientConfig::deadline). Other errors are those of
+    /// [`Handle::write`](crate::Handle::write) and [`Client::write`](crate::Client::write). An error does not change
+    /// the token. If the outcome is unknown, the command may still appear.
+    pub async fn write(&mut self, command: S::Command) -> Result<S::Response, Error> {
+        let written = self.engine.write_after(self.token.clone(), &of_release::<S>(&command)).await;
+        let (response, token) = written?;
+        self.token = token;
+        decode(&response)
+    }
+
+    /// Answers a query from a state with everything that this session has seen, including its own writes. Waits until
+    /// everything in that state is durable on the node that answers.
+    ///
+    /// # Errors
+    /// [`Error::NotYet`] as for [`write`](Self::write), and if a disk does not sync in time. After any error, it is
+    /// safe to read again.
+    pub async fn read(&mut self, query: S::Query) -> Result<S::Answer, Error> {
+        let (answer, token) = self.engine.read_after(self.token.clone(), &query).await?;
+        self.token = token;
+        engine::answer(&answer)
+    }
+
+    /// What this session has seen.
+    pub fn token(&self) -> &Token {
+        &self.token
+    }
+}
+
+impl<R: Runtime> Eventual<R> {
+    /// What this node lacks of the token.
+    pub(in crate::eventual) fn missing(&self, replica: &Replica, token: &Token) -> Option<String> {
+        let ahead_max = self.config.clock_ahead_max.as_millis();
+        token.missing(replica, self.wall.now_ms(), u64::try_from(ahead_max).unwrap_or(u64::MAX))
+    }
+
+    /// Waits until this node has everything in the token.
+    pub(in crate::eventual) async fn covered(
+        &self,
+        token: &Token,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        let mut waits = None;
+        loop {
+            let arrived = self.arrived.notified();
+            let missing = self.with(|replica| {
+                let missing = self.missing(replica, token);
+                if missing.is_none() {
+                    token.shown_to(replica);
+                }
+                Ok(missing)
+            })?;
+            let Some(missing) = missing else { return Ok(()) };
+            if waits.is_none() {
+                // Requests that wait count as under way.
+                waits = Some(self.admission.admit(0)?);
+            }
+            if R::timeout_at(deadline, arrived).await.is_err() {
+                return Err(Error::NotYet(missing));
+            }
+        }
+    }
+
+    /// Answers once this node has everything in the token, and everything in the answer is durable.
+    pub(in crate::eventual) async fn read_covered(
+        &self,
+        mut token: Token,
+        query: &[u8],
+        deadline: R::Instant,
+    ) -> Result<(Bytes, Token), Error> {
+        self.covered(&token, deadline).await?;
+        let (durable, synced) = oneshot::channel();
+        let answer = self.with(|replica| {
+            if let Some(why) = replica.knows_nothing() {
+                return Ok(Err(why));
+            }
+            token.grow(replica);
+            match replica.all_durable() {
+                true => drop(durable.send(Ok(()))),
+                // An empty append is a barrier. It is done when everything before it is done.
+                false => self.append(replica, Vec::new(), Vec::new(), durable),
+            }
+            Ok(super::engine::answer(replica.tail().current(), query))
+        })??;
+        let synced = R::timeout_at(deadline, self.synced(synced)).await;
+        synced.map_err(|_elapsed| Error::NotYet("the disk did not sync in time".into()))??;
+        Ok((answer, token))
+    }
+}
+
+impl<R: Runtime> SessionEngine for Eventual<R> {
+    fn write_after<'a>(
+        &'a self,
+        mut token: Token,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<(Bytes, Token), Error>> {
+        Box::pin(async move {
+            let deadline = R::Instant::now() + self.config.request_timeout;
+            self.covered(&token, deadline).await?;
+            let request = request_id::<R>();
+            let command = self.encoded(command, deadline).await?;
+            let (response, _) =
+                self.write_numbered(request, &command, &mut token, deadline).await?;
+            Ok((response, token))
+        })
+    }
+
+    fn read_after<'a>(
+        &'a self,
+        token: Token,
+        query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<(Bytes, Token), Error>> {
+        Box::pin(async move {
+            let query = encode_query(query, self.encoding()?)?;
+            self.admission.fits("query", &query)?;
+            let deadline = R::Instant::now() + self.config.request_timeout;
+            self.read_covered(token, &query, deadline).await
+        })
+    }
+}

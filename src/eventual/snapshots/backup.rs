@@ -1,0 +1,121 @@
+//! Backups in eventual mode: the final state of one node, as a file that both modes can begin with.
+//!
+//! In: a node that runs, or a file for a new cluster. Out: pieces of the file, or a first snapshot.
+//!
+//! Invariants
+//! - A backup holds what is final when it is asked for, and nothing that may be revoked.
+//! - The members of a new cluster get the state from the one that has the file. Until then they answer nothing.
+//!
+//! Does not: know the file's layout; `storage::backup` does.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+
+use super::file::meta;
+use crate::{
+    base::{
+        BoxFuture, codec,
+        error::{Error, StartError},
+        ids::{LogId, request_id},
+        runtime::Runtime,
+    },
+    command::{applier::Applier, version::ClusterVersion},
+    eventual::{
+        Eventual,
+        replica::{
+            stamp::Stamp,
+            tail::{Base, State},
+        },
+    },
+    facts::eventual::Author,
+    machine::erased::Erased,
+    serve::backup::{Piece, Progress, save},
+    storage::{Backup, Check, Disk, Layout, Pieces, Saved, SnapshotMeta, Snapshots, backup},
+};
+
+/// A state as strong mode lays it out: before it are the nodes that may not come back, of which there are none.
+struct Exported(Applier);
+
+impl Saved for Exported {
+    fn layout(&self) -> Layout {
+        self.0.layout()
+    }
+
+    fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        codec::write(&BTreeSet::<u64>::new(), out)?;
+        self.0.save(out)
+    }
+
+    fn into_check(self) -> io::Result<Check> {
+        let check = self.0.into_check()?;
+        Ok(Box::new(move |saved| {
+            let _: BTreeSet<u64> = codec::read(saved)?;
+            check(saved)
+        }))
+    }
+}
+
+impl<R: Runtime> Eventual<R> {
+    /// Writes a backup of what is final now.
+    pub(crate) async fn backup(
+        &self,
+        path: PathBuf,
+        progress: Progress<'_>,
+    ) -> Result<Backup, Error> {
+        let id = request_id::<R>();
+        let piece = |offset| -> BoxFuture<'_, _> { Box::pin(self.piece(id, offset)) };
+        save::<R>(&path, progress, &piece).await
+    }
+
+    /// The piece of a backup that begins at this offset.
+    pub(in crate::eventual) async fn piece(&self, id: u128, offset: u64) -> Result<Piece, Error> {
+        self.outgoing.piece::<R>(id, offset, self.begin_backup()).await
+    }
+
+    async fn begin_backup(&self) -> Result<(Backup, Pieces), Error> {
+        let state = self.with(|replica| Ok(replica.final_state()?.0.capture()))?;
+        let snapshots =
+            self.snapshots().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let cluster = self.identity.cluster.clone();
+        let built = R::aside(move || {
+            let State { applier, count } = state;
+            let last = LogId { term: 0, index: count };
+            let encoding = applier.version().unwrap_or(ClusterVersion::FIRST).encoding;
+            let meta = SnapshotMeta { last: Some(last), membership: Bytes::new() };
+            let file = snapshots.build_foreign(meta, Exported(applier.into_final()))?;
+            let (pieces, bytes) = (file.pieces()?, file.bytes);
+            file.discard()?;
+            Ok((Backup { cluster, last, encoding, bytes }, pieces))
+        });
+        let built = built.await.and_then(|built| built);
+        built.map_err(|error: io::Error| Error::Unavailable(format!("the backup: {error}")))
+    }
+}
+
+/// Puts the state of a backup into an empty data directory, as the first snapshot.
+pub(crate) fn restore(machine: Erased, path: &Path, disk: Arc<dyn Disk>) -> Result<(), StartError> {
+    let opened = backup::open(path)?;
+    let info = opened.info.clone();
+    let failed = |e| StartError::io(format!("restore the backup {}", path.display()), e);
+    let mut applier = Applier::new((machine.boxed)());
+    let loaded = opened.load(|input| {
+        let _: BTreeSet<u64> = codec::read(input)?;
+        applier.load(input)
+    });
+    loaded.map_err(failed)?;
+    let applier = applier.into_tentative(machine.encoding).map_err(|e| failed(e.into()))?;
+    // All that comes is later. If several members have the file, they name its state alike.
+    let number = crc32fast::hash(&codec::encode(&info));
+    let author = Author { node: 0, incarnation: 1 + u64::from(number) };
+    let base = Base { frontier: Some((Stamp(1), author)), covered: [(author, 1)].into() };
+    let state = State { applier, count: info.last.index.max(1) };
+    let (snapshots, _) = Snapshots::open(disk).map_err(failed)?;
+    let file = snapshots.build_foreign(meta(&state, &base), state).map_err(failed)?;
+    snapshots.publish(file).map(drop).map_err(failed)
+}

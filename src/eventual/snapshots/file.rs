@@ -1,0 +1,41 @@
+//! A replica's final state as a snapshot file, and back.
+
+use std::io;
+
+use crate::{
+    base::{codec, ids::LogId},
+    command::applier::Applier,
+    eventual::replica::tail::{Base, State},
+    storage::{Check, Layout, Reading, Saved, SnapshotFile, SnapshotMeta},
+};
+
+/// What a snapshot says of itself.
+pub(in crate::eventual) fn meta(state: &State, base: &Base) -> SnapshotMeta {
+    let last = Some(LogId { term: 0, index: state.count });
+    SnapshotMeta { last, membership: codec::encode(base).into() }
+}
+
+/// The state in a file, and what made it.
+pub(in crate::eventual) fn load(
+    file: &SnapshotFile,
+    reading: Reading,
+    mut applier: Applier,
+) -> io::Result<(State, Base)> {
+    let base = codec::decode(&file.meta.membership)?;
+    file.load(reading, |input| applier.load(input))?;
+    Ok((State { applier, count: file.meta.last.map_or(0, |last| last.index) }, base))
+}
+
+impl Saved for State {
+    fn layout(&self) -> Layout {
+        self.applier.layout()
+    }
+
+    fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        self.applier.save(out)
+    }
+
+    fn into_check(self) -> io::Result<Check> {
+        self.applier.into_check()
+    }
+}

@@ -1,0 +1,5 @@
+//! Snapshots of the final state, and backups.
+
+pub(super) mod backup;
+pub(super) mod file;
+mod take;

@@ -1,0 +1,169 @@
+//! Snapshots of a replica: so that its log does not grow for ever, and a newcomer can catch up.
+//!
+//! Owns when one is taken, what it says of itself, and its way to a replica that lacks what was
+//! forgotten here.
+//!
+//! Invariants
+//! - A snapshot holds a final state alone: nothing in it will ever be revoked.
+//! - An operation is forgotten only once it is part of a durable snapshot and every other member has
+//!   said that it has it. So only a newcomer, or one that lost its disk, needs a snapshot.
+//!
+//! Does not: resume a broken transfer; the next begins from the start.
+
+use std::{io, sync::Arc};
+
+use bytes::Bytes;
+
+use super::file::{load, meta};
+use crate::{
+    base::{
+        codec,
+        error::{Error, is_full},
+        fact::{Explained, Fact},
+        runtime::{Runtime, yield_now},
+    },
+    eventual::{
+        Eventual,
+        replica::tail::{Base, State},
+    },
+    serve::snapshot_transfer::{self, Sender, SnapshotReply, Undelivered},
+    storage::{Reading, Snapshots},
+    transport::{Peer, rpc::Chunk},
+};
+
+/// Operations forgotten before others have their turn. Fifty thousand took 40 to 100 ms, for which every request waited.
+const FORGOTTEN_AT_ONCE: u64 = 512;
+
+impl<R: Runtime> Eventual<R> {
+    /// Takes a snapshot whenever enough became final, and forgets what it makes superfluous. Ends with
+    /// the replica.
+    pub(in crate::eventual) async fn compact(self: Arc<Self>) {
+        let mut tried = 0;
+        while self.works().is_ok() {
+            if let Err(error) = self.compact_once(&mut tried).await {
+                return self.fail(Fact::Unknown.because(format!("snapshot: {error}")));
+            }
+            R::sleep(self.config.heartbeat).await;
+        }
+    }
+
+    /// `tried` is how many operations the last snapshot was to hold, whether or not there was room for it.
+    async fn compact_once(&self, tried: &mut u64) -> Result<(), Error> {
+        let last = self.snapshot().and_then(|file| file.meta.last).map_or(0, |last| last.index);
+        let is_damaged = self.vitals.takes_damage();
+        let due = self.with(|replica| {
+            if !is_damaged
+                && replica.tail().stable() < last.max(*tried) + self.config.snapshot_entries
+            {
+                return Ok(None);
+            }
+            let (state, base) = replica.final_state()?;
+            Ok(Some((state.capture(), base.clone())))
+        })?;
+        if let (Some((state, base)), Some(snapshots)) = (due, self.snapshots()) {
+            *tried = state.count;
+            self.take_snapshot(snapshots, state, base).await?;
+        }
+        let Some(file) = self.snapshot() else { return Ok(()) };
+        let base: Base = codec::decode(&file.meta.membership)
+            .map_err(|e| Error::Stopped(format!("own snapshot: {e}")))?;
+        let forget_some = || {
+            self.with(|replica| {
+                let (forgotten, more) = replica.forget(&base.covered, FORGOTTEN_AT_ONCE);
+                if let Some(log) = self.log() {
+                    log.purge(&forgotten);
+                }
+                Ok(more)
+            })
+        };
+        while forget_some()? {
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    async fn take_snapshot(
+        &self,
+        snapshots: Snapshots,
+        state: State,
+        base: Base,
+    ) -> Result<(), Error> {
+        let store = snapshots.clone();
+        let before = self.snapshot();
+        let built = R::aside(move || {
+            let file = store.build(meta(&state, &base), state)?;
+            before.map_or(Ok(()), |before| before.give_way_to(&file)).map(|()| file)
+        });
+        match built.await.and_then(|built| built) {
+            Ok(file) => self.keep(file),
+            Err(error) if is_full(&error) => {
+                tracing::error!(%error, "no room for a snapshot; the log grows until there is");
+            }
+            // Log and memory still hold the state.
+            Err(error) => {
+                tracing::error!(%error, "no snapshot is taken, and the log grows until one can be");
+            }
+        }
+        snapshots.tidy::<R>();
+        Ok(())
+    }
+
+    /// Sends the newest snapshot to a peer.
+    pub(in crate::eventual) async fn send_snapshot(&self, peer: &Peer) -> Result<(), Error> {
+        let Some(file) = self.snapshot() else { return Ok(()) };
+        let from = Sender { node: self.identity.node, vote: Bytes::new(), cluster: 0 };
+        let sent =
+            snapshot_transfer::send::<R, ()>(&*self.transport, peer, from, file, &self.config);
+        sent.await.map_err(|undelivered| match undelivered {
+            Undelivered::Failed(error) => error,
+            Undelivered::Damaged(damage) => {
+                self.vitals.found(&damage);
+                Error::Unavailable(damage.text)
+            }
+        })
+    }
+
+    /// Takes a piece of a snapshot. With the last it is installed; before, says where the next begins.
+    pub(in crate::eventual) async fn take_chunk(
+        &self,
+        chunk: Chunk,
+    ) -> Result<SnapshotReply<()>, Error> {
+        let taken = self.inbox.take::<R>(chunk).await;
+        let refused = |error: io::Error| {
+            if is_full(&error) {
+                tracing::error!(%error, "no room for a snapshot that another node sends");
+            }
+            Error::of(Error::Refused, Explained::of_io(&error).after("snapshot: "))
+        };
+        let file = match taken.map_err(refused)? {
+            Err(next) => return Ok(SnapshotReply::Next(next)),
+            Ok(file) => file,
+        };
+        let Some(snapshots) = self.snapshots() else { return Ok(SnapshotReply::Done(())) };
+        let (applier, read) = (self.with(|replica| Ok(replica.fresh()))?, file.clone());
+        let loaded = R::blocking(move || load(&read, Reading::InTurns, applier))
+            .await
+            .and_then(|loaded| loaded);
+        let (state, base) =
+            loaded.map_err(|e| Error::refused(Fact::Unreadable, format!("snapshot: {e}")))?;
+        let count = state.count;
+        let wanted = self.with(|replica| Ok(replica.tail().stable() < count))?;
+        let store = snapshots.clone();
+        let published = R::blocking(move || match wanted {
+            true => store.publish(file).map(Some),
+            false => file.discard().map(|()| None),
+        });
+        if let Some(file) = published.await.and_then(|file| file).map_err(stopped)? {
+            self.keep(file);
+            snapshots.tidy::<R>();
+            // Some of what it holds may have been answered here.
+            self.log().iter().for_each(|log| log.lacks_answers());
+            self.with(|replica| replica.install(state, base))?;
+        }
+        Ok(SnapshotReply::Done(()))
+    }
+}
+
+fn stopped(error: impl std::fmt::Display) -> Error {
+    Error::Stopped(error.to_string())
+}

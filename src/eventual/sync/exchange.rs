@@ -1,0 +1,263 @@
+//! Telling the others: what they lack, and what this replica promises.
+//!
+//! Owns one task for each peer. It sends what the peer lacks, in order of arrival, with this replica's
+//! digest, and learns from the reply what the peer holds by then. Woken by what is accepted here;
+//! without that, it speaks every [`Config::heartbeat`](crate::Config::heartbeat), for promises make
+//! operations final, also while no client writes.
+//!
+//! Invariants
+//! - One message to a peer at a time, of a bounded size: a peer that is slow or away does not hold up the others.
+//! - What was taken up from a message is durable before it is answered.
+//!
+//! Does not: relay at once what it did not accept itself. The peer most likely hears it from its
+//! author, and if not, at the next turn.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::trouble::{CERTAIN, Trouble};
+use crate::{
+    base::{
+        codec,
+        error::Error,
+        fact::{Explained, Fact},
+        runtime::{self, Runtime},
+    },
+    eventual::{
+        Eventual,
+        log::{Operation, OperationLog},
+        members::list::Contact,
+        replica::{digest::Digest, stamp::Stamp},
+    },
+    storage::Done,
+    transport::{Kind, Lane, Message, Peer, rpc},
+};
+
+/// What one replica tells another.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::eventual) struct News {
+    pub(in crate::eventual) digest: Digest,
+    pub(in crate::eventual) operations: Vec<Operation>,
+}
+
+/// How far the clock's ceiling is written ahead.
+const CEILING_AHEAD_MS: u64 = 1_000;
+
+/// Why a replica stops whose log has failed.
+pub(in crate::eventual) fn log_failed(error: &std::io::Error) -> Explained {
+    Explained::of_io(error).after("the log of operations: ")
+}
+
+impl<R: Runtime> Eventual<R> {
+    /// Begins to speak to the others.
+    pub(crate) fn speak(self: &Arc<Self>, own: String) {
+        runtime::spawn::<R>(self.clone().keep_name(own));
+        self.speak_to_members();
+        runtime::spawn::<R>(self.clone().wind());
+        runtime::spawn::<R>(self.clone().finalize());
+        runtime::spawn::<R>(self.clone().compact());
+    }
+
+    /// Tells a member everything, as long as it is one.
+    pub(in crate::eventual) async fn tell(self: Arc<Self>, contact: Arc<Contact>) {
+        let (node, peer) = (contact.node, &contact.peer);
+        // A member that may be away is greeted first. To collect all that it lacks in vain, and again at each
+        // write, would cost more than the writes.
+        let mut there = false;
+        let mut trouble = Trouble::<R>::default();
+        while self.works().is_ok() && self.is_current(&contact) {
+            let told = self.tell_once(node, peer, there).await;
+            let last_untried = self.with(|replica| {
+                let before = replica.untried();
+                replica.reaches(node, told.is_ok());
+                Ok(before.is_some() && replica.untried().is_none())
+            });
+            if last_untried == Ok(true) {
+                self.look_for_older_copy();
+                self.raised.notify_waiters();
+            }
+            self.arrived.notify_waiters();
+            match told {
+                Ok(more) => {
+                    trouble = Trouble::default();
+                    contact.is_in_trouble(None);
+                    if !there || more {
+                        there = true;
+                        continue;
+                    }
+                    let woken = contact.news.notified();
+                    // Woken or not, it is time.
+                    let _ = R::timeout(self.config.heartbeat, woken).await;
+                }
+                Err(error) if error.fact() == Fact::TooLate => return self.fail(error.explained()),
+                Err(error) => {
+                    there = false;
+                    if !trouble.note(self.identity.node, node, &error) {
+                        let copy = self.is_copy(&format!("node {node} says so"));
+                        return self.fail(Fact::Replaced.because(copy));
+                    }
+                    contact.is_in_trouble(Some(error));
+                    R::sleep(self.config.heartbeat).await;
+                }
+            }
+        }
+    }
+
+    /// Tells a peer what this replica promises and, if it is there, what it lacks, as far as that goes
+    /// into one message; whether there is more.
+    async fn tell_once(
+        self: &Arc<Self>,
+        node: u64,
+        peer: &Peer,
+        there: bool,
+    ) -> Result<bool, Error> {
+        if !there {
+            self.meet(node, peer).await?;
+        }
+        if there && self.with(|replica| Ok(replica.needs_snapshot(node)))? {
+            self.send_snapshot(peer).await?;
+        }
+        let bytes_max = usize::try_from(self.config.append_bytes_max).unwrap_or(usize::MAX);
+        let asked_ms = self.wall.now_ms();
+        let news = self.with(|replica| {
+            let operations = match there {
+                true => replica.lacking(node, bytes_max),
+                false => Vec::new(),
+            };
+            Ok(News { digest: replica.digest(self.wall.now_ms()), operations })
+        })?;
+        let told = !news.operations.is_empty();
+        let body = Bytes::from(codec::encode(&news));
+        let request = Message { kind: Kind::Sync, request: 0, body };
+        let reply = self.call(peer, request, self.config.append_timeout).await?;
+        let answered_ms = self.wall.now_ms();
+        let digest: Digest = rpc::read_reply(&reply)?;
+        if self.with(|replica| Ok(replica.is_stranger(node, digest.own.0)))? {
+            self.meet(node, peer).await?;
+        }
+        let more = self.with(|replica| {
+            if let Err(refused) = replica.same_members(&digest) {
+                return Ok(Err(refused));
+            }
+            replica.measure(node, digest.wall_ms, asked_ms, answered_ms);
+            replica.hear_answer(digest)?;
+            Ok(Ok(told && !replica.lacking(node, 1).is_empty()))
+        })?;
+        self.promised.notify_one();
+        more
+    }
+
+    /// An error speaks of members, not of a leader.
+    pub(in crate::eventual) async fn call(
+        &self,
+        peer: &Peer,
+        request: Message,
+        patience: Duration,
+    ) -> Result<Message, Error> {
+        let reply = self.transport.call_explained(0, peer, Lane::Log, request, patience).await;
+        reply.map_err(|error| Error::of(Error::Unavailable, error.explained()))
+    }
+
+    /// Takes up what another replica tells; answers with this one's digest, once all is durable.
+    pub(in crate::eventual) async fn take(&self, news: News) -> Result<Digest, Error> {
+        let (durable, taken) = oneshot::channel();
+        self.with(|replica| {
+            if replica.is_unmet() {
+                let why = "this node is new, and asks the others first";
+                return Ok(Err(Error::Unavailable(why.into())));
+            }
+            let listens = replica.same_members(&news.digest);
+            if let Err(refused) =
+                listens.and_then(|()| replica.may_tell(&news.digest, &news.operations))
+            {
+                return Ok(Err(refused));
+            }
+            let fresh = replica.take(news.operations)?;
+            if let Some(log) = self.log()
+                && fresh.iter().any(|operation| operation.author.node == self.identity.node)
+            {
+                log.lacks_answers();
+            }
+            replica.hear(news.digest)?;
+            self.append(replica, fresh, Vec::new(), durable);
+            Ok(Ok(()))
+        })??;
+        self.promised.notify_one();
+        self.arrived.notify_waiters();
+        self.synced(taken).await?;
+        self.with(|replica| Ok(replica.digest(self.wall.now_ms())))
+    }
+
+    /// Keeps the ceiling of the clock ahead of it.
+    async fn wind(self: Arc<Self>) {
+        let mut astray = false;
+        let mut wanted = || {
+            self.with(|replica| {
+                if let Some(by_ms) = replica.is_to_follow(self.wall.was_set()) {
+                    self.wall.follow(by_ms);
+                    replica.clock_was_set(by_ms);
+                }
+                let now_ms = self.wall.now_ms();
+                let lead = Duration::from_millis(replica.last_stamp().wall_ms().saturating_sub(now_ms));
+                // Restarts after crashes add a second each.
+                let far = lead > self.config.clock_ahead_max + 3 * CERTAIN;
+                if far && !astray {
+                    tracing::warn!(
+                        node = self.identity.node,
+                        ?lead,
+                        "an operation has a stamp that is far ahead, because a clock was wrong; until then, operations \
+                         are ordered as they come"
+                    );
+                }
+                astray = far;
+                replica.promise(now_ms);
+                Ok(replica.ceiling_wanted(now_ms, CEILING_AHEAD_MS))
+            })
+        };
+        while let Ok(wanted) = wanted() {
+            self.promised.notify_one();
+            if let Some(ceiling) = wanted {
+                if let Err(error) = self.save_ceiling(ceiling).await {
+                    return self.fail(log_failed(&error));
+                }
+                continue;
+            }
+            R::sleep(self.config.heartbeat).await;
+        }
+    }
+
+    async fn save_ceiling(&self, ceiling: Stamp) -> std::io::Result<()> {
+        // A ceiling is saved twice a second, so a disk that hangs is noticed here, also without writes.
+        self.vitals.waits_for_disk(true);
+        let saved = self.save(|log, done| log.save_ceiling(ceiling, done)).await;
+        self.vitals.waits_for_disk(false);
+        saved?;
+        self.replica().raise(ceiling);
+        self.raised.notify_waiters();
+        Ok(())
+    }
+
+    /// Writes something that is no operation to the log, and waits until it is durable.
+    pub(in crate::eventual) async fn save(
+        &self,
+        write: impl FnOnce(&OperationLog, Done),
+    ) -> std::io::Result<()> {
+        let (durable, saved) = oneshot::channel();
+        let done = Box::new(move |result| {
+            // The caller may have stopped waiting.
+            let _ = durable.send(result);
+        });
+        self.with(|_replica| {
+            // Under the lock: the log has one writer at a time.
+            if let Some(log) = self.log() {
+                write(&log, done);
+            }
+            Ok(())
+        })
+        .map_err(std::io::Error::other)?;
+        saved.await.map_err(|_dropped| std::io::Error::other("it is gone"))?
+    }
+}

@@ -1,0 +1,6 @@
+//! What replicas tell each other, and what follows from it: operations become final, and states are compared.
+
+pub(super) mod agreement;
+pub(super) mod exchange;
+mod finality;
+pub(super) mod trouble;

@@ -1,0 +1,284 @@
+//! The way of one request through the cluster, step by step.
+//!
+//! Owns [`Trace`], which is put together from what each member remembers ([`Sighting`]).
+//!
+//! Members have different clocks. The leader knows when it sent an entry to a member and when that acknowledged it. So the
+//! member's steps lie between these two times, and are shown in the middle.
+//!
+//! Invariants
+//! - No clock is trusted, and none is compared with another.
+//! - It names the step that took longest, of those for which the request had to wait.
+//!
+//! Does not: collect anything. The members remember, see `strong::health::flight`.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::ids::{LogId, RequestId};
+
+/// What a member did with the log entry of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Step {
+    /// The leader let it wait for others, to propose them together.
+    Waited,
+    /// From proposing to answering it.
+    Proposed,
+    /// It was written to the disk.
+    Disk,
+    /// The leader sent it to this member, and got an answer.
+    Sent(u64),
+    /// The state machine applied it.
+    Applied,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Step::Waited => f.write_str("waited for others"),
+            Step::Proposed => f.write_str("proposed .. answered"),
+            Step::Disk => f.write_str("disk"),
+            Step::Sent(to) => write!(f, "sent to node {to} .. answer"),
+            Step::Applied => f.write_str("applied"),
+        }
+    }
+}
+
+/// A step, in microseconds since a time that only its member knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Timed {
+    pub(crate) step: Step,
+    pub(crate) from_us: u64,
+    pub(crate) to_us: u64,
+}
+
+/// What a member knows of a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sighting {
+    pub(crate) node: u64,
+    /// The entry of the log that has it.
+    pub(crate) entry: LogId,
+    /// How many commands the entry has.
+    pub(crate) commands: u64,
+    /// How many members had to have it.
+    pub(crate) majority: u64,
+    pub(crate) steps: Vec<Timed>,
+}
+
+/// A step of a request, in microseconds since it arrived.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Row {
+    /// The member.
+    pub node: u64,
+    /// What it did.
+    pub step: Step,
+    /// When that began.
+    pub from_us: i64,
+    /// When it was done.
+    pub to_us: i64,
+}
+
+/// The way of one request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Trace {
+    /// The request, as errors and logs name it: 32 hexadecimal digits.
+    pub request: String,
+    /// The entry of the log that has it. `None` if no member knows it.
+    pub entry: Option<LogId>,
+    /// How many commands share that entry.
+    pub commands: u64,
+    /// The steps, the first one first.
+    pub rows: Vec<Row>,
+    /// What took longest, in words.
+    pub slowest: Option<String>,
+}
+
+impl Trace {
+    /// Puts together what members know.
+    pub(crate) fn of(request: RequestId, mut seen: Vec<Sighting>) -> Self {
+        let named = format!("{request:032x}");
+        // Sent again after a failover, it is in several entries. The last one counts.
+        let last = seen.iter().map(|sighting| sighting.entry).max();
+        seen.retain(|sighting| Some(sighting.entry) == last);
+        let Some(entry) = last else {
+            return Self {
+                request: named,
+                entry: None,
+                commands: 0,
+                rows: Vec::new(),
+                slowest: None,
+            };
+        };
+        let leads = |s: &Sighting| s.steps.iter().any(|timed| timed.step == Step::Proposed);
+        let leader = seen.iter().find(|sighting| leads(sighting));
+        let rows = seen.iter().flat_map(|sighting| rows(sighting, leader));
+        let mut rows: Vec<Row> = rows.collect();
+        let begin = rows.iter().map(|row| row.from_us).min().unwrap_or(0);
+        for row in &mut rows {
+            row.from_us -= begin;
+            row.to_us -= begin;
+        }
+        rows.sort_by_key(|row| (row.from_us, row.node, row.step));
+        let slowest = leader.and_then(|leader| slowest(leader, &rows));
+        let commands = seen.iter().map(|sighting| sighting.commands).max().unwrap_or(0);
+        Self { request: named, entry: last.or(Some(entry)), commands, rows, slowest }
+    }
+}
+
+/// A member's steps, by the leader's time.
+fn rows(sighting: &Sighting, leader: Option<&Sighting>) -> Vec<Row> {
+    let signed = |us: u64| i64::try_from(us).unwrap_or(i64::MAX);
+    let middle =
+        |timed: &Timed| signed(timed.from_us + timed.to_us.saturating_sub(timed.from_us) / 2);
+    let of = |sighting: &Sighting, step: Step| {
+        sighting.steps.iter().find(|timed| timed.step == step).copied()
+    };
+    let shift = match leader {
+        Some(leader) if leader.node == sighting.node => 0,
+        Some(leader) => match (of(leader, Step::Sent(sighting.node)), of(sighting, Step::Disk)) {
+            (Some(sent), Some(disk)) => middle(&sent) - middle(&disk),
+            _ => {
+                signed(leader.steps.first().map_or(0, |first| first.from_us))
+                    - signed(sighting.steps.first().map_or(0, |first| first.from_us))
+            }
+        },
+        None => -signed(sighting.steps.first().map_or(0, |first| first.from_us)),
+    };
+    let each = sighting.steps.iter().map(|timed| Row {
+        node: sighting.node,
+        step: timed.step,
+        from_us: signed(timed.from_us) + shift,
+        to_us: signed(timed.to_us) + shift,
+    });
+    each.collect()
+}
+
+/// What the request waited for longest.
+fn slowest(leader: &Sighting, rows: &[Row]) -> Option<String> {
+    let took = |row: &Row| row.to_us - row.from_us;
+    let find = |node: u64, step: Step| rows.iter().find(|row| row.node == node && row.step == step);
+    let all = find(leader.node, Step::Proposed)?;
+    // It is committed once the majority has it on its disks, so the slower ones do not count.
+    let mut acknowledged: Vec<&Row> = rows
+        .iter()
+        .filter(|row| row.node == leader.node && matches!(row.step, Step::Disk | Step::Sent(_)))
+        .collect();
+    acknowledged.sort_by_key(|row| row.to_us);
+    let majority = usize::try_from(leader.majority).unwrap_or(usize::MAX);
+    let mut waits: BTreeMap<i64, String> = BTreeMap::new();
+    if let Some(last) = acknowledged.get(majority.saturating_sub(1)) {
+        if let Step::Sent(node) = last.step {
+            // What was sent in vain before is no row.
+            let silent = last.from_us - all.from_us;
+            waits.insert(silent, format!("node {node} had not been sent it yet, or in vain"));
+        }
+        match last.step {
+            Step::Sent(node) => {
+                let disk = find(node, Step::Disk).map_or(0, took);
+                waits.insert(disk, format!("node {node} wrote it to its disk"));
+                waits.insert(
+                    took(last) - disk,
+                    format!("it was on its way to node {node} and back"),
+                );
+            }
+            _ => drop(waits.insert(took(last), format!("node {} wrote it to its disk", last.node))),
+        }
+    }
+    if let Some(waited) = find(leader.node, Step::Waited) {
+        waits.insert(took(waited), format!("node {} let it wait for others", leader.node));
+    }
+    if let Some(applied) = find(leader.node, Step::Applied) {
+        waits.insert(took(applied), format!("node {} applied it", leader.node));
+    }
+    let (longest, what) = waits.pop_last()?;
+    let begin = find(leader.node, Step::Waited).map_or(all.from_us, |waited| waited.from_us);
+    Some(format!("{} of {} ms: {what}", show(longest), show(all.to_us - begin)))
+}
+
+fn show(us: i64) -> String {
+    format!("{}.{}", us / 1_000, us % 1_000 / 100)
+}
+
+/// How wide a waterfall is.
+const WIDTH: i64 = 40;
+
+impl fmt::Display for Trace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(entry) = self.entry else {
+            return writeln!(
+                f,
+                "No member that answers has request {} in its log. It was refused, was a read, or is older than the log.",
+                self.request
+            );
+        };
+        let others = self.commands.saturating_sub(1);
+        writeln!(f, "Request {}: log entry {entry}, with {others} other commands", self.request)?;
+        let end = self.rows.iter().map(|row| row.to_us).max().unwrap_or(0).max(1);
+        for Row { node, step, from_us, to_us } in &self.rows {
+            let what = step.to_string();
+            let at = |us: i64| usize::try_from((us * WIDTH / end).clamp(0, WIDTH)).unwrap_or(0);
+            let (from, to) = (at(*from_us).min(at(end) - 1), at(*to_us));
+            let bar = format!("{}{}", " ".repeat(from), "#".repeat((to - from.min(to)).max(1)));
+            writeln!(f, "  node {node}  {what:26} |{bar:40}| {:>8} ms", show(to_us - from_us))?;
+        }
+        match &self.slowest {
+            Some(slowest) => writeln!(f, "The longest wait: {slowest}."),
+            None => writeln!(f, "Its leader does not answer, or no longer remembers it."),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sighting(node: u64, steps: &[(Step, u64, u64)]) -> Sighting {
+        let steps = steps.iter().map(|(step, from_us, to_us)| Timed {
+            step: *step,
+            from_us: *from_us,
+            to_us: *to_us,
+        });
+        let entry = LogId { term: 3, index: 9 };
+        Sighting { node, entry, commands: 2, majority: 2, steps: steps.collect() }
+    }
+
+    /// Node 3 is slow, but the majority does not need it. The request waited for node 2's disk.
+    #[test]
+    fn the_slow_step_is_one_that_the_request_had_to_wait_for() {
+        let leader = sighting(
+            1,
+            &[
+                (Step::Waited, 1_000, 1_100),
+                (Step::Proposed, 1_100, 91_000),
+                (Step::Disk, 1_200, 2_000),
+                (Step::Sent(2), 1_200, 90_200),
+                (Step::Sent(3), 1_200, 500_000),
+                (Step::Applied, 90_500, 90_900),
+            ],
+        );
+        let second = sighting(2, &[(Step::Disk, 7, 88_007)]);
+        let third = sighting(3, &[(Step::Disk, 7_000_000, 7_498_000)]);
+        let trace = Trace::of(0xabc, vec![third, leader, second]);
+        let slowest = trace.slowest.as_deref();
+        assert_eq!(slowest, Some("88.0 of 90.0 ms: node 2 wrote it to its disk"));
+        let disk = trace.rows.iter().find(|row| (row.node, row.step) == (2, Step::Disk)).unwrap();
+        assert_eq!(
+            (disk.from_us, disk.to_us),
+            (700, 88_700),
+            "in the middle of the way there and back"
+        );
+        let text = trace.to_string();
+        assert!(text.contains("log entry 3.9, with 1 other commands"), "{text}");
+        assert_eq!(text.lines().count(), 10, "{text}");
+    }
+
+    #[test]
+    fn a_request_that_nobody_knows_has_a_sentence_of_its_own() {
+        let text = Trace::of(7, Vec::new()).to_string();
+        assert!(text.starts_with("No member that answers has request 0000"), "{text}");
+    }
+}

@@ -1,0 +1,97 @@
+//! What carries out the methods of a [`Handle`](crate::Handle): a node of either mode, or a client's connections.
+//!
+//! Owns [`Engine`], and the steps between the user's types and its bytes.
+
+use std::{fmt, time::Duration};
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use crate::{
+    base::{
+        BoxFuture,
+        error::Error,
+        fact::Fact,
+        payload::{self, Command, Encoding, Payload},
+    },
+    facts::news::{Applied, News, Seen},
+    machine::StateMachine,
+};
+
+/// Carries out the methods of a [`Handle`], on bytes.
+pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
+    /// Runs a command, under the engine's session or the application's `key`.
+    fn write<'a>(
+        &'a self,
+        key: Option<Bytes>,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+    /// Answers a query from a state that includes every write acknowledged before.
+    fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+    /// Answers a query from a state that includes every write acknowledged longer ago than `age`.
+    fn read_within<'a>(
+        &'a self,
+        age: Duration,
+        query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+    /// Answers a query with a state that may be old.
+    fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+    /// Answers a query as [`read`](Self::read) does, or waits for the first answer that is another than what was `seen`.
+    fn watch<'a>(
+        &'a self,
+        _query: &'a dyn Payload,
+        _seen: Option<Seen>,
+    ) -> BoxFuture<'a, Result<News, Error>> {
+        Box::pin(async { Err(only_strong()) })
+    }
+
+    /// Waits for commands that are applied after this position, and tells the next ones.
+    fn changes(&self, _from: u64) -> BoxFuture<'_, Result<Vec<Applied>, Error>> {
+        Box::pin(async { Err(only_strong()) })
+    }
+
+    /// Adds the reason to an error, if this engine knows one.
+    fn explained(&self, error: Error) -> Error {
+        error
+    }
+}
+
+/// What `read_within` is told in eventual mode.
+pub(crate) fn no_age() -> Error {
+    Error::refused(
+        Fact::Misconfigured,
+        "in eventual mode, no node knows how old its state is: use `read_local`",
+    )
+}
+
+/// A command, with the release of the program that it comes from.
+pub(crate) fn of_release<S: StateMachine>(command: &S::Command) -> Command<'_, S::Command> {
+    Command { command, release: S::RELEASE }
+}
+
+/// A query for a node in this process.
+pub(crate) fn encode_query(query: &dyn Payload, encoding: Encoding) -> Result<Bytes, Error> {
+    query.encode(encoding).map_err(Error::invalid)
+}
+
+/// Reads a response. If this release cannot read it, the command ran nevertheless.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+    payload::read(bytes).map_err(|e| Error::carried_out(&format!("its response is lost: {e}")))
+}
+
+/// Reads an answer.
+pub(crate) fn answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+    payload::read(bytes).map_err(|e| Error::Unknown(format!("unreadable answer: {e}")))
+}
+
+/// What both say in eventual mode.
+pub(crate) fn only_strong() -> Error {
+    Error::refused(
+        Fact::Misconfigured,
+        "only strong mode has news of changes: in eventual mode, a change may be revoked",
+    )
+}

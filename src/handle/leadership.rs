@@ -1,0 +1,147 @@
+//! Work for the leader alone, and who that is.
+//!
+//! Owns what users get of it: [`Lead`], [`Leadership`] and [`LeadershipChanges`]. A [`Lead`] is of one [`Beginning`] of the work, and no
+//! longer counts once that is over.
+//!
+//! Does not: elect, or find out who leads; `strong::leader::duty` does.
+
+use std::{
+    fmt,
+    marker::PhantomData,
+    sync::{Arc, Weak},
+};
+
+use bytes::Bytes;
+
+use super::engine::{decode, of_release};
+use crate::{
+    base::{BoxFuture, error::Error, payload::Payload},
+    machine::StateMachine,
+};
+
+/// What a node in strong mode does for the types here.
+pub(crate) trait Leads: Send + Sync {
+    /// Waits until this node leads. `None` once it has stopped.
+    fn until_leading(&self) -> BoxFuture<'_, Option<Beginning>>;
+    fn until_deposed(&self, term: u64) -> BoxFuture<'_, ()>;
+    fn leadership_after(&self, last: Option<Leadership>) -> BoxFuture<'_, Option<Leadership>>;
+    fn write_as_leader<'a>(
+        &'a self,
+        tenure: &'a Tenure,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>>;
+}
+
+/// The term and its leader, as a node knows them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leadership {
+    /// The term. Each has one leader at most.
+    pub term: u64,
+    /// The leader. `None` during an election.
+    pub leader: Option<u64>,
+}
+
+/// The changes of leadership. See [`Node::leadership`](crate::Node::leadership).
+pub struct LeadershipChanges {
+    node: Arc<dyn Leads>,
+    last: Option<Leadership>,
+}
+
+impl LeadershipChanges {
+    pub(crate) fn new(node: Arc<dyn Leads>) -> Self {
+        Self { node, last: None }
+    }
+
+    /// Returns the current leadership first, then each change. `None` once the node has stopped. A slow caller misses changes in
+    /// between, but never the last one.
+    pub async fn next(&mut self) -> Option<Leadership> {
+        let next = self.node.leadership_after(self.last).await?;
+        self.last = Some(next);
+        self.last
+    }
+}
+
+impl fmt::Debug for LeadershipChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeadershipChanges").field("last", &self.last).finish_non_exhaustive()
+    }
+}
+
+/// One time that the leader's work begins. It is over once this is dropped.
+#[derive(Debug)]
+pub(crate) struct Beginning {
+    pub(crate) term: u64,
+    pub(crate) token: u64,
+    lasts: Arc<()>,
+}
+
+impl Beginning {
+    /// The token is that of a release that has no better one.
+    pub(crate) fn new(term: u64) -> Self {
+        Self { term, token: term, lasts: Arc::default() }
+    }
+
+    pub(crate) fn tenure(&self) -> Tenure {
+        Tenure { term: self.term, lasts: Arc::downgrade(&self.lasts) }
+    }
+}
+
+/// Where a command of the leader's work counts: in this term, and until the work is over.
+#[derive(Clone, Debug)]
+pub(crate) struct Tenure {
+    pub(crate) term: u64,
+    lasts: Weak<()>,
+}
+
+impl Tenure {
+    pub(crate) fn is_over(&self) -> bool {
+        self.lasts.strong_count() == 0
+    }
+}
+
+/// This node's leadership, for the work in [`Node::while_leading`](crate::Node::while_leading).
+pub struct Lead<S> {
+    node: Arc<dyn Leads>,
+    tenure: Tenure,
+    token: u64,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S: StateMachine> Lead<S> {
+    pub(crate) fn new(node: Arc<dyn Leads>, begun: &Beginning) -> Self {
+        Self { node, tenure: begun.tenure(), token: begun.token, machine: PhantomData }
+    }
+
+    /// A number that is higher each time that the work begins, on whichever node. Send it along to systems outside, and let them
+    /// refuse a lower one than they have seen: a fencing token.
+    ///
+    /// While members run an older release of sixbells, it is the same if the work begins again under the same leader. So it may be while a
+    /// member does not answer, until the first token after an upgrade.
+    pub fn token(&self) -> u64 {
+        self.token
+    }
+
+    /// Runs a command, but only until the work ends that got this. It takes effect before the work begins again, here or elsewhere,
+    /// or never.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`] if that work is over: the command did not run. After `Unknown`, it may have run, but will not any more
+    /// once the work has begun again.
+    pub async fn write(&self, command: S::Command) -> Result<S::Response, Error> {
+        decode(&self.node.write_as_leader(&self.tenure, &of_release::<S>(&command)).await?)
+    }
+}
+
+impl<S> Clone for Lead<S> {
+    fn clone(&self) -> Self {
+        let Self { node, tenure, token, machine } = self;
+        Self { node: node.clone(), tenure: tenure.clone(), token: *token, machine: *machine }
+    }
+}
+
+impl<S> fmt::Debug for Lead<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lead").field("token", &self.token).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,260 @@
+//! The state machine as the engine sees it: without its types.
+//!
+//! Owns [`Machine`], and [`Typed`], which makes one of a [`StateMachine`]. Types end here: log, network and snapshots carry bytes.
+//!
+//! In: encoded commands and queries. Out: encoded responses and answers, and a capture of the state. The capture can
+//! be written to disk while commands go on.
+//!
+//! Invariant: a capture is the state between two commands, never in the middle of one.
+//!
+//! Does not: know about sessions, positions in the log, or the mode.
+
+use std::{fmt, io};
+
+use bytes::Bytes;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{At, StateMachine, table};
+use crate::{
+    base::{
+        codec::CodecError,
+        payload::{
+            self, Encoding, Unfit,
+            shape::Outline,
+            walk::{self, Order, digest_in_turns},
+        },
+        time::Time,
+    },
+    storage::snapshots::Check,
+};
+
+/// A [`StateMachine`] without its types: bytes in, bytes out. The engine works on this.
+pub(crate) trait Machine: Send + Sync + fmt::Debug {
+    /// Applies an encoded command and returns the encoded response.
+    fn apply(&mut self, command: &[u8], at: &At) -> Result<Bytes, CodecError>;
+
+    /// When it next has something to do.
+    fn due(&self) -> Option<Time>;
+
+    /// Does what is due.
+    fn tick(&mut self, at: &At);
+
+    /// The release of the program.
+    fn release(&self) -> u32;
+
+    /// Of commands in their order, whether those that are marked may change places with all others behind them. See
+    /// [`StateMachine::commutes`].
+    fn commutes(&self, order: &[(&[u8], bool)]) -> bool;
+
+    /// See [`StateMachine::data_name`].
+    fn name(&self) -> &'static str;
+
+    /// Answers an encoded query.
+    fn query(&self, query: &[u8]) -> Result<Bytes, CodecError>;
+
+    /// The number of an answer, which is another one for another answer; and the answer if that is `wanted`.
+    fn news(
+        &self,
+        query: &[u8],
+        wanted: &dyn Fn(u64) -> bool,
+    ) -> Result<(u64, Option<Bytes>), CodecError>;
+
+    /// A response in another encoding.
+    fn rewrite(&self, response: &[u8], encoding: Encoding) -> Result<Bytes, CodecError>;
+
+    /// Captures the current state, so that it can be written out later. Fast.
+    fn capture(&self) -> Box<dyn Machine>;
+
+    /// The state before the first command.
+    fn fresh(&self) -> Box<dyn Machine>;
+
+    /// Writes the state out. Slow. Equal states give equal bytes if the user's `Serialize` does.
+    fn save(&self, encoding: Encoding, out: &mut dyn io::Write) -> io::Result<()>;
+
+    /// A state that `save` wrote.
+    fn read(&self, encoding: Encoding, input: &mut dyn io::Read) -> io::Result<Box<dyn Machine>>;
+
+    /// Where in a saved state `read` fails.
+    fn place_unread(&self, encoding: Encoding, input: &mut dyn io::Read) -> String;
+
+    /// Tells whether what `save` wrote comes back as this state, which need not be there any more by then.
+    fn check(&self, encoding: Encoding) -> io::Result<Check>;
+
+    /// Which fields and variants its types have.
+    fn outline(&self) -> io::Result<Outline>;
+
+    /// A number that is the same for equal states, in whatever encoding they are saved. Slow.
+    fn digest(&self) -> io::Result<u64>;
+}
+
+/// Checks whether bytes are a command of a machine. This happens before a command is proposed, because one that
+/// cannot be decoded would stop every node. Returns the first release that knows the command.
+pub(crate) type Accepts = fn(&[u8]) -> Result<u32, CodecError>;
+
+/// A [`StateMachine`] before its first command, without its types.
+#[derive(Clone, Copy)]
+pub(crate) struct Erased {
+    pub(crate) boxed: fn() -> Box<dyn Machine>,
+    pub(crate) accepts: Accepts,
+    /// What a new cluster uses.
+    pub(crate) encoding: Encoding,
+    pub(crate) release: u32,
+    pub(crate) name: fn() -> &'static str,
+    /// Reads a command and writes it again.
+    pub(crate) reread: fn(&[u8]) -> Result<Bytes, CodecError>,
+    /// Whether the state before the first command can be kept in that.
+    pub(crate) starts: fn() -> Result<(), Unfit>,
+}
+
+/// Makes a [`Machine`] of `S`.
+pub(crate) struct Typed<S>(S);
+
+impl<S: StateMachine> Typed<S> {
+    pub(crate) const ERASED: Erased = Erased {
+        boxed: Self::boxed,
+        accepts: Self::accepts,
+        encoding: S::ENCODING,
+        release: S::RELEASE,
+        name: S::data_name,
+        reread: Self::reread,
+        starts: || payload::write(&S::default(), S::ENCODING).map(drop),
+    };
+
+    pub(crate) fn boxed() -> Box<dyn Machine> {
+        Box::new(Self(S::default()))
+    }
+
+    pub(crate) fn accepts(command: &[u8]) -> Result<u32, CodecError> {
+        payload::read_first::<S::Command>(command).map(|command| S::since(&command))
+    }
+
+    fn reread(command: &[u8]) -> Result<Bytes, CodecError> {
+        let read: S::Command = payload::read(command)?;
+        let written = payload::write(&read, payload::encoding_of(command));
+        written.map_err(|unfit| CodecError::Unfit(unfit.to_string()))
+    }
+}
+
+impl<S> fmt::Debug for Typed<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(std::any::type_name::<S>())
+    }
+}
+
+impl<S: StateMachine> Machine for Typed<S> {
+    fn due(&self) -> Option<Time> {
+        self.0.due()
+    }
+
+    fn tick(&mut self, at: &At) {
+        self.0.tick(at);
+    }
+
+    fn release(&self) -> u32 {
+        S::RELEASE
+    }
+
+    fn commutes(&self, order: &[(&[u8], bool)]) -> bool {
+        let mut others = Vec::new();
+        order.iter().rev().all(|(command, marked)| match payload::read::<S::Command>(command) {
+            Ok(command) if *marked => others.iter().all(|other| S::commutes(&command, other)),
+            Ok(command) => {
+                others.push(command);
+                true
+            }
+            Err(_) => false,
+        })
+    }
+
+    fn name(&self) -> &'static str {
+        S::data_name()
+    }
+
+    fn apply(&mut self, command: &[u8], at: &At) -> Result<Bytes, CodecError> {
+        let response = self.0.apply_at(payload::read(command)?, at);
+        // The command has run. So if its response cannot be encoded, the caller gets the reason instead.
+        let written = payload::write(&response, payload::encoding_of(command));
+        Ok(written.unwrap_or_else(|unfit| payload::instead(&unfit)))
+    }
+
+    fn query(&self, query: &[u8]) -> Result<Bytes, CodecError> {
+        let answer = self.0.query(payload::read(query)?);
+        let written = payload::write(&answer, payload::encoding_of(query));
+        written.map_err(|unfit| CodecError::Unfit(unfit.to_string()))
+    }
+
+    fn news(
+        &self,
+        query: &[u8],
+        wanted: &dyn Fn(u64) -> bool,
+    ) -> Result<(u64, Option<Bytes>), CodecError> {
+        let (answer, encoding) = (self.0.query(payload::read(query)?), payload::encoding_of(query));
+        let unfit = |unfit: Unfit| CodecError::Unfit(unfit.to_string());
+        let number = payload::number(&answer, encoding).map_err(unfit)?;
+        let written = wanted(number).then(|| payload::write(&answer, encoding));
+        Ok((number, written.transpose().map_err(unfit)?))
+    }
+
+    fn rewrite(&self, response: &[u8], encoding: Encoding) -> Result<Bytes, CodecError> {
+        if payload::encoding_of(response) == encoding {
+            return Ok(Bytes::copy_from_slice(response));
+        }
+        let response: S::Response = payload::read(response)?;
+        payload::write(&response, encoding).map_err(|unfit| CodecError::Unfit(unfit.to_string()))
+    }
+
+    fn capture(&self) -> Box<dyn Machine> {
+        Box::new(Self(self.0.clone()))
+    }
+
+    fn fresh(&self) -> Box<dyn Machine> {
+        Self::boxed()
+    }
+
+    fn save(&self, encoding: Encoding, out: &mut dyn io::Write) -> io::Result<()> {
+        payload::write_state(&self.0, encoding, out)
+    }
+
+    fn read(&self, encoding: Encoding, input: &mut dyn io::Read) -> io::Result<Box<dyn Machine>> {
+        match payload::read_state(encoding, input) {
+            Ok(state) => Ok(Box::new(Self(state))),
+            Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(io::Error::new(
+                e.kind(),
+                format!("`{}` cannot be read: {e}", payload::short(std::any::type_name::<S>())),
+            )),
+            Err(e) => Err(e),
+        }
+    }
+
+    fn place_unread(&self, encoding: Encoding, input: &mut dyn io::Read) -> String {
+        table::summing(|| payload::place_unread::<S>(encoding, input))
+    }
+
+    fn check(&self, encoding: Encoding) -> io::Result<Check> {
+        check_of(&self.0, encoding)
+    }
+
+    fn outline(&self) -> io::Result<Outline> {
+        let shape = table::sampling(|| walk::shape(&self.0));
+        Ok(shape.map_err(io::Error::other)?.outline())
+    }
+
+    fn digest(&self) -> io::Result<u64> {
+        let digest = || digest_in_turns(&self.0, Order::Counts, usize::MAX);
+        table::hashing(digest).map_err(io::Error::other)
+    }
+}
+
+/// Tells whether saved bytes come back as this state. Of its tables, a sum is enough.
+pub(super) fn check_of<S: Serialize + DeserializeOwned>(
+    state: &S,
+    encoding: Encoding,
+) -> io::Result<Check> {
+    let said = table::summing(|| payload::said(state, encoding))?;
+    Ok(Box::new(move |saved| {
+        table::summing(|| {
+            let back: S = payload::read_state(encoding, saved)?;
+            Ok(payload::compare(&said, &back, encoding)?)
+        })
+    }))
+}

@@ -1,0 +1,144 @@
+//! The file of a [`Store`](super::Store), as the database sees it and as the disk does.
+//!
+//! Owns [`File`], its name, which goes with it if it is a temporary one, and [`Backend`], its content.
+//!
+//! Invariant: content is made durable as it is written. A sync of the log would wait for all that is not.
+//!
+//! Does not: retry a write, or know what is in the file.
+
+use std::{
+    fmt, io,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use redb::{BackendError, StorageBackend};
+
+use crate::{
+    base::{error::Damage, runtime::and_rest},
+    storage::{Disk, RandomAccessFile},
+};
+
+/// Bytes that may wait to be made durable at once. More of them would take less time together, but the log may have to wait for them.
+const STEP_BYTES: usize = 16 << 20;
+
+/// Bytes that are freed at once.
+const FREED_BYTES: u64 = 4 << 20;
+
+/// A file that is removed when its last user drops it, unless it is kept.
+pub(super) struct File {
+    disk: Arc<dyn Disk>,
+    content: Arc<dyn RandomAccessFile>,
+    name: Mutex<String>,
+    temporary: &'static str,
+}
+
+impl fmt::Debug for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.disk.path(&self.name()).display())
+    }
+}
+
+impl File {
+    /// A file of this name. It is temporary if that begins so.
+    pub(super) fn new(
+        disk: &Arc<dyn Disk>,
+        content: Arc<dyn RandomAccessFile>,
+        name: String,
+        temporary: &'static str,
+    ) -> Self {
+        Self { disk: disk.clone(), content, name: Mutex::new(name), temporary }
+    }
+
+    /// Gives it another name, durably.
+    pub(super) fn rename(&self, to: &str) -> io::Result<()> {
+        let mut name = self.name();
+        self.disk.rename(&name, to)?;
+        to.clone_into(&mut name);
+        self.disk.sync_names()
+    }
+
+    /// How long it is, or 0 if the disk does not say.
+    pub(super) fn length(&self) -> u64 {
+        self.content.length().unwrap_or(0)
+    }
+
+    /// Bytes that can still be written.
+    pub(super) fn free(&self) -> Option<u64> {
+        self.disk.free()
+    }
+
+    pub(super) fn damage(&self, reason: String) -> Damage {
+        Damage { file: self.disk.path(&self.name()), offset: 0, reason }
+    }
+
+    pub(super) fn failed(&self, error: impl Into<redb::Error>) -> io::Error {
+        match error.into() {
+            redb::Error::Corrupted(reason) => self.damage(reason).into(),
+            redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => {
+                self.damage(error.to_string()).into()
+            }
+            redb::Error::Io(error) => io::Error::new(error.kind(), format!("{self:?}: {error}")),
+            error => io::Error::other(format!("{self:?}: {error}")),
+        }
+    }
+
+    fn name(&self) -> MutexGuard<'_, String> {
+        self.name.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for File {
+    fn drop(&mut self) {
+        let name = self.name();
+        if !name.starts_with(self.temporary) {
+            return;
+        }
+        // The disk may discard what it frees, and a sync of the log would wait for all of it.
+        while and_rest(|| self.disk.shorten(&name, FREED_BYTES)).is_ok_and(|left| left > 0) {}
+        // The next start would do it.
+        let _ = self.disk.remove(&name);
+    }
+}
+
+/// The file as the database sees it. It is made durable as it is written.
+#[derive(Debug)]
+pub(super) struct Backend {
+    file: Arc<dyn RandomAccessFile>,
+    unsynced: AtomicUsize,
+}
+
+impl Backend {
+    pub(super) fn of(file: Arc<dyn RandomAccessFile>) -> Self {
+        Self { file, unsynced: AtomicUsize::new(0) }
+    }
+}
+
+impl StorageBackend for Backend {
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.file.length()?)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.file.read_exact_at(out, offset)?)
+    }
+
+    fn set_len(&self, bytes: u64) -> Result<(), BackendError> {
+        Ok(self.file.set_length(bytes)?)
+    }
+
+    fn sync_data(&self) -> Result<(), BackendError> {
+        self.unsynced.store(0, Ordering::Relaxed);
+        Ok(self.file.sync()?)
+    }
+
+    fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), BackendError> {
+        self.file.write_all_at(bytes, offset)?;
+        if self.unsynced.fetch_add(bytes.len(), Ordering::Relaxed) >= STEP_BYTES {
+            self.sync_data()?;
+        }
+        Ok(())
+    }
+}

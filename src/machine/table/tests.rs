@@ -1,0 +1,409 @@
+//! A table beside a `BTreeMap`, and through its saves.
+
+use std::{ops::Bound, path::Path};
+
+use bytes::Bytes;
+
+use super::*;
+use crate::{
+    base::{fact::Fact, ids::LogId},
+    machine::erased::check_of,
+    storage::{Check, Disk, Layout, OsDisk, Saved, SnapshotMeta},
+};
+
+/// Numbers that look random, and are the same each time.
+struct Numbers(u64);
+
+impl Numbers {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0 =
+            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) % bound
+    }
+}
+
+type Orders = Table<u64, String>;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Shop {
+    orders: Orders,
+    #[serde(default)]
+    names: BTreeMap<String, Table<String, Vec<u8>>>,
+    count: u64,
+}
+
+impl Saved for Shop {
+    fn layout(&self) -> Layout {
+        Layout::Compressed
+    }
+
+    fn save(&self, out: &mut dyn std::io::Write) -> std::io::Result<()> {
+        payload::write_state(self, Encoding::MessagePack, out)
+    }
+
+    fn into_check(self) -> std::io::Result<Check> {
+        check_of(&self, Encoding::MessagePack)
+    }
+}
+
+fn head(index: u64) -> Head {
+    let meta = SnapshotMeta { last: Some(LogId { term: 1, index }), membership: Bytes::new() };
+    Head { meta, received: false }
+}
+
+/// A directory that is in use, and the state that was in it.
+type Place = (Arc<dyn Disk>, Arc<Saves>, Option<(u64, Shop)>);
+
+fn open(dir: &Path) -> Place {
+    let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(dir).unwrap());
+    let (saves, opened) = Saves::find(&disk).unwrap();
+    let state = opened.map(|opened| {
+        let read =
+            |input: &mut dyn std::io::Read| payload::read_state(Encoding::MessagePack, input);
+        (opened.head.meta.last.unwrap().index, saves.open(&opened, read).unwrap())
+    });
+    (disk, Arc::new(saves), state)
+}
+
+fn save(saves: &Saves, index: u64, shop: &Shop) {
+    let (clone, found) = saves.seal(|| shop.clone());
+    assert!(matches!(saves.save(&found, head(index), clone).unwrap(), Done::Saved(_)));
+}
+
+/// All that can be asked, asked of both.
+fn same(table: &Orders, map: &BTreeMap<u64, String>, random: &mut Numbers) {
+    assert_eq!(table.len(), map.len());
+    let owned = |entry: (&u64, &String)| (*entry.0, entry.1.clone());
+    assert!(table.iter().eq(map.iter().map(owned)));
+    assert!(table.iter().rev().eq(map.iter().rev().map(owned)));
+    assert_eq!(table.first_key_value(), map.first_key_value().map(owned));
+    assert_eq!(table.last_key_value(), map.last_key_value().map(owned));
+    let (from, to) = (random.below(250), random.below(250));
+    let (from, to) = (from.min(to), from.max(to));
+    assert!(table.range(from..to).eq(map.range(from..to).map(owned)));
+    assert!(table.range(from..=to).rev().eq(map.range(from..=to).rev().map(owned)));
+    let above = (Bound::Excluded(from), Bound::Unbounded);
+    assert!(table.range(above).eq(map.range(above).map(owned)));
+    // From both ends, until they meet.
+    let (mut one, mut other) = (table.iter(), map.iter().map(owned));
+    while let Some(expected) = other.next() {
+        assert_eq!(one.next(), Some(expected));
+        assert_eq!(one.next_back(), other.next_back());
+    }
+    assert_eq!(one.next(), None);
+    assert_eq!(table.get(&from), map.get(&from).cloned());
+    assert_eq!(table.contains_key(&from), map.contains_key(&from));
+}
+
+fn digest(value: &impl Serialize) -> u64 {
+    let digest = || walk::digest(value, Order::Counts, usize::MAX).unwrap();
+    hashing(digest)
+}
+
+/// A thousand random changes, with saves, restarts and clones in between. One that is not saved is not seen after a restart.
+#[test]
+fn it_is_the_same_map_as_a_btreemap() {
+    for seed in 0..3 {
+        println!("seed {seed}");
+        let dir = tempfile::tempdir().unwrap();
+        let mut random = Numbers(seed);
+        let (mut disk, mut saves, _) = open(dir.path());
+        let (mut shop, mut map) = (Shop::default(), BTreeMap::new());
+        let mut kept = (shop.clone(), map.clone());
+        for step in 1..600_u64 {
+            let (key, value) = (random.below(200), format!("order {step}"));
+            match random.below(12) {
+                0..5 => assert_eq!(shop.orders.insert(key, value.clone()), map.insert(key, value)),
+                5..7 => assert_eq!(shop.orders.remove(&key), map.remove(&key)),
+                7 => {
+                    if let (Some(mut one), Some(other)) =
+                        (shop.orders.get_mut(&key), map.get_mut(&key))
+                    {
+                        one.push('!');
+                        other.push('!');
+                    }
+                    shop.orders.entry(key).or_default().push('?');
+                    map.entry(key).or_default().push('?');
+                }
+                8 if step % 7 == 0 => {
+                    shop.orders.retain(|key, _| key % 3 > 0);
+                    map.retain(|key, _| key % 3 > 0);
+                }
+                8 => assert_eq!(shop.orders.pop_first(), map.pop_first()),
+                // A state that tries something, and goes on with the copy.
+                9 => shop = shop.clone(),
+                10 => {
+                    same(&kept.0.orders, &kept.1, &mut random);
+                    kept = (shop.clone(), map.clone());
+                }
+                _ if step % 5 == 0 => {
+                    save(&saves, step, &shop);
+                    drop((mem::take(&mut shop), mem::take(&mut kept)));
+                    drop((disk, saves));
+                    let found;
+                    (disk, saves, found) = open(dir.path());
+                    (shop, kept) = (found.unwrap().1, Default::default());
+                }
+                _ => save(&saves, step, &shop),
+            }
+            assert_eq!(digest(&shop.orders), digest(&map), "at {step}");
+        }
+        same(&shop.orders, &map, &mut random);
+    }
+}
+
+#[test]
+fn the_rarer_methods_are_those_of_a_btreemap() {
+    let map =
+        BTreeMap::from([(1, "one"), (2, "two"), (3, "three")].map(|(n, s)| (n, s.to_owned())));
+    let (mut table, mut other): (Orders, _) = (map.clone().into(), map.clone());
+    let (after, rest) = (table.split_off(&2), other.split_off(&2));
+    assert!(after.clone().into_keys().eq(rest.clone().into_keys()));
+    assert!(after.into_values().rev().eq(rest.into_values().rev()));
+    assert!(table.iter().eq(other));
+    assert_eq!(*table.entry(7).or_insert_with_key(u64::to_string), "7");
+    assert_eq!(table, Table::from([(1, "one".to_owned()), (7, "7".to_owned())]));
+}
+
+/// Of a large table, the types are known from a few rows.
+#[test]
+fn a_sample_has_some_of_the_rows() {
+    let orders = shop(3_000).orders;
+    let mut bytes = Vec::new();
+    sampling(|| payload::write_state(&orders, Encoding::MessagePack, &mut bytes)).unwrap();
+    let some: BTreeMap<u64, String> =
+        payload::read_state(Encoding::MessagePack, &mut &bytes[..]).unwrap();
+    assert!(some.len() < 2_000 && some[&7] == "order 7", "{}", some.len());
+}
+
+/// The node ends while its first save is under way. Then the save must not hold the disk.
+#[test]
+fn nothing_is_saved_once_the_node_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_disk, saves, _) = open(dir.path());
+    let shop = shop(9);
+    let (clone, sealed) = saves.seal(|| shop.clone());
+    saves.end();
+    assert!(matches!(saves.save(&sealed, head(1), clone).unwrap(), Done::Outdated));
+    assert!(read(&shop.orders.layers).rows.is_none());
+}
+
+fn shop(rows: u64) -> Shop {
+    let orders = (0..rows).map(|id| (id, format!("order {id}"))).collect();
+    Shop { orders, ..Shop::default() }
+}
+
+/// A state keeps yesterday's orders beside today's, which are a copy of them, and lets go of them again.
+#[test]
+fn a_copy_in_the_state_is_a_table_of_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Days(Vec<Orders>);
+    let mut days = Days(vec![shop(300).orders]);
+    let save = |days: &Days| {
+        let (clone, sealed) = saves.seal(|| days.clone());
+        assert_eq!(sealed.tables, days.0.len());
+        assert!(matches!(saves.save(&sealed, head(1), Part(clone)).unwrap(), Done::Saved(_)));
+    };
+    save(&days);
+    for day in 1..4 {
+        let mut today = days.0[0].clone();
+        assert_eq!(today.insert(day, "today".into()), Some(format!("order {day}")));
+        days.0.insert(0, today);
+        if day == 2 {
+            days.0.pop();
+        }
+        save(&days);
+    }
+    let expected: Vec<_> = days.0.iter().map(digest).collect();
+    let lengths: Vec<_> = days.0.iter().map(Orders::len).collect();
+    drop((days, disk));
+    saves.close();
+    drop(saves);
+    let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(dir.path()).unwrap());
+    let (saves, opened) = Saves::find(&disk).unwrap();
+    let read = |input: &mut dyn std::io::Read| payload::read_state(Encoding::MessagePack, input);
+    let days: Days = saves.open(&opened.unwrap(), read).unwrap();
+    assert_eq!(days.0.iter().map(Orders::len).collect::<Vec<_>>(), lengths);
+    assert_eq!(days.0.iter().map(digest).collect::<Vec<_>>(), expected);
+}
+
+/// A state tries something on a copy, and takes it back while a save is under way. The save has what was tried.
+#[test]
+fn what_was_undone_during_a_save_does_not_come_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_disk, saves, _) = open(dir.path());
+    let mut days = (shop(9).orders, Orders::new());
+    let seal = |days: &(Orders, Orders)| saves.seal(|| days.clone());
+    let finish = |(clone, sealed)| saves.save(&sealed, head(1), Part(clone)).unwrap();
+    finish(seal(&days));
+    days.1 = days.0.clone();
+    days.0.insert(7, "tried".into());
+    let save = seal(&days);
+    days.0 = days.1.clone();
+    finish(save);
+    finish(seal(&days));
+    assert_eq!([days.0.get(&7), days.1.get(&7)], [Some("order 7".into()), Some("order 7".into())]);
+}
+
+/// One map moved to the disk with the last release, and another one does with this.
+#[test]
+fn maps_may_move_one_after_the_other() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Of<M> {
+        orders: Orders,
+        names: M,
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    let names = BTreeMap::from([(1, "bell".to_owned()), (2, "rope".to_owned())]);
+    let state = Of { orders: shop(9).orders, names: names.clone() };
+    let (clone, sealed) = saves.seal(|| state.clone());
+    assert!(matches!(saves.save(&sealed, head(1), Part(clone)).unwrap(), Done::Saved(_)));
+    drop((state, saves));
+    for _ in 0..2 {
+        let (saves, opened) = Saves::find(&disk).unwrap();
+        let read =
+            |input: &mut dyn std::io::Read| payload::read_state(Encoding::MessagePack, input);
+        let state: Of<Orders> = saves.open(&opened.unwrap(), read).unwrap();
+        assert_eq!((state.orders.len(), &state.names), (9, &names.clone().into()));
+        let (clone, sealed) = saves.seal(|| state.clone());
+        assert!(matches!(saves.save(&sealed, head(2), Part(clone)).unwrap(), Done::Saved(_)));
+    }
+}
+
+/// Any state, to be saved.
+#[derive(Debug)]
+struct Part<S>(S);
+
+impl<S: Serialize + DeserializeOwned> Saved for Part<S> {
+    fn layout(&self) -> Layout {
+        Layout::Compressed
+    }
+
+    fn save(&self, out: &mut dyn std::io::Write) -> std::io::Result<()> {
+        payload::write_state(&self.0, Encoding::MessagePack, out)
+    }
+
+    fn into_check(self) -> std::io::Result<Check> {
+        Ok(Box::new(|saved| {
+            summing(|| payload::read_state::<S>(Encoding::MessagePack, saved).map(drop))
+        }))
+    }
+}
+
+/// `redb` gave a flipped bit back as data.
+#[test]
+fn a_flipped_bit_is_no_answer() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    save(&saves, 1, &shop(100));
+    drop((disk, saves));
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let text = b"order 57";
+    for at in 0..bytes.len() - text.len() {
+        if bytes[at..].starts_with(text) {
+            bytes[at + 7] ^= 1;
+        }
+    }
+    std::fs::write(&file, bytes).unwrap();
+    let (_disk, saves, found) = open(dir.path());
+    let shop = found.unwrap().1;
+    assert_eq!(shop.orders.get(&58).unwrap(), "order 58");
+    let read = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.get(&57)));
+    assert!(read.is_err());
+    let reason = saves.fault().unwrap();
+    assert!(reason.text.contains("checksum") && reason.text.contains("tables"), "{reason}");
+    assert_eq!(reason.fact, Fact::Damaged);
+}
+
+/// `redb` itself panicked at a damaged page, in each query anew. The node went on, and said that nothing was wrong.
+#[test]
+fn a_page_at_which_the_store_panics_is_damage() {
+    const PAGE: usize = 4_096;
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    save(&saves, 1, &shop(2_000));
+    drop((disk, saves));
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let has_it = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1057");
+    // The first bytes of a page say what kind it is, and how many rows it has.
+    bytes.chunks_mut(PAGE).filter(has_it).for_each(|page| page[3] ^= 0x40);
+    std::fs::write(&file, bytes).unwrap();
+    let (_disk, saves, found) = open(dir.path());
+    let shop = found.unwrap().1;
+    let read =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.iter().count()));
+    assert!(read.is_err());
+    let reason = saves.fault().unwrap();
+    assert!(reason.fact == Fact::Damaged && reason.text.contains("a page"), "{reason}");
+}
+
+/// A value that MessagePack does not keep stays in memory, as in any other state, and the next save has the rest, too.
+#[test]
+fn what_cannot_be_read_back_is_not_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_disk, saves, _) = open(dir.path());
+    let mut memos: Table<u8, Option<Option<u8>>> =
+        [(1, Some(Some(1))), (2, Some(None))].into_iter().collect();
+    let save = |memos: &Table<u8, _>| {
+        let (clone, sealed) = saves.seal(|| memos.clone());
+        saves.save(&sealed, head(1), Part(clone))
+    };
+    let refused = save(&memos).unwrap_err().to_string();
+    assert!(refused.contains("cannot be written"), "{refused}");
+    assert_eq!(memos.remove(&2), Some(Some(None)));
+    assert!(matches!(save(&memos).unwrap(), Done::Saved(_)));
+    assert_eq!(memos.iter().collect::<Vec<_>>(), [(1, Some(Some(1)))]);
+}
+
+/// Rows of before are read as the type of now.
+#[test]
+fn values_may_grow() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Old {
+        item: String,
+    }
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct New {
+        #[serde(default)]
+        count: u64,
+        item: String,
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    let old: Table<String, Old> = Table::from_iter([("a".into(), Old { item: "bell".into() })]);
+    let (clone, sealed) = saves.seal(|| old.clone());
+    assert!(matches!(saves.save(&sealed, head(1), Part(clone)).unwrap(), Done::Saved(_)));
+    drop((old, saves));
+    let (saves, opened) = Saves::find(&disk).unwrap();
+    let read = |input: &mut dyn std::io::Read| payload::read_state(Encoding::MessagePack, input);
+    let new: Table<String, New> = saves.open(&opened.unwrap(), read).unwrap();
+    assert_eq!(new.get("a"), Some(New { count: 0, item: "bell".into() }));
+    let map = BTreeMap::from([("a", New { count: 0, item: "bell".into() })]);
+    assert_eq!(digest(&new), digest(&map), "added up as it is now");
+}
+
+/// A `BTreeMap` finds the one under the other.
+#[cfg(debug_assertions)]
+#[test]
+#[should_panic(expected = "a table does not find it")]
+fn a_key_that_is_written_otherwise_than_it_is_sought_is_noticed() {
+    let table = Table::from_iter([([7_u8; 4], ())]);
+    assert_eq!(table.get(&[7_u8; 4]), Some(()));
+    let _ = table.get(&[7_u8; 4][..]);
+}
+
+/// Else entries would come in another order than in a `BTreeMap`, and ranges would end elsewhere.
+#[cfg(debug_assertions)]
+#[test]
+#[should_panic(expected = "does not sort as it is written")]
+fn a_key_that_sorts_otherwise_is_noticed() {
+    use std::cmp::Reverse;
+    let mut table = Table::new();
+    table.insert(Reverse(1), ());
+    table.insert(Reverse(2), ());
+}

@@ -1,0 +1,109 @@
+//! What a [`Node`](crate::Node) and its admin page ask of strong mode, without the runtime's type.
+
+use std::path::PathBuf;
+
+use super::running::{Control, Held, Running};
+use crate::{
+    admin::{self, Shown},
+    base::{
+        BoxFuture,
+        error::Error,
+        runtime::{Instant, Runtime},
+    },
+    facts::{health::Health, status::Status, trace::Trace},
+    handle::leadership::Leads,
+    serve::backup::Progress,
+    storage::Backup,
+    strong::{Strong, metrics},
+    transport::rpc::Admin,
+    why::Why,
+};
+
+/// A [`Node`](crate::Node) without its types.
+pub(crate) type RunningStrong = Running<dyn StrongControl, Held>;
+
+/// What only strong mode offers.
+pub(crate) trait StrongControl: Control + Leads {
+    fn status(&self) -> Status;
+    fn snapshot(&self) -> BoxFuture<'_, Result<(), Error>>;
+    fn shutdown<'a>(&'a self, held: &'a Held) -> BoxFuture<'a, ()>;
+}
+
+impl<R: Runtime> StrongControl for Strong<R> {
+    fn status(&self) -> Status {
+        self.status()
+    }
+
+    fn snapshot(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.snapshot())
+    }
+
+    fn shutdown<'a>(&'a self, held: &'a Held) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.leave().await;
+            self.save_tables().await;
+            self.stop().await;
+            held.release::<R>().await;
+        })
+    }
+}
+
+impl<R: Runtime> Control for Strong<R> {
+    fn order(&self, order: Admin) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.order(order, R::Instant::now() + self.config.snapshot_timeout))
+    }
+
+    fn backup<'a>(
+        &'a self,
+        path: PathBuf,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<Backup, Error>> {
+        Box::pin(self.backup(path, progress))
+    }
+
+    fn stopped(&self) -> BoxFuture<'_, String> {
+        Box::pin(async move {
+            let stopped = metrics::stopped::<R>(self.raft.metrics()).await;
+            if !self.is_closed() {
+                // The process may end when this returns.
+                self.say_last_words().await;
+            }
+            self.state.fault().unwrap_or(stopped)
+        })
+    }
+
+    fn close(&self) {
+        self.close();
+    }
+}
+
+impl<R: Runtime> Shown for Strong<R> {
+    fn alive(&self) -> Health {
+        self.alive()
+    }
+
+    fn ready(&self) -> Health {
+        self.ready()
+    }
+
+    fn metrics(&self) -> String {
+        self.metrics()
+    }
+
+    fn status_json(&self) -> String {
+        admin::json(&self.status())
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        let status = self.status();
+        status.voters.into_values().chain(status.learners.into_values()).map(|m| m.addr).collect()
+    }
+
+    fn why(&self) -> BoxFuture<'_, Why> {
+        Box::pin(self.why())
+    }
+
+    fn trace(&self, request: u128) -> Option<BoxFuture<'_, Trace>> {
+        Some(Box::pin(self.trace(request)))
+    }
+}

@@ -1,0 +1,279 @@
+//! Files that are read and written in place: all that the write-ahead log needs of a system.
+//!
+//! Owns [`FileSystem`] and [`RandomAccessFile`], and [`OsFiles`], which are those of the operating system. A simulation
+//! brings its own, so that the log which runs there is the real one.
+//!
+//! Invariants
+//! - What was written to a file is durable after its [`sync`](RandomAccessFile::sync). Before that, a power cut may keep
+//!   any of the sectors that were written.
+//! - A file's name, and the effect of a rename or a removal, is durable after [`FileSystem::sync_names`].
+//! - What a process reads may be newer than what the disk has, also after a sync that failed, until
+//!   [`FileSystem::forget`] is called.
+//!
+//! Does not: retry, or know what is in the files.
+
+use std::{
+    fmt,
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::{FileExt, MetadataExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use super::{blocks::BLOCK_BYTES, cached};
+
+/// A file that is read and written in place. Its methods may be called on several threads at once.
+pub trait RandomAccessFile: Send + Sync + fmt::Debug {
+    /// Fills `buffer` with what is at `offset`.
+    ///
+    /// # Errors
+    /// `UnexpectedEof` if the file ends before that; and as the system says, here and in every method below.
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+
+    /// Writes all of `bytes` at `offset`. After an error, some of them may be there.
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+
+    /// How long the file is.
+    fn length(&self) -> io::Result<u64>;
+
+    /// Makes the file so long. What is added reads as zeros.
+    fn set_length(&self, bytes: u64) -> io::Result<()>;
+
+    /// Makes all that was written durable, and the length. An error is final: any of it may be lost.
+    fn sync(&self) -> io::Result<()>;
+}
+
+/// For what a file is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Opening {
+    /// To read all of a file that is there, once.
+    Whole,
+    /// To read and change a file that is there, here and there.
+    Existing,
+    /// As [`Existing`](Self::Existing), but the file is created if it is not there.
+    Created,
+    /// To write whole blocks of 4 KiB from memory that begins with one. The file is created if it is not there.
+    Blocks,
+}
+
+/// A tree of files. Calls block.
+pub trait FileSystem: Send + Sync + fmt::Debug + 'static {
+    /// Opens a file.
+    ///
+    /// # Errors
+    /// `NotFound` if it is not there and is not to be created; and as the system says, here and in every method below.
+    fn open(&self, file: &Path, how: Opening) -> io::Result<Arc<dyn RandomAccessFile>>;
+
+    /// What is in a directory, in any order.
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
+
+    /// Creates a directory in one that is there.
+    fn create_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Gives a file another name in its directory, in the place of the file that has it, in one step.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+
+    /// Removes a file.
+    fn remove(&self, file: &Path) -> io::Result<()>;
+
+    /// Removes a directory with all that is in it.
+    fn remove_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Makes the names in a directory durable.
+    fn sync_names(&self, dir: &Path) -> io::Result<()>;
+
+    /// Makes the next read of each file below a directory read the disk, and not what is remembered of it.
+    fn forget(&self, dir: &Path) -> io::Result<()>;
+
+    /// Whether a file has a second name, as a copy that was made by links. It must not be written to, then.
+    fn is_shared(&self, file: &Path) -> bool {
+        let _ = file;
+        false
+    }
+}
+
+/// Whether something of this name is there.
+pub(in crate::storage) fn exists(files: &dyn FileSystem, file: &Path) -> io::Result<bool> {
+    match files.open(file, Opening::Whole) {
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// All bytes of a file, which need not be durable.
+pub(in crate::storage) fn read_whole(files: &dyn FileSystem, file: &Path) -> io::Result<Vec<u8>> {
+    read(&*files.open(file, Opening::Whole)?)
+}
+
+pub(in crate::storage) fn read(file: &dyn RandomAccessFile) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, 0)?;
+    Ok(bytes)
+}
+
+/// The files of the operating system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OsFiles;
+
+/// A file of its own type: methods of `File` that are called as those of the trait stay what they are.
+#[derive(Debug)]
+struct OsFile(File);
+
+impl RandomAccessFile for OsFile {
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_exact_at(buffer, offset)
+    }
+
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_all_at(bytes, offset)
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    fn set_length(&self, bytes: u64) -> io::Result<()> {
+        self.0.set_len(bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+}
+
+impl FileSystem for OsFiles {
+    fn open(&self, file: &Path, how: Opening) -> io::Result<Arc<dyn RandomAccessFile>> {
+        let opened = match how {
+            Opening::Whole => File::open(file),
+            Opening::Existing => open(file, false),
+            Opening::Created => open(file, true),
+            Opening::Blocks => open_for_blocks(file),
+        };
+        Ok(Arc::new(OsFile(opened?)))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        dir.read_dir()?.map(|entry| entry.map(|entry| entry.path())).collect()
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir(dir)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove(&self, file: &Path) -> io::Result<()> {
+        fs::remove_file(file)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir_all(dir)
+    }
+
+    fn sync_names(&self, dir: &Path) -> io::Result<()> {
+        sync_dir(dir)
+    }
+
+    fn forget(&self, dir: &Path) -> io::Result<()> {
+        cached::forget_all(dir)
+    }
+
+    fn is_shared(&self, file: &Path) -> bool {
+        file.metadata().is_ok_and(|file| file.nlink() > 1)
+    }
+}
+
+/// Makes the names in a directory durable.
+pub(in crate::storage) fn sync_dir(dir: &Path) -> io::Result<()> {
+    // The parent of a relative name may be called by no name at all.
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    File::open(dir)?.sync_all()
+}
+
+/// Opens a file without read-ahead: a reader asks for all that it wants at once. A sync would have to wait for what the kernel
+/// reads ahead, 128 KiB on most machines and some MiB on others.
+fn open(path: &Path, create: bool) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    let file = options.read(true).write(true).create(create).truncate(false).open(path)?;
+    // Advice: where it is not taken, all is as it was.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
+    Ok(file)
+}
+
+/// Where the file system can, writes of whole blocks go past the kernel's cache, which would copy them and look for what
+/// is to be written at each sync.
+fn open_for_blocks(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false);
+    #[cfg(target_os = "linux")]
+    {
+        use std::os::unix::fs::OpenOptionsExt;
+        let direct = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).map_err(io::Error::other)?;
+        match options.clone().custom_flags(direct).open(path) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            Ok(file) if !takes_blocks(&file) => {}
+            opened => return opened,
+        }
+    }
+    options.open(path)
+}
+
+/// Whether the disk takes writes of [`BLOCK_BYTES`] past the kernel's cache. Kernels that do not say so know no disks
+/// with larger blocks.
+#[cfg(target_os = "linux")]
+fn takes_blocks(file: &File) -> bool {
+    use rustix::fs::{AtFlags, StatxFlags, statx};
+    let Ok(found) = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else { return true };
+    let is_said = found.stx_mask & StatxFlags::DIOALIGN.bits() != 0;
+    !is_said || are_multiples(found.stx_dio_mem_align, found.stx_dio_offset_align)
+}
+
+/// Whether our blocks are as a disk wants them. It wants 0 where it takes nothing past the cache.
+#[cfg(target_os = "linux")]
+fn are_multiples(memory: u32, offset: u32) -> bool {
+    [memory, offset].iter().all(|wanted| (1..=BLOCK_BYTES).contains(&(*wanted as usize)))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    /// A follower that is far behind has the whole log read. What is read beside it stands in the way of a sync.
+    #[test]
+    fn no_more_is_read_than_is_asked_for() {
+        const ASKED: usize = 64 << 10;
+        let from_disk = || -> u64 {
+            let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
+            let count = counts.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+            count.unwrap().parse().unwrap()
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        fs::write(&path, vec![0; 4 << 20]).unwrap();
+        OsFiles.forget(dir.path()).unwrap();
+        let file = OsFiles.open(&path, Opening::Existing).unwrap();
+        let before = from_disk();
+        file.read_exact_at(&mut [7; ASKED], 0).unwrap();
+        let read = from_disk() - before;
+        assert!(read <= ASKED as u64, "{read} bytes");
+    }
+
+    /// Such a disk was refused: `invalid argument`.
+    #[test]
+    fn a_disk_with_larger_blocks_gets_writes_through_the_cache() {
+        for (memory, offset, fits) in [
+            (4, 512, true),
+            (512, 4096, true),
+            (512, 8192, false),
+            (8192, 512, false),
+            (0, 0, false),
+        ] {
+            assert_eq!(are_multiples(memory, offset), fits, "{memory} {offset}");
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! How the leader learns the members' dates, and gives time to entries.
+//!
+//! Invariant: entries get a time only once every member knows time.
+//!
+//! Does not: work the time out; [`Clock`](super::clock::Clock) does.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+
+use super::clock::date_ms;
+use crate::{
+    base::{runtime::Runtime, time::Time},
+    serve::warnings::Cause,
+    strong::Strong,
+};
+
+/// How far the time may be ahead of the dates without a warning.
+const AHEAD_MAX: Duration = Duration::from_secs(5);
+
+impl<R: Runtime> Strong<R> {
+    /// The time for the next entry, if that is known without asking the other members.
+    pub(in crate::strong) fn time_at_hand(&self) -> Option<Time> {
+        let settled = self.state.time().is_some() && self.clock.is_settled();
+        settled.then(|| self.clock.next(self.vitals.now_us()))
+    }
+
+    /// The time for the next entry. `None` as long as members may be there that do not know time, unless they were `asked`.
+    pub(in crate::strong) async fn next_time(&self, asked: bool) -> Option<Time> {
+        if !asked && self.state.time().is_none() {
+            return None;
+        }
+        // After an outage of the whole cluster, time would jump a moment after the first entry.
+        if !self.clock.is_settled() {
+            self.look_at_clocks(true).await;
+        }
+        Some(self.clock.next(self.vitals.now_us()))
+    }
+
+    /// Asks all members for their dates. In a `hurry`, a majority will do. Returns whether all know time.
+    pub(in crate::strong) async fn look_at_clocks(&self, hurry: bool) -> bool {
+        let (own, membership) = (self.identity.node, self.membership());
+        let voters: Vec<u64> = membership.voter_ids().collect();
+        let now_us = self.vitals.now_us();
+        self.clock.measure(own, date_ms::<R>(), now_us, now_us);
+        let patience = self.config.election_timeout.start;
+        let others = membership.nodes().filter(|(node, _)| **node != own);
+        let mut asked: FuturesUnordered<_> = others
+            .map(async |(node, member)| {
+                let probe = R::timeout(patience, self.ask(*node, &member.addr)).await;
+                matches!(probe, Ok(Ok(probe)) if probe.date_ms.is_some())
+            })
+            .collect();
+        let mut all = true;
+        while !(hurry && self.clock.settle(own, &voters))
+            && let Some(knows) = asked.next().await
+        {
+            all &= knows;
+        }
+        self.clock.settle(own, &voters);
+        all
+    }
+
+    /// Warns while the time runs at half speed. `before` is how far it was ahead at the last call.
+    pub(in crate::strong) fn warn_of_time_ahead(&self, before: &mut Duration) {
+        let ahead = self.clock.ahead(self.vitals.now_us());
+        // Where a test lets time race, the dates stand still, and nothing catches up.
+        let catches_up = ahead < std::mem::replace(before, ahead);
+        let text = (ahead > AHEAD_MAX && catches_up).then(|| {
+            let seconds = ahead.as_secs();
+            format!(
+                "the cluster's time is {seconds} s ahead of most members' clocks, so it runs at half speed for the next {} s",
+                2 * seconds
+            )
+        });
+        self.warnings.set(Cause::TimeAhead, text);
+    }
+
+    /// Logs the first time as the leader, if every member knows it.
+    pub(in crate::strong) async fn begin_time(&self, all_know: bool) {
+        if !all_know || self.state.time().is_some() || self.state.version().is_none() {
+            return;
+        }
+        // Without this lock, a member that does not know time could be added meanwhile.
+        let _alone = self.changes.lock().await;
+        if !self.look_at_clocks(false).await {
+            return;
+        }
+        let written = self.proposals.submit_timed(Vec::new(), self.vitals.now_us());
+        if matches!(R::timeout(self.config.request_timeout, written).await, Ok(Ok(Ok(_)))) {
+            tracing::info!("every member knows time from now on");
+        }
+    }
+}

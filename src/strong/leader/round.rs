@@ -1,0 +1,65 @@
+//! What the leader does regularly.
+//!
+//! Owns [`Strong::lead_round`]. `tasks` calls it on a living leader, about as often as an election may take.
+//!
+//! Invariant: each step does nothing if its work is done, so a new leader may repeat it.
+
+use std::{sync::Arc, time::Duration};
+
+use openraft::async_runtime::{Instant, watch::WatchReceiver};
+
+use super::pulse::patience;
+use crate::{base::runtime::Runtime, serve::warnings::Cause, strong::Strong, why::CHANGE_MS};
+
+impl<R: Runtime> Strong<R> {
+    /// One round of a node that has led for this long.
+    pub(in crate::strong) async fn lead_round(
+        self: &Arc<Self>,
+        leads_for: Duration,
+        all_know_time: bool,
+    ) {
+        self.warn_of_silent(leads_for);
+        self.write_addresses().await;
+        self.begin_time(all_know_time).await;
+        self.raise_release().await;
+    }
+
+    /// Warns of members that have been silent for long, before the cluster needs them, and of members without a vote.
+    fn warn_of_silent(&self, leads_for: Duration) {
+        let long = 4 * patience(&self.config);
+        let silent: Vec<(u64, Option<Duration>)> = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let Some(heard) = metrics.heartbeat.as_ref() else { return };
+            let now = R::Instant::now();
+            let age = |at: &R::Instant| now.saturating_duration_since(*at);
+            let all = heard.iter().filter(|(node, _)| **node != self.identity.node);
+            all.map(|(node, at)| (*node, at.as_ref().map(|at| age(at)))).collect()
+        };
+        let is_late = self.changing().is_some_and(|ms| ms >= CHANGE_MS);
+        let voteless = if is_late { self.await_votes() } else { Vec::new() };
+        for (node, age) in silent {
+            // One that has not answered this leader yet may have answered the last one.
+            let age = age.unwrap_or(leads_for);
+            match self.membership().get_node(&node) {
+                Some(member) if age > long => {
+                    let text = format!(
+                        "node {node} at {} has not answered for {} s",
+                        member.addr,
+                        age.as_secs()
+                    );
+                    self.warnings.raise(Cause::Silent(node), text);
+                }
+                // Only the leader can see that a learner never became a voter.
+                Some(member) if voteless.contains(&node) => {
+                    let text = format!(
+                        "node {node} at {} has no vote, because the order to add it broke off; give that order again",
+                        member.addr
+                    );
+                    self.warnings.raise(Cause::Silent(node), text);
+                }
+                _ => self.warnings.clear(Cause::Silent(node)),
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The requests of this process: what each method of a [`Handle`](crate::Handle) does on a node in strong mode.
+//!
+//! Each request gets its name and its span here.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tracing::Instrument;
+
+use crate::{
+    base::{
+        BoxFuture, error::Error, ids::RequestId, payload::Payload, runtime::Runtime,
+        within::new_request,
+    },
+    facts::news::{Applied, News, Seen},
+    handle::engine::{Engine, encode_query},
+    strong::Strong,
+};
+
+impl<R: Runtime> Strong<R> {
+    fn span(&self, verb: &'static str, request: RequestId) -> tracing::Span {
+        let request = format_args!("{request:032x}");
+        tracing::debug_span!("request", node = self.identity.node, verb, %request)
+    }
+}
+
+impl<R: Runtime> Engine for Strong<R> {
+    fn write<'a>(
+        &'a self,
+        key: Option<Bytes>,
+        command: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>> {
+        let request = new_request::<R>();
+        Box::pin(self.write_named(request, key, command).instrument(self.span("write", request)))
+    }
+
+    fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
+        let request = new_request::<R>();
+        Box::pin(self.read_here(request, query).instrument(self.span("read", request)))
+    }
+
+    fn read_within<'a>(
+        &'a self,
+        age: Duration,
+        query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Bytes, Error>> {
+        let request = new_request::<R>();
+        let read = self.read_recent(request, age, query);
+        Box::pin(read.instrument(self.span("read within", request)))
+    }
+
+    fn watch<'a>(
+        &'a self,
+        query: &'a dyn Payload,
+        seen: Option<Seen>,
+    ) -> BoxFuture<'a, Result<News, Error>> {
+        let request = new_request::<R>();
+        let watch = async move {
+            self.watch_here(request, encode_query(query, self.encoding())?, seen).await
+        };
+        Box::pin(watch.instrument(self.span("watch", request)))
+    }
+
+    fn changes(&self, from: u64) -> BoxFuture<'_, Result<Vec<Applied>, Error>> {
+        Box::pin(self.changes_here(new_request::<R>(), from))
+    }
+
+    fn explained(&self, error: Error) -> Error {
+        match error {
+            Error::NotLeader { leader: None } => Error::Unavailable(self.why_unled()),
+            error => error,
+        }
+    }
+
+    fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(async move {
+            let _place = self.state.turn().await;
+            self.answer_locally(&encode_query(query, self.encoding())?)
+        })
+    }
+}

@@ -1,0 +1,101 @@
+//! How a member takes a snapshot that the leader sends.
+//!
+//! Invariants
+//! - openraft gets only a snapshot that this program has read.
+//! - A snapshot is durable before the log is cut for it.
+//!
+//! Does not: collect the pieces; `serve::snapshot_transfer` does.
+
+use std::io;
+
+use openraft::alias::VoteOf;
+
+use crate::{
+    base::{
+        error::{Error, is_full},
+        fact::{Explained, Fact},
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
+    serve::{snapshot_transfer::SnapshotReply, warnings::Cause},
+    storage::SnapshotFile,
+    strong::{
+        Strong,
+        raft::{store::to_snapshot, types::Types},
+        requests::serve::decode,
+    },
+    transport::rpc::Chunk,
+};
+
+impl<R: Runtime> Strong<R> {
+    pub(in crate::strong) async fn take_chunk(
+        &self,
+        chunk: Chunk,
+    ) -> Result<SnapshotReply<VoteOf<Types<R>>>, Error> {
+        let (vote, from) = (decode(&chunk.vote)?, chunk.from);
+        let taken = self.inbox.take::<R>(chunk).await;
+        let refused = |error: io::Error| {
+            if is_full(&error) {
+                let text = format!(
+                    "no room for the snapshot that node {from} sends, so this node stays behind until there is: {error}"
+                );
+                self.warnings.raise(Cause::NoRoom, text);
+            }
+            Error::of(Error::Refused, Explained::of_io(&error).after("snapshot: "))
+        };
+        match taken.map_err(refused)? {
+            Err(next) => Ok(SnapshotReply::Next(next)),
+            Ok(file) => {
+                let file = self.keep_before_cut(from, file).await.map_err(refused)?;
+                let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
+                let installed = self.raft.install_full_snapshot(vote, snapshot).await;
+                // Was it not taken, because it was old or its sender no leader, it would stay for ever.
+                drop(self.state.arrived().take());
+                let discarded = R::blocking(move || file.discard()).await;
+                discarded.and_then(|discarded| discarded).map_err(stopped)?;
+                installed.map(|response| SnapshotReply::Done(response.vote)).map_err(stopped)
+            }
+        }
+    }
+
+    /// Reads a snapshot. openraft would end if it could not, and so would the node.
+    ///
+    /// openraft cuts the log first if it has other entries than the snapshot, down to what this node knows to be committed. More
+    /// may be, such as a change of the members. Without that, this node could elect a leader with the voters of before. So the
+    /// snapshot is made durable first.
+    async fn keep_before_cut(&self, from: u64, file: SnapshotFile) -> io::Result<SnapshotFile> {
+        let (state, arriving) = (self.state.clone(), file.clone());
+        let read = R::aside(move || state.arrive(&arriving)).await.and_then(|read| read);
+        if let Err(error) = read {
+            // Whatever became of it, it is not wanted.
+            let _ = R::blocking(move || file.discard()).await;
+            if Fact::of_io(&error) != Fact::Unknown {
+                return Err(error);
+            }
+            let text = format!(
+                "the snapshot that node {from} sends cannot be read, so this node stays behind until it runs the same release of the \
+                 service: {error}"
+            );
+            self.warnings.raise(Cause::Unread, text);
+            return Err(io::Error::other(Fact::Unreadable.because(error.to_string())));
+        }
+        let (Some(last), Some(log), false) =
+            (file.meta.last, self.log.upgrade(), planted(Bug::CutBeforeKept))
+        else {
+            return Ok(file);
+        };
+        let snapshots = self.inbox.snapshots().await;
+        let kept = R::blocking(move || {
+            let own = log.read(last.index..last.index.saturating_add(1), u64::MAX)?;
+            match (own.first().is_some_and(|own| own.id != last), snapshots) {
+                (true, Some(snapshots)) => snapshots.publish(file),
+                _ => Ok(file),
+            }
+        });
+        kept.await?
+    }
+}
+
+fn stopped(error: impl std::fmt::Display) -> Error {
+    Error::Stopped(error.to_string())
+}

@@ -1,0 +1,322 @@
+//! What the bodies of messages mean.
+//!
+//! Owns the pairing of a request's kind with the types of its body and of its reply.
+//!
+//! | kind | body | reply |
+//! |---|---|---|
+//! | `Propose` | the bytes of a `Proposal` | `Result<Outcome, Error>` |
+//! | `Read`, `ReadLocal` | an encoded query | `Result<Bytes, Error>`, the encoded answer |
+//! | `ReadIndex` | nothing | `Result<LogId, Error>`, the entry that a read has to wait for |
+//! | `Probe` | nothing, or a [`Greeting`] | `Result<Probe, Error>` |
+//! | `Status` | nothing, or a [`Question`] | `Result<_, Error>`, the answer to that |
+//! | `ReadStable` | an encoded query | `Result<Bytes, Error>`, the encoded answer |
+//! | `ProposeAfter` | a `Token` and a `Proposal` | `Result<(Outcome, Token), Error>` |
+//! | `ReadAfter` | a `Token` and an encoded query | `Result<(Bytes, Token), Error>` |
+//! | `Admin` | [`Admin`] | `Result<(), Error>`; a piece of a backup or a reread command in place of `()`, if one was asked for |
+//! | `Snapshot` | [`Chunk`] | `Result<SnapshotReply, Error>` |
+//! | `Sync` | what a replica tells in eventual mode | `Result<_, Error>`, what the other says of itself |
+//! | `Append`, `Vote`, `PreVote`, `Transfer` | consensus's own | `Result<_, Error>` |
+//!
+//! Every reply is a `Result` whose error says first whether anything may have happened.
+//!
+//! Does not: send or serve.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{CallError, Kind, Message, rpc, wire::FRAME_BYTES_MAX};
+use crate::{
+    base::{
+        codec,
+        error::Error,
+        fact::Fact,
+        ids::LogId,
+        mode::Mode,
+        payload::{self, Encoding},
+        plant::{Bug, planted},
+    },
+    facts::news::Seen,
+    storage::{Former, Peers},
+};
+
+/// The identity of the node that answers, and whether it was ever part of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Probe {
+    pub(crate) disk: u64,
+    /// Whether its log holds anything.
+    pub(crate) initialized: bool,
+    /// The last entry in its state.
+    pub(crate) applied: Option<LogId>,
+    /// Hashes of its state, by the entry after which it was that.
+    pub(crate) hashes: BTreeMap<u64, u64>,
+    /// The number of its cluster, or 0.
+    pub(crate) cluster: u64,
+    /// The peers that it was given.
+    pub(crate) peers: Peers,
+    /// See [`Passport::start`](super::Passport::start).
+    pub(crate) start: u64,
+    /// Whether the one that asks was removed from the cluster.
+    pub(crate) removed: bool,
+    /// The release of its program. `None` if it cannot read [`ClusterVersion`](crate::command::version::ClusterVersion).
+    pub(crate) release: Option<u32>,
+    /// Whether it has a backup with which the cluster is to begin.
+    pub(crate) restores: bool,
+    /// Its date, in milliseconds since 1970. `None` if it cannot read entries with a time.
+    pub(crate) date_ms: Option<u64>,
+    /// The cluster from which its own began, if that was by a recovery.
+    pub(crate) former: Option<Former>,
+    /// Where members are that have moved, as far as it knows. `None` if it cannot read entries with a token.
+    pub(crate) moved: Option<Peers>,
+}
+
+/// What comes with the question who a node is, where a cluster is to be formed, or a member has moved.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Greeting {
+    /// The node that asks.
+    pub(crate) node: u64,
+    pub(crate) disk: u64,
+    /// The number of the cluster that is to be formed, if a promise is asked for; or 0.
+    pub(crate) cluster: u64,
+    /// The peers that it was given.
+    pub(crate) peers: Peers,
+    /// Where it is, if it is a member that has moved.
+    pub(crate) addr: Option<String>,
+}
+
+/// A piece of a snapshot file. The pieces of one transfer come in order, from offset 0; the last is
+/// empty, at offset `total`, and is answered when the snapshot is installed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    pub(crate) from: u64,
+    /// The sender's vote, encoded by the consensus adapter.
+    pub(crate) vote: Bytes,
+    pub(crate) offset: u64,
+    pub(crate) total: u64,
+    pub(crate) bytes: Bytes,
+}
+
+/// An order that only the leader can carry out, or that is meant for one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Admin {
+    Add {
+        node: u64,
+        addr: String,
+    },
+    Remove {
+        node: u64,
+    },
+    Replace {
+        lost: u64,
+        node: u64,
+        addr: String,
+    },
+    TransferLeadership {
+        to: u64,
+    },
+    /// Asks for a piece of the backup with this id, which the caller chose. It is answered with a `Piece`.
+    Backup {
+        id: u128,
+        offset: u64,
+    },
+    /// A command, to be read and written again by the oldest member, or `here`. It is answered with a `Reread`.
+    Reread {
+        command: Bytes,
+        here: bool,
+    },
+    /// The node that gets this takes a snapshot.
+    Snapshot,
+    /// As `Backup`, for a member that cannot read this entry. It needs no leader.
+    Lend {
+        id: u128,
+        offset: u64,
+        entry: LogId,
+    },
+    /// The node that gets this goes on without these members, which are lost for good. Only in eventual mode.
+    Recover {
+        lost: BTreeSet<u64>,
+    },
+}
+
+impl Admin {
+    /// See [`order`].
+    pub(crate) fn in_words(&self) -> Option<String> {
+        Some(match self {
+            Self::Add { node, addr } => format!("add node {node} at {addr:?}"),
+            Self::Remove { node } => format!("remove node {node}"),
+            Self::Replace { lost, node, addr } => {
+                format!("replace node {lost} by node {node} at {addr:?}")
+            }
+            Self::TransferLeadership { to } => format!("let node {to} lead"),
+            Self::Recover { lost } => format!("go on without nodes {lost:?}"),
+            Self::Backup { offset: 0, .. } => "begin a backup".to_owned(),
+            Self::Snapshot => "take a snapshot".to_owned(),
+            // Parts of a backup, and what members ask of each other.
+            Self::Backup { .. } | Self::Reread { .. } | Self::Lend { .. } => return None,
+        })
+    }
+}
+
+/// What this request orders, in words, if the order belongs in the audit log.
+pub(crate) fn order(request: &Message) -> Option<String> {
+    match request.kind {
+        Kind::Admin => codec::decode::<Admin>(&request.body).ok()?.in_words(),
+        _ => None,
+    }
+}
+
+/// What is asked of a node about itself. The first two are written as the [`Mode`]s, which is all that older nodes know.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Question {
+    /// Its `Status`.
+    Status,
+    /// Its `EventualStatus`.
+    EventualStatus,
+    /// Whether it is there. It remembers who asked. It is answered with nothing.
+    Here(u64),
+    /// Its `Report`, in an encoding with names.
+    Report,
+    /// The reports of all members, as a `Why`.
+    Why,
+    /// What it knows of a request, as a `Sighting`; or of the entry that it became.
+    Trace(u128, Option<LogId>),
+    /// What all members know of a request, as a `Trace`.
+    TraceAll(u128),
+    /// The answer to a query, or the next one that is another than was seen, as an `Option<News>`: `None` if there was none in time.
+    Watch { query: Bytes, seen: Option<Seen> },
+    /// The answer to a query from a state that is no older than that, as `Bytes`.
+    ReadWithin { query: Bytes, age: Duration },
+    /// The next commands that are applied after this position, as an `Option<Vec<Applied>>`.
+    Changes { from: u64 },
+    /// Which fields and variants the types of its state have, as an `Outline`.
+    Outline,
+}
+
+/// What a node in this mode says to a request that only the other mode knows.
+pub(crate) fn other_mode(mine: Mode, kind: Kind) -> Error {
+    Error::refused(
+        Fact::Misconfigured,
+        format!(
+            "this node is in {mine} mode, where {kind:?} means nothing: set ClientConfig::mode to {mine}"
+        ),
+    )
+}
+
+/// The error for a request on which this node has not acted yet. If this node has stopped, the caller is sent to another one.
+pub(crate) fn not_me(error: Error) -> Error {
+    match error {
+        Error::Stopped(_) => Error::NotLeader { leader: None },
+        error => error,
+    }
+}
+
+/// The error for a request on which this node may have acted. If this node has stopped, the outcome is unknown.
+pub(crate) fn unknown(error: Error) -> Error {
+    match error {
+        Error::Stopped(_) => Error::Unknown(format!("the node stopped: {}", error.explained())),
+        error => error,
+    }
+}
+
+/// What is asked of a node in this mode.
+pub(crate) fn asks_for(mine: Mode, body: &[u8]) -> Result<Question, Error> {
+    let asked = match body {
+        [] => Question::Status,
+        body => codec::decode(body).map_err(|e| Error::refused(Fact::OlderBuild, e.to_string()))?,
+    };
+    match (mine, &asked) {
+        (Mode::Strong, Question::EventualStatus) => Err(Error::refused(
+            Fact::Misconfigured,
+            "this node is in strong mode: ask for its status",
+        )),
+        (Mode::Eventual, Question::EventualStatus | Question::Why | Question::Outline)
+        | (Mode::Strong, _) => Ok(asked),
+        (Mode::Eventual, Question::Status) => Err(Error::refused(
+            Fact::Misconfigured,
+            "this node is in eventual mode: ask for its eventual_status",
+        )),
+        (Mode::Eventual, _) => Err(Error::refused(
+            Fact::Misconfigured,
+            "this node is in eventual mode, and only strong mode answers that",
+        )),
+    }
+}
+
+/// The reply to a request of `request`.
+pub(crate) fn reply<T: Serialize>(request: u128, result: &Result<T, Error>) -> Message {
+    Message { kind: Kind::Reply, request, body: codec::encode(result).into() }
+}
+
+/// What is said instead of a reply that no frame holds: a command was carried out all the same.
+pub(crate) fn too_long(kind: Kind, request: u128) -> Message {
+    let limit = format!("above the {} MiB that a message holds", FRAME_BYTES_MAX >> 20);
+    let error = match kind {
+        Kind::Propose | Kind::ProposeAfter | Kind::Admin => {
+            Error::carried_out(&format!("its response is {limit}"))
+        }
+        _ => Error::TooLarge(format!("the answer is {limit}")),
+    };
+    reply::<()>(request, &Err(error))
+}
+
+/// What a reply says. A reply that cannot be read is `Unknown`: the request was served, but how?
+pub(crate) fn read_reply<T: DeserializeOwned>(reply: &Message) -> Result<T, Error> {
+    match codec::decode::<Result<T, Error>>(&reply.body) {
+        Ok(result) => result,
+        Err(e) => Err(Error::Unknown(format!("unreadable reply: {e}"))),
+    }
+}
+
+/// The error in a reply, whatever else it would hold.
+pub(crate) fn failure(reply: &Message) -> Option<Error> {
+    codec::decode::<Result<(), Error>>(&reply.body).ok()?.err()
+}
+
+/// What a failed call means for a command: not sent is definite, lost is not.
+impl From<CallError> for Error {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::NotSent { .. } => Error::NotLeader { leader: None },
+            CallError::Lost { .. } if planted(Bug::UnknownAsDefinite) => {
+                Error::Overloaded(error.to_string())
+            }
+            CallError::Lost { .. } => Error::Unknown(error.to_string()),
+        }
+    }
+}
+
+/// The number of a request from member to member: the cluster's, and for entries whether the receiver has acknowledged
+/// the one before them to this leader. Of `bff0375` it is 0, which says neither.
+pub(crate) fn member_request(cluster: u64, held: bool) -> u128 {
+    u128::from(cluster) | u128::from(held) << 64
+}
+
+/// See [`member_request`].
+pub(crate) fn read_member_request(number: u128) -> (u64, bool) {
+    let (bytes, held) = (number.to_le_bytes(), number >> 64 != 0);
+    (bytes.first_chunk().map_or(0, |cluster| u64::from_le_bytes(*cluster)), held)
+}
+
+/// A reply whose fields have names, so that releases with more of them or fewer read it.
+pub(crate) fn named<T: serde::Serialize + DeserializeOwned>(id: u128, value: &T) -> Message {
+    let bytes = payload::write(value, Encoding::MessagePack);
+    rpc::reply(id, &bytes.map_err(|unfit| Error::Unavailable(unfit.to_string())))
+}
+
+/// What such a reply says.
+pub(crate) fn read_named<T: DeserializeOwned>(reply: &Message) -> Result<T, Error> {
+    let bytes: bytes::Bytes = rpc::read_reply(reply)?;
+    payload::read(&bytes).map_err(|e| Error::Unavailable(format!("unreadable: {e}")))
+}
+
+/// As [`not_me`], for eventual mode, where no node leads.
+pub(crate) fn elsewhere(error: Error) -> Error {
+    match error {
+        Error::Stopped(_) => Error::Unavailable(error.to_string()),
+        error => error,
+    }
+}

@@ -1,0 +1,559 @@
+//! Which callers get in, which do not, and what each of them is told. Over loopback, with real transports.
+
+use std::{collections::BTreeMap, fs, future::ready, os::unix::fs::PermissionsExt, path::Path};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PKCS_ED25519,
+    date_time_ymd,
+};
+use tempfile::TempDir;
+
+use super::*;
+use crate::{
+    base::{codec, error::Error},
+    transport::{
+        CallError, Kind, Lane, Message, Peer, Service, Transport, audit,
+        encryption::member_name,
+        rpc::{self, Admin},
+        tcp::{NodeOptions, TcpTransport},
+    },
+};
+
+const LONG: Duration = Duration::from_secs(30);
+
+/// Answers whatever it is asked.
+struct Echo;
+
+impl Service for Echo {
+    fn serve(&self, request: Message, _: Duration) -> BoxFuture<'static, Message> {
+        Box::pin(ready(rpc::reply(request.request, &Ok::<_, Error>(()))))
+    }
+}
+
+fn node(id: u64, tls: Option<Tls>) -> TcpTransport {
+    let options = NodeOptions {
+        cluster: "bells".into(),
+        node: id,
+        disk: id * 100,
+        listen: "127.0.0.1:0".into(),
+        connections_max: 100,
+        client_frame_bytes_max: 1 << 20,
+        routes: BTreeMap::new(),
+    };
+    TcpTransport::node(options).encrypted(opened(tls, Some(&member_name("bells", id))))
+}
+
+fn client(tls: Option<Tls>) -> TcpTransport {
+    TcpTransport::client("bells".into()).encrypted(opened(tls, None))
+}
+
+fn opened(tls: Option<Tls>, member: Option<&str>) -> Option<Arc<dyn Encryption>> {
+    tls.map(|tls| {
+        tls.open(member.map(str::to_owned)).unwrap();
+        Arc::new(tls) as Arc<dyn Encryption>
+    })
+}
+
+async fn started(tls: Option<Tls>) -> (TcpTransport, Arc<dyn Service>, Peer) {
+    let (node, service) = (node(1, tls), Arc::new(Echo) as Arc<dyn Service>);
+    node.listen(service.clone()).await.unwrap();
+    let addr = node.local_addr().unwrap().to_string();
+    (node, service, Peer { addr, node: None, disk: None })
+}
+
+async fn ask(from: &TcpTransport, to: &Peer, lane: Lane, kind: Kind) -> Result<(), String> {
+    let request = Message { kind, request: 7, body: "x".into() };
+    match from.call(to, lane, request, LONG).await {
+        Ok(reply) => rpc::read_reply::<()>(&reply).map_err(|error| error.to_string()),
+        Err(CallError::NotSent { reason, .. }) => Err(reason),
+        Err(lost) => panic!("{lost}"),
+    }
+}
+
+async fn write(from: &TcpTransport, to: &Peer) -> Result<(), String> {
+    ask(from, to, Lane::Client, Kind::Propose).await
+}
+
+/// A credential made from a secret.
+fn credential(secret: &Secret, rights: Rights) -> Option<Tls> {
+    Some(secret.credential(rights).unwrap().parse::<Secret>().unwrap().into())
+}
+
+fn refused(asked: Result<(), String>, why: &str) {
+    let reason = asked.unwrap_err();
+    assert!(reason.contains(why), "{reason}");
+}
+
+#[tokio::test]
+async fn each_credential_does_what_it_is_for() {
+    let secret = Secret::generate();
+    let (_node, _service, to) = started(Some(secret.clone().into())).await;
+    let asks = [
+        (Kind::Read, Rights::Read),
+        (Kind::Propose, Rights::Write),
+        (Kind::Admin, Rights::Administer),
+    ];
+    for rights in [Rights::Read, Rights::Write, Rights::Administer] {
+        let client = client(credential(&secret, rights));
+        for (kind, needed) in asks {
+            let asked = ask(&client, &to, Lane::Client, kind).await;
+            assert_eq!(asked.is_ok(), rights >= needed, "{rights:?} {kind:?}: {asked:?}");
+        }
+        refused(ask(&client, &to, Lane::Client, Kind::Append).await, "only members");
+        refused(ask(&client, &to, Lane::Log, Kind::Append).await, "clients have one lane");
+    }
+    let member = node(2, Some(secret.clone().into()));
+    ask(&member, &to, Lane::Log, Kind::Append).await.unwrap();
+    let posing = TcpTransport::node(NodeOptions {
+        cluster: "bells".into(),
+        node: 2,
+        disk: 200,
+        listen: "127.0.0.1:0".into(),
+        connections_max: 1,
+        client_frame_bytes_max: 1,
+        routes: BTreeMap::new(),
+    })
+    .encrypted(opened(credential(&secret, Rights::Administer), None));
+    refused(ask(&posing, &to, Lane::Log, Kind::Append).await, "not node 2, as it says");
+    refused(write(&posing, &to).await, "not node 2, as it says");
+}
+
+#[tokio::test]
+async fn who_does_not_belong_is_told_what_to_change() {
+    let (secret, other) = (Secret::generate(), Secret::generate());
+    let (_node, _service, to) = started(Some(secret.clone().into())).await;
+    refused(write(&client(Some(other.clone().into())), &to).await, "it has another secret");
+    refused(write(&client(credential(&other, Rights::Write)), &to).await, "it has another secret");
+    refused(write(&client(None), &to).await, "the other side uses TLS, and this one does not");
+    let (_plain, _its_service, plain) = started(None).await;
+    refused(write(&client(Some(secret.into())), &plain).await, "the other side does not use TLS");
+}
+
+/// It has an authority's key, but not that of the members.
+#[tokio::test]
+async fn a_client_cannot_pose_as_a_node() {
+    let secret = Secret::generate();
+    let secret_bytes: Vec<u8> = (0..32)
+        .map(|at| u8::from_str_radix(&secret.to_text()[2 * at..2 * at + 2], 16).unwrap())
+        .collect();
+    let role = ready::Role::Client(Rights::Administer);
+    let seed = authority::seed(&secret_bytes, role).unwrap();
+    let own = authority::certificate(role, &seed).unwrap();
+    let believed = authority::anchors(role, &[authority::public(&seed).unwrap()]);
+    let posing = Tls::from(secret.clone());
+    let posing_ready = Ready::new(own, believed.clone(), vec![(role, believed)], None).unwrap();
+    let (node, service) = (node(1, Some(posing.clone())), Arc::new(Echo) as Arc<dyn Service>);
+    posing.current().ready = Some(Arc::new(posing_ready));
+    node.listen(service.clone()).await.unwrap();
+    let addr = node.local_addr().unwrap().to_string();
+    let to = Peer { addr, node: None, disk: None };
+    refused(write(&client(credential(&secret, Rights::Administer)), &to).await, "another secret");
+}
+
+/// The secret changes in three steps, each finished everywhere before the next. A caller that is left behind is cut off, also on a
+/// connection that is open already.
+#[tokio::test]
+async fn a_secret_changes_without_a_pause() {
+    let dir = TempDir::new().unwrap();
+    let (old, new) = (Secret::generate(), Secret::generate());
+    let files = ["node", "client"].map(|name| dir.path().join(name));
+    let put = |path: &Path, secrets: [&Secret; 2]| {
+        let text = secrets.map(|secret| format!("{}\r\n", secret.to_text())).concat();
+        fs::write(path, format!("\u{feff}# {}\r\n{text}", path.display())).unwrap();
+    };
+    let from_file = |path: &Path| Some(Secret::from_file(path).unwrap().into());
+    files.iter().for_each(|file| put(file, [&old, &old]));
+    let (_node, _service, to) = started(from_file(&files[0])).await;
+    let (follows, stays) = (client(from_file(&files[1])), client(Some(old.clone().into())));
+    write(&stays, &to).await.unwrap();
+    for step in [[&old, &new], [&new, &old], [&new, &new]] {
+        for file in &files {
+            put(file, step);
+            TokioRuntime::sleep(2 * LOOK).await;
+            write(&follows, &to).await.unwrap();
+            write(&client(from_file(&files[1])), &to).await.unwrap();
+        }
+    }
+    for _ in 0..600 {
+        if write(&stays, &to).await.is_err() {
+            return refused(write(&stays, &to).await, "another secret");
+        }
+        TokioRuntime::sleep(LOOK).await;
+    }
+    panic!("who has the old secret alone was never cut off");
+}
+
+#[tokio::test]
+async fn a_cluster_moves_to_tls_without_a_pause() {
+    let secret = Secret::generate();
+    let plain = || None;
+    let both = || Some(Tls::from(secret.clone()).also_plain());
+    let only = || Some(Tls::from(secret.clone()));
+    let steps: [&dyn Fn() -> Option<Tls>; 3] = [&plain, &both, &only];
+    for (server, tls) in steps.iter().enumerate() {
+        let (_node, _service, to) = started(tls()).await;
+        for (caller, tls) in steps.iter().enumerate() {
+            let asked = write(&client(tls()), &to).await;
+            assert_eq!(asked.is_ok(), server.abs_diff(caller) < 2, "{server} {caller}: {asked:?}");
+        }
+    }
+}
+
+/// A leader would go on sending the log to a node that was shut out.
+#[tokio::test]
+async fn whoever_is_called_must_have_the_new_secret_too() {
+    let dir = TempDir::new().unwrap();
+    let (old, new, file) = (Secret::generate(), Secret::generate(), dir.path().join("secret"));
+    fs::write(&file, format!("{}\n{}", old.to_text(), new.to_text())).unwrap();
+    let (_node, _service, to) = started(Some(old.into())).await;
+    let leader = node(2, Some(Secret::from_file(&file).unwrap().into()));
+    ask(&leader, &to, Lane::Log, Kind::Append).await.unwrap();
+    fs::write(&file, new.to_text()).unwrap();
+    for _ in 0..600 {
+        let request = Message { kind: Kind::Append, request: 7, body: "x".into() };
+        // One that was under way when the connection was ended is lost.
+        if leader.call(&to, Lane::Log, request, LONG).await.is_err() {
+            return refused(ask(&leader, &to, Lane::Log, Kind::Append).await, "another secret");
+        }
+        TokioRuntime::sleep(LOOK).await;
+    }
+    panic!("a node without the new secret is still called");
+}
+
+/// An authority of the user's own, and what it signs.
+struct Authority {
+    issuer: CertifiedIssuer<'static, KeyPair>,
+    dir: TempDir,
+}
+
+impl Authority {
+    fn new(name: &str) -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, name);
+        let issuer =
+            CertifiedIssuer::self_signed(params, KeyPair::generate_for(&PKCS_ED25519).unwrap());
+        let authority = Self { issuer: issuer.unwrap(), dir: TempDir::new().unwrap() };
+        authority.put("ca", "CERTIFICATE", authority.issuer.der());
+        authority
+    }
+
+    fn put(&self, name: &str, what: &str, der: &[u8]) {
+        fs::write(self.dir.path().join(name), hostile::in_pem(what, der)).unwrap();
+    }
+
+    /// Files with a certificate for these names, and its key.
+    fn sign(&self, file: &str, names: &[&str], until: i32) -> Tls {
+        self.sign_between(file, names, 1975..until)
+    }
+
+    fn sign_between(&self, file: &str, names: &[&str], years: Range<i32>) -> Tls {
+        let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+        let mut params = CertificateParams::new(names).unwrap();
+        params.not_before = date_time_ymd(years.start, 1, 1);
+        params.not_after = date_time_ymd(years.end, 1, 1);
+        let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+        let signed = params.signed_by(&key, &self.issuer).unwrap();
+        self.put(&format!("{file}.crt"), "CERTIFICATE", signed.der());
+        self.put(&format!("{file}.key"), "PRIVATE KEY", &key.serialize_der());
+        self.files(file)
+    }
+
+    fn files(&self, file: &str) -> Tls {
+        let path = |name: String| self.dir.path().join(name);
+        Tls::files(path(format!("{file}.crt")), path(format!("{file}.key")), path("ca".into()))
+    }
+}
+
+#[tokio::test]
+async fn with_certificates_everybody_is_who_the_authority_says() {
+    let ours = Authority::new("ours");
+    let server = ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999);
+    let (_node, _service, to) =
+        started(Some(server.grant("Ops.Example", Rights::Administer))).await;
+    let append = async |from: TcpTransport| ask(&from, &to, Lane::Log, Kind::Append).await;
+    append(node(2, Some(ours.sign("two", &["two.example", "node-2.bells"], 2999)))).await.unwrap();
+    let posing = |tls: Tls| {
+        tls.open(None).unwrap();
+        let node = node(2, None);
+        node.encrypted(Some(Arc::new(tls)))
+    };
+    // Of another cluster with the same authority, and a client.
+    for name in ["node-2.whistles", "node-22.bells", "two.example"] {
+        let other = posing(ours.sign("other", &[name], 2999));
+        refused(append(other).await, "not node 2, as it says");
+    }
+    let app = client(Some(ours.sign("app", &["app.example", "ops.example"], 2999)));
+    write(&app, &to).await.unwrap();
+    refused(ask(&app, &to, Lane::Client, Kind::Admin).await, "may not administer");
+    let ops = client(Some(ours.sign("ops", &["ops.example"], 2999)));
+    ask(&ops, &to, Lane::Client, Kind::Admin).await.unwrap();
+    let nameless = client(Some(ours.sign("nameless", &["10.0.0.1"], 2999)));
+    refused(write(&nameless, &to).await, "has no DNS name");
+}
+
+/// An auditor asks who removed node 3, and a log store finds the line by the client's name.
+#[tokio::test]
+async fn the_log_says_who_gave_which_order() {
+    let (log, _guard) = audit::log::capture();
+    let ours = Authority::new("ours");
+    let server = ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999);
+    let (_node, _service, to) =
+        started(Some(server.grant("ops.example", Rights::Administer))).await;
+    for (name, outcome) in
+        [("ops.example", "done"), ("app.example", "refused: this client may not")]
+    {
+        let client = client(Some(ours.sign(name, &[name], 2999)));
+        let body = codec::encode(&Admin::Remove { node: 3 }).into();
+        let request = Message { kind: Kind::Admin, request: 7, body };
+        client.call(&to, Lane::Client, request, LONG).await.unwrap();
+        write(&client, &to).await.unwrap();
+        let log = log.text();
+        let lines = log.lines().filter(|line| {
+            line.contains(&format!("client=\"{name}\" address=127.0.0.1:"))
+                && line.contains("order=\"remove node 3\"")
+        });
+        let lines: Vec<&str> = lines.collect();
+        assert_eq!(lines.len(), 2, "asked, and ended; a write is no order: {log}");
+        assert!(lines[0].contains("outcome=\"asked\""), "{log}");
+        assert!(lines[1].contains(&format!("outcome=\"{outcome}")), "{log}");
+    }
+}
+
+/// The authority has signed for all of them, and knows nothing of this cluster.
+#[tokio::test]
+async fn a_named_client_can_be_shut_out_and_so_can_all_that_are_not_named() {
+    let ours = Authority::new("ours");
+    let server = || ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999);
+    let client = |name: &str| client(Some(ours.sign(name, &[name], 2999)));
+    let (_open, _service, to) = started(Some(server().refuse("Left.Example"))).await;
+    write(&client("app.example"), &to).await.unwrap();
+    refused(write(&client("left.example"), &to).await, "the client left.example is not let in");
+    let strict = server().grant("app.example", Rights::Write).only_granted();
+    let (_strict, _its_service, to) = started(Some(strict)).await;
+    write(&client("app.example"), &to).await.unwrap();
+    refused(write(&client("other.example"), &to).await, "other.example is not let in");
+    let member = node(2, Some(ours.sign("two", &["node-2.bells"], 2999)));
+    ask(&member, &to, Lane::Log, Kind::Append).await.unwrap();
+    for nameless in [Tls::from(Secret::generate()), server().also_plain()] {
+        let error = nameless.only_granted().open(None).unwrap_err().to_string();
+        assert!(error.contains("has no name"), "{error}");
+    }
+}
+
+/// A cluster moved to TLS, and one restart was forgotten. The operators did not notice that a client without a secret still wrote.
+#[tokio::test]
+async fn a_node_that_takes_plain_connections_says_so_for_as_long_as_it_does() {
+    let (dir, secret) = (TempDir::new().unwrap(), Secret::generate());
+    let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    for (tls, expected) in [(Tls::from(secret.clone()).also_plain(), 1), (secret.into(), 0)] {
+        let builder = crate::Node::<Lockers>::builder(1).peers([(1, addr.to_string())]);
+        let node = builder.data_dir(dir.path()).tls(tls).start().await.unwrap();
+        while !node.ready().is_ok() {
+            TokioRuntime::sleep(LOOK).await;
+        }
+        let (said, why) = (node.status().warnings, node.why().await.findings);
+        assert_eq!((said.len(), why.len()), (expected, expected), "{said:?} {why:?}");
+        assert!(said.iter().all(|warning| warning.contains("`also_plain`")), "{said:?}");
+        node.shutdown().await;
+    }
+}
+
+/// A node in eventual mode warns of plain connections, too. An auditor also finds in its log what the program itself did.
+#[tokio::test]
+async fn eventual_mode_warns_and_records_as_strong_mode_does() {
+    let (log, _guard) = audit::log::capture();
+    let dir = TempDir::new().unwrap();
+    let builder = crate::Node::<Lockers>::builder(1).peers([(1, "127.0.0.1:0")]);
+    let tls = Tls::from(Secret::generate()).also_plain();
+    let node = builder.data_dir(dir.path()).tls(tls).start_eventual().await.unwrap();
+    let (said, why) = (node.status().warnings, node.why().await.findings);
+    assert_eq!((said.len(), why.len()), (1, 1), "{said:?} {why:?}");
+    assert!(said[0].contains("`also_plain`"), "{said:?}");
+    node.add(2, "shop-2.example:7000").await.unwrap();
+    let log = log.text();
+    assert!(log.contains("client=\"this program\" order=\"add node 2 at"), "{log}");
+    node.shutdown().await;
+}
+
+/// An app runs on the host of a node, and so its certificate has the node's host. It took the node's port while that was down.
+#[tokio::test]
+async fn whoever_answers_for_a_node_must_be_that_node() {
+    let ours = Authority::new("ours");
+    let app = client(Some(ours.sign("app", &["app.example"], 2999)));
+    for names in [["127.0.0.1", "other.example"], ["127.0.0.1", "node-2.bells"]] {
+        let tls = ours.sign("posing", &names, 2999);
+        tls.open(None).unwrap();
+        let (posing, service) =
+            (node(1, None).encrypted(Some(Arc::new(tls))), Arc::new(Echo) as Arc<dyn Service>);
+        posing.listen(service.clone()).await.unwrap();
+        let addr = posing.local_addr().unwrap().to_string();
+        let to = Peer { addr, node: None, disk: None };
+        refused(write(&app, &to).await, "its certificate lacks the name node-1.bells");
+    }
+}
+
+#[tokio::test]
+async fn certificates_that_are_wrong_are_refused_by_name() {
+    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let (_node, _service, to) =
+        started(Some(ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999))).await;
+    let expired = client(Some(ours.sign("old", &["app.example"], 2001)));
+    refused(write(&expired, &to).await, "which has expired");
+    let early = client(Some(ours.sign_between("new", &["app.example"], 2900..2999)));
+    refused(write(&early, &to).await, "which is not valid yet");
+    let other = client(Some(theirs.sign("app", &["app.example"], 2999)));
+    refused(write(&other, &to).await, "another authority");
+    let (_elsewhere, _its_service, elsewhere) =
+        started(Some(ours.sign("else", &["else.example", "node-1.bells"], 2999))).await;
+    let app = client(Some(ours.sign("app", &["app.example"], 2999)));
+    refused(write(&app, &elsewhere).await, "does not have the host that was called");
+}
+
+/// As cert-manager renews them. Between two files that are written, they do not fit together.
+#[tokio::test]
+async fn new_certificates_are_taken_while_a_node_runs() {
+    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let tls = ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999);
+    let (_node, _service, to) = started(Some(tls)).await;
+    let app = || client(Some(ours.files("app")));
+    ours.sign("app", &["app.example"], 2999);
+    write(&app(), &to).await.unwrap();
+    let before = fs::read(ours.dir.path().join("one.key")).unwrap();
+    ours.sign("one", &["127.0.0.1", "node-1.bells"], 2998);
+    let after = fs::read(ours.dir.path().join("one.key")).unwrap();
+    fs::write(ours.dir.path().join("one.key"), before).unwrap();
+    TokioRuntime::sleep(2 * LOOK).await;
+    write(&app(), &to).await.unwrap();
+    let swapped = ours.files("one").open(None).unwrap_err().to_string();
+    assert!(swapped.contains("TLS: "), "{swapped}");
+    fs::write(ours.dir.path().join("one.key"), after).unwrap();
+    theirs.put("ca", "CERTIFICATE", ours.issuer.der());
+    fs::copy(theirs.dir.path().join("ca"), ours.dir.path().join("ca")).unwrap();
+    TokioRuntime::sleep(2 * LOOK).await;
+    write(&app(), &to).await.unwrap();
+}
+
+/// The things in the shop, and the client that put each one in. Only its owner takes a thing out again.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Lockers(BTreeMap<String, String>);
+
+impl crate::StateMachine for Lockers {
+    type Command = String;
+    type Response = bool;
+    type Query = String;
+    type Answer = Option<String>;
+
+    fn apply(&mut self, thing: String) -> bool {
+        self.apply_at(thing, &crate::At::default())
+    }
+
+    fn apply_at(&mut self, thing: String, at: &crate::At) -> bool {
+        let client = at.client().unwrap_or("nobody");
+        match self.0.get(&thing) {
+            Some(owner) if owner != client => false,
+            Some(_) => self.0.remove(&thing).is_some(),
+            None => self.0.insert(thing, client.to_owned()).is_none(),
+        }
+    }
+
+    fn query(&self, thing: String) -> Option<String> {
+        self.0.get(&thing).cloned()
+    }
+}
+
+#[tokio::test]
+async fn the_machine_knows_who_sent_a_command() {
+    let ours = Authority::new("ours");
+    let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let tls = ours.sign("one", &["127.0.0.1", "node-1.sixbells"], 2999);
+    let builder = crate::Node::<Lockers>::builder(1).peers([(1, addr.to_string())]);
+    let node = builder.data_dir(ours.dir.path().join("data")).tls(tls).start().await.unwrap();
+    let client = async |name: &str| {
+        let (tls, config) = (ours.sign(name, &[name], 2999), crate::ClientConfig::default());
+        crate::Client::<Lockers>::connect_tls([addr.to_string()], config, tls).await.unwrap()
+    };
+    let (anna, ben) = (client("anna.example").await, client("ben.example").await);
+    assert!(anna.write("hat".into()).await.unwrap());
+    assert_eq!(ben.read("hat".into()).await.unwrap().as_deref(), Some("anna.example"));
+    assert!(!ben.write("hat".into()).await.unwrap());
+    assert!(!node.handle().write("hat".into()).await.unwrap(), "the service itself has no name");
+    assert!(anna.write_once("take", "hat".into()).await.unwrap());
+    node.shutdown().await;
+}
+
+/// A node with an unusable certificate started, and then no member or client talked to it.
+#[test]
+fn a_node_is_told_what_is_wrong_with_its_own_certificate() {
+    let ours = Authority::new("ours");
+    let refusal = |tls: Tls| tls.open(Some(member_name("bells", 1))).unwrap_err().to_string();
+    let expired = refusal(ours.sign("old", &["node-1.bells"], 2001));
+    assert!(
+        expired.contains("own certificate cannot be used: its certificate has expired"),
+        "{expired}"
+    );
+    let nameless = refusal(ours.sign("two", &["two.example"], 2999));
+    assert!(
+        nameless.contains("needs the DNS name node-1.bells; it has: two.example"),
+        "{nameless}"
+    );
+    ours.sign("one", &["node-1.bells"], 2999);
+    ours.sign("other", &["node-1.bells"], 2999);
+    let path = |name: &str| ours.dir.path().join(name);
+    fs::copy(path("other.key"), path("one.key")).unwrap();
+    // Each error begins with the file that is wrong.
+    for (file, text, why) in [
+        ("one.key", None, "not that of the certificate"),
+        ("one.key", Some("-----BEGIN ENCRYPTED PRIVATE KEY-----"), "passphrase"),
+        ("one.key", Some(""), "holds no private key"),
+        ("ca", Some(""), "holds no certificate"),
+    ] {
+        let before = fs::read(path(file)).unwrap();
+        text.inspect(|text| fs::write(path(file), text).unwrap());
+        let error = refusal(ours.files("one"));
+        let named = format!("TLS: {}: ", path(file).display());
+        assert!(error.contains(&named) && error.contains(why), "{error}");
+        fs::write(path(file), before).unwrap();
+    }
+    let (log, _guard) = audit::log::capture();
+    for (mode, lines) in [(0o600, 0), (0o644, 1)] {
+        fs::set_permissions(path("other.key"), fs::Permissions::from_mode(mode)).unwrap();
+        ours.files("other").open(None).unwrap();
+        assert_eq!(log.text().lines().count(), lines, "{}", log.text());
+    }
+    assert!(log.text().contains("every user of this machine can read the secret in"));
+}
+
+#[test]
+fn what_is_no_secret_is_refused_with_what_to_do() {
+    let good = Secret::generate();
+    let credential = good.credential(Rights::Read).unwrap();
+    for (text, why) in [
+        (String::new(), "it is empty"),
+        ("correct horse battery staple".into(), "openssl rand -hex 32"),
+        ("0123456789abcdef".repeat(4), "openssl rand -hex 32"),
+        (good.to_text()[2..].to_owned(), "openssl rand -hex 32"),
+        (format!("{}\n{credential}", good.to_text()), "use one of them"),
+        (credential[..100].to_owned(), "128 hexadecimal digits"),
+        (credential.replace("read", "own"), "read:, write: or administer:"),
+    ] {
+        let error = text.parse::<Secret>().unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    }
+    assert!(!format!("{good:?}").contains(&good.to_text()[..8]));
+    let client: Secret = credential.parse().unwrap();
+    assert!(client.credential(Rights::Read).is_err());
+    let node = Tls::from(client).open(Some(member_name("bells", 1)));
+    assert!(node.unwrap_err().to_string().contains("a node needs the cluster's secret"));
+}
+
+/// Nodes of two releases must derive the same keys.
+#[test]
+fn golden_credential() {
+    let secret: Secret =
+        (0..32).map(|byte| format!("{byte:02x}")).collect::<String>().parse().unwrap();
+    let credential = secret.credential(Rights::Write).unwrap();
+    let expected = "write:ff5a72de420cf7dd439d86462be86a25a6547b7d87c7948d11e8bda2d4bb9be3\
+        448dadf371ef82332e6179755ef82b3e94afa2a4b227d325bd0e8b90afab18c1";
+    assert_eq!(credential, expected);
+}

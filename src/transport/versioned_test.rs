@@ -1,0 +1,209 @@
+//! What is said to each older release, and what is read of its replies.
+//!
+//! Owns the fields as released builds know them, in types of their own. A row here never changes once a build with its format is
+//! out. A new field needs a new row.
+
+use std::{collections::BTreeMap, fmt::Debug};
+
+use super::*;
+use crate::{
+    base::{fact::Fact, ids::LogId, time::Time},
+    facts::{
+        eventual::{Author, Waits},
+        status::{Member, Role},
+    },
+    storage::Former,
+};
+
+/// What a type has gained in a format: the fields of the test's value, and their defaults for a reply that lacks them.
+struct Row(u16, Vec<u8>, Vec<u8>);
+
+fn row<T: Serialize>(format: u16, said: T, unsaid: T) -> Row {
+    Row(format, codec::encode(&said), codec::encode(&unsaid))
+}
+
+/// `bff0375` refuses a reply with one more field, and sends replies without it. So does each later release with those after it.
+fn old_and_new_read_each_other<T: Versioned + Debug + PartialEq>(new: T, rows: &[Row]) {
+    let new = Ok(new);
+    // The next release asks too.
+    for reads in 0..=NEWEST + 1 {
+        let format = reads.min(NEWEST);
+        let known = rows.iter().filter(|row| row.0 <= format).flat_map(|row| &row.1);
+        let known: Vec<u8> = known.copied().collect();
+        let unsaid = rows.iter().filter(|row| row.0 > format).flat_map(|row| &row.2);
+        let read: Vec<u8> = known.iter().chain(unsaid).copied().collect();
+
+        let asked = if reads == 0 { 0 } else { request(reads, 0) };
+        let to_old = reply(asked, &new);
+        assert_eq!(formats(to_old.request).1, format);
+        assert_eq!(
+            to_old.body,
+            [&codec::encode(&Ok::<(), ()>(()))[..], &known].concat(),
+            "{format}"
+        );
+
+        let from_old = Message { request: request(NEWEST, format), ..to_old };
+        let value = read_reply::<T>(&from_old).unwrap();
+        assert_eq!(codec::encode(&value), read, "{value:?} of format {format}");
+    }
+    assert_eq!(read_reply(&reply(ASK, &new)), new);
+}
+
+#[test]
+fn a_request_names_its_cluster_by_half() {
+    let [one, other] = [7 << 40 | 3, 8 << 40 | 3];
+    assert!(may_be_from(ask_from(one), one) && !may_be_from(ask_from(one), other));
+    assert!(may_be_from(ask_from(0), one) && may_be_from(ask_from(one), 0) && may_be_from(0, one));
+    assert_eq!(formats(ask_from(u64::MAX)), formats(ASK));
+}
+
+#[test]
+fn status() {
+    let id = |term, index| Some(LogId { term, index });
+    let member = |addr: &str, disk| Member { addr: addr.into(), disk };
+    let new = Status {
+        cluster: "c".into(),
+        id: 1,
+        role: Role::Candidate,
+        leader: Some(3),
+        term: 4,
+        last_log_index: Some(5),
+        committed: id(6, 7),
+        applied: id(8, 9),
+        snapshot: id(10, 11),
+        purged: None,
+        voters: BTreeMap::from([(12, member("v", 13))]),
+        learners: BTreeMap::from([(14, member("l", 15))]),
+        lag: BTreeMap::from([(16, 17)]),
+        quorum_ack_age_ms: Some(18),
+        sessions: 19,
+        idempotency_keys: 20,
+        duplicates: 21,
+        agreed: Some(22),
+        fault: Some("f".into()),
+        warnings: vec!["w".into()],
+        encoding: Some(Encoding::MessagePack),
+        release: 23,
+        restoring: Some(24),
+        time: Some(Time::from_millis(25)),
+    };
+    type Id = Option<(u64, u64)>;
+    type Members = Vec<(u64, (&'static str, u64))>;
+    type First = (
+        (&'static str, u64, u32, Option<u64>, u64, Option<u64>),
+        [Id; 4],
+        [Members; 2],
+        Vec<(u64, u64)>,
+        (Option<u64>, u64, u64, u64, Option<u64>, Option<&'static str>),
+    );
+    let first: First = (
+        ("c", 1, 2, Some(3), 4, Some(5)),
+        [Some((6, 7)), Some((8, 9)), Some((10, 11)), None],
+        [vec![(12, ("v", 13))], vec![(14, ("l", 15))]],
+        vec![(16, 17)],
+        (Some(18), 19, 20, 21, Some(22), Some("f")),
+    );
+    old_and_new_read_each_other(
+        new,
+        &[
+            row(0, first.clone(), first),
+            row(1, vec!["w"], vec![]),
+            row(3, (Some(0_u32), 23_u32), (Some(1), 0)),
+            row(5, Some(24_u8), None),
+            row(8, Some(25_u64), None),
+        ],
+    );
+}
+
+#[test]
+fn probe() {
+    let new = Probe {
+        disk: 1,
+        initialized: true,
+        applied: Some(LogId { term: 2, index: 3 }),
+        hashes: BTreeMap::from([(4, 5)]),
+        cluster: 6,
+        peers: Peers::from([(7, "p".into())]),
+        start: 8,
+        removed: true,
+        release: Some(9),
+        restores: true,
+        date_ms: Some(10),
+        former: Some(Former {
+            cluster: 11,
+            members: BTreeMap::from([(13, Member { addr: "m".into(), disk: 14 })]),
+        }),
+        moved: Some(Peers::from([(15, "n".into())])),
+    };
+    let first = (1_u64, true, Some((2_u64, 3_u64)), vec![(4_u64, 5_u64)]);
+    old_and_new_read_each_other(
+        new,
+        &[
+            row(0, first.clone(), first),
+            row(2, (6_u64, vec![(7_u64, "p")], 8_u64, true), (0, vec![], 0, false)),
+            row(3, (Some(9_u32), true), (None, false)),
+            row(4, Some(10_u64), None),
+            row(
+                5,
+                (Some((11_u64, vec![(13_u64, ("m", 14_u64))])), Some(vec![(15_u64, "n")])),
+                (None, None),
+            ),
+        ],
+    );
+}
+
+#[test]
+fn eventual_status() {
+    let new = EventualStatus {
+        cluster: "c".into(),
+        id: 1,
+        have: BTreeMap::from([(Author { node: 2, incarnation: 3 }, 4)]),
+        stable: 5,
+        tentative: 6,
+        revised: 7,
+        rollbacks: 8,
+        applies: 9,
+        heard: BTreeMap::from([(10, 11)]),
+        clock_ahead_ms: -12,
+        waits_for: Some(13),
+        fault: Some("f".into()),
+        encoding: Some(Encoding::MessagePack),
+        release: 14,
+        members: BTreeMap::from([(15, "m".into())]),
+        revoked: 16,
+        tentative_max: 17,
+        waits: Some(Waits { node: 18, ms: 19 }),
+        number: 20,
+        outdated: Some("o".into()),
+        warnings: vec!["w".into()],
+        warning_facts: vec![Fact::Full],
+        fault_fact: Some(Fact::DiskFull),
+    };
+    let first = (
+        ("c", 1_u64, vec![((2_u64, 3_u64), 4_u64)]),
+        [5_u64, 6, 7, 8, 9],
+        (vec![(10_u64, 11_u64)], -12_i64, Some(13_u64), Some("f")),
+    );
+    let (nothing, members) = (Vec::<(u64, &str)>::new(), vec![(15_u64, "m")]);
+    let unsaid = (0_u32, nothing, 0_u64, 0_u64, None::<(u64, u64)>, 0_u64, None::<&str>);
+    let said = (14_u32, members, 16_u64, 17_u64, Some((18_u64, 19_u64)), 20_u64, Some("o"));
+    old_and_new_read_each_other(
+        new,
+        &[
+            row(0, first.clone(), first),
+            row(3, Some(0_u32), Some(1)),
+            row(6, said, unsaid),
+            row(7, vec!["w"], vec![]),
+            row(8, (vec!["full"], Some("disk-full")), (vec![], None)),
+        ],
+    );
+}
+
+#[test]
+fn errors_are_the_same_in_all_formats() {
+    let error: Result<Probe, Error> = Err(Error::Refused("no".into()));
+    for request in [0, ASK] {
+        assert_eq!(read_reply(&reply(request, &error)), error);
+        assert_eq!(read_reply(&rpc::reply(request, &error)), error);
+    }
+}
