@@ -148,7 +148,7 @@ def with_fault(served, known, fault):
             found[f'{name}{{instance="1"{", " + labels if labels else ""}}}'] = "0x60"
     for pattern, values in fault.items():
         matching = [name for name in found if re.match(pattern, name)]
-        assert matching, f"nobody serves {pattern}"
+        assert matching, f"no node serves {pattern}"
         found |= dict.fromkeys(matching, values)
     return found
 

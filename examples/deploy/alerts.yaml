@@ -138,7 +138,7 @@ groups:
           runbook: docs/runbook.md#member-behind
 
       - alert: SixbellsElections
-        # Terms, not changes of the leader: an election that nobody wins counts too.
+        # Terms, not changes of the leader: an election that no member wins counts too.
         expr: max by (job) (changes(sixbells_raft_term[15m])) >= 4
         for: 5m
         labels: { severity: warning }

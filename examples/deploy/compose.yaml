@@ -30,7 +30,7 @@ x-node: &node
   ulimits:
     # Each client has a connection, and each connection is an open file.
     nofile: 65536
-  # What somebody who takes over the process can do: write the node's data, and talk to the network.
+  # What an attacker who takes over the process can do: write the node's data, and talk to the network.
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

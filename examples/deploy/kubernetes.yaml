@@ -44,7 +44,7 @@ spec:
       labels: { app: bank }
     spec:
       terminationGracePeriodSeconds: 30 # The leader first hands over. If it is killed before that, writes wait.
-      automountServiceAccountToken: false # The nodes never call Kubernetes. Nobody can steal a token that is not there.
+      automountServiceAccountToken: false # The nodes never call Kubernetes. A token that is not there cannot be stolen.
       affinity:
         podAntiAffinity:
           # Two nodes on one machine fail together, and with them the majority. With fewer than three machines, pods stay
@@ -114,7 +114,7 @@ spec:
         - name: secret
           secret:
             secretName: bank
-            defaultMode: 0440 # The node warns if everybody can read it.
+            defaultMode: 0440 # The node warns if every user can read it.
         - name: ids
           configMap: { name: bank-ids, optional: true }
   volumeClaimTemplates:
