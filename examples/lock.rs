@@ -60,7 +60,8 @@ impl StateMachine for Locks {
                 if let Some(grant) = self.held.get(&lock).filter(|grant| grant.holder != holder) {
                     return Response::HeldBy(grant.clone());
                 }
-                self.last_token += 1;
+                // A counter alone would hand its tokens out again after a restore.
+                self.last_token = at.order().max(self.last_token + 1);
                 let grant = Grant { holder, token: self.last_token, ends: at.time() + lease };
                 self.held.insert(lock, grant);
                 Response::Granted { token: self.last_token }

@@ -148,6 +148,22 @@ pub enum Bug {
     WatchGoesBack,
     /// A node that has lost its disk is taken for the one it was, and votes again.
     WipedVotes,
+    /// A cluster that serves does not tell one that was recovered from it.
+    RivalUntold,
+    /// A member of a recovered cluster finds that the former one serves, and its leader does not hear of that.
+    RivalKeptQuiet,
+    /// A new cluster on empty disks serves, although a member that has the data calls it.
+    EmptyServes,
+    /// A client that cannot reach the leader does not ask another node to pass its command on.
+    NotPassedOn,
+    /// Each restore of a backup goes on at the same index.
+    SameIndex,
+    /// A cluster that begins from a backup or a survivor goes on with the last fencing token that it knows.
+    TokenFalls,
+    /// A watch waits for the position that it has seen in another cluster.
+    WatchDeaf,
+    /// A restarted node does not fetch the changes from before its snapshot.
+    ChangesForgotten,
 }
 
 #[cfg(any(test, feature = "plant"))]

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     base::{
-        BoxFuture,
+        BoxFuture, codec,
         error::{Error, overloaded},
         fact::Fact,
         ids::RequestId,
@@ -37,7 +37,7 @@ use crate::{
         runtime::{Instant, Runtime},
     },
     facts::status::CUT_OFF,
-    transport::{Kind, Lane, Message, Peer, Unanswered, versioned},
+    transport::{Kind, Lane, Message, Peer, Unanswered, rpc::Admin, versioned},
 };
 
 /// How the reason of an attempt begins for which there was too little time.
@@ -132,9 +132,13 @@ impl<R: Runtime> Remote<R> {
             let (to, cluster) = {
                 let mut candidates = self.candidates();
                 let to = peer(candidates.pick(&mut tries.course, self.age(now)));
+                tries.course.is_passed_on =
+                    request.kind == Kind::Propose && candidates.passes_on(self.age(now));
                 (to, candidates.cluster(request.aim))
             };
-            let failure = match self.attempt(&to, cluster, request, now, deadline).await {
+            let attempt =
+                self.send(&to, cluster, request, tries.course.is_passed_on, (now, deadline));
+            let failure = match attempt.await {
                 Ok(answer) => return Ok((answer, to.addr)),
                 Err(failure) => failure,
             };
@@ -203,7 +207,23 @@ impl<R: Runtime> Remote<R> {
         now: R::Instant,
         deadline: R::Instant,
     ) -> Result<T, Failure> {
-        let message = Message { kind: request.kind, request: request.id, body: (request.body)() };
+        self.send(to, cluster, request, false, (now, deadline)).await
+    }
+
+    /// As [`attempt`](Self::attempt). With `is_passed_on`, the request is a command, and the node takes it to the leader.
+    async fn send<T>(
+        &self,
+        to: &Peer,
+        cluster: u64,
+        request: &Request<'_, T>,
+        is_passed_on: bool,
+        (now, deadline): (R::Instant, R::Instant),
+    ) -> Result<T, Failure> {
+        let (kind, body) = match (is_passed_on, (request.body)()) {
+            (true, proposal) => (Kind::Admin, codec::encode(&Admin::PassOn { proposal }).into()),
+            (false, body) => (request.kind, body),
+        };
+        let message = Message { kind, request: request.id, body };
         let remaining = deadline.saturating_duration_since(now);
         let (whole, attempt) = (self.config.deadline, self.config.attempt_timeout);
         let patient = self.config.mode == Mode::Strong && request.kind == Kind::Propose;
@@ -214,7 +234,7 @@ impl<R: Runtime> Remote<R> {
         };
         let call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
         let reply = match patient {
-            true => self.while_it_leads(to, call).await,
+            true => self.while_it_leads(to, is_passed_on, call).await,
             false => call.await,
         };
         let reply = reply.map_err(|error| match R::Instant::now() < now + timeout {
@@ -244,19 +264,20 @@ impl<R: Runtime> Remote<R> {
     async fn while_it_leads(
         &self,
         to: &Peer,
+        is_passed_on: bool,
         mut call: BoxFuture<'_, Result<Message, Unanswered>>,
     ) -> Result<Message, Unanswered> {
         if let Ok(reply) = R::timeout(self.config.attempt_timeout / 2, &mut call).await {
             return reply;
         }
-        match select(call, self.until_deposed(&to.addr)).await {
+        match select(call, self.until_deposed(&to.addr, is_passed_on)).await {
             Either::Left((reply, _)) => reply,
             Either::Right((reason, _)) => Err(Unanswered::lost(to, reason)),
         }
     }
 
     /// Ends when a node does not say in time that it leads. Says which of the two. Boxed, for it is needed seldom.
-    fn until_deposed<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, String> {
+    fn until_deposed<'a>(&'a self, addr: &'a str, is_passed_on: bool) -> BoxFuture<'a, String> {
         Box::pin(async move {
             let pause = self.config.attempt_timeout / 2;
             loop {
@@ -267,6 +288,8 @@ impl<R: Runtime> Remote<R> {
                 if known.is_none() {
                     match self.status_from(addr, next).await {
                         Ok(status) if status.leads_a_quorum(CUT_OFF) => {}
+                        // It gives up by itself when its leader is deposed.
+                        Ok(_) if is_passed_on => {}
                         Ok(_) => return "it leads no more".into(),
                         Err(_) => return format!("{LATE}attempt_timeout"),
                     }

@@ -14,6 +14,7 @@
 //! - A request follows at most [`REDIRECTS_MAX`] such hints: two nodes that name each other must not
 //!   keep it going.
 //! - The addresses that the user gave come first. Those of other members may mean nothing here.
+//! - If the leader's address has never answered and no given one leads to it, the nodes at the given ones pass commands on.
 //! - What is remembered is bounded, though nodes may name any number of addresses.
 //!
 //! Does not: send, sleep or read a clock; or decide what the caller is told.
@@ -29,13 +30,22 @@ use super::{
     request::{Aim, Failure},
 };
 use crate::{
-    base::{error::Error, fact::Fact},
+    base::{
+        error::Error,
+        fact::Fact,
+        plant::{Bug, planted},
+    },
     facts::status::Status,
     transport::{Unanswered, may_be_one},
 };
 
 /// Hints that one request follows at once and for free. One is usual, two after a failover.
 const REDIRECTS_MAX: u32 = 4;
+
+/// How long commands are passed on before the client calls the leader itself again. Each time it is twice as long, up to a limit:
+/// behind a firewall, such a call takes a second.
+const PASSING: Duration = Duration::from_secs(30);
+const PASSING_MAX: Duration = Duration::from_secs(3_600);
 
 /// Addresses of which it is remembered when they answered.
 const HEARD_MAX: usize = 256;
@@ -58,6 +68,12 @@ pub(super) struct Candidates {
     heard: BTreeMap<String, Duration>,
     /// The members of the cluster.
     members: Members,
+    /// Until when nodes are asked to pass commands on to the leader.
+    passes_until: Duration,
+    /// How long they were asked to the last time.
+    passed_for: Duration,
+    /// Until when they are not, because one has refused.
+    direct_until: Duration,
 }
 
 /// The way of one request.
@@ -77,6 +93,8 @@ pub(super) struct Course {
     hopeless: BTreeSet<String>,
     /// Whether an address led to another cluster, and this request has not looked into that yet.
     misled: bool,
+    /// Whether the current attempt asks a node to pass a command on.
+    pub(super) is_passed_on: bool,
 }
 
 /// How a request goes on after a failed attempt.
@@ -104,7 +122,17 @@ impl Course {
         let (asked, hopeless) = (BTreeSet::new(), BTreeSet::new());
         let (began, first_round, redirects) = (Duration::ZERO, true, 0);
         let (foreign, misled) = (None, false);
-        Self { aim, asked, began, first_round, redirects, foreign, hopeless, misled }
+        Self {
+            aim,
+            asked,
+            began,
+            first_round,
+            redirects,
+            foreign,
+            hopeless,
+            misled,
+            is_passed_on: false,
+        }
     }
 }
 
@@ -116,7 +144,18 @@ impl Candidates {
         let (breakers, silent) = (Breakers::default(), Breakers::default());
         let (nodes, heard) = (BTreeMap::new(), BTreeMap::new());
         let members = Members::default();
-        Self { addrs, nodes, leader: None, breakers, silent, heard, members }
+        Self {
+            addrs,
+            nodes,
+            leader: None,
+            breakers,
+            silent,
+            heard,
+            members,
+            passes_until: Duration::ZERO,
+            passed_for: Duration::ZERO,
+            direct_until: Duration::ZERO,
+        }
     }
 
     /// The number of the cluster that a request is for, or 0.
@@ -130,6 +169,16 @@ impl Candidates {
     /// All addresses that may be asked.
     pub(super) fn all(&self) -> Vec<String> {
         self.given_and_learned().map(str::to_owned).collect()
+    }
+
+    /// Whether a node is to pass commands on, because this client cannot reach the leader.
+    pub(super) fn passes_on(&self, now: Duration) -> bool {
+        now < self.passes_until
+    }
+
+    /// Whether calls to this address have failed, and none has ever been answered.
+    fn is_out_of_reach(&self, addr: &str) -> bool {
+        !self.is_fine(addr) && !self.heard.contains_key(addr)
     }
 
     /// The address for a request's next attempt.
@@ -273,13 +322,28 @@ impl Candidates {
         let error = match failure {
             Failure::Call(error) => {
                 let next = self.unanswered(course, addr, error, now);
-                let is_lost = next == Next::Pause && std::mem::take(&mut course.misled);
+                // Addresses that have never answered may each take an attempt's whole time.
+                let is_known = |addr: &str| {
+                    self.heard.contains_key(addr) || self.addrs.iter().any(|given| given == addr)
+                };
+                let has_tried = next == Next::Pause
+                    || next != Next::Stop && !self.unasked(course, now).is_some_and(is_known);
+                let is_lost = has_tried && std::mem::take(&mut course.misled);
                 return if is_lost { Next::Look } else { next };
             }
             Failure::Answer(error) => error,
         };
         self.reached(addr, now);
         match error {
+            // A node of an older build passes nothing on, and takes the request for an operator's order.
+            Error::Refused(_)
+                if course.is_passed_on
+                    && matches!(error.fact(), Fact::OlderBuild | Fact::Forbidden) =>
+            {
+                (self.passes_until, self.direct_until) = (Duration::ZERO, now + PASSING);
+                course.asked.remove(addr);
+                Next::Follow
+            }
             Error::TooLarge(_) | Error::Refused(_) => Next::Stop,
             error if error.is_final() => Next::Stop,
             Error::SessionExpired if course.aim != Aim::Anyone => Next::Stop,
@@ -351,7 +415,13 @@ impl Candidates {
             return Next::Pause;
         }
         self.silent.failed(addr, now);
-        self.first_try(course, now)
+        match course.foreign.take() {
+            // A firewall drops calls without a word.
+            Some((node, hint)) if hint == addr && self.is_out_of_reach(addr) => {
+                Next::Identify(node, hint)
+            }
+            _ => self.first_try(course, now),
+        }
     }
 
     fn first_try(&self, course: &Course, now: Duration) -> Next {
@@ -388,7 +458,8 @@ impl Candidates {
         now: Duration,
     ) -> bool {
         // A node that names another at its own address has moved: what was learned is out of date.
-        if self.nodes.get(&node).is_some_and(|known| known == from) {
+        let is_outdated = self.nodes.get(&node).is_some_and(|known| known == from);
+        if is_outdated {
             self.nodes.remove(&node);
         }
         let configured = self.addrs.iter().any(|known| known == hint);
@@ -396,6 +467,21 @@ impl Candidates {
             Some(known) if !configured => known,
             _ => hint,
         };
+        let has_failed = course.asked.contains(hint) || !self.breakers.permits(hint, now);
+        // Another given address may lead to it now.
+        let may_be_found = configured || is_outdated && self.addrs.len() > 1;
+        let is_hidden = addr == hint && !may_be_found && has_failed && self.is_out_of_reach(hint);
+        if is_hidden
+            && now >= self.passes_until.max(self.direct_until)
+            && !planted(Bug::NotPassedOn)
+        {
+            // Most likely a load balancer stands between this client and the members.
+            self.passed_for = (2 * self.passed_for).clamp(PASSING, PASSING_MAX);
+            self.passes_until = now + self.passed_for;
+            self.leader = None;
+            course.asked.retain(|asked| !self.addrs.contains(asked));
+            return true;
+        }
         if course.redirects == REDIRECTS_MAX || addr == from || !self.breakers.permits(addr, now) {
             return false;
         }
@@ -438,6 +524,43 @@ mod tests {
 
     fn hint(node: u64, addr: &str) -> Failure {
         Failure::Answer(Error::NotLeader { leader: Some((node, addr.to_owned())) })
+    }
+
+    /// A client whose one address leads to a follower, after it has failed to reach the leader.
+    fn behind_a_balancer() -> (Candidates, Course) {
+        let (mut all, mut course) = (Candidates::new(vec!["a".into()]), Course::new(Aim::Leader));
+        assert_eq!(all.next(&mut course, "a", &hint(2, "b"), ms(0)), Next::Follow);
+        assert_eq!(all.next(&mut course, "b", &not_sent(), ms(0)), Next::Identify(2, "b".into()));
+        assert!(all.follow(&mut course, "b", 2, "b", ms(0)) && all.passes_on(ms(0)));
+        assert_eq!(all.pick(&mut course, ms(0)), "a");
+        (all, course)
+    }
+
+    /// The leader may only have been restarting.
+    #[test]
+    fn a_client_calls_the_leader_itself_again_after_a_while() {
+        let ((mut all, _), mut course) = (behind_a_balancer(), Course::new(Aim::Leader));
+        assert_eq!(all.next(&mut course, "a", &hint(2, "b"), PASSING), Next::Follow);
+        assert_eq!((all.passes_on(PASSING), all.pick(&mut course, PASSING)), (false, "b".into()));
+    }
+
+    /// Otherwise the client could not write until it gives passing on up, although a new leader can be reached.
+    #[test]
+    fn a_node_of_an_older_build_is_not_asked_to_pass_commands_on() {
+        for fact in [Fact::OlderBuild, Fact::Forbidden] {
+            let (mut all, mut course) = behind_a_balancer();
+            course.is_passed_on = true;
+            let refused = Failure::Answer(Error::refused(fact, ""));
+            assert_eq!(all.next(&mut course, "a", &refused, ms(1)), Next::Follow);
+            course.is_passed_on = false;
+            all.next(&mut course, "a", &hint(2, "b"), ms(2));
+            assert!(!all.passes_on(ms(2)));
+            assert_eq!(
+                all.next(&mut course, "a", &refused, ms(3)),
+                Next::Stop,
+                "a real refusal stands"
+            );
+        }
     }
 
     /// Two nodes that name each other, as after a partition, must not keep a request busy for free.

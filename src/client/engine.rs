@@ -326,6 +326,10 @@ impl<R: Runtime> Remote<R> {
 }
 
 impl<R: Runtime> Engine for Remote<R> {
+    fn cluster(&self) -> u64 {
+        self.cluster()
+    }
+
     fn write<'a>(
         &'a self,
         key: Option<Bytes>,

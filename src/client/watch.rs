@@ -27,7 +27,10 @@ use crate::{
         runtime::{Instant, Runtime},
     },
     facts::news::{Applied, News, Seen},
-    handle::{engine::only_strong, watch::given_up},
+    handle::{
+        engine::only_strong,
+        watch::{given_up, still_follows},
+    },
     transport::{
         Kind, Message,
         rpc::{self, Question},
@@ -98,6 +101,8 @@ impl<R: Runtime> Remote<R> {
         op: &'static str,
         question: Question,
     ) -> Result<T, Error> {
+        let has_position = !matches!(question, Question::Watch { seen: None, .. });
+        let cluster = if has_position { self.cluster() } else { 0 };
         let question = Bytes::from(codec::encode(&question));
         let many = || overloaded("client", format!("{WATCHES_MAX} watches are waiting"));
         let _place = self.watching.take(1).ok_or_else(many)?;
@@ -112,7 +117,9 @@ impl<R: Runtime> Remote<R> {
                 let request = Request { kind, id, aim, body, answer, waits: true };
                 self.carry_out(&request, deadline).await?
             };
-            if let Some(told) = self.counted(op, work).await.map_err(in_words)? {
+            let told = self.counted(op, work).await.map_err(in_words)?;
+            still_follows(cluster, self.cluster())?;
+            if let Some(told) = told {
                 return Ok(told);
             }
         }

@@ -408,6 +408,13 @@ impl Applier {
         self.time.get_or_insert_default();
     }
 
+    /// Later fencing tokens are higher than this. For a new cluster, which does not know the last tokens of the old one.
+    pub(crate) fn raise_token(&mut self, floor: u64) {
+        if !planted(Bug::TokenFalls) {
+            self.token = self.token.max(floor);
+        }
+    }
+
     /// Converts this state for a log whose order is final from the beginning, as a backup has it.
     pub(crate) fn into_final(self) -> Self {
         let release = self.release();
@@ -492,10 +499,27 @@ impl Applier {
         }))
     }
 
-    /// Where in a saved state [`load`](Self::load) fails.
-    pub(crate) fn place_unread(&self, input: &mut dyn io::Read) -> io::Result<String> {
-        let version = load_head(input)?.version.unwrap_or(ClusterVersion::FIRST);
-        Ok(self.machine.place_unread(version.encoding, input))
+    /// Adds to an error of [`load`](Self::load) where in the state it happened. `again` reads the snapshot or the backup once more.
+    pub(crate) fn placed(
+        &self,
+        error: io::Error,
+        again: impl FnOnce(&mut dyn FnMut(&mut dyn io::Read) -> io::Result<()>) -> io::Result<()>,
+    ) -> io::Error {
+        if error.kind() != io::ErrorKind::InvalidData {
+            return error;
+        }
+        let mut place = String::new();
+        // The first error stands, whatever this second reading finds.
+        let _ = again(&mut |input| {
+            let _retired: std::collections::BTreeSet<u64> = codec::read(input)?;
+            let version = load_head(input)?.version.unwrap_or(ClusterVersion::FIRST);
+            place = self.machine.place_unread(version.encoding, input);
+            Ok(())
+        });
+        match place.as_str() {
+            "" => error,
+            place => io::Error::new(error.kind(), format!("{error}, at `{place}`")),
+        }
     }
 
     /// A number that is the same for equal states, if they are serialized alike. Slow.
@@ -521,6 +545,7 @@ impl Applier {
             // Nothing was applied yet, and no encoding was agreed on. The first state stands there in bincode, which types that have
             // grown since could not read.
             io::copy(input, &mut io::sink())?;
+            self.token = token;
             return Ok(());
         }
         let machine =

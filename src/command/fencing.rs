@@ -4,7 +4,8 @@
 //!
 //! Invariants
 //! - A token is higher than all before it. Members of `e7ddf01` and before gave the term as the token, so it is higher than that, too.
-//! - It is the time at least. A cluster that begins from a backup does not know the last tokens of the old one, but it is later.
+//! - It is the time at least. A cluster that begins from a backup or a survivor goes on beyond its first index, which is higher than any
+//!   time: the old cluster's clocks may have been ahead.
 //!
 //! Does not: decide who leads, or when the work begins.
 

@@ -117,6 +117,8 @@ pub(crate) struct Eventual<R: Runtime> {
     voting: tokio::sync::Mutex<()>,
     /// Backups that are being fetched.
     outgoing: Outgoing,
+    /// Held while the state is written for a backup: all use one temporary file.
+    exporting: Arc<tokio::sync::Mutex<()>>,
     replica: Mutex<Replica>,
     /// Gone once the replica was stopped.
     stored: Mutex<Option<Stored>>,
@@ -219,6 +221,7 @@ impl<R: Runtime> Eventual<R> {
             changing: tokio::sync::Mutex::new(()),
             voting: tokio::sync::Mutex::new(()),
             outgoing: Outgoing::default(),
+            exporting: Arc::default(),
             replica: Mutex::new(replica),
             inbox: Inbox::new(snapshots.clone()),
             stored: Mutex::new(Some(Stored { log: Arc::new(log), snapshots, snapshot })),

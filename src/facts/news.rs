@@ -1,6 +1,6 @@
 //! What a node tells a watcher, and a caller that follows the commands.
 //!
-//! Owns [`Seen`], [`News`] and [`Applied`]. They travel between nodes and clients, so their bytes never change.
+//! Owns [`Seen`], [`News`], [`Applied`] and [`Earlier`]. They travel between nodes and clients, so their bytes never change.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -35,4 +35,11 @@ pub(crate) struct Applied {
     pub(crate) time: Time,
     pub(crate) command: Bytes,
     pub(crate) response: Bytes,
+}
+
+/// All commands after a position, up to one that a member has asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Earlier {
+    pub(crate) after: u64,
+    pub(crate) commands: Vec<Applied>,
 }

@@ -54,6 +54,11 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
         Box::pin(async { Err(only_strong()) })
     }
 
+    /// The number of the cluster that a client follows, or 0. A node never goes to another cluster while it runs.
+    fn cluster(&self) -> u64 {
+        0
+    }
+
     /// Adds the reason to an error, if this engine knows one.
     fn explained(&self, error: Error) -> Error {
         error

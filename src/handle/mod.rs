@@ -222,8 +222,8 @@ impl<S: StateMachine> Handle<S> {
     /// All commands that are applied after a position, with their responses. The position is that of the last [`Change`] that you
     /// have dealt with, or of an answer ([`Watch::position`]). 0 is the beginning.
     ///
-    /// A node keeps the last 16 MiB, and after a restart only what came after its last snapshot. It asks the other members for what it
-    /// lacks. What the machine does in [`tick`](StateMachine::tick) is no command, so watch a query for that. Only in strong mode.
+    /// A node keeps the last 16 MiB in memory. It asks the other members for what it lacks, such as after a
+    /// restart. What the machine does in [`tick`](StateMachine::tick) is no command, so watch a query for that. Only in strong mode.
     ///
     /// [`Change`]: crate::Change
     pub fn changes(&self, from: u64) -> Changes<S> {

@@ -6,6 +6,7 @@
 //!
 //! Invariants
 //! - A watch never goes back: each answer is of a state that is no older than that of the last one, whichever node gives it.
+//!   If a new cluster takes the place of the old one, the watch goes on with the new state.
 //! - A watch may miss answers, but never the last one. Changes are never missed: what is no longer kept is an error.
 //!
 //! Does not: evaluate queries or keep commands; `watch` and `history` in `strong::requests` do.
@@ -14,7 +15,12 @@ use std::{fmt, marker::PhantomData, sync::Arc};
 
 use super::engine::{Engine, answer, decode};
 use crate::{
-    base::{error::Error, fact::Fact, time::Time},
+    base::{
+        error::Error,
+        fact::Fact,
+        plant::{Bug, planted},
+        time::Time,
+    },
     facts::news::{Applied, Seen},
     machine::StateMachine,
 };
@@ -24,12 +30,14 @@ pub struct Watch<S: StateMachine> {
     engine: Arc<dyn Engine>,
     query: S::Query,
     seen: Option<Seen>,
+    /// The cluster in which that was seen.
+    cluster: u64,
     last: Option<S::Answer>,
 }
 
 impl<S: StateMachine> Watch<S> {
     pub(crate) fn new(engine: Arc<dyn Engine>, query: S::Query) -> Self {
-        Self { engine, query, seen: None, last: None }
+        Self { engine, query, seen: None, cluster: 0, last: None }
     }
 
     /// First the current answer, which includes every write that was acknowledged before. Then it waits for each new one.
@@ -41,10 +49,24 @@ impl<S: StateMachine> Watch<S> {
     /// After an error, ask again: the watch goes on from where it was. `Refused` if it cannot, such as in eventual mode.
     pub async fn next(&mut self) -> Result<S::Answer, Error> {
         loop {
-            let news = self.engine.watch(&self.query, self.seen).await;
-            let news = news.map_err(|error| self.engine.explained(error))?;
+            let news = match still_follows(self.cluster, self.engine.cluster()) {
+                Err(moved) if self.seen.is_some() => Err(moved),
+                _ => self.engine.watch(&self.query, self.seen).await,
+            };
+            let news = match news {
+                // A new cluster has taken the place of the one that gave the last answer.
+                Err(error)
+                    if error.fact() == Fact::NoLongerKept
+                        && self.seen.is_some()
+                        && !planted(Bug::WatchDeaf) =>
+                {
+                    self.seen = None;
+                    continue;
+                }
+                news => news.map_err(|error| self.engine.explained(error))?,
+            };
             let next: S::Answer = answer(&news.answer)?;
-            self.seen = Some(news.seen);
+            (self.seen, self.cluster) = (Some(news.seen), self.engine.cluster());
             // Equal values may look different, such as two copies of a `HashSet`.
             if self.last.as_ref() != Some(&next) {
                 self.last = Some(next.clone());
@@ -92,13 +114,21 @@ impl<S: StateMachine> fmt::Debug for Change<S> {
 pub struct Changes<S> {
     engine: Arc<dyn Engine>,
     from: u64,
+    /// The cluster that has given that position.
+    cluster: u64,
     waiting: std::vec::IntoIter<Applied>,
     machine: PhantomData<fn() -> S>,
 }
 
 impl<S: StateMachine> Changes<S> {
     pub(crate) fn new(engine: Arc<dyn Engine>, from: u64) -> Self {
-        Self { engine, from, waiting: Vec::new().into_iter(), machine: PhantomData }
+        Self {
+            cluster: engine.cluster(),
+            engine,
+            from,
+            waiting: Vec::new().into_iter(),
+            machine: PhantomData,
+        }
     }
 
     /// Waits for the next command that is applied. You may drop this future and miss nothing.
@@ -111,9 +141,10 @@ impl<S: StateMachine> Changes<S> {
             match self.waiting.next() {
                 Some(next) => break next,
                 None => {
+                    still_follows(self.cluster, self.engine.cluster())?;
                     let more = self.engine.changes(self.from).await;
                     let more = more.map_err(|error| self.engine.explained(error))?;
-                    self.waiting = more.into_iter();
+                    (self.waiting, self.cluster) = (more.into_iter(), self.engine.cluster());
                 }
             }
         };
@@ -139,6 +170,17 @@ impl<S: StateMachine> Changes<S> {
 impl<S> fmt::Debug for Changes<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Changes").field("from", &self.from).finish_non_exhaustive()
+    }
+}
+
+/// Refuses a position of the cluster `then`, if the client follows another one `now`. 0 stands for a cluster that is not known.
+pub(crate) fn still_follows(then: u64, now: u64) -> Result<(), Error> {
+    match then == 0 || then == now {
+        true => Ok(()),
+        false => Err(Error::refused(
+            Fact::NoLongerKept,
+            "a new cluster has taken the place of the one that gave this position: read the state anew",
+        )),
     }
 }
 

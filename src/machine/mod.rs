@@ -59,9 +59,11 @@ impl At {
         Self { release, index, client: client.map(kept), time, order }
     }
 
-    /// A number that is higher for a later command, and the same on every member, in both modes. For the test kit: commands that commute
-    /// are applied in another order.
-    #[doc(hidden)]
+    /// A number that is higher for a later command, and the same on every member.
+    ///
+    /// In strong mode, use it for fencing tokens and ids: unlike a counter in your state, it goes on rising after a restore or a recovery.
+    /// It begins anew with a cluster on empty disks, and with a backup of the other mode. In eventual mode it is neither unique nor
+    /// always in the order in which commands are applied.
     pub fn order(&self) -> u64 {
         self.order
     }

@@ -169,7 +169,7 @@ impl<S: StateMachine> Builder<S> {
 
     /// Serves HTTP at this address, for people, probes and Prometheus: `/livez`, `/readyz`, `/metrics`, `/status`, `/why`,
     /// and a page at `/`. It changes nothing, but any caller that reaches the address can read all that. So use loopback, or a
-    /// network that you trust.
+    /// network that you trust. It also answers after a shutdown, and frees the address a moment after the node is dropped.
     ///
     /// If your service has an HTTP server, [`Node::ready`], [`Node::alive`], [`Node::metrics`] and [`Node::why`] are the
     /// same.

@@ -29,7 +29,6 @@ use crate::{
     },
     machine::StateMachine,
     storage::Backup,
-    strong::or_nothing,
     transport::rpc::Admin,
     why::Why,
 };
@@ -136,7 +135,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     /// `Refused` for the last voter.
     pub async fn remove(&self, id: u64) -> Result<(), Error> {
-        or_nothing(self.running.order(Admin::Remove { node: id }).await)
+        self.running.order(Admin::Remove { node: id }).await
     }
 
     /// Replaces a member that lost its disk, or whose disk is damaged, with a new node under a new id.

@@ -14,7 +14,7 @@ use crate::{
     handle::leadership::Leads,
     serve::backup::Progress,
     storage::Backup,
-    strong::{Strong, metrics},
+    strong::{Strong, metrics, or_nothing},
     transport::rpc::Admin,
     why::Why,
 };
@@ -50,7 +50,10 @@ impl<R: Runtime> StrongControl for Strong<R> {
 
 impl<R: Runtime> Control for Strong<R> {
     fn order(&self, order: Admin) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(self.order(order, R::Instant::now() + self.config.snapshot_timeout))
+        let removes = matches!(order, Admin::Remove { .. });
+        let done = self.order(order, R::Instant::now() + self.config.snapshot_timeout);
+        // Here, so that the audit log says what the program is told.
+        Box::pin(async move { if removes { or_nothing(done.await) } else { done.await } })
     }
 
     fn backup<'a>(

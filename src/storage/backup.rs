@@ -186,6 +186,14 @@ impl Opened {
     }
 }
 
+/// Opens a backup once more, and hands its state to `load`.
+pub(crate) fn reload(
+    path: &Path,
+    load: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+) -> io::Result<()> {
+    open(path).map_err(io::Error::other)?.load(load)
+}
+
 /// Hands the state in a verified backup to `load`.
 pub(super) fn load(
     file: Box<dyn DiskReader>,

@@ -102,6 +102,11 @@ impl Belonging {
         Ok(Self { peers, addr, kept: Mutex::new(kept), former, disk, start })
     }
 
+    /// Whether this node is one of those that formed its cluster.
+    pub(crate) fn has_promised(&self) -> bool {
+        self.lock().promised.is_some()
+    }
+
     /// The number of this start; see `Passport::start`.
     pub(crate) fn this_start(&self) -> u64 {
         self.start

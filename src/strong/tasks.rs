@@ -8,7 +8,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::{join4, join5};
+use futures_util::future::join5;
 use openraft::async_runtime::Instant;
 
 use super::{
@@ -53,7 +53,13 @@ impl<R: Runtime> Strong<R> {
         };
         let loops =
             join5(self.beat(), self.make_rounds(), self.announce(), self.watch_room(), remembering);
-        let loops = join4(loops, self.keep_time(), self.keep_watch(), self.look_for_schisms());
+        let loops = join5(
+            loops,
+            self.keep_time(),
+            self.keep_watch(),
+            self.look_for_schisms(),
+            self.keep_history(),
+        );
         R::select2(pin!(self.pulse.ended.notified()), pin!(loops)).await;
     }
 

@@ -72,6 +72,10 @@ pub(crate) struct Probe {
     pub(crate) former: Option<Former>,
     /// Where members are that have moved, as far as it knows. `None` if it cannot read entries with a token.
     pub(crate) moved: Option<Peers>,
+    /// A node of another cluster that has lately called it as a member with another disk.
+    pub(crate) called_by: Option<u64>,
+    /// Whether it has lately found that the cluster serves from which its own was recovered.
+    pub(crate) has_rival: bool,
 }
 
 /// What comes with the question who a node is, where a cluster is to be formed, or a member has moved.
@@ -140,6 +144,10 @@ pub(crate) enum Admin {
     Recover {
         lost: BTreeSet<u64>,
     },
+    /// The proposal of a client that cannot reach the leader. The node passes it on, once. It is answered as `Propose` is.
+    PassOn {
+        proposal: Bytes,
+    },
 }
 
 impl Admin {
@@ -155,8 +163,10 @@ impl Admin {
             Self::Recover { lost } => format!("go on without nodes {lost:?}"),
             Self::Backup { offset: 0, .. } => "begin a backup".to_owned(),
             Self::Snapshot => "take a snapshot".to_owned(),
-            // Parts of a backup, and what members ask of each other.
-            Self::Backup { .. } | Self::Reread { .. } | Self::Lend { .. } => return None,
+            // Commands, parts of a backup, and what members ask of each other.
+            Self::Backup { .. } | Self::Reread { .. } | Self::Lend { .. } | Self::PassOn { .. } => {
+                return None;
+            }
         })
     }
 }
@@ -194,6 +204,11 @@ pub(crate) enum Question {
     Changes { from: u64 },
     /// Which fields and variants the types of its state have, as an `Outline`.
     Outline,
+    /// The last commands up to this position, as an `Option<Earlier>`: `None` if the node keeps none.
+    Earlier { upto: u64 },
+    /// A majority has just confirmed the leader of the caller's cluster, in which `member` has this disk. The node refuses writes if its
+    /// own cluster was recovered from that one, or has that member now. It is answered with whether it does.
+    Rival { cluster: u64, member: u64, disk: u64 },
 }
 
 /// What a node in this mode says to a request that only the other mode knows.

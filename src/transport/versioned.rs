@@ -91,6 +91,8 @@ gained! {
         4 date_ms = None;
         5 former = None;
         5 moved = None;
+        9 called_by = None;
+        9 has_rival = false;
     }
     EventualStatus {
         3 encoding = Some(Encoding::Bincode);

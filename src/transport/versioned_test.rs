@@ -134,6 +134,8 @@ fn probe() {
             members: BTreeMap::from([(13, Member { addr: "m".into(), disk: 14 })]),
         }),
         moved: Some(Peers::from([(15, "n".into())])),
+        called_by: Some(16),
+        has_rival: true,
     };
     let first = (1_u64, true, Some((2_u64, 3_u64)), vec![(4_u64, 5_u64)]);
     old_and_new_read_each_other(
@@ -148,6 +150,8 @@ fn probe() {
                 (Some((11_u64, vec![(13_u64, ("m", 14_u64))])), Some(vec![(15_u64, "n")])),
                 (None, None),
             ),
+            row(9, Some(16_u64), None),
+            row(9, true, false),
         ],
     );
 }

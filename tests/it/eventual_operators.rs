@@ -190,6 +190,19 @@ async fn a_list_of_another_cluster_is_not_taken_over() {
     }
 }
 
+/// Both wrote one temporary file, and one was told that its disk is damaged.
+#[tokio::test(flavor = "multi_thread")]
+async fn two_backups_at_once_are_both_written() {
+    let (dir, trio) = (tempfile::tempdir().unwrap(), Trio::start(Config::default()).await);
+    trio.pay(1, 30).await.unwrap();
+    trio.agree().await;
+    let backup = |name: &str| trio.nodes[&1].backup(dir.path().join(name));
+    for _ in 0..20 {
+        let (one, other) = tokio::join!(backup("one"), backup("other"));
+        assert_eq!(one.unwrap(), other.unwrap());
+    }
+}
+
 #[tokio::test]
 async fn both_modes_begin_with_a_backup_of_eventual_mode() {
     let dir = tempfile::tempdir().unwrap();

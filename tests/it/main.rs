@@ -5,6 +5,7 @@
 mod admin;
 mod agreement;
 mod backup;
+mod balancer;
 mod clients;
 mod cluster;
 mod copies;

@@ -220,11 +220,22 @@ async fn what_cannot_be_read_has_a_name() {
     let place = Place::of(1, &Config::default());
     let node = place.start::<first::Shop>(1).await;
     sell(&node, first::Command::Sell, 1).await;
-    node.snapshot().await.unwrap();
+    let backup = place.dir.path().join("shop.backup");
+    node.backup(&backup).await.unwrap();
     node.shutdown().await;
-    let refused = place.try_start::<other::Shop>(1).await.unwrap_err();
-    let refused = format!("{refused:#} {:?}", std::error::Error::source(&refused));
-    assert!(refused.contains("`Shop`") && refused.contains("`notes`"), "{refused}");
+    let restoring = |seat| {
+        let builder = Node::<other::Shop>::builder(1).peers([(1, place.addrs[0].clone())]);
+        builder.data_dir(place.data_dir(seat)).restore(&backup)
+    };
+    let refusals = [
+        place.try_start::<other::Shop>(1).await.unwrap_err(),
+        restoring(8).start().await.unwrap_err(),
+        restoring(9).start_eventual().await.unwrap_err(),
+    ];
+    for refused in refusals {
+        let refused = format!("{refused:#} {:?}", std::error::Error::source(&refused));
+        assert!(refused.contains("`Shop`") && refused.contains("at `notes"), "{refused}");
+    }
 }
 
 /// All fields had defaults, so the other service began with an empty state, and its next snapshot replaced the data.

@@ -74,12 +74,102 @@ async fn a_recovered_node_stops_once_it_reaches_the_majority_that_lives() {
     assert_eq!(site.add("n2", 1, 1).await, 4, "nor is one that was started again");
 }
 
+/// The living majority refused writes, and the cluster that an operator had recovered by mistake went on.
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_always_had_a_leader_goes_on_beside_a_recovered_one() {
+    let mut site = split().await;
+    site.start(4, "n4", &[]).await;
+    site.nodes["n1"].add(4, "n4").await.unwrap();
+    site.network.heal();
+    for at in ["n1", "n4"] {
+        refuses_writes(&site, at).await;
+    }
+    for sum in 3..20 {
+        pass(3).await;
+        assert_eq!(site.add("n2", 1, 1).await, sum);
+    }
+    assert!(site.warns("n2", "always had a leader, and goes on"));
+}
+
+/// The others were told only through the survivor. Once that was stopped, both clusters accepted writes again.
+#[tokio::test(start_paused = true)]
+async fn a_recovered_cluster_is_still_told_after_its_survivor_has_stopped() {
+    let mut site = split().await;
+    for (id, at) in [(4, "n4"), (5, "n5")] {
+        site.start(id, at, &[]).await;
+        site.nodes["n1"].add(id, at).await.unwrap();
+    }
+    for (id, from, to) in [(2, "n2", "new2"), (3, "n3", "new3")] {
+        site.stop(from).await;
+        let disk = site.remains.remove(from).unwrap();
+        site.remains.insert(to.into(), disk);
+        site.start(id, to, &[(1, "n1"), (2, "new2"), (3, "new3")]).await;
+    }
+    refuses_writes(&site, "n4").await;
+    site.stop("n1").await;
+    pass(60).await;
+    refuses_writes(&site, "n4").await;
+    refuses_writes(&site, "n5").await;
+}
+
+/// The recovered node asked for the others at their old addresses alone, and both clusters acknowledged writes without end.
+#[tokio::test(start_paused = true)]
+async fn former_members_that_return_at_new_addresses_tell_the_recovered_node() {
+    let mut site = started().await;
+    for (_, at) in PEERS {
+        site.stop(at).await;
+    }
+    site.recover(2, "n2", &PEERS, &[1, 3]).await.unwrap();
+    assert_eq!(site.add("n2", 1, 10).await, 11);
+    let moved = [(1, "new1"), (2, "n2"), (3, "new3")];
+    for (id, from, to) in [(1, "n1", "new1"), (3, "n3", "new3")] {
+        let disk = site.remains.remove(from).unwrap();
+        site.remains.insert(to.into(), disk);
+        site.start(id, to, &moved).await;
+    }
+    refuses_writes(&site, "n2").await;
+    assert_eq!(site.add("new1", 1, 1).await, 2);
+}
+
+/// Node 3 was replaced by node 4, and then the first three were started on empty disks. A client wrote to their empty state.
+#[tokio::test(start_paused = true)]
+async fn an_empty_cluster_does_not_serve_beside_the_member_that_has_the_data() {
+    let mut site = started().await;
+    site.start(4, "n4", &[]).await;
+    site.nodes["n1"].replace(3, 4, "n4").await.unwrap();
+    for (_, at) in PEERS {
+        site.stop(at).await;
+        site.remains.remove(at);
+    }
+    for (id, at) in PEERS {
+        site.start(id, at, &PEERS).await;
+    }
+    for (_, at) in PEERS {
+        eventually("it says why", || site.warns(at, "node 4 has the data")).await;
+        let refused = site.nodes[at].handle().write(Command::Add(1, 1)).await.unwrap_err();
+        assert!(refused.is_definite() && refused.to_string().contains("empty disks"), "{refused}");
+    }
+    site.stop("n4").await;
+    pass(40).await;
+    assert_eq!(site.add("n3", 1, 5).await, 5, "the operator has chosen the empty one");
+    pass(15).await;
+    site.start(4, "n4", &[]).await;
+    eventually("it warns", || site.warns("n1", "probably an old machine")).await;
+    assert_eq!(site.add("n1", 1, 1).await, 6, "one old machine stops a cluster that is in use");
+}
+
 /// Both have several members, and both have acknowledged writes: only an operator knows which is to stay.
 #[tokio::test(start_paused = true)]
 async fn two_clusters_that_were_one_refuse_writes_until_one_is_stopped() {
     let mut site = split().await;
     site.start(4, "n4", &[]).await;
     site.nodes["n1"].add(4, "n4").await.unwrap();
+    // They may be old machines, for all that they know.
+    for (id, at) in &PEERS[1..] {
+        site.stop(at).await;
+        site.start(*id, at, &PEERS).await;
+    }
+    pass(20).await;
     site.network.heal();
     for at in ["n1", "n4", "n2", "n3"] {
         refuses_writes(&site, at).await;

@@ -252,6 +252,7 @@ fn failed(case: &Case, outcome: &RunResult, store: Option<&SimArgs>) -> anyhow::
             step.fault
         );
     }
+    plan.calm.iter().for_each(|fault| println!("  then: {fault:?}"));
     println!("replay: cargo jepsen sim --case {}", path.display());
     println!("replay: {replay}");
     println!("seed {seed}, {}: {}, {}", case.workload, said("invalid"), violation.oracle);

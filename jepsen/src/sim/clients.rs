@@ -153,6 +153,11 @@ impl<S: StateMachine> Clients<S> {
         Caller { host, manner, clients, at: 0, token: Token::default(), older }
     }
 
+    /// A host that none of these clients has.
+    pub(super) fn next_host(&self) -> Host {
+        self.last + 1
+    }
+
     /// A copy of these clients whose operations stay out of the run's record.
     pub(super) fn unrecorded(&self) -> Self {
         Self { record: Record::default(), ..self.clone() }

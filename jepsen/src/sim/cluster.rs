@@ -91,6 +91,8 @@ pub struct Cluster<S: StateMachine> {
     lost: Mutex<Option<Host>>,
     beginning: Beginning<S>,
     backups: Mutex<Vec<Taken>>,
+    /// The backup that node 1 is started with.
+    restores: Mutex<Option<PathBuf>>,
     /// The survivor of a lost majority, and the members that it goes on without.
     survivor: Mutex<Option<(Host, Vec<Host>)>>,
     /// How often each host has got another address.
@@ -126,6 +128,7 @@ impl<S: StateMachine> Cluster<S> {
             plan: plan.clone(),
             config: Mutex::new(plan.config()),
             bug,
+            restores: Mutex::new(beginning.backup.clone()),
             beginning,
             backups: Mutex::default(),
             survivor: Mutex::default(),
@@ -197,6 +200,11 @@ impl<S: StateMachine> Cluster<S> {
     /// The backups that were written.
     pub(super) fn backups(&self) -> MutexGuard<'_, Vec<Taken>> {
         self.backups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// From its next start on, node 1 has this backup.
+    pub(super) fn restores(&self, backup: Option<PathBuf>) {
+        *self.restores.lock().unwrap_or_else(PoisonError::into_inner) = backup;
     }
 
     /// The release that it began with, if that is not the newest.
@@ -327,7 +335,12 @@ impl<S: StateMachine> Cluster<S> {
             listen: own,
             config: self.config.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             peers,
-            backup: self.beginning.backup.clone().filter(|_| node == 1),
+            backup: self
+                .restores
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone()
+                .filter(|_| node == 1),
             lost: survives.map(|(_, lost)| lost.clone()).unwrap_or_default(),
         }
     }

@@ -12,6 +12,8 @@ use std::{fmt, str::FromStr, time::Duration};
 use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 
+use super::orders::Order;
+
 /// Whom a fault hits, decided when it is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Whom {
@@ -137,6 +139,13 @@ pub enum Fault {
     Schism(Whom, Split),
     /// A node loses its disk, and is started with itself as its only peer. It is the last that happens in a run.
     FreshStart(Whom),
+    /// An order of the random operator. Such orders are the last that happens in a run.
+    Order {
+        /// What the operator does.
+        order: Order,
+        /// Whether the next order comes before this one has ended.
+        hurry: bool,
+    },
 }
 
 macro_rules! kinds {
@@ -171,6 +180,7 @@ kinds! {
     Restart "restart", RollingRestart "rolling-restart", Upgrade "upgrade", Backup "backup", Recover "recover",
     WrongDate "wrong-date", OlderDisk "older-disk", CopiedDisk "copied-disk", ReturningDisk "returning-disk",
     RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", Schism "schism", FreshStart "fresh-start",
+    Orders "orders",
 }
 
 impl Kind {
@@ -215,6 +225,7 @@ impl Kind {
         Kind::MoveMost,
         Kind::Schism,
         Kind::FreshStart,
+        Kind::Orders,
     ];
 
     /// A fault of this kind.
@@ -275,6 +286,7 @@ impl Kind {
                 Fault::Schism(whom, *splits.choose(rng).unwrap_or(&Split::CutOff))
             }
             Kind::FreshStart => Fault::FreshStart(whom),
+            Kind::Orders => Fault::Order { order: Order::draw(rng), hurry: false },
         }
     }
 }
@@ -336,6 +348,7 @@ impl Fault {
             Fault::MoveMost(_) => Kind::MoveMost,
             Fault::Schism(..) => Kind::Schism,
             Fault::FreshStart(_) => Kind::FreshStart,
+            Fault::Order { .. } => Kind::Orders,
         }
     }
 }

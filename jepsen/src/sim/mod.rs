@@ -16,6 +16,7 @@
 //! - [`upgrade`] has the older release that a cluster can begin with, and [`backups`] the files of backups. `restored` begins
 //!   new clusters from them, and `survivor` goes on when a majority is lost. `disks` has what operators do to the data
 //!   directories of eventual mode, and `examine` what its nodes must not say of themselves.
+//! - [`orders`] is an operator who follows one procedure of the manual with any other, at the end of a run.
 //! - `duties` gives each leader work that only a leader may do, `followers` follow the changes at each node, and `recent` reads what may
 //!   be old.
 //! - [`record`] keeps what clients do. [`witness`] sees which commands each state machine applies.
@@ -59,6 +60,7 @@ pub mod network;
 pub mod observation;
 mod operator;
 pub mod oracle;
+pub mod orders;
 mod phases;
 pub mod plan;
 pub mod process;

@@ -170,6 +170,7 @@ async fn carry_out<S: StateMachine>(
         | Fault::MoveMost(_)
         | Fault::Schism(..)
         | Fault::FreshStart(_)
+        | Fault::Order { .. }
         | Fault::OlderDisk(_)
         | Fault::CopiedDisk(_)
         | Fault::RemoveBoth(_)

@@ -26,6 +26,7 @@ use super::{
     liveness::{eventually, serve, serve_at},
     moves,
     nemesis::{self, Attempt, Episode},
+    orders::night,
     plan::{Manner, Plan},
     recent,
     record::{CLIENTS, Record},
@@ -156,6 +157,19 @@ pub(super) async fn phases<S: StateMachine>(
             }
             _ => survivor::recover(&cluster, suite, &clients, &rest.replicas).await?,
         }
+    }
+    let order = |fault: &Fault| match *fault {
+        Fault::Order { order, hurry } => Some((order, hurry)),
+        _ => None,
+    };
+    let orders: Vec<_> = plan.calm.iter().filter_map(order).collect();
+    if !orders.is_empty() {
+        // What the run records must end before the operator writes what it does not record.
+        SimRuntime::sleep(Duration::from_secs(1)).await;
+        eventually("a client still waits for an answer", async || clients.idle().then_some(()))
+            .await?;
+        rest.replicas = equal(&cluster).await?;
+        night::give(&cluster, suite, &clients, &orders).await?;
     }
     noted.backups = cluster.backups().clone();
     for node in cluster.all() {

@@ -23,6 +23,7 @@ use sixbells::{Config, Mode};
 use super::{
     fault::{Fault, Kind},
     network::Links,
+    orders::draw_night,
 };
 
 /// A step of the nemesis.
@@ -231,8 +232,9 @@ impl Plan {
         let last = [&last, Kind::ENDINGS].concat();
         let is_later =
             |kind: &Kind| frame.mode == Mode::Eventual && Kind::EVENTUAL_LATER.contains(kind);
-        let drawn_later =
-            |kind: &Kind| last.contains(kind) || *kind == Kind::Refusal || is_later(kind);
+        let drawn_later = |kind: &Kind| {
+            last.contains(kind) || [Kind::Refusal, Kind::Orders].contains(kind) || is_later(kind)
+        };
         selected.retain(|kind| !drawn_later(kind) && (frame.insist || rng.random_bool(0.3)));
         self.draw_steps_of(&selected, rng, frame);
         let is_calm = |kind: &&Kind| frame.faults.contains(kind) && !is_later(kind);
@@ -265,6 +267,10 @@ impl Plan {
             }
         }
         self.steps.sort_by_key(|step| step.at);
+        let has_ending = self.calm.iter().any(|fault| last.contains(&fault.kind()));
+        if frame.faults.contains(&Kind::Orders) && self.nodes >= 3 && !has_ending {
+            self.calm.extend(draw_night(rng));
+        }
     }
 
     fn draw_steps_of(&mut self, selected: &[Kind], rng: &mut SmallRng, frame: &Frame) {
@@ -395,7 +401,9 @@ mod tests {
     /// Else a seed that found something once would not find it again.
     #[test]
     fn newer_faults_leave_a_seed_all_that_it_had() {
-        let newer = |kind: Kind| kind == Kind::Refusal || Kind::ENDINGS.contains(&kind);
+        let newer = |kind: Kind| {
+            [Kind::Refusal, Kind::Orders].contains(&kind) || Kind::ENDINGS.contains(&kind)
+        };
         let mut before = Frame::default();
         before.faults.retain(|kind| !newer(*kind));
         let mut endings = 0;

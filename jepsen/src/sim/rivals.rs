@@ -24,7 +24,7 @@ use crate::suite::{Generator, Op, Suite};
 
 /// How long two groups may take to notice each other. A member looks once in a round. With the longest limits of a plan, a round takes
 /// up to six seconds. What a member learns in one round, it acts on in the next.
-const NOTICED: Duration = Duration::from_secs(12);
+pub(super) const NOTICED: Duration = Duration::from_secs(12);
 
 /// For how long they are watched from then on. A node that has stopped is started again several times meanwhile.
 const WATCHED: Duration = Duration::from_secs(15);

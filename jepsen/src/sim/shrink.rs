@@ -55,6 +55,9 @@ impl<F: Fn(&Plan) -> bool> Shrinking<F> {
 
     fn drop_steps(&mut self) {
         self.with(|plan| plan.calm.clear());
+        for at in (0..self.best.calm.len()).rev() {
+            self.with(|plan| drop(plan.calm.drain(at..=at)));
+        }
         let mut size = self.best.steps.len();
         while size > 0 {
             let mut at = 0;

@@ -43,10 +43,9 @@ pub(super) async fn remove_both<S: StateMachine>(
         Err(Error::Unavailable(_)) => {}
         done => return Err(format!("node {node} is alone, and removed node {other}: {done:?}")),
     }
-    match removed(cluster, other, node).await? {
-        Ok(()) => {}
-        Err(why) => return Err(format!("the others could not remove node {node}: {why}")),
-    }
+    // A vote may be lost on its way. Then the operator gives the order again.
+    let done = async || removed(cluster, other, node).await.ok()?.ok();
+    eventually(&format!("the others could not remove node {node}"), done).await?;
     // It has a reason to stop by itself.
     cluster.lose(node);
     cluster.excuse(node);

@@ -135,7 +135,10 @@ impl<S: StateMachine> Test<S> {
             last: Vec::new(),
             guarantees: None,
         };
-        Self { suite, frame: Frame::default(), older: None }
+        let mut frame = Frame::default();
+        // These test the library alone, and take long.
+        frame.faults.retain(|kind| *kind != Kind::Orders);
+        Self { suite, frame, older: None }
     }
 
     /// Adds commands that run before the first fault, in this order. If the outcome of a command is unknown, it is sent

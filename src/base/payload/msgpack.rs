@@ -54,7 +54,12 @@ pub(super) fn place_unread<T: DeserializeOwned>(input: &mut dyn io::Read) -> Str
     }
     let name = |segment: &Segment| match segment {
         Segment::Seq { index } => index.to_string(),
-        other => other.to_string().chars().take(NAME_CHARS_MAX).collect(),
+        other => {
+            // A key is the user's data, and the error goes into a log.
+            let key = other.to_string();
+            let shown = key.chars().take(NAME_CHARS_MAX).flat_map(char::escape_debug);
+            shown.chain(key.chars().nth(NAME_CHARS_MAX).map(|_| '…')).collect()
+        }
     };
     track.path().iter().map(name).collect::<Vec<_>>().join(".")
 }
@@ -180,7 +185,8 @@ mod tests {
             place_unread::<BTreeMap<String, BTreeMap<u64, Vec<u8>>>>(&mut &bytes[..])
         };
         assert_eq!(place("open"), "open.7.1");
-        assert_eq!(place(&"ä".repeat(1_000)), format!("{}.7.1", "ä".repeat(40)));
+        assert_eq!(place(&"ä".repeat(1_000)), format!("{}….7.1", "ä".repeat(40)));
+        assert_eq!(place("a\n\x1b"), "a\\n\\u{1b}.7.1");
     }
 
     #[test]

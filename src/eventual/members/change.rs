@@ -253,9 +253,10 @@ impl<R: Runtime> Eventual<R> {
                 Fact::Misconfigured,
                 "in eventual mode, nodes take snapshots by themselves",
             )),
-            Admin::Backup { .. } | Admin::Reread { .. } | Admin::Lend { .. } => {
-                Err(rpc::other_mode(Mode::Eventual, Kind::Admin))
-            }
+            Admin::Backup { .. }
+            | Admin::Reread { .. }
+            | Admin::Lend { .. }
+            | Admin::PassOn { .. } => Err(rpc::other_mode(Mode::Eventual, Kind::Admin)),
         }
     }
 }

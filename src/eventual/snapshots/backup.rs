@@ -83,7 +83,9 @@ impl<R: Runtime> Eventual<R> {
         let snapshots =
             self.snapshots().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         let cluster = self.identity.cluster.clone();
+        let alone = self.exporting.clone().lock_owned().await;
         let built = R::aside(move || {
+            let _alone = alone;
             let State { applier, count } = state;
             let last = LogId { term: 0, index: count };
             let encoding = applier.version().unwrap_or(ClusterVersion::FIRST).encoding;
@@ -108,7 +110,7 @@ pub(crate) fn restore(machine: Erased, path: &Path, disk: Arc<dyn Disk>) -> Resu
         let _: BTreeSet<u64> = codec::read(input)?;
         applier.load(input)
     });
-    loaded.map_err(failed)?;
+    loaded.map_err(|e| failed(applier.placed(e, |look| backup::reload(path, look))))?;
     let applier = applier.into_tentative(machine.encoding).map_err(|e| failed(e.into()))?;
     // All that comes is later. If several members have the file, they name its state alike.
     let number = crc32fast::hash(&codec::encode(&info));

@@ -12,7 +12,7 @@
 //! Does not: ask the members, `dates` does; or wait for what is due, `timers` does.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -35,6 +35,8 @@ struct Known {
     at_us: u64,
     /// How far each member's date is from "now".
     dates: BTreeMap<u64, Offset>,
+    /// The members that did not answer when they were last asked. Their clocks may have been set since.
+    silent: BTreeSet<u64>,
     /// How far the time is from "now", once a majority has said its date.
     ahead_us: Option<u64>,
 }
@@ -78,16 +80,22 @@ impl Clock {
         let measured = Offset::measured(date_ms, asked_us / 1_000, answered_us / 1_000);
         if let Some(new) = measured {
             let mut known = self.known();
+            known.silent.remove(&node);
             let old = known.dates.get(&node).copied();
             known.dates.insert(node, old.map_or(new, |old| old.or(new)));
         }
     }
 
+    /// A member has not said its date.
+    pub(super) fn misses(&self, node: u64) {
+        self.known().silent.insert(node);
+    }
+
     /// Goes by what most of these members say. Returns whether a majority has said its date.
     pub(super) fn settle(&self, own: u64, voters: &[u64]) -> bool {
         let mut known = self.known();
-        let dates =
-            voters.iter().filter_map(|node| known.dates.get(node).map(Offset::ahead_at_least_ms));
+        let heard = voters.iter().filter(|node| !known.silent.contains(node));
+        let dates = heard.filter_map(|node| known.dates.get(node).map(Offset::ahead_at_least_ms));
         let mut dates: Vec<i64> = dates.collect();
         dates.sort_unstable_by(|a, b| b.cmp(a));
         let most = match planted(Bug::ClockTrusted) {
@@ -160,6 +168,16 @@ mod tests {
             let time = ms(clock(&off).next(SECOND));
             assert!((DATE_MS + 1_000..=DATE_MS + 1_003).contains(&time), "{off:?}: {time}");
         }
+    }
+
+    /// Node 1 was 84 s ahead, was set right, and lost its disk. Its old date still counted, so one more wrong clock was a majority.
+    #[test]
+    fn the_date_of_a_silent_member_does_not_count() {
+        let clock = clock(&[84_000, 0, 0]);
+        clock.misses(1);
+        clock.measure(3, DATE_MS + HOUR_MS, 0, 0);
+        assert!(clock.settle(3, &[1, 2, 3]) && clock.knows(1));
+        assert!(ms(clock.next(0)) <= DATE_MS);
     }
 
     #[test]

@@ -48,7 +48,11 @@ impl<R: Runtime> Strong<R> {
         let mut asked: FuturesUnordered<_> = others
             .map(async |(node, member)| {
                 let probe = R::timeout(patience, self.ask(*node, &member.addr)).await;
-                matches!(probe, Ok(Ok(probe)) if probe.date_ms.is_some())
+                let knows = matches!(probe, Ok(Ok(probe)) if probe.date_ms.is_some());
+                if !knows {
+                    self.clock.misses(*node);
+                }
+                knows
             })
             .collect();
         let mut all = true;

@@ -7,10 +7,11 @@
 //!
 //! Invariants
 //! - A member that refuses a call counts as alive, unless an operator says that a stranger has its address.
-//! - The other cluster serves if a former member, with its disk, belongs to it and follows a leader that a majority answers. A
-//!   caller's claim proves nothing, and who the voters are now, only they know.
-//! - Of two such clusters, a node that is still alone stops. If both have several members, both refuse writes until an
-//!   operator stops one.
+//! - The other cluster serves if a former member, with its disk, belongs to it and follows a leader that a majority answers. The
+//!   recovered cluster asks the former members, and these tell it, since calls may work in one direction only.
+//! - A recovered node that is alone and finds the other cluster stops. A recovered cluster that has grown, or is only told, refuses writes.
+//! - The former cluster goes on beside a grown one only if it always had a leader, and the grown one has said that it refuses writes.
+//! - A new cluster on empty disks serves nothing while a member of an older one calls it, unless it is in use already.
 //!
 //! Does not: call other nodes; `schism` does.
 
@@ -61,6 +62,43 @@ impl Former {
             _ if lives || rivals => Duty::RefuseWrites,
             _ => Duty::GoOn,
         }
+    }
+}
+
+/// A cluster that was recovered from this one, as a member of this one sees it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rival {
+    /// Whether it has several voters and a leader.
+    pub(crate) has_grown: bool,
+    /// Whether its leader has lately said that it refuses writes.
+    pub(crate) yields: bool,
+    /// Whether this cluster has had a leader all the time since the survivor was last seen as its member.
+    pub(crate) always_led: bool,
+}
+
+impl Rival {
+    /// Whether the former cluster may accept writes. Old machines that were started again may be a majority, too, and lack much.
+    pub(crate) fn lets_former_write(self) -> bool {
+        !self.has_grown || self.always_led && self.yields
+    }
+}
+
+/// A cluster that a member of an older one calls, because that one knows one of its nodes with another disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Mistaken {
+    /// Whether it began from a backup or a survivor.
+    pub(crate) has_leapt: bool,
+    /// Whether it is one node that is its own only peer. Such a node forms a cluster before any call can warn it.
+    pub(crate) is_alone: bool,
+    /// Whether it has served for a while.
+    pub(crate) is_in_use: bool,
+}
+
+impl Mistaken {
+    /// Whether it must serve nothing. Otherwise it only warns: one old machine must not stop it.
+    pub(crate) fn must_refuse(self) -> bool {
+        let is_unused = !self.is_in_use && !planted(Bug::EmptyServes);
+        !self.has_leapt && (self.is_alone || is_unused)
     }
 }
 
@@ -187,6 +225,28 @@ mod tests {
             Duty::GoOn,
             "it was recovered from this one"
         );
+    }
+
+    /// The living majority refused writes, because an operator had recovered one member by mistake and added a node to it.
+    #[test]
+    fn a_former_cluster_goes_on_if_it_always_had_a_leader_and_the_other_one_yields() {
+        let writes = |has_grown, yields, always_led| {
+            Rival { has_grown, yields, always_led }.lets_former_write()
+        };
+        assert!(writes(true, true, true) && writes(false, false, false));
+        assert!(!writes(true, false, true), "both would accept writes");
+        assert!(!writes(true, true, false), "these may be old machines");
+    }
+
+    /// Three nodes were started on empty disks, and a client wrote to their empty state while node 4 had the data.
+    #[test]
+    fn an_empty_cluster_gives_way_to_a_member_that_has_the_data() {
+        let refuses = |has_leapt, is_alone, is_in_use| {
+            Mistaken { has_leapt, is_alone, is_in_use }.must_refuse()
+        };
+        assert!(refuses(false, false, false) && refuses(false, true, true));
+        assert!(!refuses(false, false, true), "one old machine stops a cluster that is in use");
+        assert!(!refuses(true, true, false), "one old machine stops a restore");
     }
 
     /// Node 1 had a wrong secret. Nodes 2 and 3 refused it, which counted as lost.

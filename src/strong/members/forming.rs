@@ -64,6 +64,8 @@ struct Others<R: Runtime> {
     restoring: BTreeSet<u64>,
     /// Another member is part of a cluster already. So none forms here, and this node waits to be added.
     formed: bool,
+    /// Whether all that have promised to join can read a state with a fencing token.
+    know_tokens: bool,
 }
 
 impl<R: Runtime> Strong<R> {
@@ -75,8 +77,13 @@ impl<R: Runtime> Strong<R> {
             return Ok(());
         }
         let (since, mut poll) = (R::Instant::now(), POLL_MIN);
-        let mut others =
-            Others { since, agreed: BTreeMap::new(), restoring: BTreeSet::new(), formed: false };
+        let mut others = Others {
+            since,
+            agreed: BTreeMap::new(),
+            restoring: BTreeSet::new(),
+            formed: false,
+            know_tokens: false,
+        };
         while !self.closing.load(Ordering::Relaxed) && !self.is_initialized().await? {
             others.formed = false;
             self.compare(&mut others).await;
@@ -97,7 +104,7 @@ impl<R: Runtime> Strong<R> {
                 }
                 if let Some(members) = self.found(&mut others).await {
                     if self.restored().is_some() {
-                        match self.begin_from_backup(members).await {
+                        match self.begin_from_backup(members, others.know_tokens).await {
                             Ok(()) => break,
                             Err(error @ Error::Stopped(_)) => return Err(error),
                             Err(error) => {
@@ -186,6 +193,8 @@ impl<R: Runtime> Strong<R> {
             self.warn_unformed(me, &reason(&error));
             return None;
         }
+        self.refusals.is_unformed(self.vitals.now_us());
+        others.know_tokens = true;
         let mut members = BTreeMap::from([(me, self.member(peers[&me].clone()))]);
         for (node, addr) in peers.iter().filter(|(node, _)| **node != me) {
             let reason = match self.greet(*node, addr, cluster).await {
@@ -198,6 +207,7 @@ impl<R: Runtime> Strong<R> {
                         || (probe.cluster == 0 && probe.peers.is_empty()) =>
                 {
                     members.insert(*node, Member { addr: addr.clone(), disk: probe.disk });
+                    others.know_tokens &= probe.moved.is_some();
                     continue;
                 }
                 Ok(_) => "has promised to form another cluster".into(),
@@ -293,6 +303,7 @@ impl<R: Runtime> Strong<R> {
                 )));
             }
         }
+        self.refusals.is_unformed(self.vitals.now_us());
         self.belonging.promise::<R>(cluster, peers).await
     }
 

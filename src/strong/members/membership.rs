@@ -152,7 +152,11 @@ impl<R: Runtime> Strong<R> {
                 Fact::Misconfigured,
                 "in strong mode, one survivor is started with SIXBELLS_RECOVER: see docs/recovery.md",
             )),
-            Admin::Backup { .. } | Admin::Reread { .. } | Admin::Snapshot | Admin::Lend { .. } => {
+            Admin::Backup { .. }
+            | Admin::Reread { .. }
+            | Admin::Snapshot
+            | Admin::Lend { .. }
+            | Admin::PassOn { .. } => {
                 Err(Error::invalid("this is for one node, not for the leader"))
             }
         }

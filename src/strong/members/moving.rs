@@ -101,7 +101,7 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// Tells a member this node's address. If it answers at `addr`, it says where others are that have moved.
-    async fn tell(&self, node: u64, member: &Member, addr: &str) -> Option<Peers> {
+    pub(super) async fn tell(&self, node: u64, member: &Member, addr: &str) -> Option<Peers> {
         let greeting = Greeting { addr: self.belonging.addr.clone(), ..self.greeting(0) };
         match self.probe(node, addr, codec::encode(&greeting)).await {
             Ok(there) if there.disk == member.disk => {

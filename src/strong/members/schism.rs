@@ -4,13 +4,15 @@
 //!
 //! | who | notices | and |
 //! |---|---|---|
-//! | a recovered cluster | that a majority of its former members has a leader | stops if it is a single node, refuses writes if not |
-//! | a member of the former cluster | that another member has begun a cluster, which has grown | refuses writes |
-//! | a node that has formed a cluster alone | that another cluster takes it for a member with a lost disk | refuses all requests |
+//! | a recovered cluster | that its former members have a leader | stops if it is a single node, refuses writes if not |
+//! | a recovered cluster | that the former cluster tells it so | refuses writes |
+//! | a member of the former cluster | that another member has begun a cluster | tells that one, and refuses writes unless it may go on |
+//! | a new cluster on empty disks | that another cluster takes one of its nodes for a member with a lost disk | refuses all requests |
 //!
 //! Invariants
 //! - What is refused is refused before it is proposed, so the error is definite.
 //! - A recovered node writes nothing before it has looked for the other cluster: it may have been stopped for that, and started again.
+//! - What one member finds, the others learn when they next ask it who it is.
 //! - Once the other cluster is gone, writes are accepted again.
 //!
 //! Does not: choose one of the two clusters. An operator stops the other one.
@@ -18,8 +20,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::join_all;
+use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::former::{Duty, Said};
+use super::{
+    former::{Duty, Mistaken, Said},
+    refusals::{Begun, Call},
+};
 use crate::{
     base::{
         codec,
@@ -29,34 +35,92 @@ use crate::{
     },
     facts::status::{CUT_OFF, Member, Role, Status},
     serve::warnings::Cause,
-    strong::{Strong, leader::pulse::patience},
+    strong::{Strong, leader::pulse::patience, snapshots::leap::LEAP},
     transport::{
         Caller, Kind, Lane, Message, Peer, Transport,
-        rpc::{Probe, Question},
+        rpc::{self, Probe, Question},
         versioned,
     },
 };
 
+/// A node of another cluster that has answered.
+struct Met {
+    said: Said,
+    /// Where it has answered.
+    addr: String,
+    status: Status,
+}
+
 impl<R: Runtime> Strong<R> {
-    /// A caller's cluster knows this node with another disk. If this node has just formed a cluster alone, it has lost its data.
+    /// A caller's cluster knows this node with another disk.
     pub(in crate::strong) fn is_mistaken_for(&self, caller: Caller) {
         let (me, own) = (self.identity.node, self.belonging.cluster());
-        let alone = self.belonging.peers.keys().eq([&me])
-            && self.membership().nodes().all(|(node, _)| *node == me);
-        let Some(node) = caller.node.filter(|node| *node != me && caller.passport.cluster != own)
-        else {
-            return;
-        };
-        if !alone || planted(Bug::DataForgotten) {
-            return;
+        let from = caller.node.filter(|node| *node != me && caller.passport.cluster != own);
+        if let Some(from) = from.filter(|_| !planted(Bug::DataForgotten)) {
+            self.refusals.note(Call { from, to: me, at_us: self.vitals.now_us() }, true);
+            self.judge_call();
         }
+    }
+
+    /// Warns while a member of an older cluster calls this one, and refuses all requests if this one must. Returns whether it warns.
+    fn judge_call(&self) -> bool {
+        let (me, now_us, membership) =
+            (self.identity.node, self.vitals.now_us(), self.membership());
+        // A node without a cluster serves nothing, and `forming` says what it waits for.
+        let call = self.refusals.call(now_us).filter(|_| membership.get_node(&me).is_some());
+        let Some(Call { from, to, .. }) = call else {
+            self.refusals.refuse_all(None);
+            return false;
+        };
+        let mistaken = Mistaken {
+            has_leapt: self.raft.metrics().borrow_watched().last_log_index >= Some(LEAP),
+            is_alone: self.belonging.peers.keys().eq([&me]) && membership.nodes().count() == 1,
+            // A member that was added may not have applied anything yet.
+            is_in_use: !self.belonging.has_promised()
+                || self.state.version().is_some() && !self.refusals.is_new(now_us),
+        };
+        let found = format!(
+            "node {from} belongs to a cluster of this name in which node {to} has another disk"
+        );
+        let text = match (mistaken.must_refuse(), mistaken.is_alone) {
+            (true, true) => format!(
+                "{found}: this node has lost its data, and has formed a cluster of its own; stop it, and replace it with a new node, on an \
+                 empty directory, under a new id and without `peers`. If this cluster is to stay, stop the other one"
+            ),
+            (true, false) => format!(
+                "{found}: this cluster has formed on empty disks, and node {from} has the data. Stop this cluster, and go on with node \
+                 {from} as docs/recovery.md says. If the empty cluster is to stay, stop node {from}"
+            ),
+            (false, _) => format!(
+                "{found}: it is probably an old machine. This cluster goes on; stop node {from}, unless its data is needed"
+            ),
+        };
+        self.refusals.refuse_all(mistaken.must_refuse().then(|| text.clone()));
+        self.warnings.raise(Cause::Schism, text);
+        true
+    }
+
+    /// A cluster says that it serves, and that `member` has this disk there. Returns whether this node refuses writes for that.
+    pub(in crate::strong) fn yields_to(&self, cluster: u64, member: u64, disk: u64) -> bool {
+        let has_member =
+            self.membership().get_node(&member).is_some_and(|known| known.disk == disk);
+        let is_former = self.belonging.former().is_some_and(|former| former.cluster == cluster);
+        let yields = (has_member || is_former) && cluster != self.belonging.cluster();
+        if yields {
+            self.refusals.finds_rival(self.vitals.now_us());
+            self.refuse_writes(&format!(
+                "the cluster from which node {member} was recovered says that it serves, too"
+            ));
+        }
+        yields
+    }
+
+    fn refuse_writes(&self, found: &str) {
         let text = format!(
-            "node {node} belongs to a cluster of this name in which node {me} has another disk: this node has lost its data, and \
-             has formed a cluster of its own; stop it, and replace it with a new node, on an empty directory, under a new id and \
-             without `peers`. If this cluster is to stay, stop the other one"
+            "two clusters were one, and both serve: {found}. This one accepts no writes until you stop the one that is not to stay"
         );
         self.warnings.raise(Cause::Schism, text.clone());
-        self.refusals.refuse_all(text, self.vitals.now_us());
+        self.refusals.refuse_writes(text, self.vitals.now_us());
     }
 
     /// A member has said who it is.
@@ -69,15 +133,25 @@ impl<R: Runtime> Strong<R> {
         {
             tracing::debug!(%error, "the former cluster is not remembered yet");
         }
-        let member = self.membership().get_node(&node).map(|member| member.disk);
-        let left = member == Some(probe.disk)
-            && probe.former.as_ref().is_some_and(|former| former.cluster == own)
-            && probe.cluster != own;
-        let mut all = self.refusals.left();
-        if left {
-            all.insert(node)
-        } else {
-            all.remove(&node)
+        if let Some(from) = probe.called_by.filter(|_| own != 0 && probe.cluster == own) {
+            self.refusals.note(Call { from, to: node, at_us: self.vitals.now_us() }, false);
+            self.judge_call();
+        }
+        // The leader may be the one member that cannot reach the other cluster.
+        if probe.has_rival && probe.cluster == own && !planted(Bug::RivalKeptQuiet) {
+            self.refuse_writes(&format!(
+                "node {node} has found that the cluster serves from which this one was recovered"
+            ));
+        }
+        let is_member =
+            self.membership().get_node(&node).is_some_and(|member| member.disk == probe.disk);
+        if is_member && probe.cluster == own {
+            self.refusals.sees(node);
+        }
+        // It may have been recovered more than once since.
+        match is_member && probe.cluster != own && probe.former.is_some() {
+            true => self.refusals.left().insert(node),
+            false => self.refusals.left().remove(&node),
         };
     }
 
@@ -96,69 +170,120 @@ impl<R: Runtime> Strong<R> {
 
     /// Looks whether another cluster serves that was once the same.
     async fn look_for_schism(self: &Arc<Self>) {
-        if planted(Bug::SchismUnnoticed) || self.refusals.refuses_all(self.vitals.now_us()) {
+        let mut warns = self.judge_call();
+        if planted(Bug::SchismUnnoticed) {
             return;
         }
-        let found = match self.belonging.former() {
-            Some(former) => {
-                let said = self.ask_across(&former.members).await;
-                let others: Vec<u64> = said.keys().copied().collect();
-                let voters = self.membership().voter_ids().count();
-                let said = said.into_iter().map(|(node, (said, _))| (node, said)).collect();
-                match former.duty(self.belonging.cluster(), &said, voters) {
-                    Duty::GoOn => None,
-                    Duty::Stop => {
-                        return self.end(Fact::OtherCluster.because(format!(
-                            "the cluster from which this node was recovered serves: nodes {others:?} are a majority of it. What was \
-                             written here since is in this data directory alone; keep a copy if you need it, and start a new node \
-                             on an empty directory, under a new id"
-                        )));
-                    }
-                    Duty::RefuseWrites => Some(format!(
-                        "the cluster from which this one was recovered serves, too: {others:?} answer"
-                    )),
+        if let Some(former) = self.belonging.former() {
+            let met = self.ask_across(&former.members).await;
+            // Former members may not know that this node has moved. Then they could not call it, nor hear that they were removed.
+            for (node, Met { addr, status, .. }) in &met {
+                let known = status.voters.get(&self.identity.node).map(|own| &own.addr);
+                if known.is_some() && known != self.belonging.addr.as_ref() {
+                    self.tell(*node, &former.members[node], addr).await;
                 }
             }
-            None => self.member_that_left().await,
-        };
-        let Some(found) = found else {
-            if self.refusals.accept_writes(self.vitals.now_us()) {
-                self.warnings.clear(Cause::Schism);
+            let others: Vec<u64> = met.keys().copied().collect();
+            let voters = self.membership().voter_ids().count();
+            let said = met.into_iter().map(|(node, met)| (node, met.said)).collect();
+            match former.duty(self.belonging.cluster(), &said, voters) {
+                Duty::GoOn => {}
+                Duty::Stop => {
+                    return self.end(Fact::OtherCluster.because(format!(
+                        "the cluster from which this node was recovered serves: nodes {others:?} are a majority of it. What was \
+                         written here since is in this data directory alone; keep a copy if you need it, and start a new node \
+                         on an empty directory, under a new id"
+                    )));
+                }
+                Duty::RefuseWrites => {
+                    self.refusals.finds_rival(self.vitals.now_us());
+                    return self.refuse_writes(&format!("the cluster from which this one was recovered serves, too: {others:?} answer"));
+                }
             }
-            return;
-        };
-        if self.belonging.former().is_none() && !self.refusals.was_led() {
-            // Most likely a lost node that came back. It hears soon that it was removed.
-            let text =
-                format!("{found}; this node belongs to the former cluster, which has no leader");
-            return self.refusals.refuse_writes(text, self.vitals.now_us());
         }
-        let text = format!(
-            "two clusters were one, and both serve: {found}. Neither accepts writes until you stop the one that is not to stay"
-        );
-        self.warnings.raise(Cause::Schism, text.clone());
-        self.refusals.refuse_writes(text, self.vitals.now_us());
+        for (node, (disk, met)) in self.members_that_left().await {
+            warns |= self.face(node, disk, met).await;
+        }
+        if self.refusals.accept_writes(self.vitals.now_us()) && !warns {
+            self.warnings.clear(Cause::Schism);
+        }
     }
 
-    /// A member that has begun a cluster of its own, which has grown.
-    async fn member_that_left(&self) -> Option<String> {
-        let left = self.refusals.left().clone();
-        if left.is_empty() {
-            return None;
-        }
-        let members = self.membership();
+    /// For each member that has begun another cluster: its disk, and what it says. If it is silent, another voter there speaks for it.
+    async fn members_that_left(&self) -> BTreeMap<u64, (u64, Met)> {
+        let (left, members) = (self.refusals.left().clone(), self.membership());
         let members = left.iter().filter_map(|node| Some((*node, members.get_node(node)?.clone())));
-        let said = self.ask_across(&members.collect()).await;
-        let grown = said.into_iter().find(|(_, (said, voters))| {
-            said.cluster != self.belonging.cluster() && said.led && *voters > 1
-        });
-        grown.map(|(node, (_, voters))| {
-            format!("node {node} was recovered, and is in a cluster of {voters} voters now")
-        })
+        let met = self.ask_across(&members.collect()).await.into_iter();
+        let met = met.filter(|(_, met)| met.said.cluster != self.belonging.cluster());
+        let mut all: BTreeMap<_, _> = met.map(|(node, met)| (node, (met.said.disk, met))).collect();
+        for (member, begun) in self.refusals.begun(self.vitals.now_us()) {
+            if !all.contains_key(&member) {
+                let mut voters = self.ask_across(&begun.voters).await.into_values();
+                all.extend(
+                    voters
+                        .find(|met| met.said.cluster == begun.cluster)
+                        .map(|met| (member, (begun.disk, met))),
+                );
+            }
+        }
+        for (member, (disk, Met { said, status, .. })) in &all {
+            let (voters, met_us) = (status.voters.clone(), self.vitals.now_us());
+            self.refusals
+                .remember(*member, Begun { disk: *disk, cluster: said.cluster, voters, met_us });
+        }
+        all
     }
 
-    /// What nodes of another cluster say of themselves, and how many voters that has.
-    async fn ask_across(&self, members: &BTreeMap<u64, Member>) -> BTreeMap<u64, (Said, usize)> {
+    /// Tells the cluster to which a member has gone that this one serves, and refuses writes unless this one may go on. Returns
+    /// whether it warns.
+    async fn face(&self, node: u64, disk: u64, met: Met) -> bool {
+        let asked_us = self.vitals.now_us();
+        if self.tell_rival(node, disk, &met).await {
+            self.refusals.has_yielded(node, asked_us);
+        }
+        let (voters, now_us) = (met.status.voters.len(), self.vitals.now_us());
+        let rival = self.refusals.rival(node, met.said.led && voters > 1, now_us);
+        let found =
+            format!("node {node} was recovered, and is in a cluster of {voters} voters now");
+        match (rival.lets_former_write(), self.refusals.was_led()) {
+            (true, _) if rival.has_grown => {
+                let text = format!(
+                    "two clusters were one: {found}. This one always had a leader, and goes on. The other one accepts no writes: stop it"
+                );
+                self.warnings.raise(Cause::Schism, text);
+            }
+            (true, _) => return false,
+            (false, true) => self.refuse_writes(&found),
+            // Most likely a lost node that came back. It hears soon that it was removed.
+            (false, false) => self.refusals.refuse_writes(
+                format!("{found}; this node belongs to the former cluster, which has no leader"),
+                now_us,
+            ),
+        }
+        true
+    }
+
+    /// Tells each voter of the other cluster, once a majority has confirmed this one's leader. Returns whether the other leader yields.
+    async fn tell_rival(&self, member: u64, disk: u64, Met { addr, status, .. }: &Met) -> bool {
+        let patience = self.config.append_timeout;
+        if planted(Bug::RivalUntold) || self.barrier(0, R::Instant::now() + patience).await.is_err()
+        {
+            return false;
+        }
+        let question = Question::Rival { cluster: self.belonging.cluster(), member, disk };
+        let told = status.voters.iter().map(async |(node, voter)| {
+            let addr = if *node == status.id { addr } else { &voter.addr };
+            let yields = self
+                .across(*node, addr, &question)
+                .await
+                .and_then(|reply| rpc::read_reply(&reply).ok());
+            yields == Some(true) && status.leader == Some(*node)
+        });
+        join_all(told).await.contains(&true)
+    }
+
+    /// What nodes of another cluster say of themselves.
+    async fn ask_across(&self, members: &BTreeMap<u64, Member>) -> BTreeMap<u64, Met> {
         let others = members.iter().filter(|(node, _)| **node != self.identity.node);
         let asked = others.map(async |(node, member)| {
             let addr = self.transport.of(*node, &member.addr);
@@ -176,7 +301,10 @@ impl<R: Runtime> Strong<R> {
                         None => false,
                     },
                 };
-                return Some((*node, (Said { disk, cluster, former, led }, status.voters.len())));
+                return Some((
+                    *node,
+                    Met { said: Said { disk, cluster, former, led }, addr: addr.clone(), status },
+                ));
             }
             None
         });
@@ -192,11 +320,14 @@ impl<R: Runtime> Strong<R> {
 
     /// The status of a node, whatever its cluster.
     async fn status_of(&self, node: u64, addr: &str) -> Option<Status> {
+        versioned::read_reply(&self.across(node, addr, &Question::Status).await?).ok()
+    }
+
+    /// Asks a node, whatever its cluster.
+    async fn across(&self, node: u64, addr: &str, question: &Question) -> Option<Message> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
-        let body = codec::encode(&Question::Status).into();
+        let body = codec::encode(question).into();
         let request = Message { kind: Kind::Status, request: versioned::ASK, body };
-        let patience = self.config.append_timeout;
-        let status = self.transport.call(&peer, Lane::Client, request, patience).await;
-        versioned::read_reply(&status.ok()?).ok()
+        self.transport.call(&peer, Lane::Client, request, self.config.append_timeout).await.ok()
     }
 }

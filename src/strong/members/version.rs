@@ -139,7 +139,10 @@ impl<R: Runtime> Strong<R> {
         if let Some(version) = self.state.version() {
             return Ok(version);
         }
-        let Some(release) = self.release_of_all().await else { return Ok(ClusterVersion::FIRST) };
+        let release = self.release_of_all().await;
+        // The members have just said whether an older cluster calls them.
+        self.refusals.may_write()?;
+        let Some(release) = release else { return Ok(ClusterVersion::FIRST) };
         let version = ClusterVersion { encoding: self.machine.encoding, release };
         let proposal = Proposal::new(request_id::<R>(), Origin::Agree(version), &[]);
         let (proposals, now_us) = (vec![proposal], self.vitals.now_us());

@@ -564,17 +564,22 @@ impl<R: Runtime> State<R> {
 
     /// Moves this state to a new cluster. The `others` are retired, so they can never return to it.
     pub(in crate::strong) fn alone(
-        self,
+        mut self,
         last: LogId,
         membership: StoredMembershipOf<Types<R>>,
         others: impl Iterator<Item = u64>,
     ) -> Self {
+        self.applier.raise_token(last.index);
         let retired = self.retired.into_iter().chain(others).collect();
         Self { applied: Some(last), membership, retired, ..self }
     }
 
     pub(in crate::strong) fn membership(&self) -> &Membership<u64, Member> {
         self.membership.membership()
+    }
+
+    pub(in crate::strong) fn time(&self) -> Option<Time> {
+        self.applier.time()
     }
 
     pub(super) fn stored_membership(&self) -> &StoredMembershipOf<Types<R>> {
@@ -672,28 +677,12 @@ impl<R: Runtime> State<R> {
     fn load(&mut self, file: &SnapshotFile, reading: Reading) -> io::Result<()> {
         let membership = decode_membership::<R>(&file.meta.membership)?;
         let loaded = file.load(reading, |input| self.take(input));
-        loaded.map_err(|error| self.placed(file, error))?;
+        loaded.map_err(|error| {
+            self.applier.placed(error, |look| file.load(Reading::InTurns, look))
+        })?;
         self.applied = file.meta.last;
         self.membership = membership;
         Ok(())
-    }
-
-    /// Says where in the state something cannot be read, which the decoder does not.
-    fn placed(&self, file: &SnapshotFile, error: io::Error) -> io::Error {
-        if error.kind() != io::ErrorKind::InvalidData {
-            return error;
-        }
-        let mut place = String::new();
-        // The first error stands, whatever this second reading finds.
-        let _ = file.load(Reading::InTurns, |input| {
-            let _: BTreeSet<u64> = codec::read(input)?;
-            place = self.applier.place_unread(input)?;
-            Ok(())
-        });
-        match place.as_str() {
-            "" => error,
-            place => io::Error::new(error.kind(), format!("{error}, at `{place}`")),
-        }
     }
 
     pub(in crate::strong) fn meta(&self) -> SnapshotMeta {

@@ -5,13 +5,18 @@
 //! Invariants
 //! - This node says that commands are no longer kept only after it has asked the other members.
 //! - It gives up only if a majority lacks them. A node that is cut off does not.
+//! - A member fetches the earlier commands when it starts, and after it has received a snapshot. So they outlive a rolling restart.
 //!
 //! Does not: keep commands; `history` does.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use openraft::{Membership, async_runtime::Instant};
+use openraft::{
+    Membership,
+    async_runtime::{Instant, watch::WatchReceiver},
+};
 
+use super::history::end_of;
 use crate::{
     base::{
         codec,
@@ -22,7 +27,10 @@ use crate::{
         runtime::Runtime,
     },
     command::batch::PROPOSALS_MAX,
-    facts::{news::Applied, status::Member},
+    facts::{
+        news::{Applied, Earlier},
+        status::Member,
+    },
     handle::watch::given_up,
     strong::Strong,
     transport::{
@@ -30,6 +38,9 @@ use crate::{
         rpc::{self, Question},
     },
 };
+
+/// How often a member asks for earlier commands while another member does not answer.
+const TRIES: u32 = 5;
 
 impl<R: Runtime> Strong<R> {
     /// The next commands that are applied after this position. Waits until there is one.
@@ -93,6 +104,52 @@ impl<R: Runtime> Strong<R> {
                 }
             }
         }
+    }
+
+    /// The last commands up to this position, for another member.
+    pub(super) fn changes_before(&self, upto: u64) -> Option<Earlier> {
+        // By openraft's word, because the history has an entry by the time that openraft calls it applied.
+        let applied =
+            self.raft.metrics().borrow_watched().last_applied.as_ref().map(|id| end_of(id.index));
+        self.history.before(upto).filter(|_| applied >= Some(upto))
+    }
+
+    /// Fetches the commands from before this node's snapshot, whenever its history begins anew.
+    pub(in crate::strong) async fn keep_history(&self) {
+        while !planted(Bug::ChangesForgotten) {
+            self.history.begun.notified().await;
+            for tried in 1..=TRIES {
+                if self.fetch_earlier().await {
+                    break;
+                }
+                R::sleep(tried * self.config.heartbeat).await;
+            }
+        }
+    }
+
+    /// Takes from each other member what it keeps of the earlier commands. Returns whether all have answered.
+    async fn fetch_earlier(&self) -> bool {
+        let Ok(members) = self.state.facts(|state| state.membership().clone()) else { return true };
+        let mut all_answered = true;
+        for (node, member) in members.nodes().filter(|(node, _)| **node != self.identity.node) {
+            while let Some(upto) = self.history.lacks() {
+                let body = codec::encode(&Question::Earlier { upto }).into();
+                let question = Message { kind: Kind::Status, request: 0, body };
+                let deadline = R::Instant::now() + self.config.append_timeout;
+                match self.forward::<Option<Earlier>>(*node, member, question, deadline).await {
+                    Ok(Some(earlier)) if earlier.after < upto => {
+                        self.history.prepend(upto, earlier);
+                    }
+                    // An older build refuses the question.
+                    Ok(_) | Err(Error::Refused(_)) => break,
+                    Err(_) => {
+                        all_answered = false;
+                        break;
+                    }
+                }
+            }
+        }
+        all_answered
     }
 
     /// What the first of the other members says that keeps them: the next ones, or that there is nothing new. If none does: who did not

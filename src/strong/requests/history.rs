@@ -9,7 +9,7 @@
 //! - A command that was sent twice is told once.
 //! - At most [`KEPT_BYTES`] are kept, or one entry.
 //!
-//! Does not: keep anything over a restart, or from before a snapshot that was received. `changes` asks the other members for that.
+//! Does not: keep anything on disk. After a restart or a received snapshot, `changes` fetches the earlier commands from the other members.
 
 use std::{
     collections::VecDeque,
@@ -17,6 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tokio::sync::Notify;
 
 use crate::{
     base::{
@@ -27,7 +28,7 @@ use crate::{
         applier::Outcome,
         batch::{Batch, PROPOSALS_MAX, position},
     },
-    facts::news::Applied,
+    facts::news::{Applied, Earlier},
 };
 
 /// How much is kept: commands, responses, and what they need in memory.
@@ -41,10 +42,16 @@ const TOLD_BYTES: usize = 1 << 18;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct History(Mutex<Retention>);
+pub(crate) struct History {
+    kept: Mutex<Retention>,
+    /// Told when the history begins anew, and so lacks what was before.
+    pub(super) begun: Notify,
+}
 
 #[derive(Debug, Default)]
 struct Retention {
+    /// Commands from before the entries, as another member has told them.
+    earlier: VecDeque<Applied>,
     entries: VecDeque<Entry>,
     bytes: usize,
     /// All that was applied after this position is here.
@@ -96,11 +103,30 @@ impl Entry {
     }
 }
 
+/// What a command takes in memory, and about what it takes in a message.
+fn weight(applied: &Applied) -> usize {
+    applied.command.len() + applied.response.len() + size_of::<Applied>()
+}
+
+/// The first of these commands that fit one message, and the position of the next one.
+fn one_message(commands: impl Iterator<Item = Applied>) -> (Vec<Applied>, Option<u64>) {
+    let (mut told, mut bytes) = (Vec::new(), 0);
+    for applied in commands {
+        bytes += weight(&applied);
+        if bytes > TOLD_BYTES && !told.is_empty() {
+            return (told, Some(applied.position));
+        }
+        told.push(applied);
+    }
+    (told, None)
+}
+
 impl History {
     /// From now on, what is applied after this entry is kept.
     pub(in crate::strong) fn begin(&self, after: Option<u64>) {
         let after = after.filter(|_| !planted(Bug::ChangesMissed));
         *self.kept() = Retention { after: after.map_or(0, end_of), ..Retention::default() };
+        self.begun.notify_one();
     }
 
     /// This was applied, after all before it.
@@ -116,6 +142,12 @@ impl History {
         let mut kept = self.kept();
         kept.bytes += entry.bytes();
         kept.entries.push_back(entry);
+        while kept.bytes > KEPT_BYTES
+            && let Some(old) = kept.earlier.pop_front()
+        {
+            kept.bytes -= weight(&old);
+            kept.after = old.position;
+        }
         while kept.bytes > KEPT_BYTES && kept.entries.len() > 1 {
             let Some(old) = kept.entries.pop_front() else { return };
             kept.bytes -= old.bytes();
@@ -134,19 +166,45 @@ impl History {
         }
         let first = kept.entries.partition_point(|entry| end_of(entry.index) <= from);
         let next = kept.entries.range(first..).flat_map(Entry::commands);
-        let (mut told, mut bytes) = (Vec::new(), 0);
-        for applied in next.filter(|applied| applied.position > from) {
-            bytes += applied.command.len() + applied.response.len() + size_of::<Applied>();
-            if bytes > TOLD_BYTES && !told.is_empty() {
-                break;
+        let earlier =
+            kept.earlier.range(kept.earlier.partition_point(|old| old.position <= from)..).cloned();
+        Ok(one_message(earlier.chain(next).filter(|applied| applied.position > from)).0)
+    }
+
+    /// The last commands up to this position, which was applied here. `None` if none is kept.
+    pub(super) fn before(&self, upto: u64) -> Option<Earlier> {
+        let kept = self.kept();
+        let entries = kept
+            .entries
+            .range(..kept.entries.partition_point(|entry| position(entry.index, 0) <= upto));
+        let newer = entries.rev().flat_map(|entry| entry.commands().into_iter().rev());
+        let older = kept.earlier.range(..kept.earlier.partition_point(|old| old.position <= upto));
+        let all = newer.chain(older.rev().cloned()).filter(|applied| applied.position <= upto);
+        let (mut commands, next) = one_message(all);
+        commands.reverse();
+        (kept.after < upto).then(|| Earlier { after: next.unwrap_or(kept.after), commands })
+    }
+
+    /// The position up to which commands are missing, while there is room for them.
+    pub(super) fn lacks(&self) -> Option<u64> {
+        let kept = self.kept();
+        (kept.after > 0 && kept.bytes + TOLD_BYTES <= KEPT_BYTES).then_some(kept.after)
+    }
+
+    /// Keeps what another member has told of the commands up to this position, if they still come just before all others.
+    pub(super) fn prepend(&self, upto: u64, Earlier { after, commands }: Earlier) {
+        let mut kept = self.kept();
+        if kept.after == upto && after < upto {
+            kept.after = after;
+            for applied in commands.into_iter().rev() {
+                kept.bytes += weight(&applied);
+                kept.earlier.push_front(applied);
             }
-            told.push(applied);
         }
-        Ok(told)
     }
 
     fn kept(&self) -> MutexGuard<'_, Retention> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -180,6 +238,28 @@ mod tests {
         for (nth, (position, _)) in all.iter().enumerate() {
             assert_eq!(told(&history, *position), Ok(all[nth + 1..].to_vec()));
         }
+    }
+
+    /// After a snapshot and a rolling restart, a position four changes before the end was refused.
+    #[test]
+    fn a_restarted_member_takes_the_earlier_commands_from_another_one() {
+        let (other, restarted) = (History::default(), History::default());
+        let long = vec![0; TOLD_BYTES / 2];
+        (1..=5).for_each(|index| add(&other, index, &[b"a", &long], Vec::new()));
+        restarted.begin(Some(4));
+        add(&restarted, 5, &[b"a", &long], Vec::new());
+        while let Some(upto) = restarted.lacks() {
+            restarted.prepend(upto, other.before(upto).unwrap());
+        }
+        for from in [0, position(1, 0), end_of(2), position(4, 0), end_of(4)] {
+            assert_eq!(told(&restarted, from), told(&other, from), "{from}");
+        }
+        add(&restarted, 6, &[&vec![0; KEPT_BYTES - 2 * TOLD_BYTES]], Vec::new());
+        assert!(
+            told(&restarted, 0).is_err() && told(&restarted, end_of(3)).is_ok(),
+            "the oldest go first"
+        );
+        assert_eq!(restarted.lacks(), None, "there is no room for them");
     }
 
     /// A search index that was behind went on without what it had missed, and got no error.

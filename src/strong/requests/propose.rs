@@ -130,13 +130,13 @@ impl<R: Runtime> Strong<R> {
                 Err(_elapsed) => return Err(late()),
             }
         }
-        let mut told = Err(late());
+        let mut told = None;
         let caller = Pending { id: request, deadline, answer: (), _permit };
         self.commit(tenure, &mut [Some(caller)], vec![proposal], began, |_, outcome| {
-            told = outcome;
+            told = Some(outcome);
         })
         .await;
-        told
+        told.unwrap_or_else(|| Err(late()))
     }
 
     /// Queues proposals as one, and tells the caller of each its outcome, or that its deadline has passed.

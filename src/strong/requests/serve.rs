@@ -4,8 +4,8 @@
 //!
 //! Invariants
 //! - Every request is answered, within its deadline, with a `Result`.
-//! - A client's command is proposed here or refused; it is not forwarded (the client follows the
-//!   leader named in the refusal). A client's read is served here, with the leader's consent.
+//! - A client's command is proposed here or refused; the client follows the leader named in the refusal. Only a client that
+//!   cannot reach the leader asks for its command to be passed on. A client's read is served here, with the leader's consent.
 //! - The protocol's own messages are not subject to admission: load must not cause elections.
 //!
 //! Does not: trust a body. What cannot be decoded is refused.
@@ -84,34 +84,11 @@ impl<R: Runtime> Service for Server<R> {
     }
 
     fn needs(&self, request: &Message) -> Needs {
-        match request.kind {
-            Kind::Admin if matches!(decode(&request.body), Ok(Admin::Reread { .. })) => {
-                Needs::Client(Rights::Write)
-            }
-            Kind::Admin if matches!(decode(&request.body), Ok(Admin::Lend { .. })) => Needs::Member,
-            // Only members say who they are, and compare their states.
-            Kind::Status
-                if matches!(decode(&request.body), Ok(Question::Here(_) | Question::Outline)) =>
-            {
-                Needs::Member
-            }
-            kind => Needs::of(kind),
-        }
+        needs(request)
     }
 
     fn sign(&self, request: Message, client: Option<&str>) -> Message {
-        match request.kind {
-            Kind::Propose if client.is_some() || Proposal::names_client(&request.body) => {
-                match Proposal::from_bytes(request.body.clone()) {
-                    Ok(proposal) => {
-                        Message { body: proposal.signed(client).into_bytes(), ..request }
-                    }
-                    // It is refused where it is served.
-                    Err(_) => request,
-                }
-            }
-            _ => request,
-        }
+        sign(request, client)
     }
 
     fn shares(&self, kind: Kind) -> bool {
@@ -173,6 +150,9 @@ impl<R: Runtime> Strong<R> {
                 Ok(Admin::Reread { command, here: false }) => {
                     rpc::reply(id, &self.reread(command, deadline).await)
                 }
+                Ok(Admin::PassOn { proposal }) => {
+                    rpc::reply(id, &self.pass_on(proposal, deadline).await)
+                }
                 Ok(Admin::Snapshot) => rpc::reply(id, &self.snapshot().await.map_err(rpc::unknown)),
                 order => {
                     let done = async { self.administer(order?, deadline).await };
@@ -198,6 +178,14 @@ impl<R: Runtime> Strong<R> {
     ) -> Result<Outcome, Error> {
         self.works().map_err(rpc::not_me)?;
         self.propose(None, proposal, deadline).await.map_err(rpc::unknown)
+    }
+
+    /// Takes a client's proposal to the leader. The leader serves it as any other, so it is not passed on again.
+    async fn pass_on(&self, proposal: Bytes, deadline: R::Instant) -> Result<Outcome, Error> {
+        self.works().map_err(rpc::not_me)?;
+        let _permit = self.own.admit(proposal.len())?;
+        let proposal = Proposal::from_bytes(proposal).map_err(|e| refused(&e))?;
+        self.route(proposal, deadline).await.map_err(rpc::unknown)
     }
 
     async fn read_for_client(
@@ -298,6 +286,8 @@ impl<R: Runtime> Strong<R> {
             date_ms: Some(date_ms::<R>()),
             former: self.belonging.former(),
             moved: Some(self.transport.all_moved().into_iter().collect()),
+            called_by: self.refusals.called_by(self.vitals.now_us()),
+            has_rival: self.refusals.has_rival(self.vitals.now_us()),
         })
     }
 
@@ -326,7 +316,60 @@ impl<R: Runtime> Strong<R> {
                 rpc::reply(id, &self.changes_for_client(id, from, deadline).await)
             }
             Question::Outline => rpc::reply(id, &self.outline().await),
+            Question::Earlier { upto } => rpc::reply(id, &Ok(self.changes_before(upto))),
+            Question::Rival { cluster, member, disk } => {
+                rpc::reply(id, &Ok(self.yields_to(cluster, member, disk)))
+            }
         }
+    }
+}
+
+/// What a caller must be to ask for this.
+fn needs(request: &Message) -> Needs {
+    match request.kind {
+        Kind::Admin
+            if matches!(decode(&request.body), Ok(Admin::Reread { .. } | Admin::PassOn { .. })) =>
+        {
+            Needs::Client(Rights::Write)
+        }
+        Kind::Admin if matches!(decode(&request.body), Ok(Admin::Lend { .. })) => Needs::Member,
+        // Only members say who they are, compare their states, and speak for their cluster.
+        Kind::Status
+            if matches!(
+                decode(&request.body),
+                Ok(Question::Here(_)
+                    | Question::Outline
+                    | Question::Earlier { .. }
+                    | Question::Rival { .. })
+            ) =>
+        {
+            Needs::Member
+        }
+        kind => Needs::of(kind),
+    }
+}
+
+/// Puts the client's proven name into its command, in the place of any that the client has written there.
+fn sign(request: Message, client: Option<&str>) -> Message {
+    // A proposal that cannot be read is refused where it is served.
+    let signed = |body: &Bytes| {
+        let needs_it = client.is_some() || Proposal::names_client(body);
+        let proposal = needs_it.then(|| Proposal::from_bytes(body.clone()).ok()).flatten()?;
+        Some(proposal.signed(client).into_bytes())
+    };
+    let body = match request.kind {
+        Kind::Propose => signed(&request.body),
+        Kind::Admin => match decode(&request.body) {
+            Ok(Admin::PassOn { proposal }) => {
+                signed(&proposal).map(|proposal| codec::encode(&Admin::PassOn { proposal }).into())
+            }
+            _ => None,
+        },
+        _ => None,
+    };
+    match body {
+        Some(body) => Message { body, ..request },
+        None => request,
     }
 }
 
@@ -337,4 +380,37 @@ pub(in crate::strong) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, E
 /// What cannot be read is not carried out. A newer build may have sent it.
 pub(in crate::strong) fn refused(error: &CodecError) -> Error {
     Error::refused(Fact::OlderBuild, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::proposal::Origin;
+
+    fn message(kind: Kind, body: &impl serde::Serialize) -> Message {
+        Message { kind, request: 7, body: codec::encode(body).into() }
+    }
+
+    /// The leader takes a member's word for the client's name, so the first node must put the right one in.
+    #[test]
+    fn a_command_that_is_passed_on_needs_the_clients_right_and_gets_its_name() {
+        let forged =
+            Proposal::new(7, Origin::Once { key: b"k", keys_max: 9 }, b"pay").signed(Some("boss"));
+        let request = message(Kind::Admin, &Admin::PassOn { proposal: forged.into_bytes() });
+        assert_eq!(needs(&request), Needs::Client(Rights::Write));
+        for client in [Some("till"), None] {
+            let Ok(Admin::PassOn { proposal }) = decode(&sign(request.clone(), client).body) else {
+                panic!()
+            };
+            assert_eq!(Proposal::from_bytes(proposal).unwrap().client(), client);
+        }
+    }
+
+    #[test]
+    fn no_client_speaks_for_a_cluster() {
+        let rival = Question::Rival { cluster: 1, member: 2, disk: 3 };
+        for question in [rival, Question::Earlier { upto: 9 }] {
+            assert_eq!(needs(&message(Kind::Status, &question)), Needs::Member);
+        }
+    }
 }

@@ -117,7 +117,11 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// Proposes where the leader is: here, or one hop away.
-    async fn route(&self, proposal: Proposal, deadline: R::Instant) -> Result<Outcome, Error> {
+    pub(super) async fn route(
+        &self,
+        proposal: Proposal,
+        deadline: R::Instant,
+    ) -> Result<Outcome, Error> {
         self.works()?;
         match self.leader() {
             Leader::Here => self.propose(None, proposal, deadline).await,

@@ -19,7 +19,9 @@ use openraft::{
     async_runtime::{Instant, watch::WatchReceiver},
 };
 
+use super::leap::leap;
 use super::restored::{Begun, Metered, Read};
+use crate::strong::leader::clock::date_ms;
 use crate::{
     base::{
         BoxFuture,
@@ -138,6 +140,7 @@ impl<R: Runtime> Strong<R> {
     pub(in crate::strong) async fn begin_from_backup(
         &self,
         members: BTreeMap<u64, Member>,
+        all_know_tokens: bool,
     ) -> Result<(), Error> {
         let stopped = || Error::Stopped("it was shut down".into());
         // Taken out, for it is not to be in memory twice. If this fails, it is read again.
@@ -157,7 +160,10 @@ impl<R: Runtime> Strong<R> {
         if members.keys().all(|node| *node == self.identity.node || self.clock.knows(*node)) {
             applier.know_time();
         }
-        let last = after_all(last);
+        let last = leap(last, applier.time(), date_ms::<R>());
+        if all_know_tokens {
+            applier.raise_token(last.index);
+        }
         let failed = |e: io::Error| Error::Unavailable(e.to_string());
         let voters = vec![members.keys().copied().collect::<BTreeSet<u64>>()];
         let membership = Membership::new(voters, members).map_err(Error::invalid)?;
@@ -194,10 +200,4 @@ impl<R: Runtime> Strong<R> {
             }
         }
     }
-}
-
-/// Where a new cluster goes on that has an older one's sessions. Sessions are named after the entries that opened them, and
-/// those that the new cluster does not have may still be in use.
-pub(super) fn after_all(last: LogId) -> LogId {
-    LogId { index: last.index + 1_000_000_000, ..last }
 }

@@ -4,6 +4,7 @@ pub(in crate::strong) mod backlog;
 pub(crate) mod backup;
 pub(crate) mod borrowed;
 pub(super) mod compaction;
+pub(super) mod leap;
 mod receive;
 pub(crate) mod recovery;
 pub(super) mod restored;

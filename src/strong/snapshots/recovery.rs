@@ -24,7 +24,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::{Membership, alias::StoredMembershipOf};
 
-use super::backup::after_all;
+use super::leap::{LEAP, leap};
+use crate::strong::leader::clock::date_ms;
 use crate::{
     base::{
         error::{Error, StartError},
@@ -117,7 +118,7 @@ pub(crate) async fn begin_anew<R: Runtime>(
     let me = members.get(&identity.node).cloned().unwrap_or_default();
     let me = Member { disk: identity.disk, ..me };
     let ended = all.applied().unwrap_or_default();
-    let last = after_all(ended);
+    let last = leap(ended, all.time(), date_ms::<R>());
     let alone = vec![BTreeSet::from([identity.node])];
     let alone = Membership::new(alone, BTreeMap::from([(identity.node, me)]));
     let alone = alone.map_err(|e| StartError::Config(e.to_string()))?;
@@ -183,7 +184,7 @@ async fn look_for<R: Runtime>(transport: &dyn Transport, node: u64, addr: &str) 
 
 /// Whether a log that ended at `ends` belongs to a survivor that has gone on.
 pub(crate) fn has_gone_on(ends: Option<LogId>, last: Option<LogId>) -> bool {
-    ends.is_some_and(|ends| last.is_some_and(|last| last.index >= after_all(ends).index))
+    ends.is_some_and(|ends| last.is_some_and(|last| last.index >= ends.index + LEAP))
 }
 
 /// The state after the last entry of the log, committed or not.

@@ -81,6 +81,7 @@ impl Read {
                 path.display()
             )
         };
+        let loaded = loaded.map_err(|e| applier.placed(e, |look| backup::reload(path, look)));
         loaded.map_err(|e| StartError::io(context(), e))?;
         let Erased { encoding, release, .. } = machine;
         let copied = applier.version().is_some_and(|version| version.encoding == encoding);
@@ -109,8 +110,7 @@ impl<R: Runtime> Saved for Begun<R> {
     fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
         let Some(path) = &self.copied else { return self.state.save(out) };
         self.state.save_head(out)?;
-        let opened = backup::open(path).map_err(io::Error::other)?;
-        opened.load(|input| {
+        backup::reload(path, |input| {
             let _: BTreeSet<u64> = crate::base::codec::read(input)?;
             Applier::copy_machine(input, out)
         })

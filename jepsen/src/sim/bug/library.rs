@@ -11,10 +11,30 @@ use sixbells::plant::Bug as Lib;
 use super::{Bug, CRASHES, Kind, Plan, Planted, busy, slow_syncs};
 use crate::sim::{
     fault::{Cut, Fault, Whom},
+    orders::Order,
     plan::Step,
 };
 
 fn as_drawn(_plan: &mut Plan) {}
+
+/// Little happens before the operator begins.
+fn brief(plan: &mut Plan) {
+    plan.active = Duration::from_secs(2);
+}
+
+/// A night that seeds draw only once in about fifty.
+fn night(plan: &mut Plan, orders: &[Order]) {
+    brief(plan);
+    plan.calm = orders.iter().map(|order| Fault::Order { order: *order, hurry: false }).collect();
+}
+
+fn restored_after_wrong_dates(plan: &mut Plan) {
+    night(plan, &[Order::Backup, Order::DatesAhead, Order::Transfer(1), Order::Restore(0, false)]);
+}
+
+fn recovered_while_cut_off(plan: &mut Plan) {
+    night(plan, &[Order::Cut(0), Order::Recover(0), Order::Add]);
+}
 
 /// A fault at this time, for so long; both in milliseconds.
 fn step(at: u64, lasting: u64, fault: Fault) -> Step {
@@ -242,6 +262,22 @@ bugs! { STRONG Strong:
         "a node that lost its disk serves alone";
     "movers-apart" Bug::Library(Lib::MoversApart), 20, &[3], &[Kind::MoveMost], as_drawn,
         "members that have moved together do not find each other";
+    "rival-untold" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Orders], brief,
+        "a cluster that serves does not tell one that was recovered from it";
+    "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Orders], recovered_while_cut_off,
+        "a follower finds the former cluster, and its leader accepts writes";
+    "empty-serves" Bug::Library(Lib::EmptyServes), 100, &[3], &[Kind::Orders], brief,
+        "an empty cluster serves beside a member that has the data";
+    "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Orders], brief,
+        "a client behind a load balancer cannot write";
+    "same-index" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Orders], brief,
+        "two restores of a backup give out the same positions";
+    "token-falls" Bug::Library(Lib::TokenFalls), 10, &[3], &[Kind::Orders], restored_after_wrong_dates,
+        "fencing tokens fall after a restore";
+    "watch-deaf" Bug::Library(Lib::WatchDeaf), 100, &[3], &[Kind::Orders], brief,
+        "a watch waits for the position of a cluster that is gone";
+    "changes-forgotten" Bug::Library(Lib::ChangesForgotten), 100, &[3], &[Kind::Orders], brief,
+        "a rolling restart forgets the last changes";
 }
 
 bugs! { EVENTUAL Eventual:

@@ -318,7 +318,13 @@ impl Wires {
         let fits = |shown: Passport| {
             shown.fits(letter.caller.passport).map_err(|text| Fact::OtherCluster.because(text))
         };
-        if let Err(reason) = self.check(letter).and(shown.map_or(Ok(()), fits)) {
+        let meant = self.check(letter);
+        match meant.as_ref().map_err(|reason| reason.fact) {
+            Ok(()) => drop(self.reached.insert(letter.link, world::now())),
+            Err(Fact::OtherDisk) => drop(self.mistaken.insert(letter.link.to, world::now())),
+            Err(_) => {}
+        }
+        if let Err(reason) = meant.and(shown.map_or(Ok(()), fits)) {
             self.conditions.note(Mishap::Refused);
             return Arrival::Refused(reason);
         }

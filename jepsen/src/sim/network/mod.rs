@@ -17,6 +17,7 @@
 //!
 //! Does not: know bytes on a stream. A message arrives whole or not at all.
 
+mod balancer;
 mod conditions;
 mod letter;
 mod plug;
@@ -38,6 +39,7 @@ use sixbells::{
 };
 use tokio::sync::{Semaphore, oneshot};
 
+pub(super) use self::balancer::Balancer;
 pub use self::conditions::{Links, Mishap};
 use self::{
     conditions::{Conditions, back, chance},
@@ -65,6 +67,10 @@ struct Wires {
     calls: u64,
     /// When the last request of an in-order lane arrives.
     arrivals: BTreeMap<(Link, Lane), Duration>,
+    /// When a call last reached the node that it was meant for, whatever that one's cluster.
+    reached: BTreeMap<Link, Duration>,
+    /// When each host was last called by a node that expects another disk there.
+    mistaken: BTreeMap<Host, Duration>,
 }
 
 /// Has no permits, ever: waiting for one ends when the plug is closed.
@@ -247,6 +253,22 @@ impl SimNetwork {
     /// How often each mishap has befallen a message. A fault between two equal counts hit no message.
     pub fn counts(&self) -> BTreeMap<Mishap, u64> {
         self.wires().conditions.counts.clone()
+    }
+
+    /// The number of the cluster of the node that serves at this address. 0 if that node has none yet.
+    pub(super) fn cluster_at(&self, addr: &str) -> Option<u64> {
+        let service = self.wires().serving.get(addr).map(|there| there.service.clone());
+        service.map(|service| service.passport().cluster)
+    }
+
+    /// When a call of one host last reached the node on the other that it was meant for.
+    pub(super) fn last_call(&self, from: Host, to: Host) -> Option<Duration> {
+        self.wires().reached.get(&Link { from, to }).copied()
+    }
+
+    /// When a node last called this host, and expected another disk there.
+    pub(super) fn last_mistaken(&self, host: Host) -> Option<Duration> {
+        self.wires().mistaken.get(&host).copied()
     }
 
     fn wires(&self) -> MutexGuard<'_, Wires> {

@@ -1,0 +1,126 @@
+//! What the clusters of one night have given out, and whether a number ever meant two things.
+//!
+//! Owns [`Ledger`]. In: how each cluster began, and the positions and fencing tokens that were seen in it. Out: a sentence, if a
+//! cluster that began from a backup or a survivor repeats another one's, or falls behind them.
+//!
+//! Does not: judge a cluster on empty disks. It begins at 0, as the manual says.
+
+use std::ops::RangeInclusive;
+
+/// One of the night's clusters, in the order in which they began. The first one is 0.
+pub(super) type Id = usize;
+
+/// How a cluster began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Empty,
+    /// From a backup of this cluster.
+    Backup(Id),
+    /// From a member of this cluster.
+    Survivor(Id),
+}
+
+#[derive(Debug)]
+struct Page {
+    origin: Origin,
+    positions: Option<RangeInclusive<u64>>,
+    token: u64,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Ledger(Vec<Page>);
+
+impl Ledger {
+    pub(super) fn begins(&mut self, origin: Origin) -> Id {
+        self.0.push(Page { origin, positions: None, token: 0 });
+        self.0.len() - 1
+    }
+
+    /// Whether two clusters were one: recoveries alone lead to both.
+    pub(super) fn were_one(&self, one: Id, other: Id) -> bool {
+        self.first(one) == self.first(other)
+    }
+
+    fn first(&self, cluster: Id) -> Id {
+        match self.0[cluster].origin {
+            Origin::Survivor(former) => self.first(former),
+            Origin::Empty | Origin::Backup(_) => cluster,
+        }
+    }
+
+    /// How many restores and recoveries lead to a cluster.
+    fn leaps(&self, cluster: Id) -> u32 {
+        match self.0[cluster].origin {
+            Origin::Empty => 0,
+            Origin::Backup(from) | Origin::Survivor(from) => self.leaps(from) + 1,
+        }
+    }
+
+    /// Notes a position and a token of the newest cluster.
+    ///
+    /// # Errors
+    /// They are not new. With `dates_are_right`, they must also be higher than those of each earlier cluster that had not leapt more often.
+    pub(super) fn note(
+        &mut self,
+        cluster: Id,
+        (position, token): (u64, u64),
+        dates_are_right: bool,
+    ) -> Result<(), String> {
+        let page = &mut self.0[cluster];
+        let first = page.positions.as_ref().map_or(position, |seen| *seen.start());
+        (page.positions, page.token) = (Some(first..=position), token);
+        let leaps = self.leaps(cluster);
+        for (earlier, page) in self.0.iter().enumerate().take(cluster).filter(|_| leaps > 0) {
+            let Some(seen) = &page.positions else { continue };
+            let must_rise = dates_are_right && self.leaps(earlier) <= leaps;
+            if first <= *seen.end() && (must_rise || position >= *seen.start()) {
+                return Err(format!(
+                    "cluster {cluster} of the night has the positions {first} to {position}, and cluster {earlier} had {seen:?} before it"
+                ));
+            }
+            if must_rise && token <= page.token {
+                return Err(format!(
+                    "cluster {cluster} of the night gave the fencing token {token}, and cluster {earlier} gave {} before it",
+                    page.token
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_that_comes_twice_and_a_token_that_falls_are_seen() {
+        let second_restore = |marks, dates_are_right| {
+            let mut ledger = Ledger::default();
+            let first = ledger.begins(Origin::Empty);
+            let restored = ledger.begins(Origin::Backup(first));
+            ledger
+                .note(restored, (100, 7), true)
+                .and(ledger.note(restored, (120, 8), true))
+                .unwrap();
+            let again = ledger.begins(Origin::Backup(first));
+            ledger.note(again, marks, dates_are_right)
+        };
+        assert_eq!(second_restore((121, 9), true), Ok(()));
+        assert!(second_restore((110, 9), false).unwrap_err().contains("positions"));
+        assert!(second_restore((50, 9), true).unwrap_err().contains("positions"));
+        assert_eq!(second_restore((50, 1), false), Ok(()));
+        assert!(second_restore((121, 8), true).unwrap_err().contains("token"));
+    }
+
+    #[test]
+    fn only_recoveries_make_two_clusters_of_one() {
+        let mut ledger = Ledger::default();
+        let first = ledger.begins(Origin::Empty);
+        let recovered = ledger.begins(Origin::Survivor(first));
+        let again = ledger.begins(Origin::Survivor(recovered));
+        let restored = ledger.begins(Origin::Backup(first));
+        assert!(ledger.were_one(first, again) && !ledger.were_one(first, restored));
+    }
+}

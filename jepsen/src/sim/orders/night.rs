@@ -1,0 +1,393 @@
+//! Carries out the orders of one night.
+//!
+//! Owns [`Night`]: which machine belongs to which cluster, and which one the operator attends to. That is always the newest.
+//!
+//! Invariants
+//! - It is the last that happens in a run. Raft's oracles do not look, because there may be several clusters.
+//! - An order that the cluster refuses, or that makes no sense now, is no failure. The operator goes on.
+//! - In the morning the operator stops all other clusters, and gives each member the addresses of all. Then the cluster must serve.
+//!
+//! Does not: say what must hold in between; `checks` does.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use sixbells::{Error, StateMachine, Status, facts::Fact, runtime::AsyncRuntime};
+
+use super::{
+    Members, Order, Peers,
+    checks::Outside,
+    ledger::{Id, Ledger, Origin},
+};
+use crate::{
+    nemesis::Link,
+    sim::{
+        Host, SimRuntime,
+        backups::Taken,
+        clients::Clients,
+        cluster::Cluster,
+        convergence::replicas,
+        fault::Kind,
+        liveness::eventually,
+        nemesis::both,
+        world::{self, Stream},
+    },
+    suite::Suite,
+};
+
+/// More machines make a night slow, and no richer.
+const MACHINES_MAX: usize = 9;
+
+/// How far the dates are ahead, if they are.
+const AHEAD: Duration = Duration::from_secs(3 * 3_600);
+
+/// How soon an operator in a hurry gives the next order, at the latest.
+const HURRY: Duration = Duration::from_millis(300);
+
+/// See the module.
+pub(super) struct Night<'a, S: StateMachine> {
+    pub(super) cluster: &'a Arc<Cluster<S>>,
+    pub(super) suite: &'a Suite<S>,
+    pub(super) outside: Outside<S>,
+    pub(super) ledger: Ledger,
+    /// The cluster that the operator attends to.
+    pub(super) current: Id,
+    /// The cluster of each machine's disk.
+    pub(super) disks: BTreeMap<Host, Id>,
+    /// Members that are gone, and may return.
+    gone: BTreeSet<Host>,
+    /// The member that was last left alone.
+    survivor: Option<Host>,
+    /// Whether a link is cut or a name does not resolve.
+    pub(super) is_cut: bool,
+    backups: Vec<(Taken, Id)>,
+}
+
+/// Gives these orders to a cluster at rest. With `true` beside an order, the operator does not wait for it.
+///
+/// # Errors
+/// What did not hold, and after which order.
+pub(in crate::sim) async fn give<S: StateMachine>(
+    cluster: &Arc<Cluster<S>>,
+    suite: &Suite<S>,
+    clients: &Clients<S>,
+    orders: &[(Order, bool)],
+) -> Result<(), String> {
+    world::look_away();
+    let mut ledger = Ledger::default();
+    let current = ledger.begins(Origin::Empty);
+    let mut night = Night {
+        cluster,
+        suite,
+        outside: Outside::new(cluster, clients.next_host()),
+        ledger,
+        current,
+        disks: cluster.all().into_iter().map(|node| (node, current)).collect(),
+        gone: BTreeSet::new(),
+        survivor: None,
+        is_cut: false,
+        backups: Vec::new(),
+    };
+    night.check().await.map_err(|why| format!("before the first order: {why}"))?;
+    for (nth, (order, hurry)) in (1..).zip(orders) {
+        let after = |why| format!("after order {nth}, {order:?}: {why}");
+        world::trace("order", nth, || format!("{order:?}"));
+        night.carry_out(*order, *hurry).await.map_err(after)?;
+        match hurry {
+            true => {
+                SimRuntime::sleep(world::draw_duration(Stream::Nemesis, Duration::ZERO..HURRY))
+                    .await;
+            }
+            false => night.check().await.map_err(after)?,
+        }
+    }
+    night.morning().await.map_err(|why| format!("in the morning: {why}"))?;
+    world::reach(Kind::Orders.reached());
+    Ok(())
+}
+
+/// The one with this number, counted round.
+fn nth<T: Clone>(all: &[T], number: u64) -> Option<T> {
+    all.get(usize::try_from(number).ok()?.checked_rem(all.len())?).cloned()
+}
+
+impl<S: StateMachine> Night<'_, S> {
+    /// The machines whose disks belong to a cluster, running or not.
+    pub(super) fn machines(&self, cluster: Id) -> Vec<Host> {
+        self.disks.iter().filter(|(_, of)| **of == cluster).map(|(node, _)| *node).collect()
+    }
+
+    pub(super) fn statuses(&self) -> impl Iterator<Item = Status> {
+        self.machines(self.current).into_iter().filter_map(|node| self.cluster.status(node))
+    }
+
+    pub(super) fn leader(&self) -> Option<Host> {
+        let leads = self.statuses().filter(|status| status.leader == Some(status.id));
+        leads.max_by_key(|status| status.term).map(|status| status.id)
+    }
+
+    /// The voters, by the word of the node that has applied most. If none runs, the machines that are meant to.
+    pub(super) fn members(&self) -> Vec<Host> {
+        let latest = self.statuses().max_by_key(|status| status.applied);
+        let voters = latest.map(|status| status.voters.into_keys().collect::<Vec<_>>());
+        voters.filter(|voters| !voters.is_empty()).unwrap_or_else(|| {
+            let wanted = self.cluster.wanted();
+            let mut machines = self.machines(self.current);
+            machines.retain(|node| wanted.contains(node) || self.gone.contains(node));
+            machines
+        })
+    }
+
+    /// These members. One that is left out is the survivor from now on.
+    fn choose(&mut self, members: Members) -> Vec<Host> {
+        let mut all = self.members();
+        // The disk of a member may have begun another cluster.
+        all.retain(|node| self.disks.get(node) == Some(&self.current));
+        match members {
+            Members::One(number) => nth(&all, number).into_iter().collect(),
+            Members::AllBut(number) => {
+                self.survivor = nth(&all, number);
+                all.into_iter().filter(|node| Some(*node) != self.survivor).collect()
+            }
+            Members::All => all,
+        }
+    }
+
+    async fn carry_out(&mut self, order: Order, hurry: bool) -> Result<(), String> {
+        let cluster = self.cluster;
+        match order {
+            Order::Add | Order::Remove(_) | Order::Replace(_) | Order::Transfer(_) => {
+                self.change(order, hurry).await;
+            }
+            Order::Restart(number, peers) => {
+                for node in self.choose(Members::One(number)) {
+                    self.give_peers(node, peers, &self.members());
+                    cluster.shut_down(node, world::now()).await;
+                }
+            }
+            Order::RollingRestart => self.restart_in_turn().await?,
+            Order::Move(members, peers) => {
+                let (all, mut moved) = (self.members(), self.choose(members));
+                // Machines that are gone are moved with the rest.
+                moved.extend(self.gone.iter().filter(|_| members == Members::All));
+                let all: Vec<Host> = all
+                    .iter()
+                    .chain(&moved)
+                    .copied()
+                    .collect::<BTreeSet<_>>()
+                    .into_iter()
+                    .collect();
+                for node in BTreeSet::from_iter(moved) {
+                    cluster.carry(node, world::now() + HURRY);
+                    self.give_peers(node, peers, &all);
+                }
+            }
+            Order::Lose(members) => {
+                for node in self.choose(members) {
+                    cluster.retire(node);
+                    self.gone.insert(node);
+                }
+            }
+            Order::Return => {
+                std::mem::take(&mut self.gone).into_iter().for_each(|node| cluster.returns(node));
+            }
+            Order::PutBack => {
+                self.gone.clear();
+                cluster.all().into_iter().for_each(|node| cluster.returns(node));
+            }
+            Order::Unresolve(number) | Order::Cut(number) => {
+                let others = self.choose(Members::AllBut(number));
+                let Some(from) = self.survivor else { return Ok(()) };
+                self.is_cut = true;
+                match order {
+                    Order::Cut(_) => cluster.network.partition(both(&[from], &others)),
+                    _ => cluster.network.refuse_because(
+                        Fact::NameNotFound,
+                        others.into_iter().map(|to| Link { from, to }),
+                    ),
+                }
+            }
+            Order::Heal => self.heal(),
+            Order::Recover(number) => self.recover(number).await,
+            Order::Backup => {
+                if let Some(leader) = self.leader()
+                    && cluster.back_up(leader).await
+                {
+                    // The run's own judge would compare it with a log that it no longer sees.
+                    self.backups.extend(cluster.backups().pop().map(|taken| (taken, self.current)));
+                }
+            }
+            Order::Restore(number, leaves) => {
+                let newest_first: Vec<_> = self.backups.iter().rev().cloned().collect();
+                if let Some((taken, of)) = nth(&newest_first, number) {
+                    self.begin_anew(Origin::Backup(of), Some(&taken), leaves).await;
+                    world::reach("the operator restored a backup");
+                }
+            }
+            Order::Wipe(leaves) => {
+                self.begin_anew(Origin::Empty, None, leaves).await;
+                if !hurry {
+                    self.check_empty().await?;
+                }
+            }
+            Order::DatesAhead => self.set_dates(AHEAD),
+        }
+        Ok(())
+    }
+
+    /// Asks the leader for a change of the members, or of the leader.
+    async fn change(&mut self, order: Order, hurry: bool) {
+        let (cluster, members) = (self.cluster.clone(), self.members());
+        let Some(leader) = self.leader().filter(|_| cluster.all().len() < MACHINES_MAX) else {
+            return;
+        };
+        let target = match order {
+            Order::Remove(number) | Order::Replace(number) | Order::Transfer(number) => {
+                nth(&members, number)
+            }
+            _ => None,
+        };
+        let fresh = matches!(order, Order::Add | Order::Replace(_)).then(|| cluster.rack_next());
+        if let Some(fresh) = fresh {
+            self.disks.insert(fresh, self.current);
+            cluster.start(fresh).await;
+        }
+        let (fresh, cluster_of_target) = (
+            fresh.map(|node| (node, cluster.address_of(node))),
+            target.and_then(|node| self.disks.get(&node).copied()),
+        );
+        let switches_off = target.filter(|_| {
+            !matches!(order, Order::Transfer(_)) && cluster_of_target == Some(self.current)
+        });
+        let disk = switches_off
+            .and_then(|node| Some((node, cluster.status(node)?.voters.get(&node)?.disk)));
+        let asked = SimRuntime::spawn(async move {
+            let done = cluster.ask(leader, move |node| async move {
+                match (order, target, fresh) {
+                    (Order::Transfer(_), Some(to), _) => node.transfer_leadership(to).await,
+                    (_, Some(old), Some((new, addr))) => node.replace(old, new, addr).await,
+                    (_, Some(old), None) => node.remove(old).await,
+                    (_, None, Some((new, addr))) => node.add(new, addr).await,
+                    (_, None, None) => Ok::<_, Error>(()),
+                }
+            });
+            // A later order may have given the machine another disk.
+            let is_same = |(node, disk): &(Host, u64)| {
+                cluster.status(*node).is_some_and(|status| {
+                    status.voters.get(node).is_none_or(|own| own.disk == *disk)
+                        && status.applied.is_some()
+                })
+            };
+            if let (Some(Ok(())), Some((node, _))) = (done.await, disk.filter(is_same)) {
+                cluster.retire(node);
+            }
+        });
+        if !hurry {
+            drop(asked.await);
+        }
+    }
+
+    fn give_peers(&self, node: Host, peers: Peers, members: &[Host]) {
+        // A node on an empty disk would form a cluster by these.
+        if self.cluster.network.cluster_at(&self.cluster.address_of(node)) == Some(0) {
+            return;
+        }
+        let peers = match peers {
+            Peers::Old => None,
+            Peers::New => Some(members.to_vec()),
+            Peers::Own => Some(vec![node]),
+        };
+        self.cluster.give_peers(node, peers);
+    }
+
+    fn heal(&mut self) {
+        self.cluster.network.heal();
+        self.is_cut = false;
+    }
+
+    fn set_dates(&self, ahead: Duration) {
+        self.cluster.all().into_iter().for_each(|node| world::set_date(node, ahead));
+    }
+
+    /// Starts one member with the order to go on without all others. It may refuse.
+    async fn recover(&mut self, number: u64) {
+        let (cluster, mut members) = (self.cluster, self.members());
+        let alone = self.survivor.take().filter(|node| members.contains(node));
+        let Some(node) = alone.or_else(|| nth(&members, number)) else { return };
+        let number =
+            || cluster.network.cluster_at(&cluster.address_of(node)).filter(|number| *number != 0);
+        let Some(before) = number().filter(|_| self.disks.get(&node) == Some(&self.current)) else {
+            return;
+        };
+        members.retain(|member| *member != node);
+        self.set_dates(Duration::ZERO);
+        cluster.survives(node, &members);
+        cluster.kill(node, Duration::ZERO);
+        cluster.start(node).await;
+        cluster.survives(node, &[]);
+        if number().is_some_and(|after| after != before) {
+            self.current = self.ledger.begins(Origin::Survivor(self.current));
+            self.disks.insert(node, self.current);
+            world::reach("the operator went on with a survivor");
+        }
+    }
+
+    /// Starts the first members on empty disks. With `leaves`, the operator forgets to stop the other machines.
+    async fn begin_anew(&mut self, origin: Origin, backup: Option<&Taken>, leaves: bool) {
+        let cluster = self.cluster;
+        let first: Vec<Host> = (1..=cluster.began_with()).collect();
+        self.heal();
+        self.set_dates(Duration::ZERO);
+        self.current = self.ledger.begins(origin);
+        cluster
+            .all()
+            .into_iter()
+            .filter(|node| !leaves || first.contains(node))
+            .for_each(|node| cluster.retire(node));
+        cluster.restores(backup.map(|taken| taken.path().to_owned()));
+        for node in &first {
+            cluster.swap_disk(*node, cluster.new_disk(*node));
+            cluster.is_newer(*node);
+            cluster.give_peers(*node, Some(first.clone()));
+            cluster.returns(*node);
+            self.disks.insert(*node, self.current);
+            self.gone.remove(node);
+        }
+        for node in first {
+            cluster.start(node).await;
+        }
+    }
+
+    /// Stops all other clusters, and starts the members of the newest one with the addresses of all.
+    async fn morning(&mut self) -> Result<(), String> {
+        let cluster = self.cluster;
+        self.heal();
+        let own = self.machines(self.current);
+        cluster
+            .all()
+            .into_iter()
+            .filter(|node| !own.contains(node))
+            .for_each(|node| cluster.retire(node));
+        own.iter().for_each(|node| cluster.returns(*node));
+        SimRuntime::sleep(Duration::from_secs(1)).await;
+        for node in &own {
+            self.give_peers(*node, Peers::New, &own);
+            cluster.kill(*node, Duration::ZERO);
+        }
+        eventually("the cluster that is left does not serve", async || {
+            self.write_at(self.leader()?).await.ok()
+        })
+        .await?;
+        self.check().await?;
+        eventually("the replicas are not equal", async || {
+            let held = replicas(cluster).await?;
+            held.iter()
+                .all(|other| (other.position, other.chain) == (held[0].position, held[0].chain))
+                .then_some(())
+        })
+        .await
+    }
+}

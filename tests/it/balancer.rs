@@ -1,0 +1,37 @@
+//! Clients that reach one node, and not the addresses by which the members know each other.
+
+use sixbells::{Client, ClientConfig, runtime::TokioRuntime};
+
+use crate::{
+    cluster::{Command, Ledger, eventually},
+    site::Site,
+};
+
+const PEERS: [(u64, &str); 3] = [(1, "n1"), (2, "n2"), (3, "n3")];
+
+/// A balancer led to a follower, which said "ask node 1". The client could not reach that, and 8 of 8 writes failed.
+#[tokio::test(start_paused = true)]
+async fn a_follower_passes_on_the_commands_of_a_client_that_cannot_reach_the_leader() {
+    let mut site = Site::default();
+    for (id, at) in PEERS {
+        site.start(id, at, &PEERS).await;
+    }
+    eventually("there is a leader", || site.nodes["n1"].status().leader.is_some()).await;
+    let status = site.nodes["n1"].status();
+    let (_, follower) = PEERS.into_iter().find(|(id, _)| Some(*id) != status.leader).unwrap();
+    let hidden: Vec<&str> = PEERS.iter().map(|(_, at)| *at).filter(|at| *at != follower).collect();
+    site.network.isolate("client", &hidden);
+    let transport = site.network.client::<TokioRuntime>("client", status.cluster);
+    let client = Client::<Ledger>::with_transport::<TokioRuntime>(
+        transport,
+        [follower],
+        ClientConfig::default(),
+    )
+    .unwrap();
+    for sum in 1..=8 {
+        assert_eq!(client.write(Command::Add(1, 1)).await, Ok(sum));
+    }
+    for _ in 0..2 {
+        assert_eq!(client.write_once("ninth", Command::Add(1, 1)).await, Ok(9));
+    }
+}
