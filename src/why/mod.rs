@@ -7,7 +7,7 @@
 //!
 //! Invariants
 //! - The rules are one pure function: the same reports give the same findings.
-//! - Rules decide by [`Fact`]s. Sentences are evidence for people.
+//! - Rules decide by [`Fact`](crate::facts::Fact)s. Sentences are evidence for people.
 //! - Every finding has its evidence, and a next step.
 //! - A healthy cluster has no findings.
 //!

@@ -18,7 +18,7 @@ use crate::{
 ///
 /// Everything in it is durable on the node that gave it, so a crash of that node loses none of it. But if that node
 /// loses its disk before another node has the operations, the session is lost too. Every node then answers
-/// [`Error::NotYet`].
+/// [`Error::NotYet`](crate::Error::NotYet).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     #[serde(with = "pairs")]
