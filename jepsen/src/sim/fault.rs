@@ -180,7 +180,7 @@ kinds! {
     Restart "restart", RollingRestart "rolling-restart", Upgrade "upgrade", Backup "backup", Recover "recover",
     WrongDate "wrong-date", OlderDisk "older-disk", CopiedDisk "copied-disk", ReturningDisk "returning-disk",
     RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", Schism "schism", FreshStart "fresh-start",
-    Orders "orders",
+    Order "orders",
 }
 
 impl Kind {
@@ -225,7 +225,7 @@ impl Kind {
         Kind::MoveMost,
         Kind::Schism,
         Kind::FreshStart,
-        Kind::Orders,
+        Kind::Order,
     ];
 
     /// A fault of this kind.
@@ -286,7 +286,7 @@ impl Kind {
                 Fault::Schism(whom, *splits.choose(rng).unwrap_or(&Split::CutOff))
             }
             Kind::FreshStart => Fault::FreshStart(whom),
-            Kind::Orders => Fault::Order { order: Order::draw(rng), hurry: false },
+            Kind::Order => Fault::Order { order: Order::draw(rng), hurry: false },
         }
     }
 }
@@ -348,7 +348,7 @@ impl Fault {
             Fault::MoveMost(_) => Kind::MoveMost,
             Fault::Schism(..) => Kind::Schism,
             Fault::FreshStart(_) => Kind::FreshStart,
-            Fault::Order { .. } => Kind::Orders,
+            Fault::Order { .. } => Kind::Order,
         }
     }
 }

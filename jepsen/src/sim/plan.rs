@@ -233,7 +233,7 @@ impl Plan {
         let is_later =
             |kind: &Kind| frame.mode == Mode::Eventual && Kind::EVENTUAL_LATER.contains(kind);
         let drawn_later = |kind: &Kind| {
-            last.contains(kind) || [Kind::Refusal, Kind::Orders].contains(kind) || is_later(kind)
+            last.contains(kind) || [Kind::Refusal, Kind::Order].contains(kind) || is_later(kind)
         };
         selected.retain(|kind| !drawn_later(kind) && (frame.insist || rng.random_bool(0.3)));
         self.draw_steps_of(&selected, rng, frame);
@@ -268,7 +268,7 @@ impl Plan {
         }
         self.steps.sort_by_key(|step| step.at);
         let has_ending = self.calm.iter().any(|fault| last.contains(&fault.kind()));
-        if frame.faults.contains(&Kind::Orders) && self.nodes >= 3 && !has_ending {
+        if frame.faults.contains(&Kind::Order) && self.nodes >= 3 && !has_ending {
             self.calm.extend(draw_night(rng));
         }
     }
@@ -402,7 +402,7 @@ mod tests {
     #[test]
     fn newer_faults_leave_a_seed_all_that_it_had() {
         let newer = |kind: Kind| {
-            [Kind::Refusal, Kind::Orders].contains(&kind) || Kind::ENDINGS.contains(&kind)
+            [Kind::Refusal, Kind::Order].contains(&kind) || Kind::ENDINGS.contains(&kind)
         };
         let mut before = Frame::default();
         before.faults.retain(|kind| !newer(*kind));

@@ -262,21 +262,21 @@ bugs! { STRONG Strong:
         "a node that lost its disk serves alone";
     "movers-apart" Bug::Library(Lib::MoversApart), 20, &[3], &[Kind::MoveMost], as_drawn,
         "members that have moved together do not find each other";
-    "rival-untold" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Orders], brief,
+    "rival-untold" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Order], brief,
         "a cluster that serves does not tell one that was recovered from it";
-    "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Orders], recovered_while_cut_off,
+    "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Order], recovered_while_cut_off,
         "a follower finds the former cluster, and its leader accepts writes";
-    "empty-serves" Bug::Library(Lib::EmptyServes), 100, &[3], &[Kind::Orders], brief,
+    "empty-serves" Bug::Library(Lib::EmptyServes), 100, &[3], &[Kind::Order], brief,
         "an empty cluster serves beside a member that has the data";
-    "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Orders], brief,
+    "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Order], brief,
         "a client behind a load balancer cannot write";
-    "same-index" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Orders], brief,
+    "same-index" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Order], brief,
         "two restores of a backup give out the same positions";
-    "token-falls" Bug::Library(Lib::TokenFalls), 10, &[3], &[Kind::Orders], restored_after_wrong_dates,
+    "token-falls" Bug::Library(Lib::TokenFalls), 10, &[3], &[Kind::Order], restored_after_wrong_dates,
         "fencing tokens fall after a restore";
-    "watch-deaf" Bug::Library(Lib::WatchDeaf), 100, &[3], &[Kind::Orders], brief,
+    "watch-deaf" Bug::Library(Lib::WatchDeaf), 100, &[3], &[Kind::Order], brief,
         "a watch waits for the position of a cluster that is gone";
-    "changes-forgotten" Bug::Library(Lib::ChangesForgotten), 100, &[3], &[Kind::Orders], brief,
+    "changes-forgotten" Bug::Library(Lib::ChangesForgotten), 100, &[3], &[Kind::Order], brief,
         "a rolling restart forgets the last changes";
 }
 

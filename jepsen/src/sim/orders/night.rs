@@ -105,7 +105,7 @@ pub(in crate::sim) async fn give<S: StateMachine>(
         }
     }
     night.morning().await.map_err(|why| format!("in the morning: {why}"))?;
-    world::reach(Kind::Orders.reached());
+    world::reach(Kind::Order.reached());
     Ok(())
 }
 
