@@ -38,7 +38,7 @@ macro_rules! causes {
 }
 
 causes! {
-    /// Two clusters serve that were once one.
+    /// Two clusters serve that were once one, or a member of an older cluster calls a new one.
     TwoClusters "two-clusters";
     /// A member's state differs from the others'.
     StateDiffers "state-differs";

@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(alone.ids(), [3, 4, 5].into());
         assert!(
             voted.replaces(&alone) && !alone.replaces(&voted),
-            "whoever went on without a vote"
+            "a list that was made without a vote"
         );
         let grown = alone.with(14, 6, "n6".into());
         assert!(voted.replaces(&grown) && grown.replaces(&alone), "also if a vote came after that");
