@@ -280,7 +280,8 @@ impl Trial {
         }
         tell(&format!("load and faults for {} s", self.time_limit.as_secs()));
         let (conductor, stop) = watch::channel(false);
-        let schedule = Schedule::new(self.pace.seed, &self.faults, self.interval);
+        let schedule = Schedule::new(self.pace.seed, &self.faults, self.interval)
+            .keeping_time(self.script.goes_by_time());
         let nemesis = async {
             let mut stop = stop.clone();
             let stopped = async move {

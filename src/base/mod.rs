@@ -9,7 +9,7 @@
 //! | `config`, `mode`, `address` | a node's settings |
 //! | `time`, `offset` | the cluster's time, and how far another clock is |
 //! | `metric`, `process` | what Prometheus reads |
-//! | `plant` | the switch for planted bugs |
+//! | `plant`, `rare` | the test kit's switches: planted bugs, a wrong date, rare branches |
 
 pub(crate) mod address;
 mod careful;
@@ -26,6 +26,7 @@ pub(crate) mod otel;
 pub(crate) mod payload;
 pub mod plant;
 pub(crate) mod process;
+pub(crate) mod rare;
 pub mod runtime;
 pub(crate) mod spare;
 pub(crate) mod threads;

@@ -2,7 +2,7 @@
 //!
 //! Owns [`Bug`], the list of what can be planted, and `planted`, which the one line that carries a
 //! bug asks. Each bug is planted in one place. It is a mistake that programmers have made before, and that is
-//! easily made again there.
+//! easily made again there. Also owns a wrong date for a real process.
 //!
 //! Invariants
 //! - Without the cargo feature `plant`, which no ordinary build has, `planted` is a constant `false`,
@@ -12,6 +12,13 @@
 //!
 //! Does not: plant what lies outside the library (a log that does not sync, a network that lies) or in the
 //! user's machine. The test code that supplies such a part plants the bug in it.
+
+#[cfg(any(test, feature = "plant"))]
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+#[cfg(any(test, feature = "plant"))]
+pub use super::rare::{Branch, steer};
 
 /// What can be planted. Each says what goes wrong, and so what has to be noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -188,6 +195,29 @@ pub fn planted(bug: Bug) -> bool {
 #[cfg(not(any(test, feature = "plant")))]
 pub(crate) const fn planted(_bug: Bug) -> bool {
     false
+}
+
+#[cfg(any(test, feature = "plant"))]
+static DATE_AHEAD_MS: AtomicI64 = AtomicI64::new(0);
+
+/// From now on, the date in this whole process is so much ahead of the system's. A negative number sets it back.
+#[cfg(any(test, feature = "plant"))]
+pub fn set_date_ahead(ms: i64) {
+    DATE_AHEAD_MS.store(ms, Ordering::Relaxed);
+}
+
+/// The system's date, as wrong as it was set.
+#[cfg(any(test, feature = "plant"))]
+pub(super) fn date(system: Duration) -> Duration {
+    let ms = DATE_AHEAD_MS.load(Ordering::Relaxed);
+    let by = Duration::from_millis(ms.unsigned_abs());
+    if ms < 0 { system.saturating_sub(by) } else { system.saturating_add(by) }
+}
+
+/// The system's date: it is never wrong on purpose in this build.
+#[cfg(not(any(test, feature = "plant")))]
+pub(super) const fn date(system: Duration) -> Duration {
+    system
 }
 
 #[cfg(test)]

@@ -129,7 +129,7 @@ impl Runtime for TokioRuntime {
 
     #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
     fn wall() -> Duration {
-        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+        super::plant::date(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
     }
 }
 

@@ -23,7 +23,7 @@ use futures_util::future::{Either, select};
 
 use super::{
     candidates::{Course, Next},
-    engine::Remote,
+    engine::{Remote, STATUS},
     request::{Aim, Failure, Request, peer},
     retry::Backoff,
 };
@@ -34,6 +34,7 @@ use crate::{
         fact::Fact,
         ids::RequestId,
         mode::Mode,
+        rare::{self, Branch},
         runtime::{Instant, Runtime},
     },
     facts::status::CUT_OFF,
@@ -232,9 +233,11 @@ impl<R: Runtime> Remote<R> {
             () if patient => remaining,
             () => remaining.min(attempt),
         };
+        let timeout = rare::early::<R>(Branch::ClientGivesUp, timeout);
         let call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
         let reply = match patient {
             true => self.while_it_leads(to, is_passed_on, call).await,
+            false if request.waits => self.if_it_lives(to, call).await,
             false => call.await,
         };
         let reply = reply.map_err(|error| match R::Instant::now() < now + timeout {
@@ -249,6 +252,7 @@ impl<R: Runtime> Remote<R> {
             match (request.kind, request.aim) {
                 (Kind::Propose, _) | (_, Aim::Anyone) => candidates.preferred(&to.addr, now),
                 (Kind::Read, _) => candidates.will_do(&to.addr, now),
+                _ if request.waits => candidates.will_do(&to.addr, now),
                 _ => {}
             }
             // The answer to a status request has just listed the members.
@@ -274,6 +278,47 @@ impl<R: Runtime> Remote<R> {
             Either::Left((reply, _)) => reply,
             Either::Right((reason, _)) => Err(Unanswered::lost(to, reason)),
         }
+    }
+
+    /// Waits for news. A node that has not answered lately must show meanwhile that it lives: it may be silent for another reason.
+    async fn if_it_lives(
+        &self,
+        to: &Peer,
+        mut call: BoxFuture<'_, Result<Message, Unanswered>>,
+    ) -> Result<Message, Unanswered> {
+        let (now, attempt) = (R::Instant::now(), self.config.attempt_timeout);
+        let lately = self.age(now).saturating_sub(attempt);
+        if self.candidates().has_answered_since(&to.addr, lately) {
+            return call.await;
+        }
+        if let Ok(reply) = R::timeout(attempt / 10, &mut call).await {
+            return reply;
+        }
+        match select(call, self.says_nothing(to, lately)).await {
+            Either::Left((reply, _)) => reply,
+            Either::Right((false, call)) => call.await,
+            Either::Right((true, _)) => Err(Unanswered::lost(to, format!("{LATE}attempt_timeout"))),
+        }
+    }
+
+    /// Whether a node has not answered since then, and does not answer a question in time. Boxed, for it is needed seldom.
+    fn says_nothing<'a>(&'a self, to: &'a Peer, since: Duration) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            // One asks for all.
+            let asked = R::Instant::now();
+            let mut silent = self.silent.lock().await;
+            if silent.as_ref().is_some_and(|(addr, found)| *addr == to.addr && *found >= asked) {
+                return true;
+            }
+            if self.candidates().has_answered_since(&to.addr, since) {
+                return false;
+            }
+            let now = R::Instant::now();
+            let status = self.attempt(to, 0, &STATUS, now, now + self.config.attempt_timeout).await;
+            let is_silent = matches!(status, Err(Failure::Call(_)));
+            *silent = is_silent.then(|| (to.addr.clone(), R::Instant::now()));
+            is_silent
+        })
     }
 
     /// Ends when a node does not say in time that it leads. Says which of the two. Boxed, for it is needed seldom.

@@ -181,6 +181,15 @@ impl Candidates {
         !self.is_fine(addr) && !self.heard.contains_key(addr)
     }
 
+    /// Whether the client knows this address only from a node, and has never had an answer from it.
+    pub(super) fn may_be_hidden(&self, addr: &str) -> bool {
+        !self.addrs.iter().any(|given| given == addr) && !self.heard.contains_key(addr)
+    }
+
+    pub(super) fn has_answered_since(&self, addr: &str, since: Duration) -> bool {
+        self.heard.get(addr).is_some_and(|heard| *heard >= since)
+    }
+
     /// The address for a request's next attempt.
     pub(super) fn pick(&mut self, course: &mut Course, now: Duration) -> String {
         if self.unasked(course, now).is_none() {

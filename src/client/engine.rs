@@ -102,6 +102,8 @@ pub(super) struct Remote<R: Runtime> {
     budget: Mutex<Budget>,
     /// The address of the node that said lately that it leads, and until when that counts.
     pub(super) led: tokio::sync::Mutex<Option<(String, R::Instant)>>,
+    /// The node that was last found silent while a watch waited for it, and when.
+    pub(super) silent: tokio::sync::Mutex<Option<(String, R::Instant)>>,
     pub(super) encoding: Known,
 }
 
@@ -122,6 +124,7 @@ impl<R: Runtime> Remote<R> {
             candidates: Mutex::new(Candidates::new(addrs)),
             budget: Mutex::new(Budget::new(&config)),
             led: tokio::sync::Mutex::default(),
+            silent: tokio::sync::Mutex::default(),
             encoding: Known::default(),
             config,
         })

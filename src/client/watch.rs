@@ -88,6 +88,15 @@ impl<R: Runtime> Remote<R> {
                 Err(_) => silent.push(addr),
             }
         }
+        // Behind a load balancer, the other members never answer. Then the node asks them.
+        if !silent.is_empty() && silent.iter().all(|addr| self.candidates().may_be_hidden(addr)) {
+            let question = Bytes::from(codec::encode(&Question::ChangesOfOthers { from }));
+            let request = Request { body: &|| question.clone(), waits: true, ..request };
+            match self.carry_out(&request, R::Instant::now() + self.config.deadline).await {
+                Err(error) if error.fact() != Fact::NoLongerKept => {}
+                told => return told,
+            }
+        }
         Err(given_up(&gap, &silent, everybody.len()))
     }
 

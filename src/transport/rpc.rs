@@ -209,6 +209,8 @@ pub(crate) enum Question {
     /// A majority has just confirmed the leader of the caller's cluster, in which `member` has this disk. The node refuses writes if its
     /// own cluster was recovered from that one, or has that member now. It is answered with whether it does.
     Rival { cluster: u64, member: u64, disk: u64 },
+    /// As `Changes`, but the node asks the other members. It is for a client that cannot reach them.
+    ChangesOfOthers { from: u64 },
 }
 
 /// What a node in this mode says to a request that only the other mode knows.

@@ -96,6 +96,11 @@ impl RunFolder {
         self.path.join("data").join(format!("node-{node}"))
     }
 
+    /// The file that says by how many milliseconds a node's date is ahead.
+    pub fn date(&self, node: u64) -> PathBuf {
+        self.path.join("data").join(format!("date-{node}"))
+    }
+
     /// Removes the data of all nodes: worth keeping only if something is wrong with it.
     pub fn remove_data(&self) -> io::Result<()> {
         match fs::remove_dir_all(self.path.join("data")) {

@@ -12,11 +12,13 @@
 //! Invariants:
 //! - Clients reach nodes directly. So a partition cuts the nodes off from each other, but not from their clients.
 //!   This makes stale answers visible.
-//! - A node keeps its address over all restarts. No outgoing connection can take the port in the meantime.
+//! - A node stands for its machine, also after its member was replaced: see `changes`. It keeps its address over all restarts. No outgoing connection can take the port in the meantime.
 //! - A node that ends by itself is entered in [`Cluster::deaths`]. No method returns an error for it, because it is a
 //!   finding about the node and not a failure of the harness.
 //! - Dropping the cluster kills every process.
 
+pub(crate) mod changes;
+pub(crate) mod date;
 mod ports;
 mod process;
 pub(crate) mod slow_disk;
@@ -48,7 +50,7 @@ pub use self::process::{Death, Deaths};
 pub use self::timeouts::Timeouts;
 use crate::journal::PROBES;
 use crate::machine::{Command, Workbench};
-use crate::nemesis::{Link, Target};
+use crate::nemesis::{Change, Link, Target};
 use crate::proxy::{self, Proxy};
 use crate::store::RunFolder;
 use crate::subject::{Numbered, Subject};
@@ -113,6 +115,11 @@ impl State {
 
 #[derive(Debug)]
 struct Member {
+    /// The id of the node on this machine.
+    id: AtomicU64,
+    dir: PathBuf,
+    /// The file by which its date is set.
+    date: PathBuf,
     address: SocketAddr,
     program: Lock<PathBuf>,
     arguments: Lock<Vec<OsString>>,
@@ -166,6 +173,9 @@ impl Cluster {
         }
         let member = |id: &u64| {
             let member = Member {
+                id: AtomicU64::new(*id),
+                dir: folder.node_data(*id),
+                date: folder.date(*id),
                 address: addresses[id],
                 program: Lock::new(program.clone()),
                 arguments: Lock::new(arguments(
@@ -393,9 +403,8 @@ fn arguments(
     addresses: &BTreeMap<u64, SocketAddr>,
     links: &BTreeMap<Link, Proxy>,
 ) -> Vec<OsString> {
-    let mut arguments: Vec<OsString> = ["node", "--id"].map(OsString::from).to_vec();
+    let mut arguments: Vec<OsString> = Vec::new();
     let mut add = |argument: String| arguments.push(argument.into());
-    add(id.to_string());
     add(format!("--cluster={cluster}"));
     add(format!("--mode={}", plan.mode));
     add(format!("--log={}", plan.engine));
@@ -456,6 +465,8 @@ impl Target for Cluster {
         let log = log.with_context(|| format!("cannot open {}", member.log.display()))?;
         let program = member.program.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut command = Spawn::new(program);
+        command.arg("node").arg(format!("--id={}", member.id.load(Ordering::Relaxed)));
+        command.env(date::FILE, &member.date);
         command.args(&*member.arguments.lock().unwrap_or_else(PoisonError::into_inner));
         command.stdout(log.try_clone()?).stderr(log);
         *process = Some(Process::spawn(node, &mut command, &self.deaths)?);
@@ -485,6 +496,18 @@ impl Target for Cluster {
             }
             _ => Ok(()),
         }
+    }
+
+    async fn set_date(&self, node: u64, ahead_ms: i64) -> anyhow::Result<()> {
+        date::set(&self.member(node)?.date, ahead_ms, &self.deaths).await
+    }
+
+    async fn begin_change(&self, node: u64, change: Change) -> anyhow::Result<()> {
+        self.begin(node, change).await
+    }
+
+    async fn end_change(&self, node: u64, change: Change) -> anyhow::Result<()> {
+        self.end(node, change).await
     }
 
     async fn block(&self, links: &BTreeSet<Link>) -> anyhow::Result<()> {

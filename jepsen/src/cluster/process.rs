@@ -14,6 +14,7 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -68,6 +69,7 @@ pub(super) struct Process {
     pid: Pid,
     order: Option<oneshot::Sender<Order>>,
     watcher: JoinHandle<()>,
+    may_end: Arc<AtomicBool>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -89,8 +91,14 @@ impl Process {
         let pid = raw.with_context(|| format!("node {node} has no process id"))?;
         tracing::info!(node, pid = pid.as_raw_nonzero().get(), "started");
         let (order, orders) = oneshot::channel();
-        let watcher = tokio::spawn(watch(node, child, orders, Arc::clone(deaths)));
-        Ok(Self { pid, order: Some(order), watcher })
+        let may_end = Arc::new(AtomicBool::new(false));
+        let watcher = tokio::spawn(watch(node, child, orders, Arc::clone(deaths), may_end.clone()));
+        Ok(Self { pid, order: Some(order), watcher, may_end })
+    }
+
+    /// It is being removed from the cluster, so it may end with an exit status of its own.
+    pub(super) fn may_end(&self) {
+        self.may_end.store(true, Ordering::Relaxed);
     }
 
     /// Its id.
@@ -163,12 +171,19 @@ async fn watch(
     mut child: Child,
     mut orders: oneshot::Receiver<Order>,
     deaths: Arc<Deaths>,
+    may_end: Arc<AtomicBool>,
 ) {
+    let has_ended = |status: std::io::Result<ExitStatus>| {
+        let exited = status.as_ref().is_ok_and(|status| status.code().is_some());
+        if !(exited && may_end.load(Ordering::Relaxed)) {
+            deaths.enter(node, words("by itself", status));
+        }
+    };
     // Taken out of `child`, because `wait` would close it.
     let stdin = child.stdin.take();
     let order = tokio::select! {
         biased;
-        status = child.wait() => return deaths.enter(node, words("by itself", status)),
+        status = child.wait() => return has_ended(status),
         order = &mut orders => order,
     };
     if let Ok(Order::Close) = order {
@@ -187,7 +202,7 @@ async fn watch(
     let status = child.wait().await;
     let killed = |status: &ExitStatus| status.signal() == Some(Signal::KILL.as_raw());
     if !status.as_ref().is_ok_and(killed) {
-        deaths.enter(node, words("by itself", status));
+        has_ended(status);
     }
 }
 

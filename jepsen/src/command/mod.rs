@@ -96,3 +96,11 @@ pub(crate) fn interruption() -> anyhow::Result<impl Future<Output = ()>> {
         }
     })
 }
+
+/// Refuses what needs the library's switches for tests, in a build without them.
+fn needs_plant(what: &str) -> Result<(), BadArguments> {
+    match cfg!(feature = "plant") {
+        true => Ok(()),
+        false => Err(BadArguments(format!("{what} needs a build with `--features plant`"))),
+    }
+}

@@ -13,7 +13,7 @@
 use std::io::Read;
 use std::path::PathBuf;
 
-use crate::cluster::{Tested, Timeouts, slow_disk, tls};
+use crate::cluster::{Tested, Timeouts, changes, slow_disk, tls};
 use crate::report::Exit;
 use anyhow::{Context, bail};
 use clap::Args;
@@ -36,7 +36,7 @@ pub(crate) struct NodeArgs {
     /// The cluster's name.
     #[arg(long)]
     cluster: String,
-    /// The id and listen address of a member. Needed for each member, this one included.
+    /// The id and listen address of a member. Needed for each first member. A later one listens where its machine's first one did.
     #[arg(long = "peer", value_name = "ID=ADDRESS", value_parser = parse_peer)]
     peers: Vec<(u64, String)>,
     /// The address at which to dial a peer, if it is not the listen address.
@@ -73,13 +73,17 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<Exit> {
     super::log_to(std::io::stderr, LOGGED)?;
     // A paused node cannot notice that the harness has ended. So the kernel kills it.
     set_parent_process_death_signal(Some(Signal::KILL))?;
+    #[cfg(feature = "plant")]
+    if let Some(file) = std::env::var_os(crate::cluster::date::FILE) {
+        crate::cluster::date::follow(file.into());
+    }
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(serve(args))
 }
 
 impl NodeArgs {
     /// Where this node listens.
     fn door(&self) -> anyhow::Result<NodeOptions> {
-        let own = self.peers.iter().find(|(peer, _)| *peer == self.id);
+        let own = self.peers.iter().find(|(peer, _)| *peer == changes::machine_of(self.id));
         Ok(NodeOptions {
             cluster: self.cluster.clone(),
             node: self.id,
@@ -87,7 +91,13 @@ impl NodeArgs {
             listen: own.context("a node needs itself among its peers")?.1.clone(),
             connections_max: self.connections_max,
             client_frame_bytes_max: 2 * Config::default().command_bytes_max,
-            routes: self.routes.iter().cloned().collect(),
+            routes: self
+                .routes
+                .iter()
+                .flat_map(|(machine, address)| {
+                    changes::ids_on(*machine).map(|id| (id, address.clone()))
+                })
+                .collect(),
         })
     }
 }
@@ -102,11 +112,15 @@ async fn serve(args: &NodeArgs) -> anyhow::Result<Exit> {
     let mut builder = Node::<Tested>::builder(args.id)
         .cluster(&args.cluster)
         .data_dir(&args.dir)
-        .peers(args.peers.clone())
         .log_engine(args.log)
         .config(config);
-    for (peer, address) in &args.routes {
-        builder = builder.route(*peer, address);
+    let door = args.door()?;
+    builder = match args.id == changes::machine_of(args.id) {
+        true => builder.peers(args.peers.clone()),
+        false => builder.listen(door.listen),
+    };
+    for (peer, address) in door.routes {
+        builder = builder.route(peer, address);
     }
     if let Some(secret) = &args.secret {
         builder = tls::protect(builder, secret)?;

@@ -58,7 +58,7 @@ pub(crate) struct RunArgs {
     /// Duration of the load and the faults, in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     time_limit: u64,
-    /// Faults to inject: any of kill, pause, partition, delay, slow-disk. Default: none.
+    /// Faults to inject: any of kill, pause, partition, delay, slow-disk, members, clock. Default: none.
     #[arg(long, value_delimiter = ',', value_name = "FAULT,..")]
     nemesis: Vec<Fault>,
     /// Seconds between two steps. Steps inject and heal a fault in turn.
@@ -98,9 +98,7 @@ enum Plant {
 /// Runs the command.
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     args.check_length()?;
-    if args.mode == Mode::Eventual && args.nemesis.contains(&Fault::SlowDisk) {
-        return Err(BadArguments("eventual mode has no fault slow-disk".into()).into());
-    }
+    args.check_faults()?;
     if args.tls {
         tls::provide()?;
     }
@@ -166,6 +164,32 @@ fn leave(folder: &RunFolder, report: &Report, events: &[Event]) -> std::io::Resu
 }
 
 impl RunArgs {
+    fn check_faults(&self) -> Result<(), BadArguments> {
+        for fault in &self.nemesis {
+            let is_strong = matches!(fault, Fault::SlowDisk | Fault::Members);
+            if is_strong && self.mode == Mode::Eventual {
+                return Err(BadArguments(format!("eventual mode has no fault {fault}")));
+            }
+            if matches!(fault, Fault::Members | Fault::Clock) && self.upgrade_from.is_some() {
+                return Err(BadArguments(format!(
+                    "--upgrade-from does not go with the fault {fault}"
+                )));
+            }
+            let least = match fault {
+                Fault::Members => 2,
+                Fault::Clock if self.workload == Workload::Lease => 3,
+                _ => 1,
+            };
+            if self.nodes < least {
+                return Err(BadArguments(format!("the fault {fault} needs {least} nodes here")));
+            }
+            if *fault == Fault::Clock {
+                super::needs_plant("the fault clock")?;
+            }
+        }
+        Ok(())
+    }
+
     /// Steps install and heal in turn. So the last of F faults is first installed at step 2F - 1.
     fn check_length(&self) -> Result<(), BadArguments> {
         let faults: BTreeSet<Fault> = self.nemesis.iter().copied().collect();

@@ -39,6 +39,9 @@ pub(crate) struct SimArgs {
     /// Number of seeds. Default: one, with a list of what it reached.
     #[arg(long)]
     seeds: Option<u64>,
+    /// Draw each plan afresh. Otherwise, after 200 seeds, most are variations of plans that reached something new.
+    #[arg(long, requires = "seeds")]
+    fresh: bool,
     /// What the clients do. Default: the seeds take turns through all workloads.
     #[arg(long, value_enum)]
     workload: Option<Workload>,
@@ -86,6 +89,9 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
         let case = case.map_err(|e| BadArguments(format!("{}: {e:#}", path.display())))?;
         known(case.planted.as_deref())?;
         case.plan.check().map_err(|e| BadArguments(format!("{}: {e}", path.display())))?;
+        if case.plan.kinds().any(|kind| kind == Kind::RareBranches) {
+            super::needs_plant("a case with rare branches")?;
+        }
         return one(args, &case);
     }
     match args.seeds {
@@ -109,6 +115,9 @@ fn campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     let mut frame = Frame { active, ..Frame::of(args.mode) };
     if !args.nodes.is_empty() {
         frame.nodes.clone_from(&args.nodes);
+    }
+    if args.nemesis.contains(&Kind::RareBranches) {
+        super::needs_plant("the fault rare-branches")?;
     }
     if !args.nemesis.is_empty() {
         if let Some(kind) = args.nemesis.iter().find(|kind| !frame.faults.contains(kind)) {
@@ -174,7 +183,10 @@ fn many(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<Exit>
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
     let end = args.seed.checked_add(count);
     let end = end.ok_or_else(|| BadArguments("--seed is too large".to_owned()))?;
-    let sweep = campaign.sweep(args.seed..end, jobs, progress);
+    let sweep = match args.fresh || campaign.planted.is_some() {
+        true => campaign.sweep(args.seed..end, jobs, progress),
+        false => campaign.explore(args.seed..end, jobs, progress),
+    };
     if shown {
         eprintln!();
     }

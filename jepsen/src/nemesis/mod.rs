@@ -40,10 +40,14 @@ pub enum Fault {
     Delay,
     /// Disks take 1.2 s more for each sync.
     SlowDisk,
+    /// Members are removed and added, or replaced, or hand the leadership over.
+    Members,
+    /// Dates are ahead or behind, by a second up to two hours. Timers run on as before.
+    Clock,
 }
 
 impl Fault {
-    /// All that any cluster can suffer. [`SlowDisk`](Self::SlowDisk) needs one that can make its disks slow.
+    /// All that any cluster can suffer. The others need a [`Target`] that knows them.
     pub const ALL: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Partition, Fault::Delay];
 
     /// Its name on the command line.
@@ -54,6 +58,8 @@ impl Fault {
             Fault::Partition => "partition",
             Fault::Delay => "delay",
             Fault::SlowDisk => "slow-disk",
+            Fault::Members => "members",
+            Fault::Clock => "clock",
         }
     }
 }
@@ -68,16 +74,28 @@ impl FromStr for Fault {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let mut all = Fault::ALL.into_iter().chain([Fault::SlowDisk]);
+        let mut all = Fault::ALL.into_iter().chain([Fault::SlowDisk, Fault::Members, Fault::Clock]);
         all.find(|fault| fault.name() == name).ok_or_else(|| {
-            format!("there is no fault `{name}`: use kill, pause, partition, delay or slow-disk")
+            format!("there is no fault `{name}`: use kill, pause, partition, delay, slow-disk, members or clock")
         })
     }
 }
 
+/// A change of the members. A node stands for its machine here: a new member on that machine has a new id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// The member is removed. Later, a new one is added.
+    Remove,
+    /// The member loses its disk. Later, a new one replaces it.
+    Replace,
+    /// The member gets the leadership.
+    Transfer,
+}
+
 /// A cluster in which the nemesis can inject faults.
 ///
-/// An error from any method is a failure of the harness, and ends the run. All methods except `nodes` and `leader`
+/// An error from any method is a failure of the harness, and ends the run. All methods that heal
 /// must be idempotent. For example, healing also starts nodes that may be running.
 pub trait Target: Sync {
     /// The ids of all nodes, in a fixed order.
@@ -102,6 +120,35 @@ pub trait Target: Sync {
     fn slow_disk(&self, node: u64, slow: bool) -> impl Future<Output = anyhow::Result<()>> + Send {
         let _disk = (node, slow);
         async { anyhow::bail!("this cluster cannot make disks slow") }
+    }
+
+    /// Sets the date on a node so much ahead. A negative number sets it back, and 0 sets it right.
+    fn set_date(
+        &self,
+        node: u64,
+        ahead_ms: i64,
+    ) -> impl Future<Output = anyhow::Result<()>> + Send {
+        let _date = (node, ahead_ms);
+        async { anyhow::bail!("this cluster cannot set its dates") }
+    }
+
+    /// Does the first half of a change of the members.
+    fn begin_change(
+        &self,
+        node: u64,
+        change: Change,
+    ) -> impl Future<Output = anyhow::Result<()>> + Send {
+        let _change = (node, change);
+        async { anyhow::bail!("this cluster cannot change its members") }
+    }
+
+    /// Does the second half. After it, each machine runs a member.
+    fn end_change(
+        &self,
+        node: u64,
+        change: Change,
+    ) -> impl Future<Output = anyhow::Result<()>> + Send {
+        self.begin_change(node, change)
     }
 
     /// Cuts exactly these links. All others pass everything.

@@ -16,15 +16,27 @@ use std::pin::pin;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
 use super::partition::links_of;
-use super::{Coverage, Fault, Link, Shape, Target};
+use super::{Change, Coverage, Fault, Link, Shape, Target};
 use crate::history::{Recorder, Value};
 
 /// By how much a link is delayed, each way: a round trip takes longer than a heartbeat, and less than an election timeout.
 const DELAY: Duration = Duration::from_millis(75);
+
+/// By how much dates are wrong, in milliseconds.
+const DATES_MS: [i64; 6] = [1_000, -1_000, 60_000, -60_000, 7_200_000, -7_200_000];
+
+/// The variants of a change of the members: its name, and whether it concerns the leader.
+const CHANGES: [(&str, Change, bool); 5] = [
+    ("remove follower", Change::Remove, false),
+    ("remove leader", Change::Remove, true),
+    ("replace follower", Change::Replace, false),
+    ("replace leader", Change::Replace, true),
+    ("transfer", Change::Transfer, false),
+];
 
 /// Whom a kill or a pause hits, or whose links are long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +96,27 @@ enum Action {
     Partition(BTreeSet<Link>),
     Delay(BTreeSet<Link>),
     SlowDisk(Vec<u64>),
+    Members(u64, Change),
+    Clock(Vec<u64>, i64),
+}
+
+impl Action {
+    /// What it concerns, for the history.
+    fn details(&self) -> Vec<(&'static str, Value)> {
+        match self {
+            Action::Kill(nodes) | Action::Pause(nodes) | Action::SlowDisk(nodes) => {
+                vec![("nodes", nodes_value(nodes))]
+            }
+            Action::Members(node, _) => vec![("nodes", nodes_value(&[*node]))],
+            Action::Clock(nodes, ms) => {
+                vec![("nodes", nodes_value(nodes)), ("ahead-ms", Value::Int(*ms))]
+            }
+            Action::Partition(links) | Action::Delay(links) => {
+                let link = |link: &Link| nodes_value(&[link.from, link.to]);
+                vec![("links", Value::Vector(links.iter().map(link).collect()))]
+            }
+        }
+    }
 }
 
 /// A fault drawn: what it is called, and what to do, or why not.
@@ -107,6 +140,9 @@ pub struct Schedule {
     shapes: Vec<Shape>,
     delays: Vec<Victims>,
     slow_disks: Vec<Victims>,
+    changes: Vec<(&'static str, Change, bool)>,
+    clocks: Vec<Victims>,
+    keeps_time: bool,
 }
 
 impl Schedule {
@@ -127,7 +163,15 @@ impl Schedule {
             shapes: Vec::new(),
             delays: Vec::new(),
             slow_disks: Vec::new(),
+            changes: Vec::new(),
+            clocks: Vec::new(),
+            keeps_time: false,
         }
+    }
+
+    /// With `true`, most dates stay right. The cluster's time goes by them.
+    pub(crate) fn keeping_time(self, keeps_time: bool) -> Self {
+        Self { keeps_time, ..self }
     }
 
     /// Breaks and heals `target` until `stop`, then heals what is installed. The coverage says what
@@ -197,9 +241,42 @@ impl Schedule {
                     (victims.name(), hit.map(Action::SlowDisk))
                 })
             }
+            Fault::Members => {
+                possible(&mut self.changes, &CHANGES, &mut self.rng, |(name, change, leads)| {
+                    let member = member_for(change, leads, nodes, &mut rng, leader);
+                    (name, member.map(|node| Action::Members(node, change)))
+                })
+            }
+            Fault::Clock => possible(&mut self.clocks, &Victims::ALL, &mut self.rng, |victims| {
+                let ms = DATES_MS.choose(&mut rng).copied().unwrap_or_default();
+                let hit = victims.nodes(nodes, &mut rng, leader).and_then(|hit| {
+                    match self.keeps_time && hit.len() * 2 >= nodes.len() {
+                        true => Err("this workload needs most dates to be right".to_owned()),
+                        false => Ok(hit),
+                    }
+                });
+                (victims.name(), hit.map(|hit| Action::Clock(hit, ms)))
+            }),
         };
         Draw { fault, variant, action }
     }
+}
+
+/// The leader or a follower, if the others can do without it.
+fn member_for(
+    change: Change,
+    leads: bool,
+    nodes: &[u64],
+    rng: &mut SmallRng,
+    leader: Option<u64>,
+) -> Result<u64, String> {
+    let least = if change == Change::Replace { 3 } else { 2 };
+    if nodes.len() < least {
+        return Err(format!("it takes {least} nodes"));
+    }
+    let leader = leader.ok_or("no leader is known")?;
+    let among: Vec<u64> = nodes.iter().copied().filter(|node| (*node == leader) == leads).collect();
+    among.choose(rng).copied().ok_or_else(|| "there is no such member".to_owned())
 }
 
 type Variant = (&'static str, Result<Action, String>);
@@ -243,7 +320,7 @@ async fn install(
         Err(why) => {
             row.skipped += 1;
             row.why = Some(why.clone());
-            record(recorder, draw, "skipped", Some(("why", why.as_str().into())));
+            record(recorder, draw, "skipped", vec![("why", why.as_str().into())]);
             return Ok(());
         }
     };
@@ -253,17 +330,10 @@ async fn install(
         Action::Partition(links) => target.block(links).await,
         Action::Delay(links) => target.delay(links, DELAY).await,
         Action::SlowDisk(nodes) => each(nodes, |node| target.slow_disk(node, true)).await,
+        Action::Members(node, change) => target.begin_change(*node, *change).await,
+        Action::Clock(nodes, ms) => each(nodes, |node| target.set_date(node, *ms)).await,
     };
-    let detail = match action {
-        Action::Kill(nodes) | Action::Pause(nodes) | Action::SlowDisk(nodes) => {
-            ("nodes", nodes_value(nodes))
-        }
-        Action::Partition(links) | Action::Delay(links) => {
-            let link = |link: &Link| nodes_value(&[link.from, link.to]);
-            ("links", Value::Vector(links.iter().map(link).collect()))
-        }
-    };
-    finish(recorder, draw, "installed", detail, &result);
+    finish(recorder, draw, "installed", action.details(), &result);
     row.installed += u64::from(result.is_ok());
     result
 }
@@ -281,18 +351,18 @@ async fn heal(
         Action::SlowDisk(nodes) => {
             each(nodes, |node| target.slow_disk(node, false)).await.map(|()| 0)
         }
+        Action::Members(node, change) => target.end_change(*node, *change).await.map(|()| 0),
+        Action::Clock(nodes, _) => each(nodes, |node| target.set_date(node, 0)).await.map(|()| 0),
         Action::Partition(_) | Action::Delay(_) => target.heal().await,
     };
     let held_back = *result.as_ref().unwrap_or(&0);
-    let detail = match action {
-        Action::Kill(nodes) | Action::Pause(nodes) | Action::SlowDisk(nodes) => {
-            ("nodes", nodes_value(nodes))
-        }
+    let details = match action {
         Action::Partition(_) | Action::Delay(_) => {
-            ("held-back", Value::Text(held_back.to_string()))
+            vec![("held-back", Value::Text(held_back.to_string()))]
         }
+        action => action.details(),
     };
-    finish(recorder, draw, "healed", detail, &result);
+    finish(recorder, draw, "healed", details, &result);
     let row = coverage.row(draw.fault, draw.variant);
     row.healed += u64::from(result.is_ok());
     row.held_back += held_back;
@@ -322,18 +392,18 @@ fn finish<T>(
     recorder: &Recorder,
     draw: &Draw,
     done: &str,
-    detail: (&str, Value),
+    details: Vec<(&str, Value)>,
     result: &anyhow::Result<T>,
 ) {
     match result {
-        Ok(_) => record(recorder, draw, done, Some(detail)),
-        Err(error) => record(recorder, draw, "failed", Some(("why", format!("{error:#}").into()))),
+        Ok(_) => record(recorder, draw, done, details),
+        Err(error) => record(recorder, draw, "failed", vec![("why", format!("{error:#}").into())]),
     }
 }
 
-fn record(recorder: &Recorder, draw: &Draw, result: &str, detail: Option<(&str, Value)>) {
+fn record(recorder: &Recorder, draw: &Draw, result: &str, details: Vec<(&str, Value)>) {
     let fields = [("variant", draw.variant.into()), ("result", result.into())];
-    let entries = fields.into_iter().chain(detail);
+    let entries = fields.into_iter().chain(details);
     let value = entries.map(|(name, value)| (Value::from(name), value)).collect();
     recorder.nemesis(draw.fault.name(), Value::Map(value));
 }

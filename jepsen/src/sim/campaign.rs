@@ -1,8 +1,7 @@
 //! A campaign: many seeds, what they reached, and the first that failed.
 //!
 //! Owns [`Campaign`], which makes a [`Case`] of each seed, and [`Sweep`], what came of all of them. In:
-//! what may break, on which workload, with which bug planted. Out: counts, and the failing case of the
-//! lowest seed.
+//! what may break, on which workload, with which bug planted. Out: counts, and the first failing case.
 //!
 //! Invariants
 //! - a case is data, and decides its run: written down, it replays;
@@ -15,7 +14,7 @@ use std::{
     collections::BTreeMap,
     fmt::Write,
     ops::Range,
-    sync::{Mutex, PoisonError},
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -24,16 +23,22 @@ use sixbells::Mode;
 
 use super::{
     bug::Planted,
+    corpus::Corpus,
     fault::Kind,
+    pairs,
     plan::{Frame, Plan},
     run::{RunResult, run_from},
     seeds, shrink,
     upgrade::Older,
+    variation,
 };
 use crate::{machine::before::Before, workload::Workload};
 
 /// From so many seeds on, every kind of fault and every state must have been reached.
 const THOROUGH: u64 = 200;
+
+/// How many seeds a sweep runs before it looks at what they have reached.
+const ROUND: u64 = 100;
 
 /// What a thorough sweep must have seen at least once, beside every fault.
 const STATES: &[&str] = &[
@@ -63,7 +68,11 @@ const STRONG_STATES: &[&str] = &[
     "a node left",
     "a snapshot was built",
     "a snapshot was received",
+    "old machines were started beside a cluster in use",
     "several commands were one entry",
+    "the operator did what `why` said",
+    "the operator restored a backup",
+    "the operator went on with a survivor",
     "the leadership was handed over",
 ];
 
@@ -106,6 +115,8 @@ pub struct Sweep {
     pub looked: BTreeMap<&'static str, u64>,
     /// The first seed that failed, how, and after how many others.
     pub failed: Option<(Case, RunResult)>,
+    /// The pairs that were reached, and the seeds that reached new ones.
+    pub corpus: Corpus,
 }
 
 impl Campaign {
@@ -116,25 +127,55 @@ impl Campaign {
             None => Plan::draw(seed, &self.frame),
         };
         let workload = self.workload.or(self.planted.map(Planted::workload));
-        let workload = workload.unwrap_or_else(|| Workload::of_seed_in(plan.mode, seed));
+        let workload =
+            workload.unwrap_or_else(|| Workload::of_seed_in(plan.mode, variation::root(seed)));
         plan.watched |= workload == Workload::Watch;
         Case { workload, planted: self.planted.map(|planted| planted.name.to_owned()), plan }
     }
 
     /// Runs these seeds until one fails. `progress` learns of each that is done.
     pub fn sweep(&self, seeds: Range<u64>, jobs: usize, progress: impl Fn(u64) + Sync) -> Sweep {
-        let sweep = Mutex::new(Sweep { mode: self.frame.mode, ..Sweep::default() });
-        let run = |seed| {
-            let case = self.case(seed);
-            let outcome = case.run(None);
-            let failed = outcome.violation.is_some();
-            let mut sweep = sweep.lock().unwrap_or_else(PoisonError::into_inner);
-            sweep.note(case, outcome);
-            progress(sweep.seeds);
-            failed
-        };
-        seeds::each(seeds, jobs, run, |_, failed| *failed);
-        sweep.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.in_rounds(seeds, u64::MAX, jobs, &progress)
+    }
+
+    /// Runs as many seeds as [`sweep`](Self::sweep), and the first 200 are the same. After those, three of four are [`variation`]s of
+    /// seeds that have reached something new.
+    pub fn explore(&self, seeds: Range<u64>, jobs: usize, progress: impl Fn(u64) + Sync) -> Sweep {
+        self.in_rounds(seeds, THOROUGH, jobs, &progress)
+    }
+
+    /// There are variations once `varies_from` seeds are done.
+    fn in_rounds(
+        &self,
+        mut fresh: Range<u64>,
+        varies_from: u64,
+        jobs: usize,
+        progress: &(impl Fn(u64) + Sync),
+    ) -> Sweep {
+        let mut sweep = Sweep { mode: self.frame.mode, ..Sweep::default() };
+        let count = fresh.end.saturating_sub(fresh.start);
+        while sweep.seeds < count && sweep.failed.is_none() {
+            let (done, corpus) = (sweep.seeds, &mut sweep.corpus);
+            let round = (done..count.min(done + ROUND)).filter_map(|nth| {
+                let varies = nth >= varies_from && !nth.is_multiple_of(4);
+                varies.then(|| corpus.vary()).flatten().or_else(|| fresh.next())
+            });
+            let (round, done): (Vec<u64>, _) = (round.collect(), AtomicU64::new(done));
+            let run = |nth| {
+                let case = self.case(round[usize::try_from(nth).unwrap_or_default()]);
+                let (outcome, pairs) = pairs::of(|| case.run(None));
+                progress(done.fetch_add(1, Ordering::Relaxed) + 1);
+                (case, outcome, pairs)
+            };
+            let ran = seeds::each(0..round.len() as u64, jobs, run, |_, (_, outcome, _)| {
+                outcome.violation.is_some()
+            });
+            for (_, (case, outcome, pairs)) in ran {
+                sweep.corpus.note(case.plan.seed, &pairs);
+                sweep.note(case, outcome);
+            }
+        }
+        sweep
     }
 }
 
@@ -142,8 +183,7 @@ impl Case {
     /// Carries it out.
     pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
         let planted = self.planted.as_deref().and_then(Planted::named);
-        let upgrades = self.plan.kinds().any(|kind| kind == Kind::Upgrade);
-        let older = upgrades.then(Older::release::<Before>);
+        let older = self.plan.has_older_release().then(Older::release::<Before>);
         run_from(older, &self.plan, &self.workload.suite(), planted.map(|planted| planted.bug), log)
     }
 
@@ -179,8 +219,7 @@ impl Sweep {
         for (oracle, count) in &outcome.looked {
             *self.looked.entry(oracle).or_default() += count;
         }
-        let lower = |(other, _): &(Case, RunResult)| other.plan.seed < case.plan.seed;
-        if outcome.violation.is_some() && !self.failed.as_ref().is_some_and(lower) {
+        if outcome.violation.is_some() && self.failed.is_none() {
             self.failed = Some((case, outcome));
         }
     }
@@ -203,7 +242,9 @@ impl Sweep {
         let all = thorough && faults == Frame::of(self.mode).faults;
         let states = self.states().filter(|state| all && self.count(state) == 0);
         gaps.extend(states.map(|state| format!("not once: {state}")));
-        let blind = self.looked.iter().filter(|(_, count)| thorough && **count == 0);
+        // With chosen faults, there may be no second election.
+        let must_look = |oracle: &str| all || thorough && oracle != "leader completeness";
+        let blind = self.looked.iter().filter(|(oracle, count)| must_look(oracle) && **count == 0);
         gaps.extend(blind.map(|(oracle, _)| format!("{oracle} never looked")));
         gaps
     }
@@ -228,6 +269,11 @@ impl Sweep {
         rows.extend(missing.map(|state| (state.to_owned(), 0, 0)));
         let looked = self.looked.iter();
         rows.extend(looked.map(|(oracle, count)| (format!("oracle: {oracle}"), *count, 0)));
+        rows.push((
+            "different pairs within a second".to_owned(),
+            self.corpus.pairs() as u64,
+            self.corpus.kept() as u64,
+        ));
         let mut table = format!("{:<42} {:>12} {:>8}\n", "", "times", "plans");
         for (what, count, plans) in rows {
             let plans = if plans == 0 { String::new() } else { plans.to_string() };

@@ -221,8 +221,13 @@ impl<S: StateMachine> Cluster<S> {
 
     /// From its next start on, a node runs the newer release.
     pub(super) fn is_newer(&self, node: Host) {
+        self.runs_older(node, false);
+    }
+
+    /// From its next start on, a node runs the older release if there is one, or the newer one.
+    pub(super) fn runs_older(&self, node: Host, is_older: bool) {
         if let Some(server) = self.lock().get_mut(&node) {
-            server.outdated = false;
+            server.outdated = is_older && self.beginning.older.is_some();
         }
     }
 

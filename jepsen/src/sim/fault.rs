@@ -146,6 +146,8 @@ pub enum Fault {
         /// Whether the next order comes before this one has ended.
         hurry: bool,
     },
+    /// The library often takes its rare branches: those whose bits are set here. It needs the cargo feature `plant`.
+    RareBranches(u64),
 }
 
 macro_rules! kinds {
@@ -180,7 +182,7 @@ kinds! {
     Restart "restart", RollingRestart "rolling-restart", Upgrade "upgrade", Backup "backup", Recover "recover",
     WrongDate "wrong-date", OlderDisk "older-disk", CopiedDisk "copied-disk", ReturningDisk "returning-disk",
     RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", Schism "schism", FreshStart "fresh-start",
-    Order "orders",
+    Order "orders", RareBranches "rare-branches",
 }
 
 impl Kind {
@@ -287,6 +289,7 @@ impl Kind {
             }
             Kind::FreshStart => Fault::FreshStart(whom),
             Kind::Order => Fault::Order { order: Order::draw(rng), hurry: false },
+            Kind::RareBranches => Fault::RareBranches(rng.random()),
         }
     }
 }
@@ -349,6 +352,7 @@ impl Fault {
             Fault::Schism(..) => Kind::Schism,
             Fault::FreshStart(_) => Kind::FreshStart,
             Fault::Order { .. } => Kind::Order,
+            Fault::RareBranches(_) => Kind::RareBranches,
         }
     }
 }

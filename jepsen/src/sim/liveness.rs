@@ -32,7 +32,7 @@ pub(super) async fn eventually<T>(
     within(LIVENESS_MAX, what, ask).await
 }
 
-/// Waits for something for so long, since everything was healed.
+/// Waits for something for so long.
 pub(super) async fn within<T>(
     limit: Duration,
     what: &str,
@@ -45,7 +45,7 @@ pub(super) async fn within<T>(
         }
         if world::now() >= deadline {
             let bound = limit.as_secs();
-            return Err(format!("{bound} simulated seconds after everything was healed, {what}"));
+            return Err(format!("after {bound} simulated seconds, {what}"));
         }
         SimRuntime::sleep(Duration::from_millis(200)).await;
     }

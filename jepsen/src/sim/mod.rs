@@ -11,7 +11,7 @@
 //! - [`plan`] is all the data that decides a run. It is drawn from a seed. [`fault`] has the faults that a plan can
 //!   contain.
 //! - [`cluster`] runs the nodes. Each node is a [`process`] in strong or eventual mode.
-//! - `clients` use the cluster, and [`nemesis`] injects the faults. `operator` changes the members, replaces lost nodes,
+//! - `clients` use the cluster, and [`nemesis`] injects the faults; `branches` are one of them. `operator` changes the members, replaces lost nodes,
 //!   upgrades nodes and writes backups. `questions` asks nodes for their state.
 //! - [`upgrade`] has the older release that a cluster can begin with, and [`backups`] the files of backups. `restored` begins
 //!   new clusters from them, and `survivor` goes on when a majority is lost. `disks` has what operators do to the data
@@ -27,7 +27,8 @@
 //! Many runs:
 //!
 //! - [`seeds`] runs many seeds on all cores. [`shrink`] makes a failing plan smaller.
-//! - [`campaign`] runs many plans with the kit's own [`workloads`](crate::workload). It can plant a [`bug`].
+//! - [`campaign`] runs many plans with the kit's own [`workloads`](crate::workload). It can plant a [`bug`]. Its [`corpus`] keeps
+//!   the seeds that reach new [`pairs`] of states, and runs [`variation`]s of them.
 //! - [`diagnosis`] injects one known fault, and asks the cluster what is wrong.
 //! - [`mod@test`] does the same for users, with their own [`suite`](crate::suite).
 //!
@@ -38,6 +39,7 @@
 //! - Nothing here waits for real time.
 
 pub mod backups;
+mod branches;
 pub mod bug;
 pub mod campaign;
 mod clients;
@@ -45,6 +47,7 @@ pub mod clock;
 pub mod cluster;
 mod commuting;
 mod convergence;
+pub mod corpus;
 pub mod diagnosis;
 pub mod disk;
 mod disks;
@@ -61,6 +64,7 @@ pub mod observation;
 mod operator;
 pub mod oracle;
 pub mod orders;
+pub mod pairs;
 mod phases;
 pub mod plan;
 pub mod process;
@@ -80,6 +84,7 @@ mod tasks;
 mod terms;
 pub mod test;
 pub mod upgrade;
+pub mod variation;
 mod watch;
 pub mod witness;
 pub mod world;

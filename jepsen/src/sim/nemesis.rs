@@ -16,10 +16,11 @@ use rand::{SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use sixbells::{StateMachine, runtime::AsyncRuntime};
 
 use super::{
-    Host, SimRuntime,
+    Host, SimRuntime, branches,
     cluster::Cluster,
     fault::{Cut, Fault, Whom},
     network::{Links, Mishap},
+    pairs,
     plan::Step,
     world,
 };
@@ -52,6 +53,7 @@ pub async fn run<S: StateMachine>(
             let Step { lasting, fault, .. } = step;
             world::trace("fault", digest(fault.kind()), || format!("{fault:?}"));
             let from = world::now();
+            pairs::note(fault.kind().reached(), lasting);
             carry_out(&cluster, &fault, lasting, &clients).await?;
             world::reach(fault.kind().reached());
             // What is down stays so for the time that was given, whatever the call waited for.
@@ -69,6 +71,7 @@ pub async fn run<S: StateMachine>(
 
 /// Mends everything.
 pub fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
+    branches::close();
     cluster.network.heal();
     cluster.network.hasten();
     cluster.network.set_links(links.clone());
@@ -149,6 +152,7 @@ async fn carry_out<S: StateMachine>(
             SimRuntime::sleep(lasting).await;
             world::set_date(node, Duration::ZERO);
         }
+        Fault::RareBranches(open) => branches::open(open, lasting).await?,
         Fault::Skew => skew(cluster, lasting).await?,
         Fault::SyncFails(_)
         | Fault::DiskFull(..)

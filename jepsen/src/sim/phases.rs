@@ -23,7 +23,7 @@ use super::{
     duties::Duties,
     fault::{Fault, Kind},
     followers,
-    liveness::{eventually, serve, serve_at},
+    liveness::{eventually, serve, serve_at, within},
     moves,
     nemesis::{self, Attempt, Episode},
     orders::night,
@@ -38,6 +38,9 @@ use crate::{
     mirror::Mirror,
     suite::{Op, Suite},
 };
+
+/// How long a watcher may take to hear of the last change.
+const NEWS_MAX: Duration = Duration::from_secs(6);
 
 /// What a run has come to.
 #[derive(Clone, Debug, Default)]
@@ -133,8 +136,8 @@ pub(super) async fn phases<S: StateMachine>(
     };
     if let Some(follower) = follower {
         let commands = rest.replicas.first().map_or(0, |replica| replica.position);
-        let last = "who watched was not told the last state";
-        eventually(last, async || noted.mirror.knows(commands).then_some(())).await?;
+        let last = "the watcher has not heard of the last change";
+        within(NEWS_MAX, last, async || noted.mirror.knows(commands).then_some(())).await?;
         world::kill(follower);
     }
     last_reads(&cluster, suite, &mut clients).await?;

@@ -23,7 +23,8 @@ use sixbells::{Config, Mode};
 use super::{
     fault::{Fault, Kind},
     network::Links,
-    orders::draw_night,
+    orders::{Order, draw_night},
+    variation,
 };
 
 /// A step of the nemesis.
@@ -146,6 +147,7 @@ impl Default for Frame {
             faults: Kind::ALL
                 .iter()
                 .filter(|kind| !Kind::EVENTUAL.contains(kind))
+                .filter(|kind| cfg!(feature = "plant") || **kind != Kind::RareBranches)
                 .copied()
                 .collect(),
             insist: false,
@@ -167,6 +169,21 @@ impl Frame {
         }
         frame
     }
+
+    /// The kinds that may happen while clients work.
+    pub(super) fn kinds_of_steps(&self) -> Vec<Kind> {
+        let needs_calm = |kind: &Kind| {
+            self.mode == Mode::Eventual && [Kind::RemoveBoth, Kind::Backup].contains(kind)
+        };
+        let kinds = self.faults.iter().copied();
+        kinds.filter(|kind| !is_last(*kind) && *kind != Kind::Order && !needs_calm(kind)).collect()
+    }
+}
+
+/// Whether nothing goes on after a fault of this kind.
+fn is_last(kind: Kind) -> bool {
+    let last = [Kind::Recover, Kind::OlderDisk, Kind::CopiedDisk, Kind::ReturningDisk];
+    last.contains(&kind) || Kind::ENDINGS.contains(&kind)
 }
 
 /// The most nodes that a plan may have: more voters than clusters have in practice.
@@ -178,8 +195,12 @@ const fn millis(n: u64) -> Duration {
 }
 
 impl Plan {
-    /// The plan of a seed.
+    /// The plan of a seed. The seed of a [`variation`] names the plan that it changes.
     pub fn draw(seed: u64, frame: &Frame) -> Self {
+        variation::apply(seed, Self::draw_fresh(variation::root(seed), frame), frame)
+    }
+
+    fn draw_fresh(seed: u64, frame: &Frame) -> Self {
         // Not the stream of the run itself: it has the same seed.
         let mut rng = SmallRng::seed_from_u64(seed ^ 0x706c_616e);
         let rng = &mut rng;
@@ -227,13 +248,12 @@ impl Plan {
 
     fn draw_steps(&mut self, rng: &mut SmallRng, frame: &Frame) {
         let mut selected = frame.faults.clone();
-        // Nothing goes on after that.
-        let last = [Kind::Recover, Kind::OlderDisk, Kind::CopiedDisk, Kind::ReturningDisk];
-        let last = [&last, Kind::ENDINGS].concat();
         let is_later =
             |kind: &Kind| frame.mode == Mode::Eventual && Kind::EVENTUAL_LATER.contains(kind);
         let drawn_later = |kind: &Kind| {
-            last.contains(kind) || [Kind::Refusal, Kind::Order].contains(kind) || is_later(kind)
+            is_last(*kind)
+                || [Kind::Refusal, Kind::Order, Kind::RareBranches].contains(kind)
+                || is_later(kind)
         };
         selected.retain(|kind| !drawn_later(kind) && (frame.insist || rng.random_bool(0.3)));
         self.draw_steps_of(&selected, rng, frame);
@@ -267,10 +287,26 @@ impl Plan {
             }
         }
         self.steps.sort_by_key(|step| step.at);
-        let has_ending = self.calm.iter().any(|fault| last.contains(&fault.kind()));
-        if frame.faults.contains(&Kind::Order) && self.nodes >= 3 && !has_ending {
+        if self.may_have_orders(frame) {
             self.calm.extend(draw_night(rng));
         }
+        if frame.faults.contains(&Kind::RareBranches) && (frame.insist || rng.random_bool(0.3)) {
+            self.draw_steps_of(&[Kind::RareBranches], rng, frame);
+            self.steps.sort_by_key(|step| step.at);
+        }
+    }
+
+    /// Whether the run may end with a night of the random operator.
+    pub(super) fn may_have_orders(&self, frame: &Frame) -> bool {
+        let has_ending = self.calm.iter().any(|fault| is_last(fault.kind()));
+        frame.faults.contains(&Kind::Order) && self.nodes >= 3 && !has_ending
+    }
+
+    /// Whether the cluster begins with an older release of the service.
+    pub(super) fn has_older_release(&self) -> bool {
+        let goes_back =
+            |fault: &Fault| matches!(fault, Fault::Order { order: Order::GoBack(_), .. });
+        self.kinds().any(|kind| kind == Kind::Upgrade) || self.calm.iter().any(goes_back)
     }
 
     fn draw_steps_of(&mut self, selected: &[Kind], rng: &mut SmallRng, frame: &Frame) {
@@ -402,7 +438,8 @@ mod tests {
     #[test]
     fn newer_faults_leave_a_seed_all_that_it_had() {
         let newer = |kind: Kind| {
-            [Kind::Refusal, Kind::Order].contains(&kind) || Kind::ENDINGS.contains(&kind)
+            [Kind::Refusal, Kind::Order, Kind::RareBranches].contains(&kind)
+                || Kind::ENDINGS.contains(&kind)
         };
         let mut before = Frame::default();
         before.faults.retain(|kind| !newer(*kind));

@@ -32,6 +32,7 @@ use sixbells::{At, Mode, StateMachine, Time};
 use super::{
     Host, Observation, Replica,
     backups::Taken,
+    branches,
     bug::Bug,
     commuting, convergence,
     oracle::{NOT_DETERMINISTIC, Panel, Violation},
@@ -40,6 +41,7 @@ use super::{
     record::{self, Entry, Record, typed},
     runtime::{EPOCH, said},
     upgrade::Older,
+    variation,
     world::{self, Settings, Traces, World},
 };
 use crate::{
@@ -275,7 +277,7 @@ fn simulate_from<S: StateMachine>(
         Box::new(move |at, happened: &Observation| seen.borrow_mut().observe(at, happened))
     };
     let settings = Settings {
-        seed: plan.seed,
+        seed: variation::root(plan.seed),
         mode: plan.mode,
         shuffle: plan.shuffle,
         observer: Some(observer),
@@ -286,6 +288,7 @@ fn simulate_from<S: StateMachine>(
     Bug::plant(bug);
     let ran = guarded(|| World::run(settings, phases(plan, suite, bug, older, &record)));
     Bug::plant(None);
+    branches::close();
     let mut seen = seen.take();
     let mut panicked = None;
     let (result, traces) = ran.unwrap_or_else(|said| {

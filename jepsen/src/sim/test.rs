@@ -137,7 +137,7 @@ impl<S: StateMachine> Test<S> {
         };
         let mut frame = Frame::default();
         // These test the library alone, and take long.
-        frame.faults.retain(|kind| *kind != Kind::Order);
+        frame.faults.retain(|kind| ![Kind::Order, Kind::RareBranches].contains(kind));
         Self { suite, frame, older: None }
     }
 

@@ -463,6 +463,11 @@ pub(super) fn look_away() {
     drop(with(|world| world.settings.observer.take()));
 }
 
+/// Tells another observer from now on.
+pub(super) fn observe_with(observer: Observer) {
+    drop(with(|world| world.settings.observer.replace(observer)));
+}
+
 /// Whether there is a log whose order the oracles see: not in eventual mode, nor outside of a world.
 pub fn has_log_order() -> bool {
     with(|world| world.settings.mode == Mode::Strong).unwrap_or(false)
@@ -470,6 +475,7 @@ pub fn has_log_order() -> bool {
 
 /// Counts that something was reached.
 pub fn reach(what: &'static str) {
+    super::pairs::note(what, Duration::ZERO);
     with(|world| *world.reached.entry(what).or_default() += 1);
 }
 

@@ -25,6 +25,10 @@ const APART: Duration = Duration::from_secs(1);
 pub struct Leases(pub Suited);
 
 impl Script for Leases {
+    fn goes_by_time(&self) -> bool {
+        true
+    }
+
     fn generator(&self, worker: u64) -> Box<dyn Generator> {
         self.0.generator(worker)
     }

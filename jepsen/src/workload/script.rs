@@ -33,6 +33,11 @@ pub trait Script: Debug + Send + Sync {
         false
     }
 
+    /// Whether it is judged by the cluster's time. Then most dates must be right.
+    fn goes_by_time(&self) -> bool {
+        false
+    }
+
     /// What one worker does.
     fn generator(&self, worker: u64) -> Box<dyn Generator>;
 

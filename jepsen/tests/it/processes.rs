@@ -163,6 +163,18 @@ fn a_strong_bank_takes_nothing_back() {
     assert_eq!(verdict_of(&json, "linearizable (bank)"), "valid");
 }
 
+#[test]
+fn members_are_replaced_and_dates_are_wrong_under_load() {
+    let store = TempDir::new().unwrap();
+    let (exit, json) =
+        judged(&store, "--nemesis members,clock --nemesis-interval 0.3 --time-limit 8 --seed 3");
+    assert_eq!(exit, Some(0), "{json:#}");
+    let logs = (1..=3).map(|node| latest(&store).join(format!("node-{node}.log")));
+    let logs: String = logs.map(|log| fs::read_to_string(log).unwrap()).collect();
+    assert!(logs.contains("the test has set the date"), "{logs}");
+    assert!(["node=11", "node=12", "node=13"].iter().any(|new| logs.contains(new)), "{logs}");
+}
+
 /// Additions commute, so no client can tell that their order was agreed on late: not even where nodes die.
 #[test]
 fn eventual_counters_lose_no_addition() {
@@ -186,6 +198,7 @@ fn bad_arguments_are_refused_before_anything_starts() {
     for arguments in [
         "--mode later",
         "--nemesis earthquake",
+        "--mode eventual --nemesis members",
         "--rate 0",
         "--log paper",
         "--nemesis-interval x",

@@ -24,6 +24,7 @@ use crate::{
         codec,
         error::Error,
         fact::{Explained, Fact},
+        rare::{self, Branch, rare},
         runtime::{self, Runtime},
     },
     eventual::{
@@ -121,6 +122,7 @@ impl<R: Runtime> Eventual<R> {
             self.send_snapshot(peer).await?;
         }
         let bytes_max = usize::try_from(self.config.append_bytes_max).unwrap_or(usize::MAX);
+        let bytes_max = if rare(Branch::SmallBatch) { 1 } else { bytes_max };
         let asked_ms = self.wall.now_ms();
         let news = self.with(|replica| {
             let operations = match there {
@@ -132,7 +134,11 @@ impl<R: Runtime> Eventual<R> {
         let told = !news.operations.is_empty();
         let body = Bytes::from(codec::encode(&news));
         let request = Message { kind: Kind::Sync, request: 0, body };
-        let reply = self.call(peer, request, self.config.append_timeout).await?;
+        if rare(Branch::NewsWait) {
+            rare::pause::<R>().await;
+        }
+        let patience = rare::early::<R>(Branch::MemberGivesUp, self.config.append_timeout);
+        let reply = self.call(peer, request, patience).await?;
         let answered_ms = self.wall.now_ms();
         let digest: Digest = rpc::read_reply(&reply)?;
         if self.with(|replica| Ok(replica.is_stranger(node, digest.own.0)))? {

@@ -26,6 +26,7 @@ use crate::{
         fact::{Fact, words::NO_MEMBER},
         ids::request_id,
         plant::{Bug, planted},
+        rare::{self, Branch, rare},
         runtime::Runtime,
     },
     facts::status::Member,
@@ -221,6 +222,9 @@ impl<R: Runtime> Strong<R> {
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let deadline = self.soon(deadline);
+        if rare(Branch::OrderWaits) {
+            rare::pause::<R>().await;
+        }
         loop {
             let changing = async {
                 let _alone = self.changes.lock().await;

@@ -24,6 +24,7 @@ use crate::{
         error::Error,
         ids::LogId,
         plant::{Bug, planted},
+        rare::{self, Branch},
         runtime::Runtime,
     },
     storage::Belonging,
@@ -124,6 +125,7 @@ impl<R: Runtime> Network<R> {
     ) -> Result<A, RPCError<Types<R>>> {
         let number = rpc::member_request(self.shared.belonging.cluster(), held);
         let request = Message { kind, request: number, body: codec::encode(request).into() };
+        let timeout = rare::early::<R>(Branch::MemberGivesUp, timeout);
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => rpc::read_reply(&reply).map_err(|error| {
                 if matches!(error, Error::Stopped(_)) {

@@ -29,6 +29,7 @@ use super::types::{Types, from_raft, to_entry, to_raft, to_record, vote_from_raf
 use crate::{
     base::{
         plant::{Bug, planted},
+        rare::{Branch, rare},
         runtime::Runtime,
     },
     storage::{Done, LogStore, Record},
@@ -75,7 +76,10 @@ impl<R: Runtime> Log<R> {
         range: Range<u64>,
         (bytes, old_bytes): (u64, u64),
     ) -> io::Result<Vec<EntryOf<Types<R>>>> {
-        let records = match self.store.read_recent(range.clone(), bytes) {
+        let is_small = bytes != u64::MAX && rare(Branch::SmallBatch);
+        let (bytes, old_bytes) = if is_small { (1, 1) } else { (bytes, old_bytes) };
+        let recent = self.store.read_recent(range.clone(), bytes);
+        let records = match recent.filter(|_| !rare(Branch::CacheMiss)) {
             Some(records) => records,
             None => {
                 let store = self.store.clone();

@@ -35,6 +35,7 @@ use crate::{
         ids::LogId,
         metric,
         plant::{Bug, planted},
+        rare::{self, Branch, rare},
         runtime::{Instant as _, Runtime, spawn, yield_now},
     },
     command::{
@@ -324,7 +325,11 @@ impl<R: Runtime> RaftSnapshotBuilder<Types<R>> for StateMachineStore<R> {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Types<R>, SnapshotFile>, io::Error> {
         let _alone = self.taking.lock().await;
-        self.take_snapshot().await
+        let taken = self.take_snapshot().await;
+        if rare(Branch::SnapshotWaits) {
+            rare::pause::<R>().await;
+        }
+        taken
     }
 }
 
@@ -456,6 +461,9 @@ impl<R: Runtime> RaftStateMachine<Types<R>> for StateMachineStore<R> {
                 self.passes(id, &entry.payload);
                 answer_none(responder, batch.as_ref());
                 continue;
+            }
+            if rare(Branch::ApplyWaits) {
+                rare::pause::<R>().await;
             }
             self.make_room().await?;
             let applied = self.state.apply(id, entry.payload, |applier, took| {

@@ -87,6 +87,22 @@ impl<R: Runtime> Strong<R> {
         told.map_err(rpc::not_me)
     }
 
+    /// What the other members keep, for a client that cannot reach them.
+    pub(in crate::strong) async fn changes_of_others_for_client(
+        &self,
+        request: RequestId,
+        from: u64,
+        deadline: R::Instant,
+    ) -> Result<Option<Vec<Applied>>, Error> {
+        let (_place, now) = (self.watches.place()?, R::Instant::now());
+        let members = self.state.facts(|state| state.membership().clone())?;
+        // The answer must reach the client, even if a member is silent.
+        let deadline = now + deadline.saturating_duration_since(now) / 2;
+        let told = self.changes_of_others(&members, request, from, deadline).await;
+        let gap = format!("changes from {from} on are no longer kept: read the state anew");
+        told.map_err(|silent| given_up(&gap, &silent, members.nodes().count()))
+    }
+
     async fn next_changes(&self, from: u64) -> Result<Vec<Applied>, Error> {
         let mut applied = self.raft.watch_apply_progress();
         loop {

@@ -31,6 +31,7 @@ use crate::{
         error::{Error, overloaded},
         ids::{LogId, RequestId},
         metric,
+        rare::{self, Branch, rare},
         runtime::{Runtime, spawn},
     },
     command::{
@@ -78,6 +79,9 @@ impl<R: Runtime> Strong<R> {
                     answering.answer(written);
                 };
                 let callback = types::Callback(Box::new(answer));
+                if rare(Branch::BatchWaits) {
+                    rare::pause::<R>().await;
+                }
                 // Were it refused, openraft would have ended, and dropped the callback.
                 let _ = match term {
                     None => self.raft.client_write_ff(batch, Some(callback)).await,

@@ -27,6 +27,7 @@ use crate::{
         ids::{LogId, RequestId},
         payload::Payload,
         plant::{Bug, planted},
+        rare::{self, Branch, rare},
         runtime::Runtime,
         spare::Place,
     },
@@ -191,6 +192,9 @@ impl<R: Runtime> Strong<R> {
         };
         if planted(Bug::ReadPointSkipped) {
             return Ok(());
+        }
+        if rare(Branch::ReadWaits) {
+            rare::pause::<R>().await;
         }
         let mut applied = self.raft.watch_apply_progress();
         while self.state.facts(|state| state.applied() < Some(point))? {

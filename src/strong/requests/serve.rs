@@ -315,6 +315,9 @@ impl<R: Runtime> Strong<R> {
             Question::Changes { from } => {
                 rpc::reply(id, &self.changes_for_client(id, from, deadline).await)
             }
+            Question::ChangesOfOthers { from } => {
+                rpc::reply(id, &self.changes_of_others_for_client(id, from, deadline).await)
+            }
             Question::Outline => rpc::reply(id, &self.outline().await),
             Question::Earlier { upto } => rpc::reply(id, &Ok(self.changes_before(upto))),
             Question::Rival { cluster, member, disk } => {

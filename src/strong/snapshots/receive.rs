@@ -15,6 +15,7 @@ use crate::{
         error::{Error, is_full},
         fact::{Explained, Fact},
         plant::{Bug, planted},
+        rare::{self, Branch, rare},
         runtime::Runtime,
     },
     serve::{snapshot_transfer::SnapshotReply, warnings::Cause},
@@ -48,6 +49,9 @@ impl<R: Runtime> Strong<R> {
             Ok(file) => {
                 let file = self.keep_before_cut(from, file).await.map_err(refused)?;
                 let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
+                if rare(Branch::InstallWaits) {
+                    rare::pause::<R>().await;
+                }
                 let installed = self.raft.install_full_snapshot(vote, snapshot).await;
                 // Was it not taken, because it was old or its sender no leader, it would stay for ever.
                 drop(self.state.arrived().take());

@@ -1,11 +1,10 @@
 //! What must hold after each order of a night.
 //!
-//! Owns [`Outside`], a client behind a load balancer that lives all night, writes, and watches.
-//!
 //! What must hold
-//! - Some seconds after one of two clusters that were one can call the other, at most one acknowledges writes.
-//! - A new cluster on empty disks serves nothing while a member that has the data calls it.
-//! - While the newest cluster serves, the client behind the load balancer can write, and its watch hears of that.
+//! - Some seconds after one of two clusters that were one can call the other, at most one acknowledges writes. A former cluster that was
+//!   not disturbed goes on.
+//! - A new cluster on empty disks serves nothing while a member that has the data calls it. Old machines stop no cluster that is in use.
+//! - Each cluster keeps Raft's promises: see `conduct`. Clients are served: see `outside`.
 //! - Positions and fencing tokens never mean two things: see `ledger`.
 //! - A rolling restart forgets no changes.
 //!
@@ -14,25 +13,22 @@
 use std::{
     collections::BTreeSet,
     pin::pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use futures_util::future::{join_all, select};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
-use sixbells::{Client, ClientConfig, StateMachine, runtime::AsyncRuntime};
+use sixbells::{StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
-use super::{ledger::Id, night::Night};
+use super::{ledger::Id, night::Night, outside::CLIENT_MAX};
 use crate::{
     sim::{
         Host, SimRuntime,
-        cluster::{CLUSTER, Cluster},
         liveness::within,
-        network::Balancer,
         rivals::NOTICED,
         runtime::date,
-        witness::Subject,
         world::{self, Stream},
     },
     subject::{Answer, Numbered, Question},
@@ -42,73 +38,28 @@ use crate::{
 /// How long the operator waits to see whether the cluster serves.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// How long the client behind the load balancer may take. It stays with a cluster for 10 s after that last had a leader.
-const CLIENT_MAX: Duration = Duration::from_secs(25);
-
 /// How soon a member that has the data must call a new cluster. Later, that one may be in use.
 const SOON: Duration = Duration::from_secs(5);
+
+/// A cluster that has served for so long is in use.
+const IN_USE: Duration = Duration::from_secs(11);
 
 /// The numbers of the night's commands begin here.
 const NUMBERS: u64 = 1 << 50;
 
 /// How many commands made a state, and their hash.
-type Summary = (u64, u64);
+pub(super) type Summary = (u64, u64);
 
-/// See the module.
-pub(super) struct Outside<S: StateMachine> {
-    host: Host,
-    balancer: Arc<Balancer>,
-    client: Client<Subject<S>>,
-    /// What its watch has last heard.
-    heard: Arc<Mutex<Option<Summary>>>,
-}
-
-fn summary<S: StateMachine>(answer: &Answer<S>) -> Option<Summary> {
+pub(super) fn summary<S: StateMachine>(answer: &Answer<S>) -> Option<Summary> {
     match answer {
         Answer::Summary { position, chain, .. } => Some((*position, *chain)),
         Answer::Machine(_) | Answer::Order(_) => None,
     }
 }
 
-impl<S: StateMachine> Outside<S> {
-    pub(super) fn new(cluster: &Cluster<S>, host: Host) -> Self {
-        world::boot(host);
-        let balancer = Balancer::new(&cluster.network, host, CLUSTER);
-        let config = ClientConfig {
-            cluster: CLUSTER.to_owned(),
-            deadline: Duration::from_secs(4),
-            ..ClientConfig::default()
-        };
-        let client =
-            Client::with_transport::<SimRuntime>(balancer.clone(), [Balancer::ADDRESS], config);
-        let client =
-            client.unwrap_or_else(|error| unreachable!("the settings of a client: {error}"));
-        let heard = Arc::new(Mutex::new(None));
-        let (mut watch, told) = (client.watch(Question::Summary), heard.clone());
-        world::spawn_on(host, async move {
-            loop {
-                match watch.next().await {
-                    Ok(answer) => {
-                        *told.lock().unwrap_or_else(PoisonError::into_inner) =
-                            summary::<S>(&answer);
-                    }
-                    Err(_) => SimRuntime::sleep(Duration::from_millis(200)).await,
-                }
-            }
-        });
-        Self { host, balancer, client, heard }
-    }
-}
-
-impl<S: StateMachine> Drop for Outside<S> {
-    fn drop(&mut self) {
-        world::kill(self.host);
-    }
-}
-
 impl<S: StateMachine> Night<'_, S> {
     /// A new command of the workload.
-    fn command(&self) -> Result<Numbered<S>, String> {
+    pub(super) fn command(&self) -> Result<Numbered<S>, String> {
         let mut rng = world::draw(Stream::Load, |rng| SmallRng::seed_from_u64(rng.random()));
         let mut fresh = (self.suite.generator)();
         let writes = (0..1_000).find_map(|_| match fresh.next_at(&mut rng, date()) {
@@ -130,14 +81,16 @@ impl<S: StateMachine> Night<'_, S> {
     }
 
     /// The machines through which a write is acknowledged now.
-    async fn acknowledging(&self) -> BTreeSet<Host> {
-        let asked =
-            self.disks.keys().map(async |node| self.write_at(*node).await.ok().map(|()| *node));
+    pub(super) async fn acknowledging(&self) -> BTreeSet<Host> {
+        let asked = self
+            .disks()
+            .into_keys()
+            .map(async |node| self.write_at(node).await.ok().map(|()| node));
         join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// What a node's cluster holds, and the position of its last change.
-    async fn state_at(&self, node: Host) -> Option<(Summary, u64)> {
+    pub(super) async fn state_at(&self, node: Host) -> Option<(Summary, u64)> {
         let read = self.cluster.ask(node, |node| async move {
             let mut watch = node.handle().watch(Question::Summary);
             Some((summary::<S>(&watch.next().await.ok()?)?, watch.position()))
@@ -165,7 +118,7 @@ impl<S: StateMachine> Night<'_, S> {
     }
 
     /// The leader, once a write has gone through it. `None` if the cluster does not serve.
-    async fn serving(&self) -> Option<Host> {
+    pub(super) async fn serving(&self) -> Option<Host> {
         let served = async || {
             let leader = self.leader()?;
             self.write_at(leader).await.ok().map(|()| leader)
@@ -176,13 +129,22 @@ impl<S: StateMachine> Night<'_, S> {
     /// Checks everything that must hold between two orders.
     pub(super) async fn check(&mut self) -> Result<(), String> {
         self.check_rivals().await?;
+        self.check_former().await?;
+        self.conduct.borrow().so_far()?;
         let Some(leader) = self.serving().await else { return Ok(()) };
         if let (Some(token), Some((_, position))) =
             (self.token_at(leader).await, self.state_at(leader).await)
         {
             self.ledger.note(self.current, (position, token), self.cluster.clocks_run_right())?;
         }
-        let outside = self.check_outside().await;
+        if self.undisturbed.is_none()
+            && self.ledger.leaps(self.current) == 0
+            && !self.is_mixed()
+            && self.is_whole().await
+        {
+            self.undisturbed = Some(self.current);
+        }
+        let outside = self.check_client(&self.outside).await;
         // The cluster may have ceased to serve meanwhile, such as for another one that has found it.
         match outside.is_err() && self.serving().await.is_none() {
             true => Ok(()),
@@ -192,8 +154,8 @@ impl<S: StateMachine> Night<'_, S> {
 
     async fn check_rivals(&self) -> Result<(), String> {
         let are_rivals = |one: Id, other: Id| one != other && self.ledger.were_one(one, other);
-        let wanted = self.cluster.wanted();
-        let running = || self.disks.iter().filter(|(node, _)| wanted.contains(node));
+        let (wanted, disks) = (self.cluster.wanted(), self.disks());
+        let running = || disks.iter().filter(|(node, _)| wanted.contains(node));
         let pairs = running().flat_map(|(from, one)| {
             running().filter(|(_, other)| are_rivals(*one, **other)).map(|(to, _)| (*from, *to))
         });
@@ -249,42 +211,48 @@ impl<S: StateMachine> Night<'_, S> {
         }
     }
 
-    /// The client behind the load balancer writes, and its watch hears of that. The balancer leads to a follower, if there is one.
-    async fn check_outside(&self) -> Result<(), String> {
-        let (leader, acknowledging) = (self.leader(), self.acknowledging().await);
-        let members = self.members();
-        let serving = members.iter().filter(|node| {
-            acknowledging.contains(node) && self.disks.get(node) == Some(&self.current)
-        });
-        let Some(node) = serving.min_by_key(|node| Some(**node) == leader).copied() else {
+    /// A cluster that was not disturbed must acknowledge writes, whatever was recovered from it.
+    async fn check_former(&self) -> Result<(), String> {
+        let Some(former) = self.undisturbed.filter(|cluster| *cluster != self.current) else {
             return Ok(());
         };
-        let Outside { balancer, client, heard, .. } = &self.outside;
-        balancer.leads_to(self.cluster.address_of(node));
-        let Some((before, _)) = self.state_at(node).await else { return Ok(()) };
-        let mut error = String::new();
-        let write = async || {
-            client.write(self.command().ok()?).await.map_err(|e| error = e.to_string()).ok()
+        let stopped = "the former cluster always had a leader, and does not go on";
+        within(CLIENT_MAX, stopped, async || self.serves(former).await.then_some(())).await?;
+        world::reach("a former cluster went on beside a recovered one");
+        Ok(())
+    }
+
+    /// Whether a machine of this cluster acknowledges a write now.
+    pub(super) async fn serves(&self, cluster: Id) -> bool {
+        let acknowledging = self.acknowledging().await;
+        self.machines(cluster).iter().any(|node| acknowledging.contains(node))
+    }
+
+    /// Whether the newest cluster has several members, and each of them acknowledges a write.
+    async fn is_whole(&self) -> bool {
+        let (members, acknowledging) = (self.members(), self.acknowledging().await);
+        members.len() > 1
+            && !self.is_cut
+            && members.iter().all(|node| acknowledging.contains(node) && self.is_current(*node))
+    }
+
+    /// Starts all old machines. With `hurry`, it does not look whether they stop a cluster that is in use.
+    pub(super) async fn put_back(&mut self, hurry: bool) -> Result<(), String> {
+        let is_rival =
+            |other: &Id| *other != self.current && self.ledger.were_one(*other, self.current);
+        let must_go_on = !hurry && !self.is_mixed() && !self.disks().values().any(is_rival);
+        let is_in_use = must_go_on && self.serving().await.is_some() && {
+            SimRuntime::sleep(IN_USE).await;
+            self.serving().await.is_some()
         };
-        let written =
-            within(CLIENT_MAX, "a client behind a load balancer cannot write", write).await;
-        written.map_err(|why| format!("{why}: {error}"))?;
-        if self.state_at(node).await.is_some_and(|(after, _)| after == before) {
-            return Err(
-                "a write was acknowledged and not applied, so its session means two things"
-                    .to_owned(),
-            );
+        self.gone.clear();
+        self.cluster.all().into_iter().for_each(|node| self.cluster.returns(node));
+        if is_in_use {
+            SimRuntime::sleep(NOTICED).await;
+            self.serving().await.ok_or("old machines have stopped a cluster that was in use")?;
+            world::reach("old machines were started beside a cluster in use");
         }
-        let is_told = async || {
-            let (state, _) = self.state_at(node).await?;
-            (*heard.lock().unwrap_or_else(PoisonError::into_inner) == Some(state)).then_some(())
-        };
-        within(
-            CLIENT_MAX,
-            "a watcher behind a load balancer has not heard of the last change",
-            is_told,
-        )
-        .await
+        Ok(())
     }
 
     /// Lets all members take a snapshot, and restarts them in turn. The last changes must still be there.
@@ -292,12 +260,7 @@ impl<S: StateMachine> Night<'_, S> {
         let (cluster, members) = (self.cluster, self.members());
         let Some(leader) = self.serving().await else { return Ok(()) };
         let from = self.state_at(leader).await.map(|(_, position)| position);
-        let acknowledging = self.acknowledging().await;
-        let is_whole = members.len() > 1
-            && !self.is_cut
-            && members.iter().all(|node| {
-                acknowledging.contains(node) && self.disks.get(node) == Some(&self.current)
-            });
+        let is_whole = self.is_whole().await;
         let Some(from) = from.filter(|_| is_whole) else { return Ok(()) };
         for node in &members {
             cluster.ask(*node, |node| async move { node.snapshot().await }).await;

@@ -50,7 +50,7 @@ impl Ledger {
     }
 
     /// How many restores and recoveries lead to a cluster.
-    fn leaps(&self, cluster: Id) -> u32 {
+    pub(super) fn leaps(&self, cluster: Id) -> u32 {
         match self.0[cluster].origin {
             Origin::Empty => 0,
             Origin::Backup(from) | Origin::Survivor(from) => self.leaps(from) + 1,

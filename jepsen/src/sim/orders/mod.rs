@@ -1,17 +1,20 @@
 //! The random operator: procedures of the manual, one after the other, in orders that the manual does not foresee.
 //!
-//! Owns [`Order`], and how a seed draws a night of them. `night` carries them out, `checks` says what must hold after each, and `ledger`
-//! has the rules that need no cluster.
+//! Owns [`Order`], and how a seed draws a night of them. `night` carries them out, and `advice` does what `why` says. `checks` says what must hold
+//! after each order, and `outside` what clients must see. `ledger` and `conduct` have the rules that need no cluster.
 //!
 //! Invariants
 //! - Any order may follow any other. Those that people give after each other are more likely.
 //! - Orders are data in the plan, so a failing night is made shorter as any other plan is.
 //!
-//! Does not: upgrade the service, or give orders in eventual mode.
+//! Does not: give orders in eventual mode.
 
+mod advice;
 mod checks;
+mod conduct;
 mod ledger;
 pub(super) mod night;
+mod outside;
 
 use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
@@ -82,6 +85,12 @@ pub enum Order {
     Wipe(bool),
     /// All dates are hours ahead, until a cluster begins anew.
     DatesAhead,
+    /// Restarts members with the older release of the service.
+    GoBack(Members),
+    /// Restarts members with the newer release.
+    Upgrade(Members),
+    /// Asks `why`, and does what it says, until the cluster serves.
+    AskWhy,
 }
 
 impl Order {
@@ -113,8 +122,39 @@ impl Order {
             Self::Restore(number % 2, rng.random()),
             Self::Wipe(rng.random()),
             Self::DatesAhead,
+            Self::GoBack(members),
+            Self::Upgrade(members),
+            Self::AskWhy,
+            Self::AskWhy,
         ];
         any[rng.random_range(0..any.len())]
+    }
+
+    /// Its name in a table of coverage.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Add => "order: add",
+            Self::Remove(_) => "order: remove",
+            Self::Replace(_) => "order: replace",
+            Self::Transfer(_) => "order: transfer",
+            Self::Restart(..) => "order: restart",
+            Self::RollingRestart => "order: rolling restart",
+            Self::Move(..) => "order: move",
+            Self::Lose(_) => "order: lose",
+            Self::Return => "order: return",
+            Self::PutBack => "order: put back",
+            Self::Unresolve(_) => "order: unresolve",
+            Self::Cut(_) => "order: cut",
+            Self::Heal => "order: heal",
+            Self::Recover(_) => "order: recover",
+            Self::Backup => "order: backup",
+            Self::Restore(..) => "order: restore",
+            Self::Wipe(_) => "order: wipe",
+            Self::DatesAhead => "order: dates ahead",
+            Self::GoBack(_) => "order: go back",
+            Self::Upgrade(_) => "order: upgrade",
+            Self::AskWhy => "order: ask why",
+        }
     }
 
     /// What people often do next.
@@ -133,6 +173,10 @@ impl Order {
             Self::DatesAhead => &[Self::Backup, Self::Lose(Members::AllBut(number))],
             Self::Backup => &[Self::Restore(0, leaves), Self::DatesAhead],
             Self::Restore(..) => &[Self::Restore(0, leaves), Self::Backup, Self::PutBack],
+            Self::GoBack(_) => &[Self::Wipe(false), Self::Upgrade(Members::All), Self::AskWhy],
+            Self::Wipe(_) => &[Self::Upgrade(Members::One(number)), Self::PutBack, Self::AskWhy],
+            Self::Upgrade(_) => &[Self::GoBack(Members::One(number)), Self::Upgrade(Members::All)],
+            Self::Lose(_) | Self::Move(..) | Self::PutBack | Self::Return => &[Self::AskWhy],
             _ => &[],
         };
         next.choose(rng).copied()

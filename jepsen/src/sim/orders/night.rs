@@ -3,24 +3,27 @@
 //! Owns [`Night`]: which machine belongs to which cluster, and which one the operator attends to. That is always the newest.
 //!
 //! Invariants
-//! - It is the last that happens in a run. Raft's oracles do not look, because there may be several clusters.
+//! - It is the last that happens in a run. There may be several clusters, so `conduct` takes the place of the oracles.
 //! - An order that the cluster refuses, or that makes no sense now, is no failure. The operator goes on.
 //! - In the morning the operator stops all other clusters, and gives each member the addresses of all. Then the cluster must serve.
 //!
 //! Does not: say what must hold in between; `checks` does.
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     sync::Arc,
     time::Duration,
 };
 
-use sixbells::{Error, StateMachine, Status, facts::Fact, runtime::AsyncRuntime};
+use sixbells::{Error, Node, StateMachine, Status, facts::Fact, runtime::AsyncRuntime};
 
 use super::{
     Members, Order, Peers,
-    checks::Outside,
+    conduct::Conduct,
     ledger::{Id, Ledger, Origin},
+    outside::Outside,
 };
 use crate::{
     nemesis::Link,
@@ -33,6 +36,8 @@ use crate::{
         fault::Kind,
         liveness::eventually,
         nemesis::both,
+        pairs,
+        witness::Subject,
         world::{self, Stream},
     },
     suite::Suite,
@@ -47,6 +52,9 @@ const AHEAD: Duration = Duration::from_secs(3 * 3_600);
 /// How soon an operator in a hurry gives the next order, at the latest.
 const HURRY: Duration = Duration::from_millis(300);
 
+/// For how long what happens is put down to an order, in the table of coverage.
+const AFTERMATH: Duration = Duration::from_secs(10);
+
 /// See the module.
 pub(super) struct Night<'a, S: StateMachine> {
     pub(super) cluster: &'a Arc<Cluster<S>>,
@@ -55,15 +63,17 @@ pub(super) struct Night<'a, S: StateMachine> {
     pub(super) ledger: Ledger,
     /// The cluster that the operator attends to.
     pub(super) current: Id,
-    /// The cluster of each machine's disk.
-    pub(super) disks: BTreeMap<Host, Id>,
+    pub(super) conduct: Rc<RefCell<Conduct>>,
+    /// The cluster that was whole, and of which no member was stopped since, but for a survivor.
+    pub(super) undisturbed: Option<Id>,
     /// Members that are gone, and may return.
-    gone: BTreeSet<Host>,
+    pub(super) gone: BTreeSet<Host>,
     /// The member that was last left alone.
     survivor: Option<Host>,
     /// Whether a link is cut or a name does not resolve.
     pub(super) is_cut: bool,
-    backups: Vec<(Taken, Id)>,
+    /// Each backup, its cluster, and how many commands it has at least.
+    backups: Vec<(Taken, Id, u64)>,
 }
 
 /// Gives these orders to a cluster at rest. With `true` beside an order, the operator does not wait for it.
@@ -76,25 +86,36 @@ pub(in crate::sim) async fn give<S: StateMachine>(
     clients: &Clients<S>,
     orders: &[(Order, bool)],
 ) -> Result<(), String> {
-    world::look_away();
     let mut ledger = Ledger::default();
     let current = ledger.begins(Origin::Empty);
+    let conduct = Rc::new(RefCell::new(Conduct::default()));
+    conduct.borrow_mut().disks.extend(cluster.all().into_iter().map(|node| (node, current)));
+    let judge = conduct.clone();
+    world::observe_with(Box::new(move |_, seen| {
+        judge.borrow_mut().observe(seen);
+        false
+    }));
     let mut night = Night {
         cluster,
         suite,
         outside: Outside::new(cluster, clients.next_host()),
         ledger,
         current,
-        disks: cluster.all().into_iter().map(|node| (node, current)).collect(),
+        conduct,
+        undisturbed: None,
         gone: BTreeSet::new(),
         survivor: None,
         is_cut: false,
         backups: Vec::new(),
     };
-    night.check().await.map_err(|why| format!("before the first order: {why}"))?;
+    let sleeper = Outside::new(cluster, clients.next_host() + 1);
+    let before = |why| format!("before the first order: {why}");
+    night.check().await.map_err(before)?;
+    let stored = night.falls_asleep(&sleeper).await.map_err(before)?;
     for (nth, (order, hurry)) in (1..).zip(orders) {
         let after = |why| format!("after order {nth}, {order:?}: {why}");
         world::trace("order", nth, || format!("{order:?}"));
+        pairs::note(order.name(), AFTERMATH);
         night.carry_out(*order, *hurry).await.map_err(after)?;
         match hurry {
             true => {
@@ -104,7 +125,10 @@ pub(in crate::sim) async fn give<S: StateMachine>(
             false => night.check().await.map_err(after)?,
         }
     }
-    night.morning().await.map_err(|why| format!("in the morning: {why}"))?;
+    let morning = |why| format!("in the morning: {why}");
+    night.morning().await.map_err(morning)?;
+    night.wakes(&sleeper, stored).await.map_err(morning)?;
+    world::look_away();
     world::reach(Kind::Order.reached());
     Ok(())
 }
@@ -115,9 +139,28 @@ fn nth<T: Clone>(all: &[T], number: u64) -> Option<T> {
 }
 
 impl<S: StateMachine> Night<'_, S> {
+    /// The cluster of each machine's disk.
+    pub(super) fn disks(&self) -> BTreeMap<Host, Id> {
+        self.conduct.borrow().disks.clone()
+    }
+
+    /// Whether a machine's disk belongs to the newest cluster.
+    pub(super) fn is_current(&self, node: Host) -> bool {
+        self.conduct.borrow().disks.get(&node) == Some(&self.current)
+    }
+
+    fn joins_current(&self, node: Host) {
+        self.conduct.borrow_mut().disks.insert(node, self.current);
+    }
+
+    /// Whether a machine of the newest cluster has the older release.
+    pub(super) fn is_mixed(&self) -> bool {
+        self.cluster.outdated().into_iter().any(|node| self.is_current(node))
+    }
+
     /// The machines whose disks belong to a cluster, running or not.
     pub(super) fn machines(&self, cluster: Id) -> Vec<Host> {
-        self.disks.iter().filter(|(_, of)| **of == cluster).map(|(node, _)| *node).collect()
+        self.disks().into_iter().filter(|(_, of)| *of == cluster).map(|(node, _)| node).collect()
     }
 
     pub(super) fn statuses(&self) -> impl Iterator<Item = Status> {
@@ -145,7 +188,7 @@ impl<S: StateMachine> Night<'_, S> {
     fn choose(&mut self, members: Members) -> Vec<Host> {
         let mut all = self.members();
         // The disk of a member may have begun another cluster.
-        all.retain(|node| self.disks.get(node) == Some(&self.current));
+        all.retain(|node| self.is_current(*node));
         match members {
             Members::One(number) => nth(&all, number).into_iter().collect(),
             Members::AllBut(number) => {
@@ -158,6 +201,13 @@ impl<S: StateMachine> Night<'_, S> {
 
     async fn carry_out(&mut self, order: Order, hurry: bool) -> Result<(), String> {
         let cluster = self.cluster;
+        let is_gentle = match order {
+            Order::Cut(_) | Order::Unresolve(_) => !self.is_cut,
+            Order::Recover(_) => self.undisturbed == Some(self.current),
+            Order::Add => self.undisturbed != Some(self.current),
+            order => matches!(order, Order::Heal | Order::Backup),
+        };
+        self.undisturbed = self.undisturbed.filter(|_| is_gentle);
         match order {
             Order::Add | Order::Remove(_) | Order::Replace(_) | Order::Transfer(_) => {
                 self.change(order, hurry).await;
@@ -194,10 +244,7 @@ impl<S: StateMachine> Night<'_, S> {
             Order::Return => {
                 std::mem::take(&mut self.gone).into_iter().for_each(|node| cluster.returns(node));
             }
-            Order::PutBack => {
-                self.gone.clear();
-                cluster.all().into_iter().for_each(|node| cluster.returns(node));
-            }
+            Order::PutBack => self.put_back(hurry).await?,
             Order::Unresolve(number) | Order::Cut(number) => {
                 let others = self.choose(Members::AllBut(number));
                 let Some(from) = self.survivor else { return Ok(()) };
@@ -214,16 +261,19 @@ impl<S: StateMachine> Night<'_, S> {
             Order::Recover(number) => self.recover(number).await,
             Order::Backup => {
                 if let Some(leader) = self.leader()
+                    && let Some((had, ..)) = cluster.summary(leader).await
                     && cluster.back_up(leader).await
                 {
                     // The run's own judge would compare it with a log that it no longer sees.
-                    self.backups.extend(cluster.backups().pop().map(|taken| (taken, self.current)));
+                    self.backups
+                        .extend(cluster.backups().pop().map(|taken| (taken, self.current, had)));
                 }
             }
             Order::Restore(number, leaves) => {
                 let newest_first: Vec<_> = self.backups.iter().rev().cloned().collect();
-                if let Some((taken, of)) = nth(&newest_first, number) {
+                if let Some((taken, of, had)) = nth(&newest_first, number) {
                     self.begin_anew(Origin::Backup(of), Some(&taken), leaves).await;
+                    self.conduct.borrow_mut().inherits(self.current, had);
                     world::reach("the operator restored a backup");
                 }
             }
@@ -234,63 +284,66 @@ impl<S: StateMachine> Night<'_, S> {
                 }
             }
             Order::DatesAhead => self.set_dates(AHEAD),
+            Order::GoBack(members) | Order::Upgrade(members) => {
+                let members = self.choose(members);
+                self.run_release(&members, matches!(order, Order::GoBack(_))).await;
+            }
+            Order::AskWhy => self.follow_advice().await?,
         }
         Ok(())
     }
 
-    /// Asks the leader for a change of the members, or of the leader.
+    /// Asks the leader for a change of the members, or of the leader. A member that has left is switched off.
     async fn change(&mut self, order: Order, hurry: bool) {
-        let (cluster, members) = (self.cluster.clone(), self.members());
+        let cluster = self.cluster.clone();
         let Some(leader) = self.leader().filter(|_| cluster.all().len() < MACHINES_MAX) else {
             return;
         };
-        let target = match order {
+        let member = match order {
             Order::Remove(number) | Order::Replace(number) | Order::Transfer(number) => {
-                nth(&members, number)
+                nth(&self.members(), number)
             }
             _ => None,
         };
-        let fresh = matches!(order, Order::Add | Order::Replace(_)).then(|| cluster.rack_next());
-        if let Some(fresh) = fresh {
-            self.disks.insert(fresh, self.current);
-            cluster.start(fresh).await;
+        let mut fresh = None;
+        if matches!(order, Order::Add | Order::Replace(_)) {
+            let node = cluster.rack_next();
+            self.joins_current(node);
+            cluster.start(node).await;
+            fresh = Some((node, cluster.address_of(node)));
         }
-        let (fresh, cluster_of_target) = (
-            fresh.map(|node| (node, cluster.address_of(node))),
-            target.and_then(|node| self.disks.get(&node).copied()),
-        );
-        let switches_off = target.filter(|_| {
-            !matches!(order, Order::Transfer(_)) && cluster_of_target == Some(self.current)
-        });
-        let disk = switches_off
-            .and_then(|node| Some((node, cluster.status(node)?.voters.get(&node)?.disk)));
-        let asked = SimRuntime::spawn(async move {
-            let done = cluster.ask(leader, move |node| async move {
-                match (order, target, fresh) {
-                    (Order::Transfer(_), Some(to), _) => node.transfer_leadership(to).await,
-                    (_, Some(old), Some((new, addr))) => node.replace(old, new, addr).await,
-                    (_, Some(old), None) => node.remove(old).await,
-                    (_, None, Some((new, addr))) => node.add(new, addr).await,
-                    (_, None, None) => Ok::<_, Error>(()),
-                }
-            });
+        let (conduct, current) = (self.conduct.clone(), self.current);
+        let (done, is_done) = tokio::sync::oneshot::channel::<()>();
+        world::spawn_on(world::HARNESS, async move {
+            let given = cluster.ask(leader, move |node| give_to(node, order, member, fresh)).await;
             // A later order may have given the machine another disk.
-            let is_same = |(node, disk): &(Host, u64)| {
-                cluster.status(*node).is_some_and(|status| {
-                    status.voters.get(node).is_none_or(|own| own.disk == *disk)
-                        && status.applied.is_some()
-                })
-            };
-            if let (Some(Ok(())), Some((node, _))) = (done.await, disk.filter(is_same)) {
+            let is_same = |node: &Host| conduct.borrow().disks.get(node) == Some(&current);
+            let left = member.filter(is_same).filter(|_| !matches!(order, Order::Transfer(_)));
+            if let (Some(Ok(())), Some(node)) = (given, left) {
                 cluster.retire(node);
             }
+            drop(done);
         });
         if !hurry {
-            drop(asked.await);
+            drop(is_done.await);
         }
     }
 
-    fn give_peers(&self, node: Host, peers: Peers, members: &[Host]) {
+    /// Restarts members with the older release, or with the newer one.
+    pub(super) async fn run_release(&self, members: &[Host], is_older: bool) {
+        let outdated = self.cluster.outdated();
+        for node in members.iter().filter(|node| outdated.contains(node) != is_older) {
+            self.cluster.runs_older(*node, is_older);
+            self.cluster.shut_down(*node, world::now()).await;
+        }
+    }
+
+    pub(super) fn stop_other_clusters(&self) {
+        let others = self.cluster.all().into_iter().filter(|node| !self.is_current(*node));
+        others.for_each(|node| self.cluster.retire(node));
+    }
+
+    pub(super) fn give_peers(&self, node: Host, peers: Peers, members: &[Host]) {
         // A node on an empty disk would form a cluster by these.
         if self.cluster.network.cluster_at(&self.cluster.address_of(node)) == Some(0) {
             return;
@@ -303,7 +356,7 @@ impl<S: StateMachine> Night<'_, S> {
         self.cluster.give_peers(node, peers);
     }
 
-    fn heal(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.cluster.network.heal();
         self.is_cut = false;
     }
@@ -319,20 +372,26 @@ impl<S: StateMachine> Night<'_, S> {
         let Some(node) = alone.or_else(|| nth(&members, number)) else { return };
         let number =
             || cluster.network.cluster_at(&cluster.address_of(node)).filter(|number| *number != 0);
-        let Some(before) = number().filter(|_| self.disks.get(&node) == Some(&self.current)) else {
+        let Some(before) = number().filter(|_| self.is_current(node)) else {
             return;
         };
         members.retain(|member| *member != node);
         self.set_dates(Duration::ZERO);
+        let had = cluster.summary(node).await.map(|(commands, ..)| commands);
         cluster.survives(node, &members);
         cluster.kill(node, Duration::ZERO);
+        // It applies entries that its cluster may never commit.
+        self.conduct.borrow_mut().disks.remove(&node);
         cluster.start(node).await;
         cluster.survives(node, &[]);
         if number().is_some_and(|after| after != before) {
             self.current = self.ledger.begins(Origin::Survivor(self.current));
-            self.disks.insert(node, self.current);
+            self.conduct.borrow_mut().inherits(self.current, had.unwrap_or_default());
             world::reach("the operator went on with a survivor");
         }
+        self.joins_current(node);
+        // The rest may be no majority.
+        self.undisturbed = self.undisturbed.filter(|_| members.len() >= 2);
     }
 
     /// Starts the first members on empty disks. With `leaves`, the operator forgets to stop the other machines.
@@ -350,10 +409,9 @@ impl<S: StateMachine> Night<'_, S> {
         cluster.restores(backup.map(|taken| taken.path().to_owned()));
         for node in &first {
             cluster.swap_disk(*node, cluster.new_disk(*node));
-            cluster.is_newer(*node);
             cluster.give_peers(*node, Some(first.clone()));
             cluster.returns(*node);
-            self.disks.insert(*node, self.current);
+            self.joins_current(*node);
             self.gone.remove(node);
         }
         for node in first {
@@ -366,12 +424,12 @@ impl<S: StateMachine> Night<'_, S> {
         let cluster = self.cluster;
         self.heal();
         let own = self.machines(self.current);
-        cluster
-            .all()
-            .into_iter()
-            .filter(|node| !own.contains(node))
-            .for_each(|node| cluster.retire(node));
-        own.iter().for_each(|node| cluster.returns(*node));
+        self.stop_other_clusters();
+        self.undisturbed = None;
+        for node in &own {
+            cluster.is_newer(*node);
+            cluster.returns(*node);
+        }
         SimRuntime::sleep(Duration::from_secs(1)).await;
         for node in &own {
             self.give_peers(*node, Peers::New, &own);
@@ -382,12 +440,28 @@ impl<S: StateMachine> Night<'_, S> {
         })
         .await?;
         self.check().await?;
-        eventually("the replicas are not equal", async || {
+        let commands = eventually("the replicas are not equal", async || {
             let held = replicas(cluster).await?;
             held.iter()
                 .all(|other| (other.position, other.chain) == (held[0].position, held[0].chain))
-                .then_some(())
-        })
-        .await
+                .then_some(held[0].position)
+        });
+        let commands = commands.await?;
+        self.conduct.borrow().ends_with(self.current, commands)
+    }
+}
+
+async fn give_to<S: StateMachine>(
+    leader: Arc<Node<Subject<S>>>,
+    order: Order,
+    member: Option<Host>,
+    fresh: Option<(Host, String)>,
+) -> Result<(), Error> {
+    match (order, member, fresh) {
+        (Order::Transfer(_), Some(to), _) => leader.transfer_leadership(to).await,
+        (_, Some(old), Some((new, addr))) => leader.replace(old, new, addr).await,
+        (_, Some(old), None) => leader.remove(old).await,
+        (_, None, Some((new, addr))) => leader.add(new, addr).await,
+        (_, None, None) => Ok(()),
     }
 }

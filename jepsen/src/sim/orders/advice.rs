@@ -1,0 +1,105 @@
+//! The operator asks `why`, and does what it says.
+//!
+//! What must hold: after a few such steps, the newest cluster serves. In a night no disk is lost for good, so there is always a way.
+//!
+//! Invariant: the operator does only what a finding's next step says, or what a node says when it stops.
+
+use std::time::Duration;
+
+use sixbells::{
+    StateMachine, Why,
+    runtime::AsyncRuntime,
+    why::{Cause, Finding},
+};
+
+use super::{Peers, night::Night};
+use crate::sim::{Host, SimRuntime, world};
+
+/// How often the operator asks.
+const STEPS_MAX: usize = 6;
+
+/// How long the operator waits for a step to take effect.
+const EFFECT: Duration = Duration::from_secs(5);
+
+impl<S: StateMachine> Night<'_, S> {
+    /// # Errors
+    /// The advice has not helped.
+    pub(super) async fn follow_advice(&mut self) -> Result<(), String> {
+        let mut said = String::new();
+        for step in 0..STEPS_MAX {
+            let why = self.why().await;
+            // A member that stops again and again says why: another cluster serves, or it needs the newer release.
+            let stopped = std::mem::take(&mut self.conduct.borrow_mut().stopped);
+            for node in stopped.into_iter().filter(|node| step > 0 && self.is_current(*node)) {
+                self.stop_other_clusters();
+                self.cluster.is_newer(node);
+            }
+            match &why {
+                Some(why) => {
+                    for finding in &why.findings {
+                        self.follow(why, finding).await;
+                    }
+                }
+                None => self.members().into_iter().for_each(|node| self.start_again(node)),
+            }
+            said = why.map_or("no member answers".to_owned(), |why| why.to_string());
+            world::trace("why", 0, || said.clone());
+            SimRuntime::sleep(EFFECT).await;
+            // The older release may know no command of this workload.
+            if self.serving().await.is_some()
+                || self.is_mixed() && self.statuses().any(|status| status.leads_a_quorum(EFFECT))
+            {
+                return Ok(());
+            }
+        }
+        Err(format!(
+            "the operator did {STEPS_MAX} times what `why` said, and the cluster does not serve. It says: {said}"
+        ))
+    }
+
+    /// What the members say together, as `sixbells why` gathers it.
+    async fn why(&self) -> Option<Why> {
+        let mut answers = Vec::new();
+        for node in self.members().into_iter().filter(|node| self.is_current(*node)) {
+            answers.extend(self.cluster.ask(node, |node| async move { node.why().await }).await);
+        }
+        answers.into_iter().reduce(Why::and)
+    }
+
+    async fn follow(&mut self, why: &Why, finding: &Finding) {
+        let cluster = self.cluster;
+        world::reach("the operator did what `why` said");
+        match finding.cause {
+            Cause::TwoClusters => self.stop_other_clusters(),
+            Cause::ReleasesDiffer => self.run_release(&self.members(), false).await,
+            Cause::PeersDiffer => self.restart_with_all_addresses(),
+            Cause::NoMajority | Cause::BrokenLink | Cause::MemberDown | Cause::ChangeWaiting => {
+                self.heal();
+                let silent = why.silent.keys().copied().filter(|node| self.is_current(*node));
+                silent.collect::<Vec<_>>().into_iter().for_each(|node| self.start_again(node));
+                // The finding names an address at which a member is no longer.
+                let has_moved =
+                    why.silent.iter().any(|(node, at)| at.addr != cluster.address_of(*node));
+                if has_moved || why.reports.iter().any(|report| report.moved_to.is_some()) {
+                    self.restart_with_all_addresses();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// A node that refuses to start names the release that it needs.
+    fn start_again(&mut self, node: Host) {
+        self.gone.remove(&node);
+        self.cluster.is_newer(node);
+        self.cluster.returns(node);
+    }
+
+    fn restart_with_all_addresses(&self) {
+        let members = self.members();
+        for node in members.iter().filter(|node| self.is_current(**node)) {
+            self.give_peers(*node, Peers::New, &members);
+            self.cluster.kill(*node, Duration::ZERO);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The clients that live all night. They reach the cluster only through a load balancer.
+//!
+//! Owns [`Outside`], one such client.
+//!
+//! What must hold while the newest cluster serves
+//! - A client can write, also with the service's older release. Its watch hears of that within seconds.
+//! - So can a client that has slept for an hour. Its stored position leads to no changes of a restored or recovered cluster.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use sixbells::{Client, ClientConfig, Error, StateMachine, runtime::AsyncRuntime};
+
+use super::{
+    checks::{Summary, summary},
+    night::Night,
+};
+use crate::{
+    sim::{
+        Host, SimRuntime,
+        cluster::{CLUSTER, Cluster},
+        liveness::within,
+        network::Balancer,
+        witness::Subject,
+        world,
+    },
+    subject::Question,
+};
+
+/// How long a client may take. It stays with a cluster for 10 s after that last had a leader.
+pub(super) const CLIENT_MAX: Duration = Duration::from_secs(25);
+
+/// How long a watch may take: a lost call costs it a deadline, and each member that it cannot reach a second.
+const NEWS_MAX: Duration = Duration::from_secs(12);
+
+const SLEEP: Duration = Duration::from_secs(3_600);
+
+/// See the module.
+pub(super) struct Outside<S: StateMachine> {
+    host: Host,
+    balancer: Arc<Balancer>,
+    client: Client<Subject<S>>,
+    /// What its watch has last heard.
+    heard: Arc<Mutex<Option<Summary>>>,
+}
+
+impl<S: StateMachine> Outside<S> {
+    pub(super) fn new(cluster: &Cluster<S>, host: Host) -> Self {
+        world::boot(host);
+        let balancer = Balancer::new(&cluster.network, host, CLUSTER);
+        let config = ClientConfig {
+            cluster: CLUSTER.to_owned(),
+            deadline: Duration::from_secs(4),
+            ..ClientConfig::default()
+        };
+        let client = world::on(host, || {
+            Client::with_transport::<SimRuntime>(balancer.clone(), [Balancer::ADDRESS], config)
+        });
+        let client =
+            client.unwrap_or_else(|error| unreachable!("the settings of a client: {error}"));
+        let heard = Arc::new(Mutex::new(None));
+        let (mut watch, told) = (client.watch(Question::Summary), heard.clone());
+        world::spawn_on(host, async move {
+            loop {
+                match watch.next().await {
+                    Ok(answer) => {
+                        *told.lock().unwrap_or_else(PoisonError::into_inner) =
+                            summary::<S>(&answer);
+                    }
+                    Err(_) => SimRuntime::sleep(Duration::from_millis(200)).await,
+                }
+            }
+        });
+        Self { host, balancer, client, heard }
+    }
+
+    /// Waits for a request that runs on this client's host, by its clock.
+    async fn does<T: Send + 'static>(
+        &self,
+        request: impl Future<Output = T> + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        world::spawn_on(self.host, async move { drop(sender.send(request.await)) });
+        SimRuntime::timeout(CLIENT_MAX, receiver).await.ok()?.ok()
+    }
+}
+
+impl<S: StateMachine> Drop for Outside<S> {
+    fn drop(&mut self) {
+        world::kill(self.host);
+    }
+}
+
+impl<S: StateMachine> Night<'_, S> {
+    /// The member to which the balancer leads: a follower that serves, if there is one.
+    async fn behind_balancer(&self) -> Option<Host> {
+        let (leader, acknowledging) = (self.leader(), self.acknowledging().await);
+        let members = self.members().into_iter();
+        let serving = members.filter(|node| acknowledging.contains(node) && self.is_current(*node));
+        serving.min_by_key(|node| Some(*node) == leader)
+    }
+
+    /// A client writes, and its watch hears of that.
+    pub(super) async fn check_client(&self, outside: &Outside<S>) -> Result<(), String> {
+        let Some(node) = self.behind_balancer().await else { return Ok(()) };
+        outside.balancer.leads_to(self.cluster.address_of(node));
+        let Some((before, _)) = self.state_at(node).await else { return Ok(()) };
+        let mut error = String::new();
+        let write = async || {
+            let (client, command) = (outside.client.clone(), self.command().ok()?);
+            let older = self.cluster.older().filter(|_| command.number.is_multiple_of(2));
+            let written = match older.and_then(|older| older.write(client.clone(), &command, None))
+            {
+                Some(written) => outside.does(written).await?,
+                None => outside.does(async move { client.write(command).await }).await?,
+            };
+            written.map_err(|e| error = e.to_string()).ok()
+        };
+        let written =
+            within(CLIENT_MAX, "a client behind a load balancer cannot write", write).await;
+        written.map_err(|why| format!("{why}: {error}"))?;
+        if self.state_at(node).await.is_some_and(|(after, _)| after == before) {
+            return Err(
+                "a write was acknowledged and not applied, so its session means two things"
+                    .to_owned(),
+            );
+        }
+        let is_told = async || {
+            let (state, _) = self.state_at(node).await?;
+            let heard = *outside.heard.lock().unwrap_or_else(PoisonError::into_inner);
+            (heard == Some(state)).then_some(())
+        };
+        let deaf = "a watcher behind a load balancer has not heard of the last change";
+        within(NEWS_MAX, deaf, is_told).await
+    }
+
+    /// A client writes, and its machine is suspended. Returns the position that it has stored.
+    pub(super) async fn falls_asleep(&self, sleeper: &Outside<S>) -> Result<Option<u64>, String> {
+        self.check_client(sleeper).await?;
+        world::pause(sleeper.host);
+        let Some(leader) = self.leader() else { return Ok(None) };
+        Ok(self.state_at(leader).await.map(|(_, position)| position))
+    }
+
+    /// That client wakes up an hour later.
+    pub(super) async fn wakes(
+        &self,
+        sleeper: &Outside<S>,
+        stored: Option<u64>,
+    ) -> Result<(), String> {
+        world::bump_clock(sleeper.host, SLEEP);
+        world::resume(sleeper.host);
+        self.check_client(sleeper).await.map_err(|why| format!("after an hour of sleep: {why}"))?;
+        let Some(stored) = stored.filter(|_| self.ledger.leaps(self.current) > 0) else {
+            return Ok(());
+        };
+        let ask = async || {
+            let client = sleeper.client.clone();
+            let told =
+                sleeper.does(async move { client.changes(stored).next().await.map(drop) }).await;
+            // A message may be lost.
+            told.filter(|told| !matches!(told, Err(Error::Unavailable(_))))
+        };
+        match within(CLIENT_MAX, "", ask).await.ok() {
+            Some(Err(error)) if error.refusal().is_some() => Ok(()),
+            told => Err(format!(
+                "a client has stored a position of the first cluster. It must hear that those changes are gone, and hears {told:?}"
+            )),
+        }
+    }
+}
