@@ -1,7 +1,7 @@
 //! A service in two releases, side by side: `cargo run --example upgrade`.
 //!
 //! Three nodes of release 1 are upgraded to release 2, one after the other. Release 2 adds a field to a command, and takes
-//! a fee. Real nodes would be three processes; here they are in one.
+//! a fee. Before that, two mistakes are tried. Real nodes would be three processes; here they are in one.
 
 #![expect(
     clippy::disallowed_methods,
@@ -91,6 +91,61 @@ mod release_2 {
     }
 }
 
+/// Release 1 with a mistake in its command. `RELEASE` was not raised.
+macro_rules! mistake {
+    ($name:ident { $($fields:tt)* }) => {
+        mod $name {
+            use super::{BTreeMap, Deserialize, Serialize, StateMachine};
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Bank {
+                accounts: BTreeMap<String, u64>,
+            }
+
+            #[derive(Clone, Debug, Serialize, Deserialize)]
+            pub(super) enum Command { $($fields)* }
+
+            impl StateMachine for Bank {
+                const RELEASE: u32 = 1;
+                type Command = Command;
+                type Response = u64;
+                type Query = String;
+                type Answer = Option<u64>;
+
+                fn apply(&mut self, command: Command) -> u64 {
+                    let (to, amount) = command.adds();
+                    let balance = self.accounts.entry(to).or_default();
+                    *balance += amount;
+                    *balance
+                }
+
+                fn query(&self, account: String) -> Option<u64> {
+                    self.accounts.get(&account).copied()
+                }
+            }
+        }
+    };
+}
+
+mistake!(renamed { Deposit { to: String, #[serde(default)] cents: u64 } });
+mistake!(forgotten { Deposit { to: String, amount: u64 }, Bonus { to: String } });
+
+impl renamed::Command {
+    fn adds(self) -> (String, u64) {
+        let Self::Deposit { to, cents } = self;
+        (to, cents)
+    }
+}
+
+impl forgotten::Command {
+    fn adds(self) -> (String, u64) {
+        match self {
+            Self::Deposit { to, amount } => (to, amount),
+            Self::Bonus { to } => (to, 10),
+        }
+    }
+}
+
 const PEERS: [(u64, &str); 3] =
     [(1, "127.0.0.1:7301"), (2, "127.0.0.1:7302"), (3, "127.0.0.1:7303")];
 
@@ -112,6 +167,24 @@ async fn main() -> anyhow::Result<()> {
     }
     let command = release_1::Command::Deposit { to: "ada".into(), amount: 100 };
     println!("release 1: ada has {}", old[0].handle().write(command).await?);
+
+    old.remove(0).shutdown().await;
+    let refused = start::<renamed::Bank>(dir.path(), 1).await.err();
+    println!("a renamed field: {}", refused.ok_or_else(|| anyhow::anyhow!("it was not noticed"))?);
+
+    let node = start::<forgotten::Bank>(dir.path(), 1).await?;
+    while node.transfer_leadership(1).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let refused = node.handle().write(forgotten::Command::Bonus { to: "ada".into() }).await.err();
+    println!(
+        "a forgotten `RELEASE`: {}",
+        refused.ok_or_else(|| anyhow::anyhow!("it was not noticed"))?
+    );
+
+    node.shutdown().await;
+    old.insert(0, start::<release_1::Bank>(dir.path(), 1).await?);
+    println!("the way back: ada has {:?}", old[0].handle().read("ada".into()).await?);
 
     let mut new = Vec::new();
     for (id, _) in PEERS {

@@ -104,6 +104,8 @@ pub use base::payload::encode;
 #[doc(hidden)]
 pub use base::plant;
 pub use base::runtime;
+#[doc(hidden)]
+pub use base::schema;
 pub use base::time::Time;
 pub use base::within::within_trace;
 pub use client::{AdminClient, Client, ClientConfig};

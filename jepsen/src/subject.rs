@@ -236,6 +236,7 @@ impl<S: StateMachine> PartialEq for Answer<S> {
 impl<S: StateMachine, W: Witness> StateMachine for Subject<S, W> {
     const ENCODING: Encoding = S::ENCODING;
     const RELEASE: u32 = S::RELEASE;
+    const MAY_LOSE: &'static [&'static str] = S::MAY_LOSE;
 
     type Command = Numbered<S>;
     type Response = S::Response;

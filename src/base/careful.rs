@@ -10,7 +10,7 @@
 //!
 //! Does not: know an encoding.
 
-use std::{fmt, marker::PhantomData};
+use std::{cell::Cell, fmt, marker::PhantomData};
 
 use serde::de::{
     Deserialize, DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess,
@@ -23,6 +23,15 @@ pub(crate) const STACK_BYTES: usize = 1 << 20;
 /// How many elements are believed, and after how much stack only half as many.
 const ELEMENTS_MAX: usize = 1 << 16;
 const HALVED_BYTES: usize = 1 << 12;
+
+thread_local! {
+    static HAS_IGNORED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether a type on this thread has ignored a value since this was last asked.
+pub(crate) fn has_ignored() -> bool {
+    HAS_IGNORED.replace(false)
+}
 
 /// See the module.
 pub(crate) struct Careful<T> {
@@ -123,7 +132,6 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Careful<D> {
 
     with_parts! {
         deserialize_any();
-        deserialize_ignored_any();
         deserialize_option();
         deserialize_unit_struct(name: &'static str);
         deserialize_newtype_struct(name: &'static str);
@@ -133,6 +141,13 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Careful<D> {
         deserialize_map();
         deserialize_struct(name: &'static str, fields: &'static [&'static str]);
         deserialize_enum(name: &'static str, variants: &'static [&'static str]);
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.stack.check()?;
+        HAS_IGNORED.set(true);
+        let visitor = self.around(visitor);
+        self.inner.deserialize_ignored_any(visitor)
     }
 
     fn is_human_readable(&self) -> bool {

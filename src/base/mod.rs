@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `runtime`, `threads`, `spare` | time, tasks and random numbers, and the threads of a node |
 //! | `codec`, `payload/`, `careful` | the library's own values as bytes, and the user's |
+//! | `schema/` | what the user's types consist of, and what a change of them would lose |
 //! | `error`, `fact/` | what went wrong, as a value |
 //! | `ids`, `within`, `otel` | the names of entries and requests, and of requests in a trace |
 //! | `config`, `mode`, `address` | a node's settings |
@@ -28,6 +29,7 @@ pub mod plant;
 pub(crate) mod process;
 pub(crate) mod rare;
 pub mod runtime;
+pub mod schema;
 pub(crate) mod spare;
 pub(crate) mod threads;
 pub(crate) mod time;

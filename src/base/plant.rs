@@ -171,6 +171,8 @@ pub enum Bug {
     WatchDeaf,
     /// A restarted node does not fetch the changes from before its snapshot.
     ChangesForgotten,
+    /// Members that say the same release are taken for the same program.
+    TypesUnasked,
 }
 
 #[cfg(any(test, feature = "plant"))]

@@ -11,7 +11,7 @@
 //!
 //! Does not: decide the order, hold locks, or touch the disk.
 
-use std::io::{self, Read as _};
+use std::{collections::BTreeSet, io, sync::Arc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,8 @@ use super::{
     batch, fencing,
     proposal::{Origin, Proposal},
     session::{Sessions, Verdict, Young},
-    version::ClusterVersion,
+    trailer::{Refused, Trailer},
+    version::{ClusterVersion, too_old},
 };
 use crate::{
     base::{
@@ -33,7 +34,7 @@ use crate::{
         time::Time,
     },
     machine::{At, erased::Machine},
-    storage::{Check, Checksummed, Layout, contents::other_name},
+    storage::{Check, Checksummed, Layout},
 };
 
 /// Whether a proposal came after others that stand behind it.
@@ -100,9 +101,6 @@ const TOKEN: [u8; 8] = *b"token\xff\xff\xff";
 /// Begins one that knows how old keys are. Then comes one of the above, or none.
 const AGES: [u8; 8] = *b"aged!\xff\xff\xff";
 
-/// Comes behind the state with the machine's name, if there is a version. Builds before it read no further than the state.
-const NAMED: [u8; 8] = *b"named\xff\xff\xff";
-
 /// A machine with its sessions.
 #[derive(Debug)]
 pub(crate) struct Applier {
@@ -121,6 +119,7 @@ pub(crate) struct Applier {
     /// Only where places may change until the order is final: the release that computed what came before the members agreed on
     /// one. See `eventual::members::version`.
     began: Option<u32>,
+    trailer: Trailer,
 }
 
 impl Applier {
@@ -142,7 +141,14 @@ impl Applier {
             duplicates: 0,
             repeated,
             began: None,
+            trailer: Trailer::default(),
         }
+    }
+
+    /// States that it loads may have these fields, which were removed on purpose.
+    pub(crate) fn without_fields(mut self, gone: BTreeSet<String>) -> Self {
+        self.trailer.gone = Arc::new(gone);
+        self
     }
 
     /// It is this time now, at position `at` of the order, unless it was later before. The machine does what is due. Says
@@ -346,6 +352,7 @@ impl Applier {
             duplicates: self.duplicates,
             repeated: Vec::new(),
             began: self.began,
+            trailer: self.trailer.clone(),
         }
     }
 
@@ -357,7 +364,7 @@ impl Applier {
     /// The state before the first entry.
     pub(crate) fn fresh(&self) -> Self {
         let (duplicates, began) = (self.duplicates, self.began);
-        Self { duplicates, began, ..Self::new(self.machine.fresh()) }
+        Self { duplicates, began, trailer: self.trailer.fresh(), ..Self::new(self.machine.fresh()) }
     }
 
     /// Which fields and variants the types of the state have.
@@ -382,13 +389,8 @@ impl Applier {
             None => version.release,
             Some(_) => version.said().unwrap_or(0),
         };
-        let own = self.machine.release();
-        if own >= agreed {
-            return Ok(());
-        }
-        Err(CodecError::Unfit(format!(
-            "the members have agreed on release {agreed} of the service, and this program is release {own}: start a newer one"
-        )))
+        too_old(agreed, self.machine.release())
+            .map_or(Ok(()), |reason| Err(CodecError::Unfit(reason)))
     }
 
     /// Goes on in a new cluster, with its version. What was answered before is kept in its encoding, for the types may change
@@ -452,7 +454,7 @@ impl Applier {
         self.save_head(out)?;
         self.machine.save(self.encoding(), out)?;
         match self.version {
-            Some(_) => codec::write(&(NAMED, self.machine.name()), out),
+            Some(_) => self.trailer.write(&*self.machine, out),
             None => Ok(()),
         }
     }
@@ -505,20 +507,25 @@ impl Applier {
         error: io::Error,
         again: impl FnOnce(&mut dyn FnMut(&mut dyn io::Read) -> io::Result<()>) -> io::Result<()>,
     ) -> io::Error {
-        if error.kind() != io::ErrorKind::InvalidData {
+        if error.kind() != io::ErrorKind::InvalidData || Refused::is(&error) {
             return error;
         }
         let mut place = String::new();
         // The first error stands, whatever this second reading finds.
         let _ = again(&mut |input| {
-            let _retired: std::collections::BTreeSet<u64> = codec::read(input)?;
+            let _retired: BTreeSet<u64> = codec::read(input)?;
             let version = load_head(input)?.version.unwrap_or(ClusterVersion::FIRST);
             place = self.machine.place_unread(version.encoding, input);
             Ok(())
         });
         match place.as_str() {
             "" => error,
-            place => io::Error::new(error.kind(), format!("{error}, at `{place}`")),
+            place => io::Error::new(
+                error.kind(),
+                format!(
+                    "{error}, at `{place}`. Run a release that reads this field: docs/upgrades.md says how types may change"
+                ),
+            ),
         }
     }
 
@@ -548,14 +555,9 @@ impl Applier {
             self.token = token;
             return Ok(());
         }
-        let machine =
-            self.machine.read(version.unwrap_or(ClusterVersion::FIRST).encoding, input)?;
-        if let Some(name) = load_name(input)?.filter(|name| name != machine.name()) {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                other_name(&name, machine.name()),
-            ));
-        }
+        let encoding = version.unwrap_or(ClusterVersion::FIRST).encoding;
+        let machine = self.machine.read(encoding, input)?;
+        self.trailer = self.trailer.read(&*machine, encoding, input)?;
         self.machine = machine;
         (self.ages, self.token, self.time) = (ages, token, time);
         (self.version, self.sessions) = (version, sessions.counted());
@@ -570,13 +572,6 @@ impl Applier {
     pub(crate) fn duplicates(&self) -> u64 {
         self.duplicates
     }
-}
-
-/// What comes behind the machine.
-fn load_name(input: &mut dyn io::Read) -> io::Result<Option<String>> {
-    let mut first = Vec::new();
-    input.take(NAMED.len() as u64).read_to_end(&mut first)?;
-    if first == NAMED { codec::read(input).map(Some) } else { Ok(None) }
 }
 
 /// What comes before the machine.

@@ -26,4 +26,5 @@ pub(crate) mod session;
 pub(crate) mod state_hash;
 #[cfg(test)]
 pub(crate) mod sum;
+pub(crate) mod trailer;
 pub(crate) mod version;

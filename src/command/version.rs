@@ -66,3 +66,10 @@ impl ClusterVersion {
         Some(Self { encoding, release: release.try_into().ok()? })
     }
 }
+
+/// Why a program of this release must not go on, if the members have agreed on a newer one.
+pub(crate) fn too_old(agreed: u32, own: u32) -> Option<String> {
+    (own < agreed).then(|| {
+        format!("the members have agreed on release {agreed} of the service, and this program is release {own}: start a newer one")
+    })
+}

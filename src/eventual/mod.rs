@@ -61,14 +61,17 @@ use self::{
     snapshots::file as snapshot,
 };
 use crate::{
+    base::payload::Encoding,
     base::{
         config::Config,
         error::{Error, StartError},
         fact::{Explained, Fact},
         runtime::Runtime,
     },
+    command::proposal::Proposal,
     command::{applier::Applier, sequencer::SessionSlot},
     machine::erased::Erased,
+    serve::programs::{Programs, Starting},
     serve::{backup::Outgoing, limits::Admission, readers::Readers, snapshot_transfer::Inbox},
     storage::{Disk, Identity, LogStore, Reading, SnapshotFile, Snapshots},
     transport::Transport,
@@ -124,6 +127,7 @@ pub(crate) struct Eventual<R: Runtime> {
     stored: Mutex<Option<Stored>>,
     transport: Arc<dyn Transport>,
     admission: Admission,
+    programs: Arc<Programs>,
     machine: Erased,
     inbox: Inbox,
     slot: SessionSlot,
@@ -173,10 +177,17 @@ impl<R: Runtime> Eventual<R> {
                 members
             }
         };
-        let opened = Snapshots::open(disk).map_err(|e| StartError::io("open snapshots", e));
+        let starting = Starting::read(machine, &*disk)?;
+        for operation in found.operations.iter().filter(|_| starting.needs_log()) {
+            // What cannot be read ends the replay.
+            if let Ok(proposal) = Proposal::from_bytes(operation.payload.clone()) {
+                starting.check(&*disk, Some(proposal.command()))?;
+            }
+        }
+        let opened = Snapshots::open(disk.clone()).map_err(|e| StartError::io("open snapshots", e));
         let (snapshots, snapshot) = opened?;
         let initial = |began| {
-            let applier = Applier::tentative((machine.boxed)(), began);
+            let applier = starting.tell(Applier::tentative((machine.boxed)(), began));
             match &snapshot {
                 Some(file) => snapshot::load(file, Reading::AtOnce, applier),
                 None => Ok((State { applier, count: 0 }, Base::default())),
@@ -203,13 +214,18 @@ impl<R: Runtime> Eventual<R> {
             }
         };
         drop(found);
+        if replica.version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
+            starting.check(&*disk, None)?;
+        }
+        let programs = starting.begin(disk)?.without_disk();
         if known.is_none() {
             log.keep(log::Entry::Began(began), Box::new(drop));
         }
         let durable = Arc::new(AtomicU64::new(replica.arrived()));
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
-            admission: Admission::new(&config),
+            admission: Admission::new(&config).with(programs.clone()),
+            programs,
             identity,
             config,
             arrived: Notify::new(),

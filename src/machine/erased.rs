@@ -9,7 +9,12 @@
 //!
 //! Does not: know about sessions, positions in the log, or the mode.
 
-use std::{fmt, io};
+use std::{
+    any::TypeId,
+    collections::BTreeMap,
+    fmt, io,
+    sync::{Mutex, PoisonError},
+};
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -23,6 +28,7 @@ use crate::{
             shape::Outline,
             walk::{self, Order, digest_in_turns},
         },
+        schema::{Schema, program::Program},
         time::Time,
     },
     storage::snapshots::Check,
@@ -48,6 +54,9 @@ pub(crate) trait Machine: Send + Sync + fmt::Debug {
 
     /// See [`StateMachine::data_name`].
     fn name(&self) -> &'static str;
+
+    /// The types of the program.
+    fn program(&self) -> &'static Program;
 
     /// Answers an encoded query.
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError>;
@@ -102,6 +111,10 @@ pub(crate) struct Erased {
     pub(crate) name: fn() -> &'static str,
     /// Reads a command and writes it again.
     pub(crate) reread: fn(&[u8]) -> Result<Bytes, CodecError>,
+    pub(crate) reread_query: fn(&[u8]) -> Result<Bytes, CodecError>,
+    pub(crate) program: fn() -> &'static Program,
+    /// Whether two commands are read alike.
+    pub(crate) are_same: fn(&[u8], &[u8]) -> bool,
     /// Whether the state before the first command can be kept in that.
     pub(crate) starts: fn() -> Result<(), Unfit>,
 }
@@ -116,7 +129,10 @@ impl<S: StateMachine> Typed<S> {
         encoding: S::ENCODING,
         release: S::RELEASE,
         name: S::data_name,
-        reread: Self::reread,
+        reread: |command| rewritten(&Self::command(command)?, command),
+        reread_query: |query| rewritten(&Self::query_of(query)?, query),
+        program: Self::traced,
+        are_same: payload::are_same::<S::Command>,
         starts: || payload::write(&S::default(), S::ENCODING).map(drop),
     };
 
@@ -125,13 +141,52 @@ impl<S: StateMachine> Typed<S> {
     }
 
     pub(crate) fn accepts(command: &[u8]) -> Result<u32, CodecError> {
-        payload::read_first::<S::Command>(command).map(|command| S::since(&command))
+        let read = payload::read_first::<S::Command>(command);
+        read.map(|command| S::since(&command))
+            .map_err(|error| placed(error, &Self::traced().command, command))
     }
 
-    fn reread(command: &[u8]) -> Result<Bytes, CodecError> {
-        let read: S::Command = payload::read(command)?;
-        let written = payload::write(&read, payload::encoding_of(command));
-        written.map_err(|unfit| CodecError::Unfit(unfit.to_string()))
+    fn traced() -> &'static Program {
+        once(TypeId::of::<S>(), || {
+            let schemas = [Schema::of::<S::Command>(), Schema::of::<S::Query>(), Schema::of::<S>()];
+            Program::new(S::RELEASE, S::MAY_LOSE, schemas)
+        })
+    }
+
+    fn command(bytes: &[u8]) -> Result<S::Command, CodecError> {
+        payload::read(bytes).map_err(|error| placed(error, &Self::traced().command, bytes))
+    }
+
+    fn query_of(bytes: &[u8]) -> Result<S::Query, CodecError> {
+        payload::read(bytes).map_err(|error| placed(error, &Self::traced().query, bytes))
+    }
+}
+
+/// The types of each machine are found out once in a process.
+fn once(machine: TypeId, trace: fn() -> Program) -> &'static Program {
+    static KNOWN: Mutex<BTreeMap<TypeId, &'static Program>> = Mutex::new(BTreeMap::new());
+    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(program) = known().get(&machine) {
+        return program;
+    }
+    let program = table::apart(trace);
+    known().entry(machine).or_insert_with(|| Box::leak(Box::new(program)))
+}
+
+/// A value in the encoding of the bytes from which it was read.
+fn rewritten<T: Serialize + DeserializeOwned>(value: &T, read: &[u8]) -> Result<Bytes, CodecError> {
+    payload::write(value, payload::encoding_of(read))
+        .map_err(|unfit| CodecError::Unfit(unfit.to_string()))
+}
+
+/// Adds to an error the field that could not be read.
+#[cold]
+fn placed(error: CodecError, schema: &Schema, bytes: &[u8]) -> CodecError {
+    match (error, schema.look(bytes).unread) {
+        (CodecError::Malformed { expected, reason }, Some(place)) => {
+            CodecError::Malformed { expected, reason: format!("{reason} ({place})") }
+        }
+        (error, _) => error,
     }
 }
 
@@ -170,15 +225,19 @@ impl<S: StateMachine> Machine for Typed<S> {
         S::data_name()
     }
 
+    fn program(&self) -> &'static Program {
+        Self::traced()
+    }
+
     fn apply(&mut self, command: &[u8], at: &At) -> Result<Bytes, CodecError> {
-        let response = self.0.apply_at(payload::read(command)?, at);
+        let response = self.0.apply_at(Self::command(command)?, at);
         // The command has run. So if its response cannot be encoded, the caller gets the reason instead.
         let written = payload::write(&response, payload::encoding_of(command));
         Ok(written.unwrap_or_else(|unfit| payload::instead(&unfit)))
     }
 
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError> {
-        let answer = self.0.query(payload::read(query)?);
+        let answer = self.0.query(Self::query_of(query)?);
         let written = payload::write(&answer, payload::encoding_of(query));
         written.map_err(|unfit| CodecError::Unfit(unfit.to_string()))
     }
@@ -188,7 +247,8 @@ impl<S: StateMachine> Machine for Typed<S> {
         query: &[u8],
         wanted: &dyn Fn(u64) -> bool,
     ) -> Result<(u64, Option<Bytes>), CodecError> {
-        let (answer, encoding) = (self.0.query(payload::read(query)?), payload::encoding_of(query));
+        let (answer, encoding) =
+            (self.0.query(Self::query_of(query)?), payload::encoding_of(query));
         let unfit = |unfit: Unfit| CodecError::Unfit(unfit.to_string());
         let number = payload::number(&answer, encoding).map_err(unfit)?;
         let written = wanted(number).then(|| payload::write(&answer, encoding));

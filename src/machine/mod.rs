@@ -198,9 +198,14 @@ pub trait StateMachine:
     /// The encoding in which a new cluster keeps these types. A cluster that exists keeps the one that it has.
     const ENCODING: Encoding = Encoding::MessagePack;
 
-    /// The release of your program. Raise it when `apply` changes, or when a command gains something that older releases
-    /// would ignore. See `docs/upgrades.md`.
+    /// The release of your program. Raise it when `apply` changes. See `docs/upgrades.md`.
     const RELEASE: u32 = 0;
+
+    /// Fields whose stored values may be lost, such as `"Account.amount"` or `"Command::Pay.note"`.
+    ///
+    /// A node does not start if a change of your types would lose values without an error: if a field seems to be renamed, or a list
+    /// has become a set. Its error names the field. List it here if that is what you want.
+    const MAY_LOSE: &'static [&'static str] = &[];
 
     /// Applies a command to the state.
     fn apply(&mut self, command: Self::Command) -> Self::Response;

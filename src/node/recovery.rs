@@ -18,17 +18,23 @@ use crate::{
     base::{
         error::{Damage, StartError},
         ids::LogId,
+        payload::Encoding,
         plant::{Bug, planted},
         runtime::Runtime,
     },
+    command::{applier::Applier, proposal::Origin, trailer::Refused},
     machine::{erased::Erased, table::Saves},
+    serve::programs::Starting,
     storage::{
         Disk, Identity, LOG_FORMAT_FILE, LogState, LogStore, SnapshotFile, SnapshotOrigin,
         Snapshots, contents,
     },
-    strong::SharedState,
+    strong::{self, SharedState},
     transport::Transport,
 };
+
+/// How much of the log is read at once.
+const READ_BYTES: u64 = 1 << 20;
 
 /// See [`recover`].
 pub(crate) struct Recovered<R: Runtime> {
@@ -38,6 +44,7 @@ pub(crate) struct Recovered<R: Runtime> {
     pub(crate) snapshots: Snapshots,
     pub(crate) snapshot: Option<SnapshotFile>,
     pub(crate) state: Arc<SharedState<R>>,
+    pub(crate) starting: Starting,
 }
 
 /// Finds out which node this is and what it had reached, and refuses to go on if anything is missing. It does not claim a new
@@ -63,17 +70,56 @@ pub(crate) fn recover<R: Runtime>(
         _ => snapshot,
     };
     check_log(&**disk, &identity, &found, snapshot.as_ref())?;
-    let (machine, saves) = ((machine.boxed)(), Arc::new(saves));
+    let starting = Starting::read(machine, &**disk)?;
+    let (machine, saves) = (starting.tell(Applier::new((machine.boxed)())), Arc::new(saves));
     let state = match &saved {
         Some(saved) => SharedState::open_saved(saves, machine, saved).map_err(|e| {
             let context = "load the state with its tables (if a field of it was a `Table` and is none any more, start the last release \
                  that had it, take a backup, and restore that with this one)";
-            StartError::io(context, e)
+            StartError::io(if Refused::is(&e) { "load the state with its tables" } else { context }, e)
         }),
         None => SharedState::open_on(saves, machine, snapshot.as_ref())
             .map_err(|e| StartError::io("load snapshot", e)),
     }?;
-    Ok(Recovered { identity, is_new, snapshots, snapshot, state: Arc::new(state) })
+    if starting.needs_log() {
+        check_commands(
+            &starting,
+            &**disk,
+            log,
+            &state,
+            snapshot.as_ref().and_then(|file| file.meta.last),
+        )?;
+    }
+    Ok(Recovered { identity, is_new, snapshots, snapshot, state: Arc::new(state), starting })
+}
+
+/// Refuses a program that would replay the commands after the snapshot otherwise than the last one did.
+fn check_commands<R: Runtime>(
+    starting: &Starting,
+    disk: &dyn Disk,
+    log: &dyn LogStore,
+    state: &SharedState<R>,
+    snapshot: Option<LogId>,
+) -> Result<(), StartError> {
+    if state.version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
+        starting.check(disk, None)?;
+    }
+    let unread = |error| StartError::io("read the log", error);
+    let after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+    let (mut next, end) = (after(snapshot), after(log.state().last));
+    while next < end {
+        let records = log.read(next..end, READ_BYTES).map_err(unread)?;
+        next = records.last().map_or(end, |record| record.id.index + 1);
+        for record in records {
+            for proposal in strong::commands::<R>(record).map_err(unread)? {
+                if let Origin::Agree(version) = proposal.origin() {
+                    starting.check_release(disk, version.release)?;
+                }
+                starting.check(disk, Some(proposal.command()))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Whose directory this is; `true` if it is new, and may become `wanted`'s.

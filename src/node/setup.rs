@@ -44,6 +44,7 @@ use crate::{
         runtime::{Runtime, TokioRuntime},
         threads::Threads,
     },
+    command::applier::Applier,
     eventual::{self, Eventual},
     machine::erased::Erased,
     storage::{
@@ -188,7 +189,7 @@ impl Setup {
     ) -> Result<RunningStrong, StartError> {
         self.config.check()?;
         let Environment { disk, log, transport } = environment;
-        let Recovered { identity, is_new, snapshots, mut snapshot, mut state } = {
+        let Recovered { identity, is_new, snapshots, mut snapshot, mut state, starting } = {
             let wanted = self.identity::<R>(self.strong_engine().to_string());
             let (disk, log) = (disk.clone(), log.clone());
             let recovered =
@@ -239,6 +240,9 @@ impl Setup {
         let restores = restores.map(|path| path.display().to_string());
         let name = (machine.name)();
         recovery::settle::<R>(&identity, is_new, name, restores, &disk, &*transport).await?;
+        let (fresh, on) = (starting.tell(Applier::new((machine.boxed)())), disk.clone());
+        let programs = R::blocking(move || starting.begin(on)).await;
+        let programs = programs.map_err(|e| StartError::io("remember the types", e))??;
         if let Some(kept) = held {
             let log = log.clone();
             let cut = R::blocking(move || recovery::cut_conflict(&*log, kept));
@@ -268,7 +272,7 @@ impl Setup {
             };
             if let Some(begun) = begin_anew::<R>(survivor, &lost, &strangers).await? {
                 let saves = state.saves.clone();
-                let opened = SharedState::open_on(saves, (machine.boxed)(), Some(&begun));
+                let opened = SharedState::open_on(saves, fresh, Some(&begun));
                 state = Arc::new(opened.map_err(|e| StartError::io("load snapshot", e))?);
                 snapshot = Some(begun);
             }
@@ -299,12 +303,20 @@ impl Setup {
         let raft = match raft.await.map_err(std::io::Error::other) {
             Ok(raft) => raft,
             Err(error) => {
+                programs.close().await;
                 held.release::<R>().await;
                 return Err(StartError::io("start consensus", error));
             }
         };
-        let strong =
-            Strong::new(identity, belonging, config, raft, store, transport.clone(), machine);
+        let strong = Strong::new(
+            identity,
+            belonging,
+            config,
+            raft,
+            store,
+            transport.clone(),
+            (machine, programs),
+        );
         *strong.restored() = restored;
         if let Err(error) = transport.listen(Arc::new(Server(strong.clone()))).await {
             strong.stop().await;

@@ -9,15 +9,21 @@
 //!
 //! Does not: order or delay anything.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
-use super::places::{Places, Taken};
+use super::{
+    places::{Places, Taken},
+    programs::Programs,
+};
 use crate::{
     base::{
         config::Config,
         error::{Error, overloaded},
         fact::Fact,
-        payload::{Encoding, encoding_of},
+        payload::{Encoding, encoding_of, has_ignored},
     },
     command::{
         proposal::{Origin, Proposal},
@@ -34,6 +40,7 @@ pub(crate) struct Admission {
     sessions_max: u64,
     keys_max: u64,
     refused: AtomicU64,
+    programs: Option<Arc<Programs>>,
 }
 
 /// The place that an admitted request takes until this is dropped.
@@ -52,7 +59,13 @@ impl Admission {
             sessions_max: config.sessions_max,
             keys_max: config.keys_max,
             refused: AtomicU64::new(0),
+            programs: None,
         }
+    }
+
+    /// Also refuses commands and queries of which this node would ignore a part.
+    pub(crate) fn with(self, programs: Arc<Programs>) -> Self {
+        Self { programs: Some(programs), ..self }
     }
 
     /// Refuses what is over the limit.
@@ -72,7 +85,7 @@ impl Admission {
             (Encoding::Bincode, Some(ClusterVersion { encoding: Encoding::MessagePack, .. })) => {
                 Err(other_encoding("queries", Encoding::MessagePack))
             }
-            _ => Ok(()),
+            _ => self.programs.as_ref().map_or(Ok(()), |programs| programs.takes_query(query)),
         }
     }
 
@@ -105,7 +118,11 @@ impl Admission {
                             ),
                         ));
                     }
-                    Ok(_) => {}
+                    Ok(_) => {
+                        if let Some(programs) = self.programs.as_ref().filter(|_| has_ignored()) {
+                            programs.takes_command(proposal.command())?;
+                        }
+                    }
                     Err(error) => {
                         return Err(Error::refused(
                             Fact::Unreadable,

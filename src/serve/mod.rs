@@ -15,6 +15,7 @@ pub(crate) mod limits;
 pub(crate) mod no_room;
 pub(crate) mod pending;
 pub(crate) mod places;
+pub(crate) mod programs;
 pub(crate) mod readers;
 pub(crate) mod snapshot_transfer;
 #[cfg(feature = "otel")]

@@ -1,6 +1,7 @@
 //! What a data directory holds, beside whose it is.
 //!
-//! Owns two small files: `machine`, the name of the service's state, and `restoring`, which is there from the moment in which a restore
+//! Owns three small files: `machine`, the name of the service's state; `types`, what the node remembers of the service's types; and
+//! `restoring`, which is there from the moment in which a restore
 //! begins until it is complete.
 //!
 //! Invariants
@@ -13,9 +14,16 @@
 use std::io::ErrorKind;
 
 use super::{Disk, whole};
-use crate::base::error::{StartError, is_full};
+use crate::base::{
+    error::{StartError, is_full},
+    schema::{
+        memory::Memory,
+        program::{from_bytes, to_bytes},
+    },
+};
 
 const MACHINE: &str = "machine";
+const TYPES: &str = "types";
 const RESTORING: &str = "restoring";
 
 /// Whether this file may be there before the directory belongs to a node.
@@ -43,6 +51,26 @@ pub(crate) fn write_name(disk: &dyn Disk, name: &str) -> Result<(), StartError> 
         Err(error) if !is_full(&error) => Err(whole::unwritten(disk, MACHINE, error)),
         _ => Ok(()),
     }
+}
+
+/// What the node remembers of the service's types. Directories of `30cfe30` and before have nothing.
+pub(crate) fn read_types(disk: &dyn Disk) -> Result<Memory, StartError> {
+    Ok(whole::read::<Vec<u8>>(disk, TYPES)?
+        .and_then(|bytes| from_bytes(&bytes))
+        .unwrap_or_default())
+}
+
+/// Without room, the node goes on with what it remembered before.
+pub(crate) fn write_types(disk: &dyn Disk, memory: &Memory) -> Result<(), StartError> {
+    match whole::write(disk, TYPES, &to_bytes(memory)) {
+        Err(error) if !is_full(&error) => Err(whole::unwritten(disk, TYPES, error)),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a program whose types would lose values of this directory.
+pub(crate) fn other_types(disk: &dyn Disk, reason: String) -> StartError {
+    StartError::Foreign { file: disk.path(TYPES), reason }
 }
 
 /// The backup with which the directory was to begin, if that did not end.

@@ -19,7 +19,8 @@ use crate::base::{
     error::{Damage, StartError},
 };
 
-const BYTES_MAX: u64 = 1 << 20;
+/// The types of a service with a hundred thousand fields fit.
+const BYTES_MAX: u64 = 64 << 20;
 
 /// The name that a file has while it is written.
 pub(super) fn temporary(name: &str) -> String {

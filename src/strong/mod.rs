@@ -58,8 +58,8 @@ use crate::{
     command::{sequencer::SessionSlot, state_hash::Hashes},
     machine::erased::Erased,
     serve::{
-        backup::Outgoing, limits::Admission, readers::Readers, snapshot_transfer::Inbox,
-        warnings::Warnings,
+        backup::Outgoing, limits::Admission, programs::Programs, readers::Readers,
+        snapshot_transfer::Inbox, warnings::Warnings,
     },
     storage::{Belonging, Disk, Identity, LogStore},
     transport::Transport,
@@ -69,8 +69,12 @@ pub(crate) use self::{
     health::metrics,
     members::{addresses::Addresses, membership::or_nothing},
     raft::{
-        log::Log, network::Networks, settings::raft_config, state::SharedState,
-        store::StateMachineStore, types::content,
+        log::Log,
+        network::Networks,
+        settings::raft_config,
+        state::SharedState,
+        store::StateMachineStore,
+        types::{commands, content},
     },
     requests::serve::Server,
     snapshots::{borrowed::Lenders, recovery, restored::Restored},
@@ -117,6 +121,7 @@ pub(crate) struct Strong<R: Runtime> {
     /// The release of each other member's program, as it last said, and whether one is not this node's.
     said: Mutex<BTreeMap<u64, Option<u32>>>,
     mixed: AtomicBool,
+    programs: Arc<Programs>,
     refusals: Refusals,
     outgoing: Outgoing,
     /// The state with which the cluster is to begin.
@@ -141,9 +146,10 @@ impl<R: Runtime> Strong<R> {
         raft: Raft<R>,
         store: StateMachineStore<R>,
         transport: Arc<Addresses>,
-        machine: Erased,
+        (machine, programs): (Erased, Arc<Programs>),
     ) -> Arc<Self> {
-        let (admission, own) = (Admission::new(&config), Admission::new(&config));
+        let (admission, own) =
+            (Admission::new(&config).with(programs.clone()), Admission::new(&config));
         let (log, disk) = (Arc::downgrade(&store.log), store.snapshots.disk());
         let StateMachineStore {
             state,
@@ -195,6 +201,7 @@ impl<R: Runtime> Strong<R> {
             agreeing: tokio::sync::Mutex::default(),
             said: Mutex::default(),
             mixed: AtomicBool::new(false),
+            programs,
             refusals,
             outgoing: Outgoing::default(),
             restored: Mutex::default(),
@@ -217,6 +224,7 @@ impl<R: Runtime> Strong<R> {
         self.pace.wake();
         self.pulse.end();
         self.watches.close();
+        self.programs.end();
     }
 
     /// Whether this node has stopped serving.
@@ -235,6 +243,7 @@ impl<R: Runtime> Strong<R> {
         self.inbox.close().await;
         self.outgoing.close().await;
         self.belonging.close().await;
+        self.programs.close().await;
         self.transport.closed().await;
     }
 

@@ -34,6 +34,8 @@ impl<R: Runtime> Strong<R> {
         spawn::<R>(self.clone().propose_submitted());
         spawn::<R>(self.clone().keep_pace());
         spawn::<R>(self.clone().agree());
+        let programs = self.programs.clone();
+        spawn::<R>(async move { programs.keep::<R>().await });
         let forming = self.clone();
         spawn::<R>(async move {
             if let Err(error) = forming.form().await {
@@ -80,6 +82,7 @@ impl<R: Runtime> Strong<R> {
             let messages = self.vitals.catching_up.messages();
             R::sleep(patience(&self.config)).await;
             self.outgoing.tidy().await;
+            self.forget_programs();
             let all_know_time = self.look_at_clocks(false).await;
             self.warn_of_time_ahead(&mut time_ahead);
             let asked = self.ask_leader_whether_it_leads().await;

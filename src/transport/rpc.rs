@@ -76,6 +76,17 @@ pub(crate) struct Probe {
     pub(crate) called_by: Option<u64>,
     /// Whether it has lately found that the cluster serves from which its own was recovered.
     pub(crate) has_rival: bool,
+    /// Its program's types. `None` if its build does not know them.
+    pub(crate) types: Option<Fingerprints>,
+}
+
+/// Numbers that are the same for the same types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Fingerprints {
+    pub(crate) command: u64,
+    pub(crate) state: u64,
+    /// Of what the node knows of earlier programs.
+    pub(crate) past: u64,
 }
 
 /// What comes with the question who a node is, where a cluster is to be formed, or a member has moved.
@@ -211,6 +222,8 @@ pub(crate) enum Question {
     Rival { cluster: u64, member: u64, disk: u64 },
     /// As `Changes`, but the node asks the other members. It is for a client that cannot reach them.
     ChangesOfOthers { from: u64 },
+    /// The types of its program, as bytes.
+    Types,
 }
 
 /// What a node in this mode says to a request that only the other mode knows.
@@ -250,7 +263,10 @@ pub(crate) fn asks_for(mine: Mode, body: &[u8]) -> Result<Question, Error> {
             Fact::Misconfigured,
             "this node is in strong mode: ask for its status",
         )),
-        (Mode::Eventual, Question::EventualStatus | Question::Why | Question::Outline)
+        (
+            Mode::Eventual,
+            Question::EventualStatus | Question::Why | Question::Outline | Question::Types,
+        )
         | (Mode::Strong, _) => Ok(asked),
         (Mode::Eventual, Question::Status) => Err(Error::refused(
             Fact::Misconfigured,

@@ -93,6 +93,7 @@ gained! {
         5 moved = None;
         9 called_by = None;
         9 has_rival = false;
+        10 types = None;
     }
     EventualStatus {
         3 encoding = Some(Encoding::Bincode);

@@ -136,6 +136,7 @@ fn probe() {
         moved: Some(Peers::from([(15, "n".into())])),
         called_by: Some(16),
         has_rival: true,
+        types: Some(rpc::Fingerprints { command: 17, state: 18, past: 19 }),
     };
     let first = (1_u64, true, Some((2_u64, 3_u64)), vec![(4_u64, 5_u64)]);
     old_and_new_read_each_other(
@@ -152,6 +153,7 @@ fn probe() {
             ),
             row(9, Some(16_u64), None),
             row(9, true, false),
+            row(10, Some((17_u64, 18_u64, 19_u64)), None),
         ],
     );
 }

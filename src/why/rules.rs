@@ -76,6 +76,9 @@ const RULES: [Rule; 18] = [
 /// What is wrong, the likeliest cause first.
 pub(super) fn diagnose(reports: &[Report], silent: &BTreeMap<u64, Silent>) -> Vec<Finding> {
     let view = View::new(reports, silent);
+    if let Some(removed) = only_removed(&view) {
+        return vec![removed];
+    }
     let mut findings: Vec<Finding> = RULES.iter().flat_map(|rule| rule(&view)).collect();
     findings.extend(told(&view, &findings));
     if findings.is_empty() && view.leads.is_none() {
@@ -83,6 +86,20 @@ pub(super) fn diagnose(reports: &[Report], silent: &BTreeMap<u64, Silent>) -> Ve
     }
     findings.sort_by_key(|finding| finding.cause);
     findings
+}
+
+/// A node that was removed calls no member any more. So it knows nothing about the cluster.
+fn only_removed(view: &View<'_>) -> Option<Finding> {
+    let [report] = view.reports else { return None };
+    let id = report.status.id;
+    let fault = view.stopped.get(&id).filter(|fault| fault.fact == Fact::Removed)?;
+    let summary = format!("Node {id} was removed from the cluster.");
+    Some(finding(
+        Cause::NotAMember,
+        summary,
+        vec![fault.text.clone()],
+        "Stop it, and ask a member how the cluster is.",
+    ))
 }
 
 fn stopped(view: &View<'_>) -> Vec<Finding> {
@@ -113,6 +130,11 @@ fn stopped(view: &View<'_>) -> Vec<Finding> {
                 Cause::CopiedDisk,
                 format!("Node {id} has lost entries, so it"),
                 advice::for_cause(Cause::CopiedDisk),
+            ),
+            Fact::OtherCluster => (
+                Cause::TwoClusters,
+                format!("Node {id} was recovered, but its former cluster serves, so it"),
+                "Go on with the former cluster, and replace this node there. If this node is to stay, stop the former cluster first.",
             ),
             // As it was told.
             Fact::Removed => return None,

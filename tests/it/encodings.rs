@@ -20,6 +20,7 @@ macro_rules! echo {
 
         impl StateMachine for $machine {
             $(const ENCODING: Encoding = $encoding;)?
+            const MAY_LOSE: &[&str] = &["Word::Pay.unused"];
             type Command = $word;
             type Response = $word;
             type Query = Option<$word>;

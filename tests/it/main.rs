@@ -53,5 +53,6 @@ mod thin;
 mod tidy;
 mod timers;
 mod trio;
+mod types;
 mod upgrades;
 mod watch;

@@ -171,7 +171,11 @@ async fn two_clusters_that_were_one_refuse_writes_until_one_is_stopped() {
     }
     pass(20).await;
     site.network.heal();
-    for at in ["n1", "n4", "n2", "n3"] {
+    let all = ["n1", "n4", "n2", "n3"];
+    // A follower may know it before its leader, which decides.
+    eventually("all know it", || all.iter().all(|at| site.warns(at, "two clusters were one")))
+        .await;
+    for at in all {
         refuses_writes(&site, at).await;
     }
     assert_eq!(site.nodes["n2"].handle().read(1).await, Ok(2), "it can be read");

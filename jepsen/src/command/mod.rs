@@ -10,8 +10,10 @@
 
 use std::process::ExitCode;
 
+use crate::workload::Workload;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
+use sixbells::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::{
     filter::Targets, fmt::MakeWriter, layer::SubscriberExt, util::SubscriberInitExt,
@@ -102,5 +104,13 @@ fn needs_plant(what: &str) -> Result<(), BadArguments> {
     match cfg!(feature = "plant") {
         true => Ok(()),
         false => Err(BadArguments(format!("{what} needs a build with `--features plant`"))),
+    }
+}
+
+/// Refuses a workload that cannot pass in this mode.
+fn check_workload(workload: Workload, mode: Mode) -> Result<(), BadArguments> {
+    match mode == Mode::Eventual && matches!(workload, Workload::Lease | Workload::Watch) {
+        true => Err(BadArguments(format!("the workload `{workload}` needs strong mode"))),
+        false => Ok(()),
     }
 }

@@ -58,7 +58,8 @@ pub(crate) struct RunArgs {
     /// Duration of the load and the faults, in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     time_limit: u64,
-    /// Faults to inject: any of kill, pause, partition, delay, slow-disk, members, clock. Default: none.
+    /// Faults to inject: any of kill, pause, partition, delay, slow-disk, members, clock. slow-disk and members need strong mode.
+    /// Default: none.
     #[arg(long, value_delimiter = ',', value_name = "FAULT,..")]
     nemesis: Vec<Fault>,
     /// Seconds between two steps. Steps inject and heal a fault in turn.
@@ -97,8 +98,9 @@ enum Plant {
 
 /// Runs the command.
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
-    args.check_length()?;
     args.check_faults()?;
+    args.check_length()?;
+    super::check_workload(args.workload, args.mode)?;
     if args.tls {
         tls::provide()?;
     }
@@ -168,7 +170,7 @@ impl RunArgs {
         for fault in &self.nemesis {
             let is_strong = matches!(fault, Fault::SlowDisk | Fault::Members);
             if is_strong && self.mode == Mode::Eventual {
-                return Err(BadArguments(format!("eventual mode has no fault {fault}")));
+                return Err(BadArguments(format!("the fault `{fault}` needs strong mode")));
             }
             if matches!(fault, Fault::Members | Fault::Clock) && self.upgrade_from.is_some() {
                 return Err(BadArguments(format!(

@@ -111,6 +111,7 @@ pub(super) fn known(name: Option<&str>) -> anyhow::Result<Option<&'static bug::P
 }
 
 fn campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
+    args.workload.map_or(Ok(()), |workload| super::check_workload(workload, args.mode))?;
     let active = Duration::from_secs(args.time_limit);
     let mut frame = Frame { active, ..Frame::of(args.mode) };
     if !args.nodes.is_empty() {
@@ -241,6 +242,7 @@ fn failed(case: &Case, outcome: &RunResult, store: Option<&SimArgs>) -> anyhow::
         return Ok(Exit::Invalid);
     };
     let replay = replay(case, args);
+    eprintln!("seed {seed} fails; looking for a smaller case");
     let small = case.shrink(violation.oracle, TRIES);
     let outcome = small.run(None);
     let folder = RunFolder::create(&args.store, "sim", seed, &replay)?;

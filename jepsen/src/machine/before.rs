@@ -10,10 +10,10 @@ use sixbells::StateMachine;
 
 use super::{Answer, Bank, OrdMap, OrdSet, Query, Response, Workbench, bank};
 
-/// See the module.
+/// See the module. With a `RELEASE` of 1, the newer program has not raised it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Held", into = "Held")]
-pub(crate) struct Before(Workbench);
+pub(crate) struct Before<const RELEASE: u32>(Workbench);
 
 #[derive(Serialize, Deserialize)]
 struct Held {
@@ -25,7 +25,7 @@ struct Held {
     registers: OrdMap<i64, i64>,
 }
 
-impl From<Held> for Before {
+impl<const RELEASE: u32> From<Held> for Before<RELEASE> {
     fn from(held: Held) -> Self {
         let Held { applied, bank, set, locks, counters, registers } = held;
         let lists = OrdMap::new();
@@ -45,8 +45,8 @@ impl From<Held> for Before {
     }
 }
 
-impl From<Before> for Held {
-    fn from(Before(bench): Before) -> Self {
+impl<const RELEASE: u32> From<Before<RELEASE>> for Held {
+    fn from(Before(bench): Before<RELEASE>) -> Self {
         let Workbench { registers, counters, locks, set, bank, applied, .. } = bench;
         Self { applied, bank, set, locks, counters, registers }
     }
@@ -85,7 +85,9 @@ impl From<Command> for super::Command {
     }
 }
 
-impl StateMachine for Before {
+impl<const RELEASE: u32> StateMachine for Before<RELEASE> {
+    const RELEASE: u32 = RELEASE;
+
     type Command = Command;
     type Response = Response;
     type Query = Query;

@@ -183,7 +183,13 @@ impl Case {
     /// Carries it out.
     pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
         let planted = self.planted.as_deref().and_then(Planted::named);
-        let older = self.plan.has_older_release().then(Older::release::<Before>);
+        // Only strong mode looks at the members' types.
+        let forgets_release =
+            self.plan.mode == Mode::Strong && variation::root(self.plan.seed) % 3 == 2;
+        let older = self.plan.has_older_release().then(match forgets_release {
+            true => Older::release::<Before<1>>,
+            false => Older::release::<Before<0>>,
+        });
         run_from(older, &self.plan, &self.workload.suite(), planted.map(|planted| planted.bug), log)
     }
 

@@ -13,7 +13,7 @@
 //! - [`cluster`] runs the nodes. Each node is a [`process`] in strong or eventual mode.
 //! - `clients` use the cluster, and [`nemesis`] injects the faults; `branches` are one of them. `operator` changes the members, replaces lost nodes,
 //!   upgrades nodes and writes backups. `questions` asks nodes for their state.
-//! - [`upgrade`] has the older release that a cluster can begin with, and [`backups`] the files of backups. `restored` begins
+//! - [`upgrade`] has the older release that a cluster can begin with, `rehearsal` upgrades it without faults, and [`backups`] has the files of backups. `restored` begins
 //!   new clusters from them, and `survivor` goes on when a majority is lost. `disks` has what operators do to the data
 //!   directories of eventual mode, and `examine` what its nodes must not say of themselves.
 //! - [`orders`] is an operator who follows one procedure of the manual with any other, at the end of a run.
@@ -71,6 +71,7 @@ pub mod process;
 mod questions;
 mod recent;
 pub mod record;
+mod rehearsal;
 mod restored;
 mod rivals;
 pub mod run;

@@ -90,6 +90,7 @@ use sixbells::StateMachine;
 use super::{
     fault::Kind,
     plan::{Frame, Plan},
+    rehearsal::rehearse,
     run::{RunResult, run_from},
     seeds,
     shrink::shrink,
@@ -188,6 +189,9 @@ impl<S: StateMachine> Test<S> {
     /// Clients use the types of the newer release. Operations that only the newer release knows fail until all nodes run it. So
     /// [`setup`](Self::setup) must be commands that the older release knows, and until all members agree on the newer one, both
     /// must answer alike.
+    ///
+    /// The upgrade is also rehearsed without faults. Then old clients send a made-up command of each variant that they have, and one member
+    /// goes back.
     pub fn upgrade_from<M: StateMachine>(mut self) -> Self {
         self.older = Some(Older::release::<M>());
         self
@@ -233,11 +237,19 @@ impl<S: StateMachine> Test<S> {
         if let Some(violation) = &outcome.violation {
             panic!("{violation}\nseed {}, repeated", plan.seed);
         }
+        self.rehearse(plan.seed);
         eprintln!("seed {} passed; trace hash {:016x}", plan.seed, outcome.traces.hash);
+    }
+
+    fn rehearse(&self, seed: u64) {
+        if let Some(Err(why)) = self.older.map(|older| rehearse(older, &self.suite, seed)) {
+            panic!("the rehearsal of the upgrade failed with seed {seed}: {why}");
+        }
     }
 
     fn sweep(&self, seeds: Range<u64>) {
         assert!(!seeds.is_empty(), "no seeds: nothing was tested");
+        let first = seeds.start;
         let fired = Mutex::new(BTreeSet::new());
         let oracle = |plan: &Plan| {
             let outcome = run_from(self.older, plan, &self.suite, None, None);
@@ -255,6 +267,7 @@ impl<S: StateMachine> Test<S> {
             let first = Plan::draw(*seed, &self.frame);
             panic!("{}", self.report(&shrink(&first, TRIES, |plan| oracle(plan) == *broken)));
         }
+        self.rehearse(first);
         let fired = fired.into_inner().unwrap_or_else(PoisonError::into_inner);
         // A test that asks for all kinds of fault asks for an upgrade, too, and may have no older release.
         let faults = &self.frame.faults;

@@ -26,12 +26,14 @@ type Write<S> = fn(
     Client<Subject<S>>,
     &Numbered<S>,
     Option<Vec<u8>>,
+    bool,
 ) -> Option<BoxFuture<'static, Response<S>>>;
 
 /// The release that a cluster begins with.
 pub struct Older<S: StateMachine> {
     start: Start<S>,
     write: Write<S>,
+    samples: fn(Client<Subject<S>>, u64) -> BoxFuture<'static, u64>,
 }
 
 impl<S: StateMachine> Clone for Older<S> {
@@ -51,7 +53,7 @@ impl<S: StateMachine> fmt::Debug for Older<S> {
 impl<S: StateMachine> Older<S> {
     /// The release whose machine is `M`.
     pub fn release<M: StateMachine>() -> Self {
-        Self { start: start::<S, M>, write: write::<S, M> }
+        Self { start: start::<S, M>, write: write::<S, M>, samples: samples::<S, M> }
     }
 
     pub(super) fn start(self, recipe: Recipe, environment: Environment, mode: Mode) -> Started<S> {
@@ -65,7 +67,21 @@ impl<S: StateMachine> Older<S> {
         command: &Numbered<S>,
         key: Option<Vec<u8>>,
     ) -> Option<BoxFuture<'static, Response<S>>> {
-        (self.write)(client, command, key)
+        (self.write)(client, command, key, true)
+    }
+
+    /// As [`write`](Self::write), but also if the newer release would take it for another command.
+    pub(super) fn write_anyway(
+        self,
+        client: Client<Subject<S>>,
+        command: &Numbered<S>,
+    ) -> Option<BoxFuture<'static, Response<S>>> {
+        (self.write)(client, command, None, false)
+    }
+
+    /// Sends a made-up command of each variant that the older release has, numbered from `first`. Returns the next number.
+    pub(super) async fn write_samples(self, client: Client<Subject<S>>, first: u64) -> u64 {
+        (self.samples)(client, first).await
     }
 }
 
@@ -93,16 +109,32 @@ fn write<S: StateMachine, M: StateMachine>(
     client: Client<Subject<S>>,
     Numbered { number, command }: &Numbered<S>,
     key: Option<Vec<u8>>,
+    must_be_same: bool,
 ) -> Option<BoxFuture<'static, Response<S>>> {
     let older: M::Command = translated(command).ok()?;
     // If the newer release cannot read that, its nodes must show it.
-    if let Ok(again) = translated::<_, S::Command>(&older)
+    if must_be_same
+        && let Ok(again) = translated::<_, S::Command>(&older)
         && format!("{again:?}") != format!("{command:?}")
     {
         return None;
     }
     let older = Numbered::<M> { number: *number, command: older };
     Some(Box::pin(async move { client.write_as::<Subject<M>>(key, older).await }))
+}
+
+fn samples<S: StateMachine, M: StateMachine>(
+    client: Client<Subject<S>>,
+    mut number: u64,
+) -> BoxFuture<'static, u64> {
+    Box::pin(async move {
+        for command in sixbells::schema::samples::<M::Command>() {
+            // A member of the newer release may refuse it.
+            drop(client.write_as::<Subject<M>>(None, Numbered::<M> { number, command }).await);
+            number += 1;
+        }
+        number
+    })
 }
 
 /// Converts a value to another type, by the names of its fields.

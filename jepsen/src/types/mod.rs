@@ -20,79 +20,65 @@
 //! If there is no such file, it is written, and the test fails once: commit it with the release that it describes. From then on, the test
 //! fails if an upgrade from that release would go wrong, and says why. What works only once all members are upgraded is printed.
 //!
-//! Owns the file, and what counts as a fault. `trace` finds out what a type consists of, `reads` compares two.
+//! Owns the file, and what counts as a fault. The library finds out what a type consists of, and compares two, as it does when a node starts.
 //!
-//! Does not: notice that a field means something else. Types with `tag`, `untagged`, `flatten` or a `Deserialize` of your own are compared
-//! only as far as they show what they are.
+//! Does not: notice that a field means something else. Types with `untagged`, `flatten` or a `Deserialize` of your own do not show what they
+//! are, and those with `tag` show only their variants. The test prints them.
 
-mod reads;
-mod trace;
-
-use std::{collections::BTreeMap, fmt::Write as _, fs, io, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    fs, io,
+    path::Path,
+};
 
 use serde::{Deserialize, Serialize};
-use sixbells::StateMachine;
-
-use self::{reads::Reading, trace::Tracer};
-
-/// What a type consists of, as far as that counts when it is read.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Type {
-    /// It does not show what it is, and is not compared.
-    #[default]
-    Any,
-    /// `u64`, `text` and the like.
-    Plain(String),
-    /// One of [`Release::types`].
-    Named(String),
-    Maybe(Box<Type>),
-    List(Box<Type>),
-    Tuple(Vec<Type>),
-    Map(Box<Type>, Box<Type>),
-    Fields(BTreeMap<String, Field>),
-    Variants(BTreeMap<String, Type>),
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Field {
-    holds: Type,
-    /// Whether it may be missing.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    optional: bool,
-    /// The field that this is another name of. It is read and not written.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    alias: Option<String>,
-}
+use sixbells::{
+    StateMachine,
+    schema::{self, Difference, Harm, Schema, Type},
+};
 
 /// The types of one release.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Release {
+struct Release<T = Schema> {
     release: u32,
     /// That of the state on disk.
     #[serde(default)]
     data_name: String,
-    command: Type,
-    response: Type,
-    query: Type,
-    answer: Type,
-    state: Type,
-    types: BTreeMap<String, Type>,
+    command: T,
+    response: T,
+    query: T,
+    answer: T,
+    state: T,
 }
 
 impl Release {
     fn of<S: StateMachine>() -> Self {
-        let mut tracer = Tracer::default();
         Self {
             release: S::RELEASE,
             data_name: S::data_name().to_owned(),
-            command: tracer.trace::<S::Command>(),
-            response: tracer.trace::<S::Response>(),
-            query: tracer.trace::<S::Query>(),
-            answer: tracer.trace::<S::Answer>(),
-            state: tracer.trace::<S>(),
-            types: tracer.into_types(),
+            command: Schema::of::<S::Command>(),
+            response: Schema::of::<S::Response>(),
+            query: Schema::of::<S::Query>(),
+            answer: Schema::of::<S::Answer>(),
+            state: Schema::of::<S>(),
         }
+    }
+
+    /// In a file of `30cfe30` or before, all five share one list of types.
+    fn read(text: &str) -> serde_json::Result<Self> {
+        #[derive(Deserialize)]
+        struct Shared {
+            types: Option<BTreeMap<String, Type>>,
+        }
+        let Some(types) = serde_json::from_str::<Shared>(text)?.types else {
+            return serde_json::from_str(text);
+        };
+        let Release { release, data_name, command, response, query, answer, state } =
+            serde_json::from_str(text)?;
+        let [command, response, query, answer, state] = [command, response, query, answer, state]
+            .map(|root| Schema::coarse(root, types.clone()));
+        Ok(Self { release, data_name, command, response, query, answer, state })
     }
 }
 
@@ -115,9 +101,9 @@ pub fn check<S: StateMachine>(file: impl AsRef<Path>) {
         }
         Err(e) => panic!("read {}: {e}", file.display()),
     };
-    let before: Release = serde_json::from_str(&text)
+    let before = Release::read(&text)
         .unwrap_or_else(|e| panic!("{} does not describe types: {e}", file.display()));
-    let (faults, notes) = compare(&before, &today);
+    let (faults, notes) = compare::<S>(&before);
     println!("{notes}");
     assert!(faults.is_empty(), "release {} and today's types:\n{faults}", before.release);
 }
@@ -129,75 +115,127 @@ fn write(file: &Path, release: &Release) -> io::Result<()> {
     fs::write(file, serde_json::to_string_pretty(release)? + "\n")
 }
 
-/// What the first of these releases makes of what the second one has written.
-fn read<'a>(reader: (&'a Release, &Type), writer: (&'a Release, &Type)) -> Reading<'a> {
-    Reading::of(&reader.0.types, &writer.0.types).compare(reader.1, writer.1)
+/// A sentence about values that are an error.
+fn unreadable(found: &Difference) -> Option<String> {
+    let Harm::Unreadable(reason) = &found.harm else { return None };
+    Some(format!("{}: {reason}", found.subject()))
+}
+
+/// Whether a field of a command is gone for serde, and still there for `apply`.
+fn is_skipped<S: StateMachine>(place: &str) -> bool {
+    let Some((owner, field)) = place.split_once('.') else { return false };
+    let parts =
+        [format!("{} {{", owner.rsplit("::").next().unwrap_or(owner)), format!(" {field}: ")];
+    let mut shown =
+        schema::samples::<S::Command>().into_iter().map(|command| format!("{command:?}"));
+    shown.any(|command| parts.iter().all(|part| command.contains(part)))
 }
 
 /// What would go wrong in an upgrade, and what waits until it is done.
-fn compare(before: &Release, today: &Release) -> (String, String) {
-    let (mut faults, mut notes) = (String::new(), String::new());
-    let old = before.release;
+fn compare<S: StateMachine>(before: &Release) -> (String, String) {
+    let (today, old) = (Release::of::<S>(), before.release);
+    let may_lose = |place: &str| S::MAY_LOSE.contains(&place);
+    let mut faults = Vec::new();
+    if today.release < old {
+        faults
+            .push(format!("a node would not start: `RELEASE` is {}, and was {old}", today.release));
+    }
     if !before.data_name.is_empty() && before.data_name != today.data_name {
         let (then, now) = (&before.data_name, &today.data_name);
-        let _ = writeln!(
-            faults,
-            "- a node would refuse its data: it is that of `{then}`, and the state is called `{now}` now. Return \"{then}\" from \
+        faults.push(format!(
+            "a node would refuse its data: it is that of `{then}`, and the state is called `{now}` now. Return \"{then}\" from \
              `StateMachine::data_name`"
-        );
+        ));
     }
     for (what, then, now) in [
         ("command", &before.command, &today.command),
         ("query", &before.query, &today.query),
         ("state", &before.state, &today.state),
     ] {
-        for problem in read((today, now), (before, then)).unreadable {
-            let _ = writeln!(
-                faults,
-                "- today's types do not read each {what} of release {old}: {problem}"
+        for found in now.differences(then) {
+            let refusal = found.refusal(&may_lose).or_else(|| found.refusal_of_keys());
+            faults.extend(refusal.map(|why| match what {
+                "query" => format!(
+                    "queries of release {old} would be refused or misread, at {}",
+                    found.subject()
+                ),
+                _ => format!("a node would not start: {why}"),
+            }));
+            faults.extend(unreadable(&found).map(|why| {
+                format!("today's types do not read each {what} of release {old}: {why}")
+            }));
+            if what == "command"
+                && matches!(found.harm, Harm::Gone(_))
+                && !may_lose(&found.place)
+                && is_skipped::<S>(&found.place)
+            {
+                faults.push(format!(
+                    "{} is skipped, so `apply` gets its default and not what was sent",
+                    found.subject()
+                ));
+            }
+        }
+    }
+    let lines = |lines: Vec<String>| {
+        lines.iter().collect::<BTreeSet<_>>().iter().fold(String::new(), |mut text, line| {
+            let _ = writeln!(text, "- {line}");
+            text
+        })
+    };
+    (lines(faults), lines(notes(before, &today)))
+}
+
+/// What works only once all members are upgraded, and what was not compared.
+fn notes(before: &Release, today: &Release) -> Vec<String> {
+    let (old, mut notes) = (before.release, Vec::new());
+    for (what, then, now) in
+        [("command", &before.command, &today.command), ("query", &before.query, &today.query)]
+    {
+        for found in then.differences(now) {
+            let ignored = matches!(found.harm, Harm::Gone(_))
+                .then(|| format!("{}, unless it has its default", found.subject()));
+            notes.extend(
+                unreadable(&found).or(ignored).map(|why| {
+                    format!("a {what} is refused until all members are upgraded: {why}")
+                }),
             );
         }
     }
-    let theirs = read((before, &before.command), (today, &today.command));
-    for problem in &theirs.unreadable {
-        let _ = writeln!(notes, "refused until all members are upgraded: {problem}");
-    }
-    for ignored in &theirs.ignored {
-        match today.release > old {
-            true => {
-                let _ = writeln!(
-                    notes,
-                    "refused until all members are upgraded, unless it has its default: {ignored}"
-                );
-            }
-            false => {
-                let _ = writeln!(faults, "- release {old} would ignore {ignored}: raise `RELEASE`");
-            }
-        }
-    }
-    for problem in read((before, &before.state), (today, &today.state)).unreadable {
-        let _ = writeln!(
-            notes,
-            "a member of release {old} that needs a snapshot waits for its upgrade: {problem}"
-        );
+    for found in before.state.differences(&today.state) {
+        let waits =
+            unreadable(&found).or_else(|| found.refusal(&|_| false).map(|_| found.subject()));
+        notes.extend(waits.map(|why| {
+            format!("a member of release {old} that needs a snapshot waits for its upgrade: {why}")
+        }));
     }
     for (what, then, now) in
         [("response", &before.response, &today.response), ("answer", &before.answer, &today.answer)]
     {
-        for problem in read((before, then), (today, now)).unreadable {
-            let _ = writeln!(
-                notes,
-                "upgrade the clients first, for release {old} does not read each {what}: {problem}"
-            );
+        let misread = |found: &Difference| {
+            unreadable(found).or_else(|| found.refusal(&|_| false).map(|_| found.subject()))
+        };
+        for why in then.differences(now).iter().filter_map(misread) {
+            notes.push(format!(
+                "upgrade the clients first, for release {old} does not read each {what}: {why}"
+            ));
         }
-        for problem in read((today, now), (before, then)).unreadable {
-            let _ = writeln!(
-                notes,
-                "upgrade the clients last, for today's do not read each {what} of release {old}: {problem}"
-            );
+        for why in now.differences(then).iter().filter_map(misread) {
+            notes.push(format!("upgrade the clients last, for today's do not read each {what} of release {old}: {why}"));
         }
     }
-    (faults, notes)
+    for (what, schema) in
+        [("command", &today.command), ("query", &today.query), ("state", &today.state)]
+    {
+        let unseen = schema.unseen().into_iter().map(|place| {
+            if place.is_empty() { format!("the {what}") } else { format!("`{place}`") }
+        });
+        notes.extend(
+            unseen.map(|place| {
+                format!("not compared, for its type does not show what it is: {place}")
+            }),
+        );
+    }
+    notes
 }
 
 #[cfg(test)]

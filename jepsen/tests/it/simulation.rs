@@ -444,6 +444,48 @@ fn a_command_that_the_newer_release_cannot_read_is_found_out() {
     assert!(said.contains("missing field `discount`"), "{said}");
 }
 
+/// Only old clients send it, and the newer release takes it for another command. Under load, no client sent it.
+#[test]
+fn the_rehearsal_finds_an_old_command_that_is_misread() {
+    macro_rules! release {
+        ($name:ident { $($variants:tt)* }) => {
+            mod $name {
+                use serde::{Deserialize, Serialize};
+
+                #[derive(Clone, Debug, Serialize, Deserialize)]
+                pub(super) enum Command { $($variants)* }
+
+                #[derive(Clone, Default, Serialize, Deserialize)]
+                pub(super) struct Shop(u64);
+
+                impl sixbells::StateMachine for Shop {
+                    type Command = Command;
+                    type Response = ();
+                    type Query = ();
+                    type Answer = u64;
+                    fn apply(&mut self, command: Command) { self.0 += format!("{command:?}").len() as u64 }
+                    fn query(&self, (): ()) -> u64 { self.0 }
+                }
+            }
+        };
+    }
+    release!(old { Pay, Gift });
+    release!(new {
+        #[serde(alias = "Gift")]
+        Pay
+    });
+    let test = Test::<new::Shop>::new(|rng| match rng.random_bool(0.5) {
+        true => Op::Write(new::Command::Pay),
+        false => Op::Read(()),
+    });
+    let test = test.upgrade_from::<old::Shop>().nodes([3]).nemesis([Kind::Upgrade]);
+    let said = said(|| test.lasting(Duration::from_secs(3)).simulate(0..1));
+    assert!(
+        said.contains("after the upgrade of node 1, the members answer () differently"),
+        "{said}"
+    );
+}
+
 fn upgrade<const HASTY: bool>() {
     Test::<shop::New<HASTY>>::new(|rng| {
         let (account, amount) = (rng.random_range(0..3), rng.random_range(1..50));

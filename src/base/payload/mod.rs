@@ -25,10 +25,12 @@ use std::{cell::RefCell, fmt, io};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub(crate) use self::msgpack::{Token, behind, token};
 use self::{
     said::Said,
     walk::{Order, digest, look},
 };
+pub(crate) use super::careful::has_ignored;
 use super::{
     careful::STACK_BYTES,
     codec::{self, CodecError},
@@ -289,6 +291,17 @@ pub(crate) fn extends(new: &[u8], old: &[u8]) -> bool {
             // Each is one whole value, or a reason, which has no parts.
             msgpack::extends(new, old)
         })
+}
+
+/// The MessagePack in what was written, if that is its encoding.
+pub(crate) fn unmarked(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.strip_prefix(&MARK)
+}
+
+/// Whether two values are read alike.
+pub(crate) fn are_same<T: Serialize + DeserializeOwned>(one: &[u8], other: &[u8]) -> bool {
+    let said = |bytes| digest(&read::<T>(bytes).ok()?, Order::Any, usize::MAX).ok();
+    said(one).is_some_and(|one| Some(one) == said(other))
 }
 
 /// The encoding of what was written.

@@ -100,8 +100,61 @@ fn parts(value: &[u8]) -> Option<(bool, Vec<&[u8]>)> {
     Some((is_map, parts))
 }
 
+/// How a value begins. A list or a map has its count, and its parts follow.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Token<'a> {
+    Nil,
+    Bool(bool),
+    Int(i128),
+    Float(f64),
+    Text(&'a [u8]),
+    Bytes(&'a [u8]),
+    List(usize),
+    Map(usize),
+}
+
+/// The first token, and what follows it.
+pub(crate) fn token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
+    let (&marker, rest) = bytes.split_first()?;
+    let width = match marker {
+        0xc4 | 0xcc | 0xd0 | 0xd9 => 1,
+        0xc5 | 0xcd | 0xd1 | 0xda | 0xdc | 0xde => 2,
+        0xc6 | 0xca | 0xce | 0xd2 | 0xdb | 0xdd | 0xdf => 4,
+        0xcb | 0xcf | 0xd3 => 8,
+        _ => 0,
+    };
+    let (digits, rest) = rest.split_at_checked(width)?;
+    let number = digits.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+    let count = match marker {
+        0x80..=0x9f => usize::from(marker & 15),
+        0xa0..=0xbf => usize::from(marker & 31),
+        _ => usize::try_from(number).unwrap_or(usize::MAX),
+    };
+    let token = match marker {
+        0xc0 => Token::Nil,
+        0xc2 | 0xc3 => Token::Bool(marker == 0xc3),
+        0x00..=0x7f | 0xe0..=0xff => Token::Int(marker.cast_signed().into()),
+        0xcc..=0xcf => Token::Int(number.into()),
+        0xd0..=0xd3 => {
+            Token::Int(((number << (64 - 8 * width)).cast_signed() >> (64 - 8 * width)).into())
+        }
+        0xca => Token::Float(f32::from_bits(number.try_into().ok()?).into()),
+        0xcb => Token::Float(f64::from_bits(number)),
+        0xa0..=0xbf | 0xd9..=0xdb => {
+            return rest.split_at_checked(count).map(|(text, rest)| (Token::Text(text), rest));
+        }
+        0xc4..=0xc6 => {
+            return rest.split_at_checked(count).map(|(bytes, rest)| (Token::Bytes(bytes), rest));
+        }
+        0x90..=0x9f | 0xdc | 0xdd => Token::List(count),
+        0x80..=0x8f | 0xde | 0xdf => Token::Map(count),
+        0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
+    };
+    Some((token, rest))
+}
+
 /// What follows the first value, if there is a whole one that is not too deep.
-fn behind(mut bytes: &[u8]) -> Option<&[u8]> {
+pub(crate) fn behind(mut bytes: &[u8]) -> Option<&[u8]> {
     // Values still to come: in the innermost list or map, and in those around it.
     let mut left = 1;
     let mut around = [0; LEVELS_MAX];

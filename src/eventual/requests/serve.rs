@@ -54,6 +54,7 @@ impl<R: Runtime> Service for Server<R> {
         let fits = self.passport().check(caller.passport);
         if fits.is_ok() {
             self.0.readers.connected(caller);
+            self.0.programs.connected(caller);
         }
         Box::pin(ready(fits))
     }
@@ -126,6 +127,7 @@ impl<R: Runtime> Eventual<R> {
             }
             Kind::Status => match rpc::asks_for(Mode::Eventual, &body) {
                 Ok(Question::Outline) => rpc::reply(id, &self.outline().await),
+                Ok(Question::Types) => rpc::reply(id, &Ok(self.programs.told())),
                 Ok(Question::Why) => named(id, &self.why().await),
                 asked => versioned::reply(id, &asked.map(|_| self.status())),
             },

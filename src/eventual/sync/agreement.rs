@@ -64,9 +64,18 @@ impl<R: Runtime> Eventual<R> {
         }
         let addr = self.known().members.nodes.get(&node)?.clone();
         let peer = Peer { addr, node: Some(node), disk: None };
-        let body = codec::encode(&Question::Outline).into();
-        let request = Message { kind: Kind::Status, request: 0, body };
-        let reply = self.call(&peer, request, PATIENCE).await.ok()?;
+        let ask = async |question: Question| {
+            let request =
+                Message { kind: Kind::Status, request: 0, body: codec::encode(&question).into() };
+            self.call(&peer, request, PATIENCE).await.ok()
+        };
+        // An older build refuses this question.
+        if rpc::read_reply::<Vec<u8>>(&ask(Question::Types).await?)
+            .is_ok_and(|told| self.programs.has_other_state(&told))
+        {
+            return Some(false);
+        }
+        let reply = ask(Question::Outline).await?;
         match rpc::read_reply::<Outline>(&reply) {
             Ok(theirs) => Some(difference(&self.outline().await.ok()?, &theirs).is_none()),
             Err(Error::Refused(_)) => Some(false),

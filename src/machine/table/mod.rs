@@ -52,6 +52,7 @@ use crate::base::{
         walk::{self, Order, Summed},
     },
     runtime::give_way,
+    schema,
 };
 
 pub(crate) use self::{
@@ -155,9 +156,9 @@ fn value_of<V: Clone + DeserializeOwned + 'static>(found: &Found) -> V {
     }
 }
 
-/// Reads or compares a state without holding its tables. Each is a sum, unless a save is under way that writes it as a number.
+/// Reads or compares a state without holding its tables. Each is a sum, unless it is written or read as a number.
 pub(crate) fn summing<T>(work: impl FnOnce() -> T) -> T {
-    match passing::with(|passing| matches!(passing, Passing::Root(_))) {
+    match passing::with(|passing| matches!(passing, Passing::Root(_) | Passing::Opening(..))) {
         true => work(),
         false => skimming(work).0,
     }
@@ -167,6 +168,16 @@ pub(crate) fn summing<T>(work: impl FnOnce() -> T) -> T {
 pub(crate) fn skimming<T>(work: impl FnOnce() -> T) -> (T, bool) {
     let (done, skimmed) = passing::during(Passing::Summing(Order::Any, false), work);
     (done, matches!(skimmed, Passing::Summing(_, true)))
+}
+
+/// Does something with a type that may hold tables, whatever this thread is reading or writing.
+pub(crate) fn apart<T>(work: impl FnOnce() -> T) -> T {
+    plainly(work)
+}
+
+/// Whether a state is being read whose rows stay on the disk as they are.
+pub(crate) fn rows_stay() -> bool {
+    passing::with(|passing| matches!(passing, Passing::Opening(..)))
 }
 
 /// Hashes a state. What its tables add up to is mostly known.
@@ -877,7 +888,7 @@ impl<'de, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de> for Reading<'_,
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a map")
+        f.write_str(schema::TABLE)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {

@@ -94,7 +94,9 @@ impl<R: Runtime> Strong<R> {
                 let probe = self.ask(*node, addr).await.ok()?;
                 let hash = *probe.hashes.get(&index)?;
                 let program = (probe.release.unwrap_or(0), probe.start);
+                let own = self.programs.fingerprints().state;
                 let counts = program.0 == self.machine.release
+                    && probe.types.is_none_or(|types| types.state == own)
                     && (hash == mine || self.has_same_types(*node, addr, program, told).await?);
                 Some((*node, hash, program, counts))
             });

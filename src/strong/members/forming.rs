@@ -263,6 +263,7 @@ impl<R: Runtime> Strong<R> {
         }
         self.hears_of_cluster(node, &probe).await;
         self.runs(node, probe.release);
+        self.hears_of_types(node, addr, &probe).await;
         Ok(probe)
     }
 
@@ -341,6 +342,7 @@ impl<R: Runtime> Strong<R> {
             self.is_member(caller).await?;
         }
         self.readers.connected(caller);
+        self.programs.connected(caller);
         Ok(())
     }
 

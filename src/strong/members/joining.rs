@@ -34,6 +34,7 @@ impl<R: Runtime> Strong<R> {
         }
         let probe = self.ask(node, addr).await?;
         self.can_follow(node, &probe)?;
+        self.would_read_all(node, addr, &probe).await?;
         let member = Member { addr: addr.to_owned(), disk: probe.disk };
         match self.membership().get_node(&node) {
             Some(known) if *known != member => {

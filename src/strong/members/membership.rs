@@ -139,6 +139,11 @@ impl<R: Runtime> Strong<R> {
                 if self.membership().get_node(&lost).is_none() && !done {
                     return Err(Error::invalid(format!("node {lost} is not a member")));
                 }
+                if self.is_voter(node) && self.is_voter(lost) && !self.is_changing() {
+                    return Err(Error::invalid(format!(
+                        "node {node} is a voter already, so the cluster would shrink: name a new node, or remove node {lost}"
+                    )));
+                }
                 self.take_in(node, &addr, deadline).await?;
                 // Like every change, this applies to the members at the time when it is carried out.
                 let leave = match self.is_voter(lost) {
@@ -234,7 +239,8 @@ impl<R: Runtime> Strong<R> {
                 Ok(Err(error)) if is_busy(&error) && self.pause(deadline).await => {}
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(error)) => {
-                    let reason = format!("the change may be half done: {error}");
+                    let reason =
+                        format!("the change may be half done, so give the order again: {error}");
                     return Err(Error::Unknown(reason));
                 }
                 Err(_elapsed) => {

@@ -8,6 +8,7 @@ pub(super) mod forming;
 pub(super) mod joining;
 pub(crate) mod membership;
 pub(super) mod moving;
+mod programs;
 pub(super) mod refusals;
 pub(super) mod releases;
 pub(super) mod schism;

@@ -9,10 +9,9 @@
 //! - The release is raised only after every member has said that it runs it.
 //! - A member of an older release than the agreed one does not go on. See `Applier`.
 //! - Only a node that knows the members says how the oldest one reads a command.
-//! - While members run newer releases than the leader or the oldest one, a living member of each reads a command before it is logged.
-//!   One that could not would have to take over the state of another member.
+//! - A command that needs a release is taken only once that release is in the log. Then no member can go back behind it.
 //!
-//! Does not: say what a release means. The service does.
+//! Does not: say what a release means; the service does. Nor does it look at types; `programs` does.
 
 use std::{
     collections::BTreeMap,
@@ -32,12 +31,13 @@ use crate::{
         payload::dialect::Reread,
         plant::{Bug, planted},
         runtime::Runtime,
+        schema::memory::Reads,
     },
     command::{
         proposal::{Origin, Proposal},
         version::ClusterVersion,
     },
-    strong::Strong,
+    strong::{Leader, Strong},
     transport::{Kind, Message, rpc::Admin},
 };
 
@@ -92,53 +92,14 @@ impl<R: Runtime> Strong<R> {
         self.is_mixed_now(&said);
     }
 
-    fn is_mixed_now(&self, said: &BTreeMap<u64, Option<u32>>) {
+    pub(super) fn is_mixed_now(&self, said: &BTreeMap<u64, Option<u32>>) {
         let mixed = said.values().flatten().any(|release| *release != self.machine.release);
         self.mixed.store(mixed, Ordering::Relaxed);
     }
 
     /// Whether another member may read a command otherwise than this node.
     pub(in crate::strong) fn is_mixed(&self) -> bool {
-        self.mixed.load(Ordering::Relaxed)
-    }
-
-    /// Has a member of each newer release read a command.
-    ///
-    /// # Errors
-    /// `Refused` if one cannot. Where none of a release answers, it is logged all the same.
-    pub(in crate::strong) async fn is_read_by_newer(
-        &self,
-        command: &Bytes,
-        deadline: R::Instant,
-    ) -> Result<(), Error> {
-        let agreed = self.state.version().map_or(0, |version| version.release);
-        let mut newer = BTreeMap::<u32, Vec<u64>>::new();
-        {
-            let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-            let members = self.membership();
-            // A member that has left is not asked any more.
-            said.retain(|node, _| members.get_node(node).is_some());
-            self.is_mixed_now(&said);
-            for (node, release) in said.iter().filter_map(|(node, said)| Some((*node, (*said)?))) {
-                if release > agreed && release != self.machine.release {
-                    newer.entry(release).or_default().push(node);
-                }
-            }
-        }
-        for nodes in newer.into_values() {
-            for node in nodes {
-                match self.ask_to_reread(node, command.clone(), deadline).await {
-                    // A newer release has dropped the command, so waiting does not help.
-                    Err(refused @ Error::Refused(_)) => {
-                        return Err(Error::refused(Fact::Misconfigured, refused.explained().text));
-                    }
-                    Ok(_) => break,
-                    // Not asked again before it answers again.
-                    Err(_) => self.runs(node, None),
-                }
-            }
-        }
-        Ok(())
+        self.mixed.load(Ordering::Relaxed) || self.programs.differ()
     }
 
     /// A command as the oldest member reads it, and writes it again.
@@ -171,17 +132,35 @@ impl<R: Runtime> Strong<R> {
         if let Some((node, _)) = releases.iter().find(|(_, release)| **release == Some(agreed)) {
             return self.ask_to_reread(*node, command, deadline).await;
         }
-        match releases.iter().find(|(_, release)| release.is_none()) {
-            Some((silent, _)) => Err(Error::Unavailable(format!(
+        let is_known_to = |fingerprint: Option<u64>| {
+            fingerprint
+                .is_some_and(|fingerprint| self.programs.reads(fingerprint, &command) == Reads::All)
+        };
+        let mut silent = releases.iter().filter(|(_, release)| release.is_none());
+        if let Some((silent, _)) =
+            silent.find(|(node, _)| !is_known_to(self.programs.of_member(**node)))
+        {
+            return Err(Error::Unavailable(format!(
                 "node {silent} does not answer, and may run release {agreed} of the service, which may not know this \
                  command: start it, or remove it from the cluster"
+            )));
+        }
+        // Until the next release is in the log, a member may go back, and replay this command. Without a time, none is agreed on.
+        if is_known_to(self.programs.of_release(agreed)) || self.state.time().is_none() {
+            return self.reread_here(&command);
+        }
+        if matches!(self.leader(), Leader::Here) {
+            self.raise_release().await;
+        }
+        match self.state.version().is_some_and(|version| version.release == self.machine.release) {
+            true => self.reread_here(&command),
+            false => Err(Error::Unavailable(format!(
+                "release {agreed} of the service may not know this command, and the members have not agreed on the next one yet"
             ))),
-            // All run a newer one, and will agree on it in a moment.
-            None => self.reread_here(&command),
         }
     }
 
-    async fn ask_to_reread(
+    pub(super) async fn ask_to_reread(
         &self,
         node: u64,
         command: Bytes,

@@ -44,7 +44,11 @@ impl<R: Runtime> Strong<R> {
         let encoded = command.encode(version.encoding);
         let encoded = encoded.map_err(Error::invalid)?;
         if command.release() <= version.release || version.encoding == Encoding::Bincode {
-            return Ok(encoded);
+            return Ok(if self.programs.differ() {
+                self.programs.without_defaults(&encoded)
+            } else {
+                encoded
+            });
         }
         // Only while the members run different releases.
         Box::pin(self.translated(command, encoded, deadline)).await

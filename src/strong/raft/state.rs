@@ -48,10 +48,7 @@ use crate::{
         version::ClusterVersion,
     },
     facts::{news::Seen, status::Member},
-    machine::{
-        erased::Machine,
-        table::{Head, Opened, Saves, Sealed, Store},
-    },
+    machine::table::{Head, Opened, Saves, Sealed, Store},
     storage::{Check, Layout, Reading, Saved, SnapshotFile, SnapshotMeta, SnapshotOrigin},
     strong::{health::slow::Took, leader::clock::date_ms, requests::history::end_of},
 };
@@ -169,19 +166,18 @@ impl<R: Runtime> SharedState<R> {
     /// The state before the first entry, or as of the snapshot.
     #[cfg(test)]
     pub(crate) fn open(
-        machine: Box<dyn Machine>,
+        machine: Box<dyn crate::machine::erased::Machine>,
         snapshot: Option<&SnapshotFile>,
     ) -> io::Result<Self> {
-        Self::open_on(Arc::default(), machine, snapshot)
+        Self::open_on(Arc::default(), Applier::new(machine), snapshot)
     }
 
     /// The state before the first entry, or as of the snapshot. Its tables are kept in `saves`.
     pub(crate) fn open_on(
         saves: Arc<Saves>,
-        machine: Box<dyn Machine>,
+        fresh: Applier,
         snapshot: Option<&SnapshotFile>,
     ) -> io::Result<Self> {
-        let fresh = Applier::new(machine);
         let state = match snapshot {
             None => State::new(fresh),
             Some(file) => {
@@ -198,11 +194,12 @@ impl<R: Runtime> SharedState<R> {
     /// The state as it was last saved, with tables.
     pub(crate) fn open_saved(
         saves: Arc<Saves>,
-        machine: Box<dyn Machine>,
+        fresh: Applier,
         saved: &Opened,
     ) -> io::Result<Self> {
-        let mut state = State::new(Applier::new(machine));
-        saves.open(saved, |input| state.take(input))?;
+        let mut state = State::new(fresh);
+        let taken = saves.open(saved, |input| state.take(input));
+        taken.map_err(|error| state.applier.placed(error, |look| saves.open(saved, look)))?;
         state.membership = decode_membership::<R>(&saved.head.meta.membership)?;
         state.applied = saved.head.meta.last;
         Self::of(saves, state)
@@ -261,7 +258,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// What the members have agreed on, if anything was proposed yet.
-    pub(in crate::strong) fn version(&self) -> Option<ClusterVersion> {
+    pub(crate) fn version(&self) -> Option<ClusterVersion> {
         ClusterVersion::from_bits(self.version.load(Ordering::Relaxed))
     }
 

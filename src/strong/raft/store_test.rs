@@ -195,7 +195,12 @@ async fn what_is_applied_waits_for_a_save_once_there_is_too_much_without_one() {
     let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(dir.path()).unwrap());
     let (snapshots, _) = Snapshots::open(disk.clone()).unwrap();
     let saves = Arc::new(Saves::find(&disk).unwrap().0);
-    let state = SharedState::<R>::open_on(saves, Typed::<OnDisk>::boxed(), None).unwrap();
+    let state = SharedState::<R>::open_on(
+        saves,
+        crate::command::applier::Applier::new(Typed::<OnDisk>::boxed()),
+        None,
+    )
+    .unwrap();
     let log = Arc::new(MemoryLog::new());
     let store =
         StateMachineStore::<R>::new(Arc::new(state), snapshots, None, log, &Config::default());

@@ -24,6 +24,7 @@ use crate::{
         plant::{Bug, planted},
         runtime::Runtime,
     },
+    command::proposal::Proposal,
     command::{applier::Outcome, batch::Batch, content::Content},
     facts::status::Member,
     storage::{Record, Vote},
@@ -161,6 +162,14 @@ pub(crate) fn content<R: Runtime>(record: &Record) -> io::Result<Content> {
             Content::Membership { voters: membership.get_joint_config().clone() }
         }
         EntryPayload::Normal(batch) => Content::from(&batch),
+    })
+}
+
+/// The proposals in a record.
+pub(crate) fn commands<R: Runtime>(record: Record) -> io::Result<Vec<Proposal>> {
+    Ok(match to_entry::<R>(record)?.payload {
+        EntryPayload::Normal(batch) => batch.proposals().collect(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
     })
 }
 

@@ -118,8 +118,8 @@ impl<R: Runtime> Strong<R> {
         let request = proposal.request();
         if self.is_mixed() && !proposal.command().is_empty() {
             let command = Bytes::copy_from_slice(proposal.command());
-            // Only while the members run different releases.
-            Box::pin(self.is_read_by_newer(&command, deadline)).await?;
+            // Only while the members run different programs.
+            Box::pin(self.is_read_by_all(&command, deadline)).await?;
         }
         let began = R::Instant::now();
         if began >= deadline {

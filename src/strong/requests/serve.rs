@@ -288,6 +288,7 @@ impl<R: Runtime> Strong<R> {
             moved: Some(self.transport.all_moved().into_iter().collect()),
             called_by: self.refusals.called_by(self.vitals.now_us()),
             has_rival: self.refusals.has_rival(self.vitals.now_us()),
+            types: Some(self.programs.fingerprints()),
         })
     }
 
@@ -318,6 +319,7 @@ impl<R: Runtime> Strong<R> {
             Question::ChangesOfOthers { from } => {
                 rpc::reply(id, &self.changes_of_others_for_client(id, from, deadline).await)
             }
+            Question::Types => rpc::reply(id, &Ok(self.programs.told())),
             Question::Outline => rpc::reply(id, &self.outline().await),
             Question::Earlier { upto } => rpc::reply(id, &Ok(self.changes_before(upto))),
             Question::Rival { cluster, member, disk } => {
@@ -342,6 +344,7 @@ fn needs(request: &Message) -> Needs {
                 decode(&request.body),
                 Ok(Question::Here(_)
                     | Question::Outline
+                    | Question::Types
                     | Question::Earlier { .. }
                     | Question::Rival { .. })
             ) =>

@@ -230,6 +230,9 @@ bugs! { STRONG Strong:
     "command-unread" Bug::Library(Lib::CommandUnread), 40, &[3],
         &[Kind::Upgrade, Kind::Transfer, Kind::Kill], busy,
         "a command is proposed that older members do not know";
+    "types-unasked" Bug::Library(Lib::TypesUnasked), 40, &[3],
+        &[Kind::Upgrade, Kind::Transfer, Kind::Kill], busy,
+        "members that say the same release are taken for the same program";
     "backup-at-once" Bug::Library(Lib::BackupAtOnce), 60, &[3, 5],
         &[Kind::Backup, Kind::Partition, Kind::SlowLinks], busy,
         "a backup holds what one member happens to hold";

@@ -1,0 +1,141 @@
+//! The types of one program of the service.
+//!
+//! Owns [`Program`], which members send each other, and [`Written`], which stands behind a saved state.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{Difference, Harm, Schema};
+use crate::base::payload::{
+    self, Encoding,
+    walk::{Order, digest},
+};
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Program {
+    pub(crate) release: u32,
+    /// See `StateMachine::MAY_LOSE`.
+    pub(crate) may_lose: BTreeSet<String>,
+    pub(crate) command: Schema,
+    pub(crate) query: Schema,
+    pub(crate) state: Schema,
+    /// The fingerprints of `command` and `state`.
+    pub(crate) fingerprints: (u64, u64),
+}
+
+/// A number that is the same for equal values, on every member.
+pub(crate) fn fingerprint<T: Serialize>(value: &T) -> u64 {
+    digest(value, Order::Counts, usize::MAX).unwrap_or_default()
+}
+
+/// The bytes of types. They have names, so that later builds can add to them.
+pub(crate) fn to_bytes<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {
+    payload::write(value, Encoding::MessagePack).map(Vec::from).unwrap_or_default()
+}
+
+/// `None` for types that only a later build knows. They count as none.
+pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    payload::unmarked(bytes).and_then(|_| payload::read(bytes).ok())
+}
+
+impl Program {
+    pub(crate) fn new(
+        release: u32,
+        may_lose: &[&str],
+        [command, query, state]: [Schema; 3],
+    ) -> Self {
+        let may_lose = may_lose.iter().map(|place| (*place).to_owned()).collect();
+        let fingerprints = (fingerprint(&command), fingerprint(&state));
+        Self { release, may_lose, command, query, state, fingerprints }
+    }
+
+    /// What stands behind a state that this program saves. `rows` are the earlier types of which its tables may still have rows.
+    pub(crate) fn written(&self, rows: &[Schema]) -> Written {
+        Written { state: self.state.clone(), may_lose: self.may_lose.clone(), rows: rows.to_vec() }
+    }
+
+    /// Tells this program from those with other types.
+    pub(super) fn id(&self) -> u64 {
+        fingerprint(&(self.fingerprints, &self.query))
+    }
+
+    /// Why this program must not replay the log and the snapshots of another one. `gone` are fields that were removed on purpose.
+    pub(crate) fn refusal(&self, writer: &Program, gone: &BTreeSet<String>) -> Option<String> {
+        let may_lose = |place: &str| {
+            [&self.may_lose, &writer.may_lose, gone].iter().any(|set| set.contains(place))
+        };
+        self.command
+            .refusal(&writer.command, &may_lose)
+            .or_else(|| self.state.refusal(&writer.state, &may_lose)).or_else(|| {
+            let mut found = self.command.differences(&writer.command).into_iter();
+            let Difference { place, .. } = found.find(|found| matches!(found.harm, Harm::Gone(_)) && !may_lose(&found.place))?;
+            Some(format!("it would replay commands without `{place}`. Upgrade it; or if the field is to go, list \"{place}\" in `StateMachine::MAY_LOSE`"))
+        })
+    }
+}
+
+/// The types with which a state was saved.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Written {
+    state: Schema,
+    may_lose: BTreeSet<String>,
+    rows: Vec<Schema>,
+}
+
+/// What a program may do with a saved state.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Opening {
+    /// The earlier types of which its tables may still have rows.
+    pub(crate) rows: Vec<Schema>,
+    /// Fields that were saved, and that this program ignores, without having removed them itself.
+    pub(crate) ignored: BTreeSet<String>,
+    /// Why some rows may not be readable. Then all rows must be read first, and this is said if one fails.
+    pub(crate) doubt: Option<String>,
+}
+
+impl Written {
+    /// With `rows_stay`, the rows of tables are not read now, and not written anew. `gone` are fields that were removed on purpose.
+    ///
+    /// # Errors
+    /// Why values would be lost.
+    pub(crate) fn open(
+        self,
+        reader: &Program,
+        gone: &BTreeSet<String>,
+        rows_stay: bool,
+    ) -> Result<Opening, String> {
+        let Self { state, may_lose, mut rows } = self;
+        rows.retain(|_| rows_stay);
+        if state == reader.state {
+            return Ok(Opening { rows, ..Opening::default() });
+        }
+        let may_lose =
+            |place: &str| [&reader.may_lose, &may_lose, gone].iter().any(|set| set.contains(place));
+        let mut found = reader.state.differences(&state);
+        let earlier = rows.iter().flat_map(|earlier| reader.state.differences(earlier));
+        found.extend(earlier.filter(|found| found.is_in_row));
+        let of_keys = found.iter().find_map(Difference::refusal_of_keys).filter(|_| rows_stay);
+        if let Some(refusal) =
+            of_keys.or_else(|| found.iter().find_map(|found| found.refusal(&may_lose)))
+        {
+            return Err(refusal);
+        }
+        let doubt = found.iter().filter(|found| rows_stay && found.is_in_row).find_map(|found| match &found.harm {
+            Harm::Unreadable(reason) => Some(format!(
+                "a table has a row that this program cannot read. {}: {reason}. Keep the types that old rows have, and give a new \
+                 field `#[serde(default)]`. Or take a backup with the last release, and restore it with this one",
+                found.subject()
+            )),
+            _ => None,
+        });
+        if rows_stay && !rows.contains(&state) {
+            rows.push(state);
+        }
+        let ignored = found
+            .into_iter()
+            .filter(|found| matches!(found.harm, Harm::Gone(_)) && !may_lose(&found.place));
+        Ok(Opening { rows, doubt, ignored: ignored.map(|found| found.place).collect() })
+    }
+}

@@ -1,0 +1,337 @@
+//! The programs of the service that the members run, while a node runs.
+//!
+//! Owns [`Programs`]: the node's [`Memory`] behind a lock, and its way to the disk. [`Starting`] is the same before the node runs.
+//!
+//! Invariants
+//! - A start that is refused changes nothing that is remembered.
+//! - No request waits for the disk here.
+//!
+//! Does not: decide; `base::schema::memory` does. Nor does it ask members; each mode does.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use crate::{
+    base::{
+        codec::CodecError,
+        error::{Error, StartError},
+        fact::Fact,
+        payload,
+        plant::{Bug, planted},
+        runtime::Runtime,
+        schema::{
+            Schema,
+            memory::{Memory, Past, Reads, Start},
+            program::{Program, fingerprint, from_bytes, to_bytes},
+        },
+    },
+    command::{applier::Applier, version::too_old},
+    machine::erased::Erased,
+    storage::{Disk, contents},
+    transport::{Caller, rpc::Fingerprints},
+};
+
+/// The first format of builds that know types.
+const KNOWS_TYPES: u16 = 10;
+
+/// A program that is about to run on a directory.
+pub(crate) struct Starting {
+    machine: Erased,
+    memory: Memory,
+    is_new: bool,
+    start: Start,
+}
+
+impl Starting {
+    pub(crate) fn read(machine: Erased, disk: &dyn Disk) -> Result<Self, StartError> {
+        let before = contents::read_types(disk)?;
+        let mut memory = before.clone();
+        let start = memory.start((machine.program)());
+        Ok(Self { machine, is_new: memory != before, memory, start })
+    }
+
+    /// Lets an applier load states that have fields which are gone.
+    pub(crate) fn tell(&self, applier: Applier) -> Applier {
+        applier.without_fields(self.memory.past.gone.clone())
+    }
+
+    /// Whether [`check`](Self::check) needs the commands of the log.
+    pub(crate) fn needs_log(&self) -> bool {
+        self.start.needs_log()
+    }
+
+    /// Refuses the start for a command that would be replayed. `None` stands for those in a snapshot with names.
+    pub(crate) fn check(&self, disk: &dyn Disk, command: Option<&[u8]>) -> Result<(), StartError> {
+        let has_names =
+            self.needs_log() && command.is_none_or(|command| payload::unmarked(command).is_some());
+        let refusal = has_names.then(|| self.start.refusal((self.machine.program)(), command));
+        refusal.flatten().map_or(Ok(()), |reason| Err(contents::other_types(disk, reason)))
+    }
+
+    /// Refuses a program that is older than a release in the log. No snapshot helps against that.
+    pub(crate) fn check_release(&self, disk: &dyn Disk, agreed: u32) -> Result<(), StartError> {
+        too_old(agreed, self.machine.release)
+            .map_or(Ok(()), |reason| Err(contents::other_types(disk, reason)))
+    }
+
+    /// The program runs from now on.
+    pub(crate) fn begin(self, disk: Arc<dyn Disk>) -> Result<Arc<Programs>, StartError> {
+        if self.is_new {
+            contents::write_types(&*disk, &self.memory)?;
+        }
+        for field in &self.start.gone {
+            tracing::info!(
+                "the field `{field}` is gone from the service's types: its values are ignored from now on"
+            );
+        }
+        for field in &self.start.lost {
+            tracing::warn!(
+                "this node goes back to a program without `{field}`, and loses its values. If other members keep them, replace this node instead of upgrading it again"
+            );
+        }
+        let programs = Programs {
+            own: (self.machine.program)(),
+            machine: self.machine,
+            memory: Mutex::new(self.memory),
+            heard: Mutex::default(),
+            differ: AtomicBool::new(false),
+            older_builds: Mutex::default(),
+            changed: Notify::new(),
+            has_ended: AtomicBool::new(false),
+            disk: tokio::sync::Mutex::new(Some(disk)),
+        };
+        programs.compare(&programs.memory());
+        Ok(Arc::new(programs))
+    }
+}
+
+/// See the module.
+pub(crate) struct Programs {
+    own: &'static Program,
+    machine: Erased,
+    memory: Mutex<Memory>,
+    /// The release and the fingerprints of each member, when its types were last known.
+    heard: Mutex<BTreeMap<u64, (u32, Fingerprints)>>,
+    /// Whether a member has other commands than this node.
+    differ: AtomicBool,
+    /// The members that run an older build, and `None` once a client of one has called. They may send fields that were removed
+    /// before any node remembered that.
+    older_builds: Mutex<BTreeSet<Option<u64>>>,
+    changed: Notify,
+    has_ended: AtomicBool,
+    /// `None` once the node has stopped.
+    disk: tokio::sync::Mutex<Option<Arc<dyn Disk>>>,
+}
+
+impl fmt::Debug for Programs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Programs").field("differ", &self.differ).finish_non_exhaustive()
+    }
+}
+
+impl Programs {
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn compare(&self, memory: &Memory) {
+        let differ = memory.members().values().any(|theirs| *theirs != self.own.fingerprints.0);
+        self.differ.store(differ && !planted(Bug::TypesUnasked), Ordering::Relaxed);
+    }
+
+    pub(crate) fn differ(&self) -> bool {
+        self.differ.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn connected(&self, caller: Caller) {
+        let mut older = self.older_builds.lock().unwrap_or_else(PoisonError::into_inner);
+        if caller.passport.reads < KNOWS_TYPES {
+            older.insert(caller.node);
+        } else if caller.node.is_some() {
+            older.remove(&caller.node);
+        }
+    }
+
+    pub(crate) fn fingerprints(&self) -> Fingerprints {
+        let (command, state) = self.own.fingerprints;
+        Fingerprints { command, state, past: fingerprint(&self.memory().past) }
+    }
+
+    /// This node's types, for another member.
+    pub(crate) fn told(&self) -> Vec<u8> {
+        to_bytes(&(self.own.clone(), self.memory().past.clone()))
+    }
+
+    /// A member has said which program it runs. Returns whether it must be asked for its types.
+    pub(crate) fn hears(&self, member: u64, said: Option<(u32, Fingerprints)>) -> bool {
+        let is_own = said == Some((self.own.release, self.fingerprints()));
+        let mut memory = self.memory();
+        let was_asked = said.is_some()
+            && self.heard.lock().unwrap_or_else(PoisonError::into_inner).get(&member)
+                == said.as_ref();
+        let before = memory.members().get(&member).copied();
+        // Types that only a later build can read count as none.
+        if !memory.runs(member, said.map(|(_, said)| said.command)) && was_asked {
+            memory.runs(member, None);
+        }
+        if memory.members().get(&member).copied() != before {
+            self.compare(&memory);
+            self.changed.notify_one();
+        }
+        said.is_some() && !is_own && !was_asked
+    }
+
+    /// A member that has said this has [`told`](Self::told) its types.
+    pub(crate) fn learn(&self, member: u64, said: (u32, Fingerprints), told: &[u8]) {
+        if let Some((program, past)) = from_bytes::<(Program, Past)>(told) {
+            let mut memory = self.memory();
+            memory.learn(member, &program, past);
+            self.compare(&memory);
+            self.changed.notify_one();
+        }
+        self.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(member, said);
+    }
+
+    /// Why a node that has told these types must not replay what this one has written.
+    pub(crate) fn refusal_of(&self, told: &[u8]) -> Option<String> {
+        let (program, _) = from_bytes::<(Program, Past)>(told)?;
+        program.refusal(self.own, &self.memory().past.gone)
+    }
+
+    /// Whether a node that has told these types keeps a state of other types.
+    pub(crate) fn has_other_state(&self, told: &[u8]) -> bool {
+        from_bytes::<(Program, Past)>(told)
+            .is_none_or(|(program, _)| program.state != self.own.state)
+    }
+
+    pub(crate) fn tidy(&self, is_member: impl Fn(u64) -> bool) {
+        let mut memory = self.memory();
+        self.older_builds
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .retain(|node| node.is_none_or(&is_member));
+        if memory.tidy(is_member) {
+            self.compare(&memory);
+            self.changed.notify_one();
+        }
+    }
+
+    /// The fingerprint of a member's commands, if it is known.
+    pub(crate) fn of_member(&self, member: u64) -> Option<u64> {
+        self.memory().members().get(&member).copied()
+    }
+
+    pub(crate) fn of_release(&self, release: u32) -> Option<u64> {
+        self.memory().of_release(release)
+    }
+
+    pub(crate) fn is_own(&self, fingerprint: u64) -> bool {
+        fingerprint == self.own.fingerprints.0
+    }
+
+    /// What the program with this fingerprint makes of a command.
+    pub(crate) fn reads(&self, fingerprint: u64, command: &[u8]) -> Reads {
+        self.memory().reads(fingerprint, command, |other| (self.machine.are_same)(command, other))
+    }
+
+    /// Whether the program with this fingerprint has taken a command for another one. `reread` is how it has written it again.
+    pub(crate) fn is_misread(&self, fingerprint: u64, command: &[u8], reread: &[u8]) -> bool {
+        // With fields that only one of the two has, the bytes say nothing.
+        let look = self.own.command.look(reread);
+        let has_same_fields =
+            look.ignored.is_empty() && !self.memory().ignores_any(fingerprint, command);
+        let is_unknown_variant = matches!(self.reads(fingerprint, command), Reads::Not(_));
+        has_same_fields
+            && (look.unread.is_none() || is_unknown_variant)
+            && !(self.machine.are_same)(command, reread)
+    }
+
+    /// One of this node's own commands, without the fields that another member does not know and that have their defaults.
+    pub(crate) fn without_defaults(&self, command: &[u8]) -> Bytes {
+        self.memory()
+            .without_defaults(command, |other| (self.machine.are_same)(command, other))
+            .into()
+    }
+
+    /// Refuses a command of which this node would ignore a part.
+    pub(crate) fn takes_command(&self, command: &[u8]) -> Result<(), Error> {
+        self.takes("command", &self.own.command, self.machine.reread, command)
+    }
+
+    pub(crate) fn takes_query(&self, query: &[u8]) -> Result<(), Error> {
+        self.takes("query", &self.own.query, self.machine.reread_query, query)
+    }
+
+    fn takes(
+        &self,
+        what: &str,
+        schema: &Schema,
+        reread: fn(&[u8]) -> Result<Bytes, CodecError>,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
+        // A type may write a field that it does not read.
+        let is_own = |place: &str| {
+            reread(bytes)
+                .is_ok_and(|own| schema.look(&own).ignored.iter().any(|field| field.place == place))
+        };
+        let is_gone = |place: &str| self.memory().past.gone.contains(place);
+        let mut ignored = schema.look(bytes).ignored.into_iter();
+        let needed = ignored
+            .find(|field| !field.is_empty && !is_gone(&field.place) && !is_own(&field.place));
+        match needed
+            .filter(|_| self.older_builds.lock().unwrap_or_else(PoisonError::into_inner).is_empty())
+        {
+            None => Ok(()),
+            Some(field) => Err(Error::refused(
+                Fact::OlderRelease,
+                format!(
+                    "the node would ignore `{0}` of this {what}: upgrade the nodes first. If the field was removed, list \"{0}\" in \
+                     `StateMachine::MAY_LOSE`",
+                    field.place
+                ),
+            )),
+        }
+    }
+
+    /// Writes each change to the disk. It ends with [`end`](Self::end).
+    pub(crate) async fn keep<R: Runtime>(&self) {
+        loop {
+            self.changed.notified().await;
+            if self.has_ended.load(Ordering::Relaxed) {
+                return;
+            }
+            let held = self.disk.lock().await;
+            let (Some(disk), memory) = (held.clone(), self.memory().clone()) else { return };
+            if let Ok(Err(error)) =
+                R::blocking(move || contents::write_types(&*disk, &memory)).await
+            {
+                tracing::debug!(%error, "the members' types are not remembered yet");
+            }
+        }
+    }
+
+    /// For a mode that learns nothing while it runs.
+    pub(crate) fn without_disk(self: Arc<Self>) -> Arc<Self> {
+        drop(self.disk.try_lock().map(|mut disk| disk.take()));
+        self
+    }
+
+    pub(crate) fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+        self.changed.notify_one();
+    }
+
+    /// Lets go of the disk, once nothing is being written.
+    pub(crate) async fn close(&self) {
+        self.disk.lock().await.take();
+    }
+}

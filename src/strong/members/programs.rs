@@ -1,0 +1,194 @@
+//! Members whose programs have other types.
+//!
+//! Owns how a member learns the types of the others, and what the leader makes sure before it logs a command.
+//!
+//! Invariants
+//! - While programs differ, a living member of each reads a command before it is logged, whatever their releases say.
+//! - A member that is away delays only the commands that its types would not read whole.
+//! - A node is not added if its program would lose values of the log.
+//!
+//! Does not: close the moment in which a member comes back with another program. What that cannot read, it takes over with the state
+//! of another member: see `snapshots::borrowed`.
+
+use std::{collections::BTreeMap, sync::PoisonError};
+
+use bytes::Bytes;
+
+use crate::{
+    base::{
+        codec,
+        error::Error,
+        fact::Fact,
+        payload::{Encoding, dialect::Reread},
+        runtime::Runtime,
+        schema::memory::Reads,
+    },
+    strong::Strong,
+    transport::{
+        Kind, Lane, Message, Peer, Transport,
+        rpc::{self, Probe, Question},
+    },
+};
+
+/// What tells another program from this node's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Other {
+    /// The fingerprint of its commands.
+    Types(u64),
+    /// Its release, which is newer than the agreed one.
+    Release(u32),
+}
+
+impl<R: Runtime> Strong<R> {
+    /// A node has said who it is. If it is a member with new types, it is asked for them.
+    pub(super) async fn hears_of_types(&self, node: u64, addr: &str, probe: &Probe) {
+        let is_member =
+            self.membership().get_node(&node).is_some_and(|member| member.disk == probe.disk);
+        let said = probe.release.zip(probe.types);
+        if is_member
+            && self.programs.hears(node, said)
+            && let (Some(said), Ok(told)) = (said, Box::pin(self.ask_for_types(node, addr)).await)
+        {
+            self.programs.learn(node, said, &told);
+        }
+    }
+
+    async fn ask_for_types(&self, node: u64, addr: &str) -> Result<Vec<u8>, Error> {
+        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
+        let request = Message {
+            kind: Kind::Status,
+            request: 0,
+            body: codec::encode(&Question::Types).into(),
+        };
+        let reply =
+            self.transport.call(&peer, Lane::Client, request, self.config.append_timeout).await;
+        rpc::read_reply(&reply.map_err(|error| Error::Unavailable(error.to_string()))?)
+    }
+
+    /// Forgets the programs of nodes that have left.
+    pub(in crate::strong) fn forget_programs(&self) {
+        let members = self.membership();
+        // A node knows its members a moment after its start.
+        if members.get_node(&self.identity.node).is_some() {
+            self.programs.tidy(|node| members.get_node(&node).is_some());
+        }
+    }
+
+    /// Refuses a new node whose program would lose values of the log or of a snapshot.
+    pub(super) async fn would_read_all(
+        &self,
+        node: u64,
+        addr: &str,
+        probe: &Probe,
+    ) -> Result<(), Error> {
+        let own = self.programs.fingerprints();
+        let differs = probe
+            .types
+            .is_some_and(|types| (types.command, types.state) != (own.command, own.state));
+        if !differs || self.encoding() == Encoding::Bincode {
+            return Ok(());
+        }
+        match self.programs.refusal_of(&self.ask_for_types(node, addr).await?) {
+            Some(reason) => Err(Error::refused(
+                Fact::Misconfigured,
+                format!("node {node} runs another program: {reason}"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// The members that run other programs, and whether each has answered lately.
+    fn other_programs(&self) -> BTreeMap<Other, Vec<(u64, bool)>> {
+        let (agreed, members) =
+            (self.state.version().map_or(0, |version| version.release), self.membership());
+        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
+        said.retain(|node, _| members.get_node(node).is_some());
+        self.is_mixed_now(&said);
+        let mut others = BTreeMap::<Other, Vec<_>>::new();
+        for (node, _) in members.nodes().filter(|(node, _)| **node != self.identity.node) {
+            let release = said.get(node).copied();
+            let types = self
+                .programs
+                .of_member(*node)
+                .filter(|types| self.programs.differ() && !self.programs.is_own(*types));
+            let newer = release
+                .flatten()
+                .filter(|release| *release > agreed && *release != self.machine.release);
+            if let Some(other) = types.map(Other::Types).or(newer.map(Other::Release)) {
+                others.entry(other).or_default().push((*node, release != Some(None)));
+            }
+        }
+        others
+    }
+
+    /// Makes sure that every other program reads a command whole.
+    ///
+    /// # Errors
+    /// `Refused` if one does not. `Unavailable` if its members are away, and it may not.
+    pub(in crate::strong) async fn is_read_by_all(
+        &self,
+        command: &Bytes,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        for (other, nodes) in self.other_programs() {
+            let reader = self.is_read_by_one(&nodes, command, deadline).await?;
+            let (Other::Types(types), Some((first, _))) = (other, nodes.first()) else { continue };
+            let why = match (self.programs.reads(types, command), reader) {
+                (Reads::Ignores(field), Some(Reread { node, .. })) => {
+                    return Err(not_upgraded(node, &format!("ignore `{field}` of this command")));
+                }
+                (_, Some(Reread { node, command: theirs, .. }))
+                    if self.programs.is_misread(types, command, &theirs) =>
+                {
+                    return Err(not_upgraded(node, "take this command for another one"));
+                }
+                (Reads::All, _) | (_, Some(_)) => continue,
+                (Reads::Ignores(field), None) => format!("it would ignore `{field}`"),
+                (Reads::Not(reason), None) => reason,
+                (Reads::Unknown, None) => "its types are not known yet".to_owned(),
+            };
+            return Err(Error::Unavailable(format!(
+                "node {first} last ran another program of the service, which may not know this command ({why}): start it, or \
+                 remove it from the cluster"
+            )));
+        }
+        Ok(())
+    }
+
+    /// A command as the first of these members reads it. `None` if none answers.
+    async fn is_read_by_one(
+        &self,
+        nodes: &[(u64, bool)],
+        command: &Bytes,
+        deadline: R::Instant,
+    ) -> Result<Option<Reread>, Error> {
+        for (node, _) in nodes.iter().filter(|(_, answers)| *answers) {
+            match self.ask_to_reread(*node, command.clone(), deadline).await {
+                Ok(reread) => return Ok(Some(reread)),
+                Err(refused @ Error::Refused(_)) => {
+                    let said =
+                        self.said.lock().unwrap_or_else(PoisonError::into_inner).get(node).copied();
+                    // A newer release has dropped the command, so waiting does not help.
+                    let fact = if said.flatten() > Some(self.machine.release) {
+                        Fact::Misconfigured
+                    } else {
+                        Fact::OlderRelease
+                    };
+                    return Err(Error::refused(fact, refused.explained().text));
+                }
+                // Not asked again before it answers again.
+                Err(_) => self.runs(*node, None),
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn not_upgraded(node: u64, would: &str) -> Error {
+    Error::refused(
+        Fact::OlderRelease,
+        format!(
+            "node {node} runs another program of the service, which would {would}: upgrade it first"
+        ),
+    )
+}
