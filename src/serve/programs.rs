@@ -30,7 +30,7 @@ use crate::{
         runtime::Runtime,
         schema::{
             Schema,
-            memory::{Memory, Past, Reads, Start},
+            memory::{Memory, Reads, Start},
             program::{Program, fingerprint, from_bytes, to_bytes},
         },
     },
@@ -166,13 +166,19 @@ impl Programs {
         Fingerprints { command, state, past: fingerprint(&self.memory().past) }
     }
 
-    /// This node's types, for another member.
+    /// This node's memory, for another member.
     pub(crate) fn told(&self) -> Vec<u8> {
-        to_bytes(&(self.own.clone(), self.memory().past.clone()))
+        to_bytes(&self.memory().clone())
     }
 
-    /// A member has said which program it runs. Returns whether it must be asked for its types.
-    pub(crate) fn hears(&self, member: u64, said: Option<(u32, Fingerprints)>) -> bool {
+    /// A member has said which program it runs. Returns whether it must be asked for its types. Unless this node `knows_all`
+    /// members, it is also asked for theirs.
+    pub(crate) fn hears(
+        &self,
+        member: u64,
+        said: Option<(u32, Fingerprints)>,
+        knows_all: bool,
+    ) -> bool {
         let is_own = said == Some((self.own.release, self.fingerprints()));
         let mut memory = self.memory();
         let was_asked = said.is_some()
@@ -187,14 +193,14 @@ impl Programs {
             self.compare(&memory);
             self.changed.notify_one();
         }
-        said.is_some() && !is_own && !was_asked
+        said.is_some() && !(is_own && knows_all) && !was_asked
     }
 
     /// A member that has said this has [`told`](Self::told) its types.
-    pub(crate) fn learn(&self, member: u64, said: (u32, Fingerprints), told: &[u8]) {
-        if let Some((program, past)) = from_bytes::<(Program, Past)>(told) {
+    pub(crate) fn learn(&self, own: u64, member: u64, said: (u32, Fingerprints), told: &[u8]) {
+        if let Some(told) = from_bytes(told) {
             let mut memory = self.memory();
-            memory.learn(member, &program, past);
+            memory.learn(own, member, told);
             self.compare(&memory);
             self.changed.notify_one();
         }
@@ -203,14 +209,15 @@ impl Programs {
 
     /// Why a node that has told these types must not replay what this one has written.
     pub(crate) fn refusal_of(&self, told: &[u8]) -> Option<String> {
-        let (program, _) = from_bytes::<(Program, Past)>(told)?;
+        let program = from_bytes::<Memory>(told)?.program()?;
         program.refusal(self.own, &self.memory().past.gone)
     }
 
     /// Whether a node that has told these types keeps a state of other types.
     pub(crate) fn has_other_state(&self, told: &[u8]) -> bool {
-        from_bytes::<(Program, Past)>(told)
-            .is_none_or(|(program, _)| program.state != self.own.state)
+        from_bytes(told)
+            .and_then(Memory::program)
+            .is_none_or(|program| program.state != self.own.state)
     }
 
     pub(crate) fn tidy(&self, is_member: impl Fn(u64) -> bool) {

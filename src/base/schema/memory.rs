@@ -9,7 +9,7 @@
 //!
 //! Does not: read the log. A [`Start`] says what to look for there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use serde::{Deserialize, Serialize};
 
@@ -123,12 +123,26 @@ impl Memory {
         self.commands.entry(fingerprint).or_insert_with(|| command.clone());
     }
 
-    /// Another member runs this program, and knows this of earlier ones.
-    pub(crate) fn learn(&mut self, member: u64, program: &Program, past: Past) {
+    /// Another member has told its memory to the node `own`. What it has last heard of third members counts until they speak.
+    pub(crate) fn learn(&mut self, own: u64, member: u64, told: Memory) {
+        let Memory { last: Some(program), past, members, commands, .. } = told else { return };
         self.knows(program.release, program.fingerprints.0, &program.command);
         self.members.insert(member, program.fingerprints.0);
         self.past.gone.extend(past.gone);
         self.past.replaced.extend(past.replaced);
+        for (third, fingerprint) in members.into_iter().filter(|(third, _)| *third != own) {
+            if let (Entry::Vacant(unheard), Some(schema)) =
+                (self.members.entry(third), commands.get(&fingerprint))
+            {
+                unheard.insert(fingerprint);
+                self.commands.entry(fingerprint).or_insert_with(|| schema.clone());
+            }
+        }
+    }
+
+    /// The program that runs on this directory.
+    pub(crate) fn program(self) -> Option<Program> {
+        self.last
     }
 
     /// Another member has commands with this fingerprint, or runs a build that does not say. `false` if those commands are not known.

@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    memory::{Memory, Past, Reads},
+    memory::{Memory, Reads},
     program::Program,
     *,
 };
@@ -187,7 +187,7 @@ fn a_new_member_learns_from_the_others_which_program_is_the_older_one() {
     old_member.start(&first);
     old_member.start(&more);
     new_member.start(&more);
-    new_member.learn(1, &more, old_member.past);
+    new_member.learn(2, 1, old_member);
     let with_fee = bytes(&more::C::Pay { to: 1, amount: 100, fee: 30 });
     assert!(new_member.start(&first).refusal(&first, Some(&with_fee)).is_some());
     assert!(
@@ -218,7 +218,13 @@ fn a_program_goes_back_unless_the_log_has_a_field_that_it_would_ignore() {
 #[test]
 fn a_member_that_is_away_is_judged_by_its_types() {
     let (mut memory, old) = (Memory::default(), program::<first::C>(0, &[]));
-    memory.learn(2, &old, Past::default());
+    // This node has never heard from member 2. Member 3 has.
+    let (mut second, mut third) = (Memory::default(), Memory::default());
+    second.start(&old);
+    third.start(&program::<more::C>(0, &[]));
+    third.learn(3, 2, second);
+    memory.learn(1, 3, third);
+    assert_eq!(memory.members()[&2], old.fingerprints.0);
     let reads = |memory: &Memory, command: more::C| {
         let is_same =
             |bytes: &[u8]| payload::read::<more::C>(bytes).is_ok_and(|read| read == command);
@@ -232,7 +238,6 @@ fn a_member_that_is_away_is_judged_by_its_types() {
         Reads::Not("`C`: the variant `Refund` is not known".into())
     );
     memory.past.gone.insert("C::Pay.fee".into());
-    memory.learn(3, &old, Past::default());
     assert_eq!(reads(&memory, pay(3)), Reads::All);
     assert!(memory.tidy(|node| node == 3) && !memory.runs(4, Some(7)));
     assert_eq!(memory.reads(7, &paid(), |_| true), Reads::Unknown);

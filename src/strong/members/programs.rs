@@ -42,14 +42,16 @@ enum Other {
 impl<R: Runtime> Strong<R> {
     /// A node has said who it is. If it is a member with new types, it is asked for them.
     pub(super) async fn hears_of_types(&self, node: u64, addr: &str, probe: &Probe) {
-        let is_member =
-            self.membership().get_node(&node).is_some_and(|member| member.disk == probe.disk);
+        let (members, own) = (self.membership(), self.identity.node);
+        let is_member = members.get_node(&node).is_some_and(|member| member.disk == probe.disk);
+        let mut thirds = members.nodes().filter(|(third, _)| ![own, node].contains(third));
+        let knows_all = thirds.all(|(third, _)| self.programs.of_member(*third).is_some());
         let said = probe.release.zip(probe.types);
         if is_member
-            && self.programs.hears(node, said)
+            && self.programs.hears(node, said, knows_all)
             && let (Some(said), Ok(told)) = (said, Box::pin(self.ask_for_types(node, addr)).await)
         {
-            self.programs.learn(node, said, &told);
+            self.programs.learn(own, node, said, &told);
         }
     }
 
@@ -131,28 +133,45 @@ impl<R: Runtime> Strong<R> {
         deadline: R::Instant,
     ) -> Result<(), Error> {
         for (other, nodes) in self.other_programs() {
-            let reader = self.is_read_by_one(&nodes, command, deadline).await?;
-            let (Other::Types(types), Some((first, _))) = (other, nodes.first()) else { continue };
-            let why = match (self.programs.reads(types, command), reader) {
-                (Reads::Ignores(field), Some(Reread { node, .. })) => {
-                    return Err(not_upgraded(node, &format!("ignore `{field}` of this command")));
-                }
-                (_, Some(Reread { node, command: theirs, .. }))
-                    if self.programs.is_misread(types, command, &theirs) =>
-                {
-                    return Err(not_upgraded(node, "take this command for another one"));
-                }
-                (Reads::All, _) | (_, Some(_)) => continue,
-                (Reads::Ignores(field), None) => format!("it would ignore `{field}`"),
-                (Reads::Not(reason), None) => reason,
-                (Reads::Unknown, None) => "its types are not known yet".to_owned(),
+            let Other::Types(types) = other else {
+                self.is_read_by_one(&nodes, command, deadline).await?;
+                continue;
             };
-            return Err(Error::Unavailable(format!(
-                "node {first} last ran another program of the service, which may not know this command ({why}): start it, or \
-                 remove it from the cluster"
-            )));
+            // A member that reads more than its types say may just have been upgraded. Then it does not speak for the others.
+            let each =
+                if self.programs.reads(types, command) == Reads::All { nodes.len() } else { 1 };
+            for nodes in nodes.chunks(each) {
+                let reread = self.is_read_by_one(nodes, command, deadline).await?;
+                self.judge(types, nodes[0].0, command, reread)?;
+            }
         }
         Ok(())
+    }
+
+    /// Whether a member with these types would carry out a command as this node does. Without `reread`, it is away.
+    fn judge(
+        &self,
+        types: u64,
+        node: u64,
+        command: &[u8],
+        reread: Option<Reread>,
+    ) -> Result<(), Error> {
+        let why = match (self.programs.reads(types, command), reread) {
+            (Reads::Ignores(field), Some(_)) => {
+                return Err(not_upgraded(node, &format!("ignore `{field}` of this command")));
+            }
+            (_, Some(reread)) if self.programs.is_misread(types, command, &reread.command) => {
+                return Err(not_upgraded(reread.node, "take this command for another one"));
+            }
+            (Reads::All, _) | (_, Some(_)) => return Ok(()),
+            (Reads::Ignores(field), None) => format!("it would ignore `{field}`"),
+            (Reads::Not(reason), None) => reason,
+            (Reads::Unknown, None) => "its types are not known yet".to_owned(),
+        };
+        Err(Error::Unavailable(format!(
+            "node {node} last ran another program of the service, which may not know this command ({why}): start it with the \
+             new one, or remove it from the cluster"
+        )))
     }
 
     /// A command as the first of these members reads it. `None` if none answers.

@@ -42,6 +42,14 @@ fn step(at: u64, lasting: u64, fault: Fault) -> Step {
     Step { at, lasting, fault }
 }
 
+/// All disks lose their power again and again, in the middle of long syncs.
+fn many_blackouts(plan: &mut Plan) {
+    slow_syncs(plan);
+    plan.limits.heartbeat = Duration::from_millis(50);
+    plan.limits.election_timeout = Duration::from_millis(150)..Duration::from_millis(300);
+    plan.steps = (1_000..14_000).step_by(1_600).map(|at| step(at, 50, Fault::Blackout)).collect();
+}
+
 /// Snapshots all the time, and a short log behind them.
 fn many_snapshots(plan: &mut Plan) {
     plan.limits.snapshot_entries = 5;
@@ -137,7 +145,7 @@ fn reshuffled(plan: &mut Plan) {
 bugs! { STRONG Strong:
     "torn-tail" Bug::Library(Lib::TornTailAccepted), 60, &[3], CRASHES, slow_syncs,
         "a log takes a torn record for a whole one";
-    "tear-is-damage" Bug::Library(Lib::TearIsDamage), 60, &[3], CRASHES, slow_syncs,
+    "tear-is-damage" Bug::Library(Lib::TearIsDamage), 60, &[3], CRASHES, many_blackouts,
         "a log takes a disk that writes in another order for a damaged one";
     "damage-cut" Bug::Library(Lib::DamageCut), 60, &[3, 5], &[Kind::Rot], busy,
         "a log takes damage for a torn write, and cuts it off";
