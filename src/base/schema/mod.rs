@@ -44,7 +44,7 @@ pub enum Type {
     Any,
     /// `u64`, `nonzero u64`, `text` and the like.
     Plain(String),
-    /// One of [`Schema::types`].
+    /// A struct or an enum, which the schema has under this name.
     Named(String),
     /// An `Option`.
     Maybe(Box<Type>),
