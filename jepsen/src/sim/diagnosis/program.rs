@@ -11,7 +11,7 @@ use sixbells::StateMachine;
 
 use super::Case;
 use crate::{
-    machine::{Answer, Command, Query, Response, Workbench, before},
+    machine::{Answer, Command, Query, Response, Workbench},
     sim::{
         Host, Observation,
         liveness::eventually,
@@ -33,14 +33,36 @@ pub(super) fn slow_ticks() -> Observer {
     })
 }
 
-/// The older program, as if the newer one had not raised `RELEASE`. With the right numbers, members refuse a new command until all
-/// know it.
+/// The older program. It has the types and the `RELEASE` of the newer one, and differs in a `Deserialize` of its own. If members could
+/// see the difference, they would refuse a new command until all know it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(try_from = "Workbench", into = "Workbench")]
 struct SameRelease(Workbench);
 
 /// The list that only the newer program knows.
-const LIST: i64 = 1;
+const LIST: i64 = 77;
+
+/// A command that does not concern that list.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(try_from = "Command", into = "Command")]
+struct Known(Command);
+
+impl TryFrom<Command> for Known {
+    type Error = &'static str;
+
+    fn try_from(command: Command) -> Result<Self, Self::Error> {
+        match command {
+            Command::Append { key: LIST, .. } => Err("this program knows no lists"),
+            command => Ok(Self(command)),
+        }
+    }
+}
+
+impl From<Known> for Command {
+    fn from(known: Known) -> Self {
+        known.0
+    }
+}
 
 impl TryFrom<Workbench> for SameRelease {
     type Error = &'static str;
@@ -60,13 +82,13 @@ impl From<SameRelease> for Workbench {
 
 impl StateMachine for SameRelease {
     const RELEASE: u32 = Workbench::RELEASE;
-    type Command = before::Command;
+    type Command = Known;
     type Response = Response;
     type Query = Query;
     type Answer = Answer;
 
-    fn apply(&mut self, command: before::Command) -> Response {
-        self.0.apply(command.into())
+    fn apply(&mut self, command: Known) -> Response {
+        self.0.apply(command.0)
     }
 
     fn query(&self, query: Query) -> Answer {
