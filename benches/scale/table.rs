@@ -1,7 +1,7 @@
 //! Row `table`: a state of ten times the memory that its node may use, beside the same in a `BTreeMap`, which may use all there is.
 //!
-//! In: 5 million orders of 600 B. Out, for either map: writes in batches at full speed, and one by one beside saves; memory, a backup, a new
-//! member that is sent everything, and a restart after a kill.
+//! In: 5 million orders of 600 B. Out, for either map: writes in batches at full speed, and one by one beside saves; memory, a backup and a new
+//! member that is sent everything, each with the writes meanwhile, and a restart after a kill.
 //!
 //! Each node is a process, whose allocator keeps one heap instead of one for each thread: what is free in one is of no use to the others.
 //! The one with a `Table` gets no more than [`MEMORY_BYTES`] from the kernel: if it needed more, it would end.
@@ -11,7 +11,10 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -178,14 +181,13 @@ impl<S: StateMachine<Command = Order, Response = (), Query = u64, Answer = (u64,
         }
         self.write(&shop).await?;
         println!("  memory: {:.0} MiB at most", mib(memory("VmHWM:")?));
-        let began = Instant::now();
-        let backup = node.backup(self.dir.join("backup")).await?;
-        println!("  backup: {:.1?}, {:.0} MiB", began.elapsed(), mib(backup.bytes));
+        let (backup, copy) =
+            self.beside_writes(&shop, node.backup(self.dir.join("backup"))).await?;
+        println!("  backup of {:.0} MiB: {copy}", mib(backup.bytes));
         told()?;
         wait()?;
-        let began = Instant::now();
-        node.add(2, self.addrs[1].clone()).await?;
-        println!("  new member: has everything and votes after {:.1?}", began.elapsed());
+        let ((), copy) = self.beside_writes(&shop, node.add(2, self.addrs[1].clone())).await?;
+        println!("  new member, until it has everything and votes: {copy}");
         told()?;
         wait()?;
         node.remove(2).await?;
@@ -213,14 +215,48 @@ impl<S: StateMachine<Command = Order, Response = (), Query = u64, Answer = (u64,
             "  changed at random: {:.0} orders/s; a batch takes {changed}",
             changed.rate(BATCH, self.phase)
         );
-        let (mut took, mut ticks, began) = (Took::default(), interval(PACE), Instant::now());
-        while began.elapsed() < self.phase {
-            let due = ticks.tick().await;
-            shop.write(Order::Put(vec![took.0.len() as u64 % rows], 9)).await?;
-            took.0.push(due.elapsed());
-        }
+        let ((), took) = self.one_by_one(shop, sleep(self.phase)).await?;
         println!("  one by one, beside saves: {took}");
         Ok(())
+    }
+
+    /// Makes a copy of the state. Says how fast that was, and what it cost the writes meanwhile.
+    async fn beside_writes<T>(
+        &self,
+        shop: &Handle<S>,
+        copy: impl Future<Output = Result<T, sixbells::Error>>,
+    ) -> anyhow::Result<(T, String)> {
+        let began = Instant::now();
+        let (copied, writes) =
+            self.one_by_one(shop, async { (copy.await, began.elapsed()) }).await?;
+        let (copied, took) = copied;
+        let rate = mib(self.rows * ORDER_BYTES as u64) / took.as_secs_f64();
+        Ok((copied?, format!("{took:.1?}, {rate:.0} MiB of state/s; writes meanwhile: {writes}")))
+    }
+
+    /// Writes at a steady pace until something else is done. Each write counts from when it was due.
+    async fn one_by_one<T>(
+        &self,
+        shop: &Handle<S>,
+        until: impl Future<Output = T>,
+    ) -> anyhow::Result<(T, Took)> {
+        let (mut took, mut ticks, is_done) =
+            (Took::default(), interval(PACE), AtomicBool::new(false));
+        let writes = async {
+            while !is_done.load(Ordering::Relaxed) {
+                let due = ticks.tick().await;
+                shop.write(Order::Put(vec![took.0.len() as u64 % self.rows], 9)).await?;
+                took.0.push(due.elapsed());
+            }
+            anyhow::Ok(())
+        };
+        let other = async {
+            let done = until.await;
+            is_done.store(true, Ordering::Relaxed);
+            done
+        };
+        let (written, done) = tokio::join!(writes, other);
+        written.map(|()| (done, took))
     }
 }
 

@@ -28,6 +28,7 @@ use sixbells::{Config, Environment, LogEngine, Node, StartError};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Tested;
+use crate::machine::{self, Query};
 use crate::subject::{Answer, Question};
 
 /// How long a node may take until it serves, or says why not.
@@ -149,10 +150,14 @@ impl Directory {
         let full: Vec<&Kept> = self.files.iter().filter(|file| !file.bytes.is_empty()).collect();
         let large: Vec<&Kept> =
             full.iter().copied().filter(|file| file.bytes.len() > 512).collect();
+        // Most of its bytes are not in use, so it needs more cases than the others.
+        let tables = full.iter().find(|file| file.name == Path::new("tables"));
+        let tables = tables.filter(|_| rng.random_bool(0.7));
         loop {
             // Half of the cases are for what holds the data.
             let among = if rng.random_bool(0.5) && !large.is_empty() { &large } else { &full };
-            let chosen = among.choose(&mut rng).ok_or(io::ErrorKind::NotFound)?;
+            let chosen =
+                tables.or_else(|| among.choose(&mut rng)).ok_or(io::ErrorKind::NotFound)?;
             let (mut bytes, mut length) = (chosen.bytes.clone(), chosen.length);
             let damage = Damage::draw(&mut rng, bytes.len());
             if !damage.happen(&mut bytes, &mut length) {
@@ -201,7 +206,7 @@ pub struct Held {
 /// What became of a node that was started on a damaged directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It refused to start, and named a file.
+    /// It refused to start, or stopped, and named a file.
     Refused,
     /// It goes on without something that it had never promised.
     Cut,
@@ -216,6 +221,21 @@ pub enum Outcome {
 /// # Errors
 /// The node's own words, if it refused to start, or stopped.
 pub async fn start(name: &Name, dir: &Path) -> anyhow::Result<Held> {
+    start_with_rows(name, dir, 0).await.map(|(held, _)| held)
+}
+
+/// The value of each row that [`start_with_rows`] expects. A row has as many bytes.
+pub const ROW: i64 = 100;
+
+/// As [`start`], but also asks for each of so many rows. Returns the first key that the node gave a wrong answer for.
+///
+/// # Errors
+/// As [`start`].
+pub async fn start_with_rows(
+    name: &Name,
+    dir: &Path,
+    rows: i64,
+) -> anyhow::Result<(Held, Option<i64>)> {
     let (log, disk) = (open_log(name.engine, dir)?, OsDisk::open(dir)?);
     let vote = log.state().vote;
     let address = name.address.clone();
@@ -231,20 +251,29 @@ pub async fn start(name: &Name, dir: &Path) -> anyhow::Result<Held> {
     let builder = builder.peers([(1, name.address.clone())]).log_engine(name.engine);
     let node = builder.start_on(Environment { disk: Arc::new(disk), log, transport }).await?;
     let handle = node.handle();
-    let read = async {
-        loop {
-            match handle.read(Question::Order).await {
-                Ok(Answer::Order(order)) => return order,
-                _ => sleep(Duration::from_millis(5)).await,
-            }
+    let ask = async |question: Question<_>| loop {
+        match handle.read(question.clone()).await {
+            Ok(answer) => return answer,
+            Err(_) => sleep(Duration::from_millis(5)).await,
         }
     };
-    let order = tokio::select! {
-        order = timeout(PATIENCE, read) => order.context("it neither serves nor says why"),
+    let read = async {
+        let Answer::Order(order) = ask(Question::Order).await else { return None };
+        // By key: a search is what a damaged key misleads.
+        for key in 0..rows {
+            let row = ask(Question::Machine(Query::Row(key))).await;
+            if !matches!(row, Answer::Machine(machine::Answer::Register(Some(ROW)))) {
+                return Some((order, Some(key)));
+            }
+        }
+        Some((order, None))
+    };
+    let found = tokio::select! {
+        found = timeout(PATIENCE, read) => found.ok().flatten().context("it neither serves nor says why"),
         reason = node.stopped() => Err(anyhow::Error::msg(reason)),
     };
     node.shutdown().await;
-    Ok(Held { vote, order: order? })
+    found.map(|(order, wrong)| (Held { vote, order }, wrong))
 }
 
 /// What to think of a node, by what it should hold, and what of that was acknowledged.

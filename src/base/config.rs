@@ -48,11 +48,13 @@ pub struct Config {
     /// How long a leader waits for a follower to answer a batch of entries. Then it sends the batch again. Default
     /// 2 s.
     ///
-    /// This includes the follower's sync of the batch, and of the batches sent before it. A piece of a snapshot has
-    /// the same timeout.
+    /// This includes the follower's sync of the batch, and of the batches sent before it. A piece of a snapshot is
+    /// sent again after the same time.
     pub append_timeout: Duration,
 
-    /// The longest time for sending one snapshot to a follower. Default 10 min.
+    /// The longest that the transfer of a snapshot may stand still, and that `Node::add` waits. Default 10 min.
+    ///
+    /// A transfer that moves has no time limit. After a break, it goes on where it was.
     pub snapshot_timeout: Duration,
 
     /// Requests that this node works on at once. Beyond it, a request is `Overloaded`. Default 4,096.
@@ -118,7 +120,8 @@ pub struct Config {
     /// Log entries that are kept although the last snapshot covers them. Default 10,000.
     ///
     /// A follower that was away for a moment then catches up from the log, and needs no snapshot. For a follower that
-    /// is behind and answers, four times as many are kept. A restart reads them too.
+    /// is behind and answers, four times as many are kept. For one that gets a snapshot, all are kept that follow it, while
+    /// the disk has 1 GiB to spare. A restart reads them too.
     pub log_keep_entries: u64,
 
     /// The most bytes that are kept for [`log_keep_entries`](Self::log_keep_entries). Default 256 MiB, some ten

@@ -10,8 +10,8 @@
 //!   an effect, so may the request.
 //! - In eventual mode, `SessionExpired` is returned only if no attempt had an effect. There a node says
 //!   so before it accepts anything, and the command may be sent again under another session.
-//! - Each attempt gets what is left of the deadline, at most `ClientConfig::attempt_timeout`. A leader that has a command is waited for as
-//!   long as it leads: it is slow, and more of the same would not make it faster.
+//! - Each attempt gets what is left of the deadline, at most `ClientConfig::attempt_timeout`. A node that has a command or a query is waited
+//!   for longer: see [`Waits`].
 //! - The first attempt is free. Every other one is paid for from the budget, but for following a node's
 //!   word on who leads, and for the first at each other node after one that did not answer.
 //!
@@ -24,7 +24,7 @@ use futures_util::future::{Either, select};
 use super::{
     candidates::{Course, Next},
     engine::{Remote, STATUS},
-    request::{Aim, Failure, Request, peer},
+    request::{Aim, Failure, Request, Waits, peer},
     retry::Backoff,
 };
 use crate::{
@@ -37,12 +37,11 @@ use crate::{
         rare::{self, Branch},
         runtime::{Instant, Runtime},
     },
-    facts::status::CUT_OFF,
     transport::{Kind, Lane, Message, Peer, Unanswered, rpc::Admin, versioned},
 };
 
 /// How the reason of an attempt begins for which there was too little time.
-const LATE: &str = "not within ClientConfig::";
+pub(super) const LATE: &str = "not within ClientConfig::";
 
 /// How much later than asked a timer goes off.
 const TIMER_GRAIN: Duration = Duration::from_millis(1);
@@ -123,7 +122,7 @@ impl<R: Runtime> Remote<R> {
     ) -> Result<(T, String), Error> {
         let (account, course) = (Account::default(), Course::new(request.aim));
         let backoff = Backoff::new(&self.config);
-        let (id, free) = (request.id, request.waits);
+        let (id, free) = (request.id, request.waits == Waits::ForNews);
         let mut tries = Tries { id, account, course, backoff, free };
         loop {
             let now = R::Instant::now();
@@ -227,22 +226,36 @@ impl<R: Runtime> Remote<R> {
         let message = Message { kind, request: request.id, body };
         let remaining = deadline.saturating_duration_since(now);
         let (whole, attempt) = (self.config.deadline, self.config.attempt_timeout);
-        let patient = self.config.mode == Mode::Strong && request.kind == Kind::Propose;
-        let timeout = match () {
-            () if request.waits => remaining.min(whole),
-            () if patient => remaining,
-            () => remaining.min(attempt),
+        // A node that has no way to the leader gives up by itself.
+        let is_hidden =
+            || request.kind != Kind::Propose && self.candidates().passes_on(self.age(now));
+        let timeout = match request.waits {
+            Waits::ForNews => remaining.min(whole),
+            Waits::WhileItLeads | Waits::WhileItLives => remaining,
+            Waits::Briefly => remaining.min(attempt),
         };
         let timeout = rare::early::<R>(Branch::ClientGivesUp, timeout);
-        let call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
-        let reply = match patient {
-            true => self.while_it_leads(to, is_passed_on, call).await,
-            false if request.waits => self.if_it_lives(to, call).await,
-            false => call.await,
+        let mut call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
+        let reply = match request.waits {
+            Waits::Briefly => call.await.map_err(Failure::Call),
+            Waits::ForNews => self.if_it_lives(to, call).await.map_err(Failure::Call),
+            waits => match R::timeout(attempt / 2, &mut call).await {
+                Ok(reply) => reply.map_err(Failure::Call),
+                Err(_elapsed) => {
+                    let waits =
+                        if is_passed_on || is_hidden() { Waits::WhileItLives } else { waits };
+                    match select(call, self.until_it_fails(to, request.kind, waits)).await {
+                        Either::Left((reply, _)) => reply.map_err(Failure::Call),
+                        Either::Right((failure, _)) => Err(failure),
+                    }
+                }
+            },
         };
-        let reply = reply.map_err(|error| match R::Instant::now() < now + timeout {
-            true => Failure::Call(error),
-            false => Failure::Call(self.late(to, &error, timeout)),
+        let reply = reply.map_err(|failure| match failure {
+            Failure::Call(error) if R::Instant::now() >= now + timeout => {
+                Failure::Call(self.late(to, &error, timeout))
+            }
+            failure => failure,
         })?;
         let answer = (request.answer)(&reply).map_err(Failure::Answer)?;
         let now = self.age(R::Instant::now());
@@ -252,7 +265,7 @@ impl<R: Runtime> Remote<R> {
             match (request.kind, request.aim) {
                 (Kind::Propose, _) | (_, Aim::Anyone) => candidates.preferred(&to.addr, now),
                 (Kind::Read, _) => candidates.will_do(&to.addr, now),
-                _ if request.waits => candidates.will_do(&to.addr, now),
+                _ if request.waits == Waits::ForNews => candidates.will_do(&to.addr, now),
                 _ => {}
             }
             // The answer to a status request has just listed the members.
@@ -262,22 +275,6 @@ impl<R: Runtime> Remote<R> {
             self.look_aside(&to.addr);
         }
         Ok(answer)
-    }
-
-    /// Waits for an answer as long as the node that is to give it leads.
-    async fn while_it_leads(
-        &self,
-        to: &Peer,
-        is_passed_on: bool,
-        mut call: BoxFuture<'_, Result<Message, Unanswered>>,
-    ) -> Result<Message, Unanswered> {
-        if let Ok(reply) = R::timeout(self.config.attempt_timeout / 2, &mut call).await {
-            return reply;
-        }
-        match select(call, self.until_deposed(&to.addr, is_passed_on)).await {
-            Either::Left((reply, _)) => reply,
-            Either::Right((reason, _)) => Err(Unanswered::lost(to, reason)),
-        }
     }
 
     /// Waits for news. A node that has not answered lately must show meanwhile that it lives: it may be silent for another reason.
@@ -318,31 +315,6 @@ impl<R: Runtime> Remote<R> {
             let is_silent = matches!(status, Err(Failure::Call(_)));
             *silent = is_silent.then(|| (to.addr.clone(), R::Instant::now()));
             is_silent
-        })
-    }
-
-    /// Ends when a node does not say in time that it leads. Says which of the two. Boxed, for it is needed seldom.
-    fn until_deposed<'a>(&'a self, addr: &'a str, is_passed_on: bool) -> BoxFuture<'a, String> {
-        Box::pin(async move {
-            let pause = self.config.attempt_timeout / 2;
-            loop {
-                // One asks for all.
-                let mut led = self.led.lock().await;
-                let next = R::Instant::now() + pause;
-                let known = led.as_ref().filter(|(known, at)| known == addr && *at + pause > next);
-                if known.is_none() {
-                    match self.status_from(addr, next).await {
-                        Ok(status) if status.leads_a_quorum(CUT_OFF) => {}
-                        // It gives up by itself when its leader is deposed.
-                        Ok(_) if is_passed_on => {}
-                        Ok(_) => return "it leads no more".into(),
-                        Err(_) => return format!("{LATE}attempt_timeout"),
-                    }
-                    *led = Some((addr.to_owned(), next));
-                }
-                drop(led);
-                R::sleep_until(next).await;
-            }
         })
     }
 

@@ -1,6 +1,8 @@
 //! A backup, fetched from one node to a file.
 //!
-//! Invariant: all of it comes from one node. If that one fails, the next one is asked for a backup of its own.
+//! Invariants
+//! - All of it comes from one node. If that one fails, the next one is asked for a backup of its own.
+//! - If the connection breaks on the way, the transfer goes on where it was.
 //!
 //! Does not: know the file's layout; `storage::backup` does.
 
@@ -14,7 +16,12 @@ use super::{
     request::{Failure, peer},
 };
 use crate::{
-    base::{BoxFuture, codec, error::Error, ids::request_id, runtime::Runtime},
+    base::{
+        BoxFuture, codec,
+        error::Error,
+        ids::request_id,
+        runtime::{Instant, Runtime},
+    },
     serve::backup::{Piece, Progress, save},
     storage::Backup,
     transport::{
@@ -23,8 +30,12 @@ use crate::{
     },
 };
 
-/// How often a piece is asked for.
+/// How often the first piece is asked for.
 const ATTEMPTS: usize = 3;
+
+/// How long a later piece is asked for, and the pause before each new attempt. The node keeps the backup for a minute.
+const BREAK_MAX: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a node may take for a snapshot, and for a piece of it.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(30 * 60);
@@ -57,19 +68,26 @@ impl<R: Runtime> Remote<R> {
         let body = Bytes::from(codec::encode(&Admin::Backup { id, offset }));
         // Before the first piece, the node takes a snapshot.
         let patience = if offset == 0 { SNAPSHOT_MAX } else { PIECE_MAX };
-        let mut failed = Error::Unavailable("no answer".into());
-        for _ in 0..ATTEMPTS {
+        let (until, mut attempts) = (R::Instant::now() + BREAK_MAX, 0);
+        loop {
             let message = Message { kind: Kind::Admin, request: id, body: body.clone() };
             let (to, cluster) = (peer(addr), self.cluster());
             let reply =
                 self.transport.call_explained(cluster, &to, Lane::Client, message, patience);
-            let reply = reply.await.map_err(|error| Failure::Call(error).into());
-            match reply.and_then(|reply| rpc::read_reply(&reply)) {
-                // Its reply was lost.
-                Err(Error::Unknown(reason)) => failed = Error::Unavailable(reason),
-                answer => return answer,
+            let error = match reply.await {
+                Ok(reply) => return rpc::read_reply(&reply),
+                Err(error) => error,
+            };
+            attempts += 1;
+            if offset > 0 && R::Instant::now() < until {
+                R::sleep(PAUSE).await;
+            } else if !error.was_sent() || attempts >= ATTEMPTS {
+                return Err(match Failure::Call(error).into() {
+                    // A backup has no effect.
+                    Error::Unknown(reason) => Error::Unavailable(reason),
+                    error => error,
+                });
             }
         }
-        Err(failed)
     }
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::{
     engine::{Remote, STATUS},
     following::EVENTUAL_STATUS,
-    request::{Aim, Request},
+    request::{Aim, Request, Waits},
 };
 use crate::{
     base::{
@@ -91,7 +91,7 @@ impl<R: Runtime> Remote<R> {
             aim,
             body: &|| body.clone(),
             answer: &rpc::read_reply,
-            waits: false,
+            waits: Waits::Briefly,
         };
         match self.carry_out(&request, deadline).await {
             Err(Error::Unknown(reason)) => Err(Error::Unavailable(reason)),

@@ -33,7 +33,7 @@ use super::{
     ClientConfig, RemoteEngine,
     candidates::Candidates,
     encoding::Known,
-    request::{Aim, Request, as_meant},
+    request::{Aim, Request, Waits, as_meant},
     retry::Budget,
     watch::WATCHES_MAX,
 };
@@ -82,7 +82,7 @@ pub(super) const STATUS: Request<'static, Status> = Request {
     aim: Aim::Leader,
     body: &Bytes::new,
     answer: &versioned::read_reply,
-    waits: false,
+    waits: Waits::Briefly,
 };
 
 /// Carries the verbs out on a cluster elsewhere.
@@ -101,7 +101,7 @@ pub(super) struct Remote<R: Runtime> {
     candidates: Mutex<Candidates>,
     budget: Mutex<Budget>,
     /// The address of the node that said lately that it leads, and until when that counts.
-    pub(super) led: tokio::sync::Mutex<Option<(String, R::Instant)>>,
+    pub(super) last_sign: tokio::sync::Mutex<Option<super::patience::LastSign<R::Instant>>>,
     /// The node that was last found silent while a watch waited for it, and when.
     pub(super) silent: tokio::sync::Mutex<Option<(String, R::Instant)>>,
     pub(super) encoding: Known,
@@ -123,7 +123,7 @@ impl<R: Runtime> Remote<R> {
             clock: Mutex::default(),
             candidates: Mutex::new(Candidates::new(addrs)),
             budget: Mutex::new(Budget::new(&config)),
-            led: tokio::sync::Mutex::default(),
+            last_sign: tokio::sync::Mutex::default(),
             silent: tokio::sync::Mutex::default(),
             encoding: Known::default(),
             config,
@@ -257,7 +257,9 @@ impl<R: Runtime> Remote<R> {
         }
         let body = &|| proposal().into_bytes();
         let answer = &|reply: &Message| read(rpc::read_reply(reply)?);
-        let request = Request { kind: Kind::Propose, id, aim, body, answer, waits: false };
+        let waits =
+            if self.config.mode == Mode::Strong { Waits::WhileItLeads } else { Waits::Briefly };
+        let request = Request { kind: Kind::Propose, id, aim, body, answer, waits };
         self.carry_out(&request, deadline).await
     }
 
@@ -271,7 +273,8 @@ impl<R: Runtime> Remote<R> {
         let work = async |id, deadline| {
             let query = self.query_bytes(query, deadline).await?;
             let body = &|| query.clone();
-            let request = Request { kind, id, aim, body, answer: &rpc::read_reply, waits: false };
+            let waits = if kind == Kind::Read { Waits::WhileItLeads } else { Waits::WhileItLives };
+            let request = Request { kind, id, aim, body, answer: &rpc::read_reply, waits };
             self.carry_out(&request, deadline).await
         };
         self.admitted(op, work).await
@@ -284,7 +287,7 @@ impl<R: Runtime> Remote<R> {
             let question = Bytes::from(codec::encode(&Question::ReadWithin { query, age }));
             let (kind, aim, body) = (Kind::Status, Aim::Nearest, &|| question.clone());
             let answer = &rpc::read_reply;
-            let request = Request { kind, id, aim, body, answer, waits: false };
+            let request = Request { kind, id, aim, body, answer, waits: Waits::WhileItLeads };
             self.carry_out(&request, deadline).await
         };
         match self.admitted("read_within", work).await {

@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 use super::{
     engine::Remote,
-    request::{Aim, Request, as_meant, peer},
+    request::{Aim, Request, Waits, as_meant, peer},
 };
 use crate::{
     base::{
@@ -47,7 +47,7 @@ pub(super) const EVENTUAL_STATUS: Request<'static, EventualStatus> = Request {
     aim: Aim::Anyone,
     body: &|| codec::encode(&Mode::Eventual).into(),
     answer: &versioned::read_reply,
-    waits: false,
+    waits: Waits::Briefly,
 };
 
 impl<R: Runtime> Remote<R> {
@@ -71,7 +71,8 @@ impl<R: Runtime> Remote<R> {
             Ok((read(outcome)?, token))
         };
         let (kind, aim) = (Kind::ProposeAfter, Aim::Anyone);
-        let request = Request { kind, id, aim, body: &body, answer: &answer, waits: false };
+        let request =
+            Request { kind, id, aim, body: &body, answer: &answer, waits: Waits::Briefly };
         let (done, token) = self.carry_out(&request, deadline).await?;
         self.clock().follow(&token);
         Ok((done, token))
@@ -163,8 +164,14 @@ impl<R: Runtime> SessionEngine for Remote<R> {
             let work = async |id, deadline| {
                 let query = self.query_bytes(query, deadline).await?;
                 let body = || codec::encode(&(&token, &query)).into();
-                let request =
-                    Request { kind, id, aim, body: &body, answer: &rpc::read_reply, waits: false };
+                let request = Request {
+                    kind,
+                    id,
+                    aim,
+                    body: &body,
+                    answer: &rpc::read_reply,
+                    waits: Waits::Briefly,
+                };
                 self.carry_out(&request, deadline).await
             };
             self.admitted("read_after", work).await

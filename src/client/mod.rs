@@ -33,6 +33,7 @@ mod encoding;
 mod engine;
 mod following;
 mod members;
+mod patience;
 mod receipts;
 mod request;
 mod retry;

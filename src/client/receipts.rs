@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{
     engine::Remote,
-    request::{Aim, Request, as_meant, peer},
+    request::{Aim, Request, Waits, as_meant, peer},
 };
 use crate::{
     base::{
@@ -42,7 +42,8 @@ impl<R: Runtime> Remote<R> {
                 codec::encode(&Ask::Write(self.clock().clone(), proposal)).into()
             };
             let (kind, aim) = (Kind::Admin, Aim::Anyone);
-            let request = Request { kind, id, aim, body: &ask, answer: &answer, waits: false };
+            let request =
+                Request { kind, id, aim, body: &ask, answer: &answer, waits: Waits::Briefly };
             match self.carry_out(&request, deadline).await {
                 Err(Error::SessionExpired) => self.leave_session(&ticket, deadline)?,
                 written => {
@@ -78,8 +79,14 @@ impl<R: Runtime> Receipts for Remote<R> {
             loop {
                 let work = async |id, deadline| {
                     let (kind, aim) = (Kind::Admin, Aim::Anyone);
-                    let request =
-                        Request { kind, id, aim, body: &body, answer: &answer, waits: false };
+                    let request = Request {
+                        kind,
+                        id,
+                        aim,
+                        body: &body,
+                        answer: &answer,
+                        waits: Waits::Briefly,
+                    };
                     self.carry_out(&request, deadline).await
                 };
                 if let Some(told) = self.counted("settled", work).await? {
@@ -107,7 +114,7 @@ impl<R: Runtime> Receipts for Remote<R> {
                         aim,
                         body: &body,
                         answer: &rpc::read_reply::<Vec<_>>,
-                        waits: false,
+                        waits: Waits::Briefly,
                     };
                     Ok(self.attempt(&to, 0, &request, R::Instant::now(), deadline).await?)
                 };

@@ -67,8 +67,20 @@ pub(super) struct Request<'a, T> {
     pub(super) body: &'a (dyn Fn() -> Bytes + Send + Sync),
     /// Reads a reply.
     pub(super) answer: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
-    /// Whether the node may take as long as a whole request: it waits for something to happen.
-    pub(super) waits: bool,
+    pub(super) waits: Waits,
+}
+
+/// How long an attempt waits for its answer. A node that works on a request is slow, and the same request again would make it slower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Waits {
+    /// For `ClientConfig::attempt_timeout`.
+    Briefly,
+    /// As long as the node says that it leads: a command, or a query that has to be current.
+    WhileItLeads,
+    /// As long as the node answers at all: a query of its own state, or a request that it passes on.
+    WhileItLives,
+    /// As long as a whole request may take: the node waits for something to happen.
+    ForNews,
 }
 
 /// How an attempt failed.

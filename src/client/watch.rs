@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::{
     engine::Remote,
-    request::{Aim, Failure, Request, peer},
+    request::{Aim, Failure, Request, Waits, peer},
 };
 use crate::{
     base::{
@@ -75,7 +75,7 @@ impl<R: Runtime> Remote<R> {
         let question = Bytes::from(codec::encode(&Question::Changes { from }));
         let (kind, id, aim) = (Kind::Status, request_id::<R>(), Aim::Nearest);
         let (body, answer) = (&|| question.clone(), &rpc::read_reply::<Option<Vec<Applied>>>);
-        let request = Request { kind, id, aim, body, answer, waits: false };
+        let request = Request { kind, id, aim, body, answer, waits: Waits::Briefly };
         let cluster = self.cluster();
         let everybody = self.candidates().all();
         let mut silent = Vec::new();
@@ -91,7 +91,7 @@ impl<R: Runtime> Remote<R> {
         // Behind a load balancer, the other members never answer. Then the node asks them.
         if !silent.is_empty() && silent.iter().all(|addr| self.candidates().may_be_hidden(addr)) {
             let question = Bytes::from(codec::encode(&Question::ChangesOfOthers { from }));
-            let request = Request { body: &|| question.clone(), waits: true, ..request };
+            let request = Request { body: &|| question.clone(), waits: Waits::ForNews, ..request };
             match self.carry_out(&request, R::Instant::now() + self.config.deadline).await {
                 Err(error) if error.fact() != Fact::NoLongerKept => {}
                 told => return told,
@@ -123,7 +123,7 @@ impl<R: Runtime> Remote<R> {
                     Err(Error::NotYet(why)) => Ok(Err(Error::NotYet(why))),
                     told => told.map(Ok),
                 };
-                let request = Request { kind, id, aim, body, answer, waits: true };
+                let request = Request { kind, id, aim, body, answer, waits: Waits::ForNews };
                 self.carry_out(&request, deadline).await?
             };
             let told = self.counted(op, work).await.map_err(in_words)?;

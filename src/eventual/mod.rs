@@ -72,7 +72,7 @@ use crate::{
     command::{applier::Applier, sequencer::SessionSlot},
     machine::erased::Erased,
     serve::programs::{Programs, Starting},
-    serve::{backup::Outgoing, limits::Admission, readers::Readers, snapshot_transfer::Inbox},
+    serve::{backup::Outgoing, inbox::Inbox, limits::Admission, readers::Readers},
     storage::{Disk, Identity, LogStore, Reading, SnapshotFile, Snapshots},
     transport::Transport,
 };

@@ -51,6 +51,9 @@ pub struct Report {
     /// Snapshots that have not arrived.
     #[serde(default)]
     pub snapshots: BTreeMap<u64, Sending>,
+    /// Snapshots that are on their way, by the member that gets each.
+    #[serde(default)]
+    pub copies: BTreeMap<u64, Copying>,
     /// Why other members have stopped. They tell the others before their processes end.
     #[serde(default)]
     pub last_words: BTreeMap<u64, String>,
@@ -151,6 +154,21 @@ pub struct Sending {
     pub fact: Option<Fact>,
 }
 
+/// How far a snapshot is on its way to a member.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Copying {
+    /// Since it began.
+    pub for_ms: u64,
+    /// How much has arrived. Once all has, the member reads it.
+    pub sent_bytes: u64,
+    /// Its length. `None` while the sender writes it.
+    pub bytes: Option<u64>,
+    /// Whether the sender's log still has all that follows it.
+    pub is_log_kept: bool,
+}
+
 /// A warning, and what it is about.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -176,6 +194,7 @@ impl Report {
             seconds: Vec::new(),
             log_waits_us: 0,
             snapshots: BTreeMap::new(),
+            copies: BTreeMap::new(),
             last_words: BTreeMap::new(),
             changing_ms: None,
             disk_free_bytes: None,

@@ -11,6 +11,7 @@
 //! | `spans` | requests in the traces of their callers |
 
 pub(crate) mod backup;
+pub(crate) mod inbox;
 pub(crate) mod limits;
 pub(crate) mod no_room;
 pub(crate) mod pending;

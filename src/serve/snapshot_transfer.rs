@@ -1,43 +1,32 @@
-//! Snapshots on their way between nodes, in pieces.
+//! Snapshots on their way to another node, in pieces.
 //!
-//! Owns both ends of a transfer: [`send`] reads the file piece by piece, [`Inbox`] puts the pieces of
-//! each sender together and has the whole verified.
+//! Owns [`Transfer`]. The other end is [`inbox`](super::inbox).
 //!
 //! Invariants
-//! - Pieces of one transfer come in order; one at any other offset ends the transfer, and the sender
-//!   starts again from the beginning. The last piece is empty and says: install it.
-//! - At most one transfer per sender is open, and nothing is handed over before its checksum is
-//!   verified. A file that was handed over to be installed is never written to again.
-//! - A piece is durable before the next one is sent, and a rest comes in between: the next sync of a log on the
-//!   receiver's disk waits for one piece at most. So pieces are short, unless longer ones take hardly longer.
-//! - A piece is waited for no longer than a batch of entries; only installing may take long, and is
-//!   waited for as long as the receiver answers at all. A partition costs seconds, not
-//!   `snapshot_timeout`.
-//! - The sender verifies its file while it reads it, so damage is found on the node whose disk has it.
-//! - Memory: one piece at a time at either end.
-//! - Where there was no room for a snapshot, the next ones are refused at their first piece, see [`NoRoom`].
+//! - The sender verifies its file before the first piece, and again while it reads. So damage is found on the node whose disk has it.
+//! - The last piece is empty and says: install it.
+//! - A piece that is not answered is sent again, so a broken transfer goes on where it was. It is given up once it has stood still
+//!   for `Config::snapshot_timeout`, or sooner if little is lost by that. A transfer that moves has no time limit.
+//! - Installing is waited for as long as the receiver answers at all.
+//! - Memory: one piece at a time.
 //!
-//! Does not: decide who needs a snapshot, install one, or resume a broken transfer.
+//! Does not: decide who needs a snapshot.
 
-use std::{collections::BTreeMap, io, sync::PoisonError, time::Duration};
+use std::{io, sync::PoisonError, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio::sync::Mutex;
 
-use super::{
-    no_room::NoRoom,
-    warnings::{Cause, Warnings},
-};
+use super::warnings::{Cause, Warnings};
 use crate::{
     base::{
         codec,
         config::Config,
-        error::{Error, is_full, overloaded},
+        error::{Error, overloaded},
         fact::{Explained, Fact},
         runtime::{Instant, Runtime, Select2},
     },
-    storage::{Pieces, Receiving, SnapshotFile, Snapshots},
+    storage::{Pieces, SnapshotFile},
     transport::{
         CallError, Kind, Lane, Message, Peer, Transport,
         rpc::{self, Chunk},
@@ -77,6 +66,14 @@ impl<E: Into<Error>> From<E> for Undelivered {
     }
 }
 
+/// Says that this node's snapshot is damaged, and what the node does about it.
+pub(crate) fn warn_of<R: Runtime>(warnings: &Warnings<R>, damage: &Explained) {
+    let text = format!(
+        "the disk has changed this node's snapshot, so the node writes a new one from its state ({damage})"
+    );
+    warnings.raise(Cause::Damaged, text);
+}
+
 /// A snapshot that cannot be written again may fill the disk each time, so it is tried no more often.
 const RENEWAL: Duration = Duration::from_secs(60);
 
@@ -93,10 +90,7 @@ impl<R: Runtime> Default for Renewal<R> {
 impl<R: Runtime> Renewal<R> {
     /// Warns of the damage. Says whether the node is to write a new snapshot now.
     pub(crate) fn is_due(&self, warnings: &Warnings<R>, damage: &Explained) -> bool {
-        let text = format!(
-            "the disk has changed this node's snapshot, so the node writes a new one from its state ({damage})"
-        );
-        warnings.raise(Cause::Damaged, text);
+        warn_of(warnings, damage);
         let (mut last, now) =
             (self.0.lock().unwrap_or_else(PoisonError::into_inner), R::Instant::now());
         let is_due = last.is_none_or(|last| now - last >= RENEWAL);
@@ -107,172 +101,128 @@ impl<R: Runtime> Renewal<R> {
     }
 }
 
-/// Sends a snapshot, and returns what the receiver says.
-pub(crate) async fn send<R: Runtime, T: DeserializeOwned>(
-    transport: &dyn Transport,
-    peer: &Peer,
-    Sender { node: from, vote, cluster }: Sender,
-    file: SnapshotFile,
-    config: &Config,
-) -> Result<T, Undelivered> {
-    let deadline = R::Instant::now() + config.snapshot_timeout;
-    let total = file.bytes;
-    let unreadable = |e: io::Error| match Fact::of_io(&e) {
-        Fact::Damaged => Undelivered::Damaged(Explained::of_io(&e)),
-        _ => overloaded("disk", format!("read snapshot: {e}")).into(),
-    };
-    let (mut offset, mut pieces, piece_bytes) = (0, None, config.snapshot_chunk_bytes);
-    while R::Instant::now() < deadline {
-        let (source, opened) = (file.clone(), pieces.take());
-        let read = R::blocking(move || {
-            let mut pieces: Pieces = opened.map_or_else(|| source.pieces(), Ok)?;
-            pieces.next(piece_bytes).map(|bytes| (bytes, pieces))
-        });
-        let (bytes, opened) = read.await.and_then(|read| read).map_err(unreadable)?;
-        pieces = Some(opened);
-        let sent = offset + bytes.len() as u64;
-        let chunk = Chunk { from, vote: vote.clone(), offset, total, bytes };
-        let (kind, body) = (Kind::Snapshot, codec::encode(&chunk).into());
-        let request = Message { kind, request: cluster.into(), body };
-        let reply = if offset < total {
-            transport.call(peer, Lane::Snapshot, request, config.append_timeout).await?
-        } else {
-            let remaining = deadline - R::Instant::now();
-            let installed = transport.call(peer, Lane::Snapshot, request, remaining);
-            let silent = silence::<R>(transport, peer, config.append_timeout);
-            match R::select2(installed, silent).await {
-                Select2::First(reply) => reply?,
-                Select2::Second(error) => return Err(error.into()),
-            }
-        };
-        match rpc::read_reply::<SnapshotReply<T>>(&reply)? {
-            SnapshotReply::Next(next) if next == sent && next > offset => {
-                offset = next;
-            }
-            SnapshotReply::Next(next) => {
-                return Err(
-                    Error::invalid(format!("piece at {offset} answered with {next}")).into()
-                );
-            }
-            SnapshotReply::Done(said) => return Ok(said),
-        }
-    }
-    let late = Fact::Deadline.because(format!("{offset} of {total} bytes were sent in time"));
-    Err(Error::of(Error::Unknown, late).into())
-}
+/// A transfer waits at least so long for a broken link, and else as long as it has taken so far.
+const BREAK: Duration = Duration::from_secs(30);
 
-/// Returns when the peer does not answer at all any more.
-async fn silence<R: Runtime>(
-    transport: &dyn Transport,
-    peer: &Peer,
+/// The longest pause before a piece is sent again.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// The way of one snapshot to one node.
+pub(crate) struct Transfer<'a, R: Runtime> {
+    transport: &'a dyn Transport,
+    peer: &'a Peer,
+    config: &'a Config,
+    began: R::Instant,
+    /// How long a piece is waited for. It grows on a slow link.
     timeout: Duration,
-) -> CallError {
-    loop {
-        R::sleep(timeout).await;
-        let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
-        if let Err(error) = transport.call(peer, Lane::Control, probe, timeout).await {
-            return error;
+}
+
+impl<'a, R: Runtime> Transfer<'a, R> {
+    /// Begins if the node answers. No large file is written or read for a node that is down.
+    pub(crate) async fn begin(
+        transport: &'a dyn Transport,
+        peer: &'a Peer,
+        config: &'a Config,
+    ) -> Result<Self, Error> {
+        let this = Self {
+            transport,
+            peer,
+            config,
+            began: R::Instant::now(),
+            timeout: config.append_timeout,
+        };
+        this.probe().await?;
+        Ok(this)
+    }
+
+    /// Sends a snapshot, and returns what the receiver says. `arrived` hears how many bytes are there.
+    pub(crate) async fn send<T: DeserializeOwned>(
+        mut self,
+        Sender { node: from, vote, cluster }: Sender,
+        file: SnapshotFile,
+        arrived: impl Fn(u64),
+    ) -> Result<T, Undelivered> {
+        let unreadable = |e: io::Error| match Fact::of_io(&e) {
+            Fact::Damaged => Undelivered::Damaged(Explained::of_io(&e)),
+            _ => overloaded("disk", format!("read snapshot: {e}")).into(),
+        };
+        let (total, piece_bytes, source) =
+            (file.bytes, self.config.snapshot_chunk_bytes, file.clone());
+        // Opened first: a newer snapshot may take its place while it is verified.
+        let opened = R::aside(move || source.pieces().and_then(Pieces::verified));
+        let mut pieces = opened.await.and_then(|opened| opened).map_err(unreadable)?;
+        let mut offset = 0;
+        loop {
+            arrived(offset);
+            let read = R::blocking(move || pieces.next(piece_bytes).map(|bytes| (bytes, pieces)));
+            let bytes;
+            (bytes, pieces) = read.await.and_then(|read| read).map_err(unreadable)?;
+            let sent = offset + bytes.len() as u64;
+            let chunk = Chunk { from, vote: vote.clone(), offset, total, bytes };
+            let (kind, body) = (Kind::Snapshot, codec::encode(&chunk).into());
+            let piece = Message { kind, request: cluster.into(), body };
+            let reply = self.deliver(&piece, offset == total).await?;
+            match rpc::read_reply::<SnapshotReply<T>>(&reply)? {
+                SnapshotReply::Next(next) if next == sent && next > offset => offset = next,
+                SnapshotReply::Next(next) => {
+                    return Err(
+                        Error::invalid(format!("piece at {offset} answered with {next}")).into()
+                    );
+                }
+                SnapshotReply::Done(said) => return Ok(said),
+            }
         }
     }
-}
 
-/// Transfers open at once: more are leftovers.
-const TRANSFERS_MAX: usize = 4;
-
-/// Transfers on their way in.
-#[derive(Debug)]
-pub(crate) struct Inbox {
-    shelf: Mutex<Option<Shelf>>,
-}
-
-#[derive(Debug)]
-struct Shelf {
-    snapshots: Snapshots,
-    open: BTreeMap<u64, Transfer>,
-    /// Files that were whole: their names are not used again, for they may be waiting to be installed.
-    whole: u64,
-    no_room: NoRoom,
-}
-
-#[derive(Debug)]
-struct Transfer {
-    name: u64,
-    receiving: Receiving,
-}
-
-impl Inbox {
-    pub(crate) fn new(snapshots: Snapshots) -> Self {
-        let shelf =
-            Shelf { snapshots, open: BTreeMap::new(), whole: 0, no_room: NoRoom::default() };
-        Self { shelf: Mutex::new(Some(shelf)) }
-    }
-
-    /// The node's snapshots, unless it has stopped.
-    pub(crate) async fn snapshots(&self) -> Option<Snapshots> {
-        self.shelf.lock().await.as_ref().map(|shelf| shelf.snapshots.clone())
-    }
-
-    /// Lets go of the disk; takes nothing more.
-    pub(crate) async fn close(&self) {
-        *self.shelf.lock().await = None;
-    }
-
-    /// Takes a piece. With the last one the snapshot is whole, and is returned, verified; before,
-    /// the offset of the next piece.
-    pub(crate) async fn take<R: Runtime>(
-        &self,
-        chunk: Chunk,
-    ) -> io::Result<Result<SnapshotFile, u64>> {
-        let mut shelf = self.shelf.lock().await;
-        let shelf = shelf.as_mut().ok_or_else(|| io::Error::other("the node is stopping"))?;
-        if chunk.offset == 0
-            && let Some(reason) = shelf.no_room.refuses()
-        {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
-        }
-        let (from, snapshots, open) = (chunk.from, shelf.snapshots.clone(), &mut shelf.open);
-        let transfer = open.remove(&from);
-        if open.len() >= TRANSFERS_MAX {
-            open.pop_first();
-        }
-        let free = || (shelf.whole..).find(|name| open.values().all(|other| other.name != *name));
-        let name = transfer.as_ref().map(|transfer| transfer.name).or_else(free).unwrap_or(from);
-        let step = R::blocking(move || {
-            let mut receiving = match transfer {
-                _ if chunk.offset == 0 => snapshots.receive(name)?,
-                Some(Transfer { receiving, .. }) if receiving.bytes() == chunk.offset => receiving,
-                _ => return Err(io::Error::other("out of order; start again")),
+    /// Sends a piece until it is answered.
+    async fn deliver(&mut self, piece: &Message, is_last: bool) -> Result<Message, CallError> {
+        let Config { snapshot_timeout, append_timeout, .. } = *self.config;
+        let first = R::Instant::now();
+        let patience = (first - self.began).max(BREAK).min(snapshot_timeout);
+        let mut since = first;
+        loop {
+            let (asked, timeout) =
+                (R::Instant::now(), if is_last { snapshot_timeout } else { self.timeout });
+            let call = self.transport.call(self.peer, Lane::Snapshot, piece.clone(), timeout);
+            let reply = match is_last {
+                false => call.await,
+                true => match R::select2(call, self.silence(&mut since)).await {
+                    Select2::First(reply) => reply,
+                    Select2::Second(error) => Err(error),
+                },
             };
-            if chunk.bytes.is_empty() && chunk.offset == chunk.total {
-                return receiving.finish().map(Step::Whole);
+            let now = R::Instant::now();
+            match reply {
+                Ok(reply) => {
+                    self.timeout = ((now - asked) * 2).max(append_timeout);
+                    return Ok(reply);
+                }
+                Err(error) if now - since >= patience => return Err(error),
+                // The link may be slow, if the node still answers.
+                Err(_) if now - asked >= timeout && self.probe().await.is_ok() => self.timeout *= 2,
+                Err(_) => R::sleep(append_timeout.min(PAUSE_MAX)).await,
             }
-            receiving.append(&chunk.bytes)?;
-            Ok(Step::Open(receiving))
-        })
-        .await?;
-        if let Err(error) = &step
-            && is_full(error)
-        {
-            shelf.no_room.found(error.to_string());
         }
-        Ok(match step? {
-            Step::Whole(file) => {
-                shelf.whole = shelf.whole.max(name + 1);
-                shelf.no_room = NoRoom::default();
-                Ok(file)
-            }
-            Step::Open(receiving) => {
-                let next = receiving.bytes();
-                shelf.open.insert(from, Transfer { name, receiving });
-                Err(next)
-            }
-        })
     }
-}
 
-enum Step {
-    Open(Receiving),
-    Whole(SnapshotFile),
+    /// Returns when the peer does not answer at all any more. Notes when it last did.
+    async fn silence(&self, heard: &mut R::Instant) -> CallError {
+        loop {
+            R::sleep(self.config.append_timeout).await;
+            match self.probe().await {
+                Ok(()) => *heard = R::Instant::now(),
+                Err(error) => return error,
+            }
+        }
+    }
+
+    async fn probe(&self) -> Result<(), CallError> {
+        let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
+        self.transport
+            .call(self.peer, Lane::Control, probe, self.config.append_timeout)
+            .await
+            .map(drop)
+    }
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ use crate::base::{
     error::Damage,
     ids::LogId,
     plant::{Bug, planted},
-    runtime::{Runtime, spawn},
+    runtime::{Runtime, give_way, spawn},
 };
 
 const MAGIC: &[u8; 4] = b"6BSN";
@@ -500,12 +500,27 @@ pub(crate) struct Pieces {
 }
 
 impl Pieces {
+    /// Reads the whole file once, and begins again.
+    ///
+    /// # Errors
+    /// [`Damage`] if it is not what was written.
+    pub(crate) fn verified(mut self) -> io::Result<Self> {
+        let all = self.left;
+        while self.left > 0 {
+            self.next(STEP_BYTES / 4)?;
+            give_way();
+        }
+        self.file.seek(SeekFrom::Start(0))?;
+        Ok(Self { left: all, crc: crc32fast::Hasher::new(), trailer: Vec::new(), ..self })
+    }
+
     /// The next `bytes` bytes; fewer at the end of the file, and none behind it.
     ///
     /// # Errors
     /// [`Damage`] instead of the last piece, if the file is not what was written. The receiver could not tell whose disk is to blame.
     pub(crate) fn next(&mut self, bytes: usize) -> io::Result<Bytes> {
         let (wanted, mut piece) = (self.left.min(bytes as u64), Vec::new());
+        piece.reserve_exact(usize::try_from(wanted).unwrap_or(0));
         (&mut self.file).take(wanted).read_to_end(&mut piece)?;
         let body = usize::try_from(self.left.saturating_sub(TRAILER_BYTES)).unwrap_or(usize::MAX);
         let (body, trailer) = piece.split_at(body.min(piece.len()));

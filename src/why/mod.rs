@@ -30,7 +30,7 @@ pub use self::finding::{Finding, Silent};
 pub(crate) use self::rules::{BEHIND, CHANGE_MS};
 pub use crate::facts::{
     cause::Cause,
-    report::{Recovery, Report, Second, Sending, Trouble},
+    report::{Copying, Recovery, Report, Second, Sending, Trouble},
 };
 
 /// What is wrong with a cluster, as far as its members know.

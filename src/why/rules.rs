@@ -22,7 +22,7 @@ use crate::{
     facts::{
         cause::Cause,
         health::DISK_HANGS,
-        report::{Report, Second},
+        report::{Copying, Report, Second},
     },
 };
 
@@ -319,8 +319,7 @@ fn snapshot_stuck(view: &View<'_>) -> Vec<Finding> {
                          the node if the disk is failing."
                     }
                     _ => {
-                        "See that the disk of that node has room for twice the state, and that the network is not too slow for \
-                         `Config::snapshot_timeout`."
+                        "See that the disk of that node has room for twice the state, and repair the network between the two."
                     }
                 },
             )
@@ -349,8 +348,10 @@ fn change_waiting(view: &View<'_>) -> Vec<Finding> {
 
 /// Members that were added, have caught up, and may not vote.
 fn voteless<'a>(view: &'a View<'_>) -> impl Iterator<Item = Finding> + 'a {
-    let caught_up =
-        |leader: &Report, node| leader.status.lag.get(node).is_some_and(|l| *l < BEHIND);
+    let caught_up = |leader: &Report, node| {
+        leader.status.lag.get(node).is_some_and(|l| *l < BEHIND)
+            && !leader.copies.contains_key(node)
+    };
     let learners = view.leader.into_iter().flat_map(move |leader| {
         let learners = leader.status.learners.iter();
         learners.filter(move |(node, _)| caught_up(leader, node) && view.report(**node).is_some())
@@ -416,7 +417,14 @@ fn retry_storm(view: &View<'_>) -> Vec<Finding> {
 
 fn member_behind(view: &View<'_>) -> Vec<Finding> {
     let Some(leader) = view.leader else { return Vec::new() };
-    let behind = leader.status.lag.iter().filter(|(_, lag)| **lag >= BEHIND);
+    let copies = leader.copies.iter().filter(|(_, copy)| copy.for_ms >= COPY_MS);
+    let copies: BTreeMap<u64, Finding> =
+        copies.map(|(node, copy)| (*node, copying(leader, *node, copy))).collect();
+    let behind = leader
+        .status
+        .lag
+        .iter()
+        .filter(|(node, lag)| **lag >= BEHIND && !copies.contains_key(node));
     let behind = behind.filter(|(node, _)| view.report(**node).is_some()).map(|(node, lag)| {
         finding(
             Cause::MemberBehind,
@@ -425,7 +433,37 @@ fn member_behind(view: &View<'_>) -> Vec<Finding> {
             "Ask again in a minute. If the number does not fall, look at the disk and the processor of that node.",
         )
     });
-    behind.collect()
+    behind.collect::<Vec<_>>().into_iter().chain(copies.into_values()).collect()
+}
+
+/// A copy of the state that takes less is not worth a word.
+const COPY_MS: u64 = 2_000;
+
+fn copying(leader: &Report, node: u64, copy: &Copying) -> Finding {
+    let id = leader.status.id;
+    let step = match copy.bytes {
+        None => format!("node {id} still writes it"),
+        Some(all) if copy.sent_bytes >= all => {
+            format!("all of it has arrived, and node {node} reads it")
+        }
+        Some(all) => format!(
+            "{} % of {} KiB have arrived",
+            copy.sent_bytes.saturating_mul(100) / all,
+            all.div_ceil(1 << 10)
+        ),
+    };
+    finding(
+        Cause::MemberBehind,
+        format!("Node {node} gets a copy of the state: {step}."),
+        vec![format!("node {id}, the leader, began {} s ago", copy.for_ms / 1_000)],
+        &match copy.is_log_kept {
+            true => "Wait, and ask again. The leader keeps its log until that node has caught up."
+                .to_owned(),
+            false => format!(
+                "Free room on the disk of node {id}. It had too little to keep its log, so another copy will follow this one."
+            ),
+        },
+    )
 }
 
 fn clocks_apart(view: &View<'_>) -> Vec<Finding> {

@@ -52,6 +52,7 @@ mod tap;
 mod thin;
 mod tidy;
 mod timers;
+mod transfers;
 mod trio;
 mod types;
 mod upgrades;

@@ -1,9 +1,13 @@
 //! A service whose own code takes longer than an election.
 
-use std::{thread, time::Duration};
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    thread,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Node, StateMachine, Time, why::Cause};
+use sixbells::{At, Client, ClientConfig, Node, StateMachine, Time, why::Cause};
 use tempfile::TempDir;
 
 use crate::{
@@ -72,6 +76,41 @@ async fn a_slow_command_or_query_does_not_cost_the_leadership() {
     let why = leader.why().await;
     let found = why.findings.iter().find(|found| found.cause == Cause::SlowCode);
     assert!(found.is_some_and(|found| found.summary.contains("took")), "{why}");
+}
+
+/// Its queries take long, and count how often they have begun.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Scans;
+
+static SCANS: AtomicU64 = AtomicU64::new(0);
+
+impl StateMachine for Scans {
+    type Command = ();
+    type Response = ();
+    type Query = u64;
+    type Answer = u64;
+
+    fn apply(&mut self, (): ()) {}
+
+    fn query(&self, ms: u64) -> u64 {
+        let count = SCANS.fetch_add(1, Ordering::Relaxed) + 1;
+        work(ms);
+        count
+    }
+}
+
+/// The client sent it again after each second, so 12 copies ran at once and none was answered.
+#[tokio::test]
+async fn a_slow_query_of_a_client_runs_once() {
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
+    let builder = Node::<Scans>::builder(1).peers([(1, addrs[0].clone())]);
+    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    patiently(async || node.handle().write(()).await).await;
+    let config = ClientConfig { deadline: Duration::from_secs(30), ..ClientConfig::default() };
+    let client = Client::<Scans>::connect(addrs, config).await.unwrap();
+    assert_eq!(client.read(1_500).await, Ok(1));
+    assert_eq!(client.read_local(1_500).await, Ok(2));
+    assert_eq!(client.read_within(Duration::from_secs(60), 1_500).await, Ok(3));
 }
 
 /// Has a clean-up to do after each command, and that takes long.

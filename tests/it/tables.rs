@@ -262,3 +262,26 @@ async fn a_damaged_page_that_a_query_finds_stops_the_node() {
     assert_eq!(node.why().await.findings[0].cause, Cause::DamagedDisk);
     assert!(node.stopped().await.contains("tables"));
 }
+
+/// No query asked for the row, so the member went on with it for weeks.
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_that_no_read_meets_stops_the_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    take(&node.handle(), 0..100).await;
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let at = bytes.windows(7).position(|text| text == b"bell 57").unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+
+    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    eventually("it has found the row", || node.alive().is_err()).await;
+    let reason = node.stopped().await;
+    assert!(
+        reason.contains(&file.display().to_string()) && reason.contains("checksum"),
+        "{reason}"
+    );
+}

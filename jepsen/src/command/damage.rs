@@ -3,6 +3,8 @@
 //! The input is a log engine and a number of cases. The output has a row for each kind of file: how often the node refused to
 //! start, cut off what it had never promised, held the same, or did something wrong.
 //!
+//! Every second case is that of a node with tables.
+//!
 //! Invariant: the command fails (1) if anything was wrong. It keeps those directories.
 
 use std::collections::BTreeMap;
@@ -16,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Plan};
-use crate::damage::{Directory, Held, Name, Outcome, judge, start};
+use crate::damage::{Directory, Held, Name, Outcome, ROW, judge, start, start_with_rows};
 use crate::machine::Command;
 use crate::nemesis::Target;
 use crate::report::Exit;
@@ -27,6 +29,9 @@ use crate::subject::Numbered;
 /// For how long clients write before the node is killed.
 const LOAD: Duration = Duration::from_secs(4);
 const CLIENTS: u64 = 16;
+
+/// Rows of the node with tables: some pages above others, and few enough to ask for each.
+const ROWS: i64 = 400;
 
 /// A node waits for its disk and its election most of the time.
 const JOBS_PER_CORE: usize = 6;
@@ -53,6 +58,8 @@ struct Victim {
     name: Name,
     directory: Directory,
     whole: Held,
+    /// How many rows its tables have.
+    rows: i64,
     acknowledged: Vec<u64>,
 }
 
@@ -62,13 +69,17 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
     let replay = format!("cargo jepsen damage --log {} --seed {}", args.log, args.seed);
     let folder = RunFolder::create(&args.store, "damage", args.seed, &replay)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let victim = runtime.block_on(kill_under_load(args.log, &folder))?;
-    println!(
-        "a node was killed with {} commands, {} of them acknowledged",
-        victim.whole.order.len(),
-        victim.acknowledged.len()
-    );
-    // sled panics on damaged files. The library turns that into an error, which is all that counts here.
+    let mut victims = Vec::new();
+    for rows in [0, ROWS] {
+        let victim = runtime.block_on(kill_under_load(args.log, rows, &folder))?;
+        let (all, acknowledged) = (victim.whole.order.len(), victim.acknowledged.len());
+        println!(
+            "a node was killed with {rows} rows and {all} commands, {acknowledged} of them acknowledged"
+        );
+        victims.push(victim);
+        std::fs::remove_dir_all(folder.node_data(1))?;
+    }
+    // sled and redb panic on damaged files. The library turns that into an error, which is all that counts here.
     std::panic::set_hook(Box::new(|_| {}));
     let cases = args.seed..args.seed.saturating_add(args.cases);
     let outcomes = seeds::each(
@@ -76,7 +87,7 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
         JOBS_PER_CORE * seeds::cores(),
         |seed| {
             let dir = folder.path().join(format!("case-{seed}"));
-            one(&victim, &dir, seed)
+            one(&victims[usize::from(seed % 2 == 1)], &dir, seed)
         },
         |_, _| false,
     );
@@ -124,9 +135,17 @@ fn print(table: &BTreeMap<String, [u64; 4]>) {
 }
 
 /// Starts one node, lets clients write, and kills it meanwhile.
-async fn kill_under_load(engine: LogEngine, folder: &RunFolder) -> anyhow::Result<Victim> {
+async fn kill_under_load(
+    engine: LogEngine,
+    rows: i64,
+    folder: &RunFolder,
+) -> anyhow::Result<Victim> {
     let cluster = Cluster::start(Plan { nodes: 1, mode: Mode::Strong, engine }, folder).await?;
     cluster.serves(Duration::from_secs(30)).await?;
+    if rows > 0 {
+        let command = Command::Put { key: 0, count: rows, value: ROW };
+        cluster.client(1).await?.write(Numbered { number: u64::MAX, command }).await?;
+    }
     let until = Instant::now() + LOAD + Duration::from_secs(1);
     let mut clients = JoinSet::new();
     for number in 0..CLIENTS {
@@ -155,7 +174,11 @@ async fn kill_under_load(engine: LogEngine, folder: &RunFolder) -> anyhow::Resul
     directory.write(&copy)?;
     let whole = start(&name, &copy).await.context("an undamaged copy does not start")?;
     std::fs::remove_dir_all(copy)?;
-    let victim = Victim { name, directory, whole, acknowledged };
+    ensure!(
+        rows == 0 || folder.node_data(1).join("tables").is_file(),
+        "the node has saved no tables"
+    );
+    let victim = Victim { name, directory, whole, rows, acknowledged };
     let lost = victim.acknowledged.iter().find(|number| !victim.whole.order.contains(number));
     ensure!(lost.is_none(), "the killed node lost command {lost:?}, which it had acknowledged");
     Ok(victim)
@@ -168,9 +191,12 @@ fn one(
 ) -> anyhow::Result<(PathBuf, crate::damage::Damage, Outcome)> {
     let (file, damage) = victim.directory.write_damaged(dir, seed)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let found = runtime.block_on(start(&victim.name, dir));
+    let found = runtime.block_on(start_with_rows(&victim.name, dir, victim.rows));
     drop(runtime);
-    let outcome = judge(&found, &victim.whole, &victim.acknowledged, dir);
+    let outcome = match found {
+        Ok((_, Some(key))) => Outcome::Wrong(format!("row {key} is missing, or another one")),
+        found => judge(&found.map(|(held, _)| held), &victim.whole, &victim.acknowledged, dir),
+    };
     if !matches!(outcome, Outcome::Wrong(_)) {
         std::fs::remove_dir_all(dir)?;
     }

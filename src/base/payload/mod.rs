@@ -177,6 +177,17 @@ pub(crate) fn write<T: Serialize + DeserializeOwned>(
     Err(unfit(changed(&field.unwrap_or_default())))
 }
 
+/// Whether [`write`] would take a value. Most values need not be written for that.
+pub(crate) fn fits<T: Serialize + DeserializeOwned>(
+    value: &T,
+    encoding: Encoding,
+) -> Result<(), Unfit> {
+    match look(value, levels_max(encoding)) {
+        Ok(doubts) if !(doubts.nothing || doubts.wide || doubts.skipped) => Ok(()),
+        _ => write(value, encoding).map(drop),
+    }
+}
+
 /// A number that is the same for equal values, unless they hold copies of a `HashSet`.
 pub(crate) fn number<T: Serialize>(value: &T, encoding: Encoding) -> Result<u64, Unfit> {
     let unfit = |reason| Unfit { name: std::any::type_name::<T>(), encoding, reason };

@@ -122,9 +122,11 @@ async fn what_is_left_of_the_deadline_travels_with_each_attempt() {
     assert!(net.elapsed() <= deadline, "{:?}", net.elapsed());
     let sent = net.sent();
     for sent in &sent {
-        assert_eq!(sent.timeout, (deadline - sent.at).min(ms(1_000)), "{sent:?}");
+        // The client asks a slow node how it is, and waits for that as long as for any such question.
+        let left = if sent.kind == Kind::Read { deadline - sent.at } else { ms(500) };
+        assert_eq!(sent.timeout, left, "{sent:?}");
     }
-    assert!(sent.iter().any(|sent| sent.timeout < ms(1_000)));
+    assert!(sent.iter().filter(|sent| sent.kind == Kind::Read).count() > 2, "{sent:?}");
 }
 
 /// A busy leader is given a pause and asked again; to ask the others would only cost them too.

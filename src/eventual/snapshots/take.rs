@@ -26,7 +26,7 @@ use crate::{
         Eventual,
         replica::tail::{Base, State},
     },
-    serve::snapshot_transfer::{self, Sender, SnapshotReply, Undelivered},
+    serve::snapshot_transfer::{Sender, SnapshotReply, Transfer, Undelivered},
     storage::{Reading, Snapshots},
     transport::{Peer, rpc::Chunk},
 };
@@ -112,8 +112,8 @@ impl<R: Runtime> Eventual<R> {
     pub(in crate::eventual) async fn send_snapshot(&self, peer: &Peer) -> Result<(), Error> {
         let Some(file) = self.snapshot() else { return Ok(()) };
         let from = Sender { node: self.identity.node, vote: Bytes::new(), cluster: 0 };
-        let sent =
-            snapshot_transfer::send::<R, ()>(&*self.transport, peer, from, file, &self.config);
+        let transfer = Transfer::<R>::begin(&*self.transport, peer, &self.config).await?;
+        let sent = transfer.send(from, file, |_| {});
         sent.await.map_err(|undelivered| match undelivered {
             Undelivered::Failed(error) => error,
             Undelivered::Damaged(damage) => {

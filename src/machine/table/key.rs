@@ -9,9 +9,9 @@
 //! Option        00, or 01 and the value        enum          the variant's place (ff and four bytes from 255 on), then its fields
 //! ```
 //!
-//! Invariant: keys whose `Ord` was derived, and those of the standard library, sort as their bytes do.
+//! Invariant: numbers, texts, and types of them whose `Ord` was derived sort as their bytes do. An enum with numbers of its own does not.
 //!
-//! Does not: look at a hand-written `Ord`. [`Table`](super::Table) compares the two in debug builds.
+//! Does not: look at a hand-written `Ord`. `order` compares the two.
 
 use std::fmt::Display;
 

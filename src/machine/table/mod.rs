@@ -1,13 +1,14 @@
 //! Maps that live on disk, as fields of a state that is otherwise in memory.
 //!
-//! Owns [`Table`]. What the user's types need is here; everything else is compiled once:
+//! Owns [`Table`].
 //!
 //! | module | what |
 //! |---|---|
-//! | `key` | keys as bytes that sort as the keys do |
-//! | `layers` | what a table holds: changes in memory above rows on disk |
+//! | `place`, `iter`, `written` | entries that are changed, iterators, and `serde` |
+//! | `key`, `order` | keys as bytes that sort as the keys do |
+//! | `layer`, `layers`, `entries` | what a table holds: changes in memory above rows on disk |
 //! | `store` | the file: saves, and reads |
-//! | `saves` | which file counts |
+//! | `saves`, `copy` | which file counts, and a state for others |
 //! | `passing` | whether a table is written as a map, as a number or as a sum |
 //!
 //! Invariants
@@ -17,33 +18,37 @@
 //!
 //! Does not: read a value that the machine does not ask for, but for a sum of all rows after a start.
 
+mod copy;
+mod entries;
+mod iter;
 mod key;
+mod layer;
 mod layers;
+mod order;
 mod passing;
+mod place;
 mod saves;
 mod store;
 #[cfg(test)]
 mod tests;
+mod written;
 
 use std::{
     any::type_name,
     borrow::Borrow,
-    collections::{BTreeMap, BTreeSet},
     fmt,
     marker::PhantomData,
     mem,
-    ops::{Bound, Deref, DerefMut, RangeBounds},
+    ops::RangeBounds,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use serde::{
-    Deserialize, Deserializer, Serialize, Serializer,
-    de::{self, DeserializeOwned, MapAccess, Visitor},
-    ser::SerializeMap,
-};
+use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
-    layers::{ALL, Change, Entries, Found, Layers, Value},
+    entries::Found,
+    layer::{Held, Key, Span, Value, Way},
+    layers::Layers,
     passing::{Passing, plainly},
 };
 use crate::base::{
@@ -52,14 +57,18 @@ use crate::base::{
         walk::{self, Order, Summed},
     },
     runtime::give_way,
-    schema,
 };
 
 pub(crate) use self::{
+    copy::Copied,
     layers::take_changed,
-    passing::Sealed,
+    passing::{Sealed, apart, hashing, rows_stay, sampling, skimming, summing},
     saves::{Done, Saves},
-    store::{Head, Opened, Store},
+    store::{Bookmark, Head, Opened, Store},
+};
+pub use self::{
+    iter::Iter,
+    place::{Entry, ValueMut},
 };
 
 /// An ordered map whose entries are on disk. Use it where a `BTreeMap` would need too much memory.
@@ -103,8 +112,9 @@ pub(crate) use self::{
 ///   let go of it: at the end of the block, or with `drop(value)`. Until then, it borrows the table mutably.
 /// - **A value is what it serializes to.** A field with `#[serde(skip)]` comes back as its default, on one member sooner than on another.
 ///   So `apply` must not look at such a field.
-/// - **Keys sort as they are written.** That is their order if `Ord` is derived, and for the types of the standard library but `Reverse`.
-///   A debug build panics at the first key that sorts otherwise.
+/// - **Keys sort as they are written.** Numbers, texts, lists, tuples, and structs and enums that derive `Ord` sort as in a `BTreeMap`.
+///   These do not: an enum with numbers of its own (`High = 1`) sorts by the places of its variants, a `PathBuf` as its text, and a
+///   `Reverse` as what is in it. A debug build panics at the first key that sorts otherwise. A release build logs a warning.
 /// - **A key is found if it is written as the table's keys are.** `&str` finds a `String`, but a slice does not find a `[u8; 32]`. A debug build
 ///   panics at such a look-up.
 /// - `#[serde(flatten)]` does not work on a table.
@@ -123,7 +133,8 @@ pub(crate) use self::{
 /// part of that value.
 ///
 /// # Panics
-/// If the disk fails or a row is damaged, reads panic, and the node stops.
+/// If the disk fails or a row is damaged, reads panic, and the node stops. The node also reads all rows slowly in the background, so it
+/// finds damage that no read meets.
 pub struct Table<K, V> {
     layers: Arc<RwLock<Layers>>,
     types: PhantomData<fn() -> (K, V)>,
@@ -154,40 +165,6 @@ fn value_of<V: Clone + DeserializeOwned + 'static>(found: &Found) -> V {
             panic!("a row of a table cannot be read, so its type has changed too much: {error}")
         }),
     }
-}
-
-/// Reads or compares a state without holding its tables. Each is a sum, unless it is written or read as a number.
-pub(crate) fn summing<T>(work: impl FnOnce() -> T) -> T {
-    match passing::with(|passing| matches!(passing, Passing::Root(_) | Passing::Opening(..))) {
-        true => work(),
-        false => skimming(work).0,
-    }
-}
-
-/// Reads a state with a sum for each table. Also says whether there were tables in what was read.
-pub(crate) fn skimming<T>(work: impl FnOnce() -> T) -> (T, bool) {
-    let (done, skimmed) = passing::during(Passing::Summing(Order::Any, false), work);
-    (done, matches!(skimmed, Passing::Summing(_, true)))
-}
-
-/// Does something with a type that may hold tables, whatever this thread is reading or writing.
-pub(crate) fn apart<T>(work: impl FnOnce() -> T) -> T {
-    plainly(work)
-}
-
-/// Whether a state is being read whose rows stay on the disk as they are.
-pub(crate) fn rows_stay() -> bool {
-    passing::with(|passing| matches!(passing, Passing::Opening(..)))
-}
-
-/// Hashes a state. What its tables add up to is mostly known.
-pub(crate) fn hashing<T>(work: impl FnOnce() -> T) -> T {
-    passing::during(Passing::Summing(Order::Counts, false), work).0
-}
-
-/// Looks at the types in a state, and at few of its rows.
-pub(crate) fn sampling<T>(work: impl FnOnce() -> T) -> T {
-    passing::during(Passing::Sampling, work).0
 }
 
 /// What a row adds to the sum of its table, and about what it takes in memory.
@@ -237,7 +214,7 @@ where
     fn find(&self, key: &[u8]) -> Option<V> {
         let layers = read(&self.layers);
         if let Some(change) = layers.changed(key) {
-            return change.clone().map(|value| value_of(&Found::Here(value)));
+            return change.map(|value| value_of(&Found::Here(value.clone())));
         }
         // The lock is released first, so that only this caller waits for the disk.
         let rows = layers.rows.clone();
@@ -250,8 +227,8 @@ where
         let more = i64::from(new.is_some()) - i64::from(old.is_some());
         let (sum, bytes) = new.as_ref().map_or((0, 0), |value| Self::weigh(&key, value));
         let moved = sum.wrapping_sub(old.unwrap_or_default());
-        let change: Change = new.map(|value| Arc::new(value) as Arc<dyn Value>);
-        write(&self.layers).put(key.into(), change, (more, moved), bytes);
+        let held = new.map(|value| Held { value: Arc::new(value), bytes });
+        write(&self.layers).put(key.into(), held, (more, moved));
     }
 
     /// The key counts as it is read back, whatever form the caller gave it in.
@@ -305,30 +282,11 @@ where
     #[expect(clippy::needless_pass_by_value, reason = "as in a `BTreeMap`")]
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let bytes = key_bytes(&key);
-        if cfg!(debug_assertions) {
-            self.check(&key, &bytes);
-        }
+        order::check(&key, &bytes, &read(&self.layers));
         let old = self.find(&bytes);
         let sum = old.as_ref().map(|old| Self::sum_of(&bytes, old));
         self.put(bytes, sum, Some(value));
         old
-    }
-
-    /// Keys come back as they were, and sort as they are written.
-    fn check(&self, key: &K, bytes: &[u8]) {
-        let name = type_name::<K>();
-        let read_key = |bytes: &[u8]| {
-            key::read::<K>(bytes).unwrap_or_else(|error| {
-                panic!("`{name}` cannot be the key of a table, for it cannot be read back: {error}")
-            })
-        };
-        let neighbour = read(&self.layers).neighbour(bytes).cloned();
-        let is_right =
-            read_key(bytes) == *key && neighbour.is_none_or(|other| read_key(&other) < *key);
-        assert!(
-            is_right,
-            "`{name}` cannot be the key of a table, for it does not sort as it is written"
-        );
     }
 
     /// Removes the value under a key, and returns it.
@@ -366,9 +324,7 @@ where
     /// The place of a key, whether or not there is a value: `*table.entry(key).or_default() += 1`.
     pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
         let bytes = key_bytes(&key);
-        if cfg!(debug_assertions) {
-            self.check(&key, &bytes);
-        }
+        order::check(&key, &bytes, &read(&self.layers));
         let value = self.find(&bytes);
         let old = value.as_ref().map(|value| Self::sum_of(&bytes, value));
         Entry { key, place: ValueMut { table: self, key: bytes, value, old, is_changed: false } }
@@ -377,9 +333,7 @@ where
     /// All entries, in the order of their keys.
     pub fn iter(&self) -> Iter<'_, K, V> {
         let layers = read(&self.layers);
-        let entries = layers.entries(&ALL);
-        let left = usize::try_from(layers.len).ok();
-        Iter { entries, left, table: PhantomData, types: PhantomData }
+        Iter::of(layers.entries(Span::all()), usize::try_from(layers.len).ok())
     }
 
     /// The entries whose keys are in a range, in the order of their keys. If it ends before it begins, there are none.
@@ -388,12 +342,7 @@ where
         K: Borrow<Q>,
     {
         let [from, to] = [range.start_bound(), range.end_bound()].map(|key| key.map(Self::sought));
-        Iter {
-            entries: read(&self.layers).entries(&(from, to)),
-            left: None,
-            table: PhantomData,
-            types: PhantomData,
-        }
+        Iter::of(read(&self.layers).entries(Span::between(from, to)), None)
     }
 
     /// All keys, in their order. It reads the values, too.
@@ -429,7 +378,7 @@ where
     /// Keeps the entries for which `keep` says `true`. It may change the values. All of them are read, and commands wait meanwhile.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
         // What changes meanwhile is not seen by this.
-        let entries = read(&self.layers).entries(&ALL);
+        let entries = read(&self.layers).entries(Span::all());
         for (bytes, found) in entries {
             let (key, mut value): (K, V) = (key_of(&bytes), value_of(&found));
             let old = Self::sum_of(&bytes, &value);
@@ -450,21 +399,35 @@ where
         self.into_iter().map(|(_, value)| value)
     }
 
-    /// Takes all entries from this key on out, one by one, and returns them.
+    /// Takes all entries from this key on out, and returns them. They stay on the disk. The smaller of the two parts is read once, and commands
+    /// wait meanwhile. If the state keeps both parts, the next save copies one of them.
     pub fn split_off<Q: Ord + Serialize + ?Sized>(&mut self, from: &Q) -> Self
     where
         K: Borrow<Q>,
     {
-        let taken: Self = self.range((Bound::Included(from), Bound::Unbounded)).collect();
-        for key in taken.keys() {
-            self.remove(key.borrow());
+        let key = Key::from(Self::sought(from));
+        let lower = Span { from: Key::default(), to: Some(key.clone()) };
+        let parts = [(Way::Down, lower), (Way::Up, Span { from: key.clone(), to: None })];
+        let mut parts =
+            parts.map(|(way, span)| (way, read(&self.layers).entries(span), Summed::default()));
+        // Both are read by turns, until one ends.
+        loop {
+            for (way, entries, part) in &mut parts {
+                let Some((bytes, found)) = entries.next() else {
+                    return Self::of(write(&self.layers).split_off(&key, (*way, *part)));
+                };
+                part.sum = part.sum.wrapping_add(Self::sum_of(&bytes, &value_of(&found)));
+                part.count += 1;
+            }
         }
-        taken
     }
 
-    /// Moves all entries of another table into this one.
+    /// Moves all entries of another table into this one. Unless this one is empty, they are in memory until the next save.
     pub fn append(&mut self, other: &mut Self) {
-        self.extend(mem::take(other));
+        match self.is_empty() {
+            true => *self = mem::take(other),
+            false => self.extend(mem::take(other)),
+        }
     }
 
     /// What all entries add up to.
@@ -491,9 +454,6 @@ where
         Summed { sum, count }
     }
 }
-
-/// Rows that show the types of all.
-const SAMPLE_ROWS: usize = 1_000;
 
 /// Rows that are added up before others have the processor.
 const TURN_ROWS: usize = 4_096;
@@ -528,253 +488,6 @@ impl<K, V> Clone for Table<K, V> {
     }
 }
 
-/// A value that was read, and is written back if it was changed.
-pub struct ValueMut<'a, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    table: &'a mut Table<K, V>,
-    key: Vec<u8>,
-    /// `None` only in an [`Entry`], and at the end.
-    value: Option<V>,
-    /// What it added to the sum before, if there was one.
-    old: Option<u64>,
-    is_changed: bool,
-}
-
-const IS_THERE: &str = "invariant: there is a value until the end";
-
-impl<K, V> Deref for ValueMut<'_, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    type Target = V;
-
-    fn deref(&self) -> &V {
-        self.value.as_ref().expect(IS_THERE)
-    }
-}
-
-impl<K, V> DerefMut for ValueMut<'_, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn deref_mut(&mut self) -> &mut V {
-        self.is_changed = true;
-        self.value.as_mut().expect(IS_THERE)
-    }
-}
-
-impl<K, V> Drop for ValueMut<'_, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn drop(&mut self) {
-        if self.is_changed
-            && let Some(value) = self.value.take()
-        {
-            self.table.put(mem::take(&mut self.key), self.old, Some(value));
-        }
-    }
-}
-
-impl<K, V> fmt::Debug for ValueMut<'_, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + fmt::Debug + 'static,
-{
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.value.fmt(f)
-    }
-}
-
-/// The place of a key. See [`Table::entry`].
-pub struct Entry<'a, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    key: K,
-    place: ValueMut<'a, K, V>,
-}
-
-impl<'a, K, V> Entry<'a, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    /// The key.
-    pub fn key(&self) -> &K {
-        &self.key
-    }
-
-    /// Puts this value there if there is none.
-    pub fn or_insert(self, value: V) -> ValueMut<'a, K, V> {
-        self.or_insert_with(|| value)
-    }
-
-    /// Puts the value of `make` there if there is none.
-    pub fn or_insert_with(self, make: impl FnOnce() -> V) -> ValueMut<'a, K, V> {
-        self.or_insert_with_key(|_| make())
-    }
-
-    /// Puts the value that `make` computes from the key there if there is none.
-    pub fn or_insert_with_key(self, make: impl FnOnce(&K) -> V) -> ValueMut<'a, K, V> {
-        let Self { key, mut place } = self;
-        if place.value.is_none() {
-            (place.value, place.is_changed) = (Some(make(&key)), true);
-        }
-        place
-    }
-
-    /// Puts the default there if there is no value.
-    pub fn or_default(self) -> ValueMut<'a, K, V>
-    where
-        V: Default,
-    {
-        self.or_insert_with(V::default)
-    }
-
-    /// Changes the value if there is one.
-    pub fn and_modify(mut self, change: impl FnOnce(&mut V)) -> Self {
-        if let Some(value) = &mut self.place.value {
-            change(value);
-            self.place.is_changed = true;
-        }
-        self
-    }
-}
-
-impl<K, V> fmt::Debug for Entry<'_, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned + fmt::Debug,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + fmt::Debug + 'static,
-{
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Entry").field(&self.key).field(&self.place.value).finish()
-    }
-}
-
-/// Entries of a [`Table`], from either end. They are those of the moment in which this was made.
-pub struct Iter<'a, K, V> {
-    entries: Entries,
-    /// How many there are still, if that is known.
-    left: Option<usize>,
-    table: PhantomData<&'a ()>,
-    types: PhantomData<fn() -> (K, V)>,
-}
-
-impl<K, V> fmt::Debug for Iter<'_, K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Iter").field("left", &self.left).finish_non_exhaustive()
-    }
-}
-
-impl<K: DeserializeOwned, V: Clone + DeserializeOwned + 'static> Iter<'_, K, V> {
-    fn found(&mut self, found: Option<(Arc<[u8]>, Found)>) -> Option<(K, V)> {
-        let (key, found) = found?;
-        self.left = self.left.map(|left| left.saturating_sub(1));
-        Some((key_of(&key), value_of(&found)))
-    }
-}
-
-impl<K: DeserializeOwned, V: Clone + DeserializeOwned + 'static> Iterator for Iter<'_, K, V> {
-    type Item = (K, V);
-
-    fn next(&mut self) -> Option<(K, V)> {
-        let next = self.entries.next();
-        self.found(next)
-    }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left.unwrap_or(0), self.left)
-    }
-}
-
-impl<K: DeserializeOwned, V: Clone + DeserializeOwned + 'static> DoubleEndedIterator
-    for Iter<'_, K, V>
-{
-    fn next_back(&mut self) -> Option<(K, V)> {
-        let next = self.entries.next_back();
-        self.found(next)
-    }
-}
-
-impl<'a, K, V> IntoIterator for &'a Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    type Item = (K, V);
-    type IntoIter = Iter<'a, K, V>;
-
-    fn into_iter(self) -> Iter<'a, K, V> {
-        self.iter()
-    }
-}
-
-impl<K, V> IntoIterator for Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    type Item = (K, V);
-    type IntoIter = Iter<'static, K, V>;
-
-    fn into_iter(self) -> Iter<'static, K, V> {
-        let Iter { entries, left, .. } = self.iter();
-        Iter { entries, left, table: PhantomData, types: PhantomData }
-    }
-}
-
-impl<K, V> Extend<(K, V)> for Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
-        for (key, value) in entries {
-            self.insert(key, value);
-        }
-    }
-}
-
-impl<K, V> FromIterator<(K, V)> for Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
-        let mut table = Self::new();
-        table.extend(entries);
-        table
-    }
-}
-
-impl<K, V, const N: usize> From<[(K, V); N]> for Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn from(entries: [(K, V); N]) -> Self {
-        entries.into_iter().collect()
-    }
-}
-
-impl<K, V> From<BTreeMap<K, V>> for Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn from(map: BTreeMap<K, V>) -> Self {
-        map.into_iter().collect()
-    }
-}
-
 impl<K, V> PartialEq for Table<K, V>
 where
     K: Ord + Serialize + DeserializeOwned,
@@ -799,186 +512,5 @@ where
 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self).finish()
-    }
-}
-
-/// As what a table is to be written or read.
-enum As {
-    /// With so many rows at most.
-    Map(usize),
-    Number(u64),
-    Sum(Order),
-}
-
-fn encoding_of(is_human_readable: bool) -> Encoding {
-    if is_human_readable { Encoding::MessagePack } else { Encoding::Bincode }
-}
-
-impl<K, V> Serialize for Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let encoding = encoding_of(serializer.is_human_readable());
-        let wanted = passing::with(|passing| match passing {
-            Passing::Root(root) => {
-                let layers = read(&self.layers);
-                let identity = layers.identity(Arc::as_ptr(&self.layers).addr());
-                As::Number(root.number(identity, &layers, encoding))
-            }
-            Passing::Summing(order, _) => As::Sum(*order),
-            Passing::Sampling => As::Map(SAMPLE_ROWS),
-            _ => As::Map(usize::MAX),
-        });
-        match wanted {
-            As::Number(number) => serializer.serialize_u64(number),
-            As::Sum(order) => self.sum(order).serialize(serializer),
-            As::Map(most) => {
-                // Its length comes first, and is known.
-                let mut map = serializer.serialize_map(Some(self.len().min(most)))?;
-                for (key, value) in self.iter().take(most) {
-                    map.serialize_entry(&key, &value)?;
-                }
-                map.end()
-            }
-        }
-    }
-}
-
-/// Reads the number of a table that is on disk; or the whole map, if the last release had a `BTreeMap` there.
-struct Stored<'a, K, V> {
-    store: &'a Arc<Store>,
-    /// The numbers that came already.
-    opened: &'a mut BTreeSet<u64>,
-    types: PhantomData<(K, V)>,
-}
-
-impl<'de, K, V> Visitor<'de> for Stored<'_, K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    type Value = Table<K, V>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a table or a map")
-    }
-
-    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Self::Value, E> {
-        if !self.opened.insert(number) {
-            // In bincode, a map begins with its length, which looks like the number of another table.
-            return Err(E::custom(
-                "this was a `BTreeMap`, and bincode does not tell it from a table: restore a backup with this release",
-            ));
-        }
-        let rows = self.store.rows(number, 0).map_err(E::custom)?;
-        Ok(Table::of(Layers::stored(rows, None)))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
-        Table::in_memory(de::value::MapAccessDeserializer::new(map))
-    }
-}
-
-/// Reads a map, and hands each entry on.
-struct Reading<'a, K, V>(&'a mut dyn FnMut(K, V) -> Result<(), String>);
-
-impl<'de, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de> for Reading<'_, K, V> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(schema::TABLE)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some((key, value)) = map.next_entry()? {
-            (self.0)(key, value).map_err(de::Error::custom)?;
-        }
-        Ok(())
-    }
-}
-
-impl<'de, K, V> Deserialize<'de> for Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match passing::with(mem::take) {
-            Passing::Opening(store, mut opened) => {
-                let of = Stored { store: &store, opened: &mut opened, types: PhantomData };
-                let table = match deserializer.is_human_readable() {
-                    true => deserializer.deserialize_any(of),
-                    false => u64::deserialize(deserializer).and_then(|number| of.visit_u64(number)),
-                };
-                passing::with(|passing| *passing = Passing::Opening(store, opened));
-                table
-            }
-            Passing::Root(root) => {
-                passing::with(|passing| *passing = Passing::Root(root));
-                u64::deserialize(deserializer).map(|number| Self::of(Layers::numbered(number)))
-            }
-            Passing::Summing(order, _) => {
-                let (mut sum, mut len) = (0_u64, 0);
-                let read = deserializer.deserialize_map(Reading(&mut |key: K, value: V| {
-                    sum = sum.wrapping_add(weigh(&key, &value, order).0);
-                    len += 1;
-                    Ok(())
-                }));
-                passing::with(|passing| *passing = Passing::Summing(order, true));
-                read?;
-                Ok(Self::of(Layers::summed(Summed { sum, count: len })))
-            }
-            Passing::Filling(mut filling) => {
-                let store = filling.store().map_err(de::Error::custom)?;
-                let table = match store {
-                    Some(store) => Self::fill(&store, deserializer),
-                    None => Self::in_memory(deserializer),
-                };
-                passing::with(|passing| *passing = Passing::Filling(filling));
-                table
-            }
-            other => {
-                passing::with(|passing| *passing = other);
-                Self::in_memory(deserializer)
-            }
-        }
-    }
-}
-
-impl<K, V> Table<K, V>
-where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
-{
-    fn in_memory<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut table = Self::new();
-        deserializer.deserialize_map(Reading(&mut |key, value| {
-            table.insert(key, value);
-            Ok(())
-        }))?;
-        Ok(table)
-    }
-
-    /// Reads rows to the disk, one by one.
-    fn fill<'de, D: Deserializer<'de>>(
-        store: &Arc<Store>,
-        deserializer: D,
-    ) -> Result<Self, D::Error> {
-        let encoding = encoding_of(deserializer.is_human_readable());
-        let mut sum = 0_u64;
-        let filled = store.create(|insert| {
-            deserializer.deserialize_map(Reading(&mut |key: K, value: V| {
-                let bytes = key::write(&key).map_err(|e| e.to_string())?;
-                let row = value.write(encoding).map_err(|e| e.to_string())?;
-                sum = sum.wrapping_add(Self::sum_of(&bytes, &value));
-                let row = store::row(&bytes, &row);
-                insert(bytes, row).map_err(|e| e.to_string())
-            }))
-        });
-        let (read, rows) = filled.map_err(de::Error::custom)?;
-        read?;
-        Ok(Self::of(Layers::stored(rows, Some(sum))))
     }
 }

@@ -30,8 +30,10 @@ pub(super) enum Passing {
     Opening(Arc<Store>, BTreeSet<u64>),
     /// A map is read, and its rows go to the disk at once.
     Filling(Filling),
-    /// A map with some of its rows, which show the types of all.
-    Sampling,
+    /// A map with so many of its rows, which show the types of all.
+    Sampling(usize),
+    /// A map that is not read back. So each row is checked as it is written.
+    Copying,
     /// A number that is the same for equal tables. What is read is not kept; `true` if there was something.
     Summing(Order, bool),
 }
@@ -77,3 +79,42 @@ pub(super) fn plainly<T>(work: impl FnOnce() -> T) -> T {
 pub(super) fn with<T>(look: impl FnOnce(&mut Passing) -> T) -> T {
     PASSING.with_borrow_mut(look)
 }
+
+/// Reads or compares a state without holding its tables. Each is a sum, unless it is a number or a sample.
+pub(crate) fn summing<T>(work: impl FnOnce() -> T) -> T {
+    match with(|passing| {
+        matches!(passing, Passing::Root(_) | Passing::Opening(..) | Passing::Sampling(_))
+    }) {
+        true => work(),
+        false => skimming(work).0,
+    }
+}
+
+/// Reads a state with a sum for each table. Also says whether there were tables in what was read.
+pub(crate) fn skimming<T>(work: impl FnOnce() -> T) -> (T, bool) {
+    let (done, skimmed) = during(Passing::Summing(Order::Any, false), work);
+    (done, matches!(skimmed, Passing::Summing(_, true)))
+}
+
+/// Does something with a type that may hold tables, whatever this thread is reading or writing.
+pub(crate) fn apart<T>(work: impl FnOnce() -> T) -> T {
+    plainly(work)
+}
+
+/// Whether a state is being read whose rows stay on the disk as they are.
+pub(crate) fn rows_stay() -> bool {
+    with(|passing| matches!(passing, Passing::Opening(..)))
+}
+
+/// Hashes a state. What its tables add up to is mostly known.
+pub(crate) fn hashing<T>(work: impl FnOnce() -> T) -> T {
+    during(Passing::Summing(Order::Counts, false), work).0
+}
+
+/// Looks at the types in a state, and at few of its rows.
+pub(crate) fn sampling<T>(work: impl FnOnce() -> T) -> T {
+    during(Passing::Sampling(SAMPLE_ROWS), work).0
+}
+
+/// Rows that show the types of all.
+const SAMPLE_ROWS: usize = 1_000;

@@ -25,7 +25,7 @@ use std::{
 
 use super::{
     passing::{Passing, Sealed, during},
-    store::{Failed, Head, Opened, Store},
+    store::{Bookmark, Failed, Head, Opened, Store},
 };
 use crate::{
     base::{fact::Explained, ids::LogId},
@@ -46,6 +46,8 @@ pub(crate) struct Saves {
     number: AtomicU64,
     current: Mutex<Option<Current>>,
     has_tables: AtomicBool,
+    /// Held while rows are verified, so that the file is closed when the node has stopped.
+    verifying: Mutex<()>,
     /// Whether the node ends.
     ends: Arc<AtomicBool>,
 }
@@ -91,6 +93,7 @@ impl Saves {
             number: AtomicU64::new(1),
             current: Mutex::default(),
             has_tables: AtomicBool::new(false),
+            verifying: Mutex::default(),
             ends: Arc::default(),
         }
     }
@@ -136,6 +139,13 @@ impl Saves {
         self.current().as_ref().and_then(|current| current.store.fault())
     }
 
+    /// Verifies about so many bytes of the file. Returns where to go on, unless it has ended or has a [`fault`](Self::fault).
+    pub(crate) fn verify(&self, from: Bookmark, bytes: usize) -> Option<Bookmark> {
+        let _open = self.verifying.lock().unwrap_or_else(PoisonError::into_inner);
+        let Current { store, .. } = self.current().clone()?;
+        store.verify(from, bytes)
+    }
+
     fn set(&self, next: Option<Current>) {
         self.has_tables.store(next.is_some(), Ordering::Relaxed);
         let old = std::mem::replace(&mut *self.current(), next);
@@ -173,6 +183,7 @@ impl Saves {
     /// Lets go of the file. The state that has its rows is to go, too.
     pub(crate) fn close(&self) {
         self.end();
+        let _alone = self.verifying.lock().unwrap_or_else(PoisonError::into_inner);
         self.set(None);
     }
 

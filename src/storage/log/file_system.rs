@@ -37,6 +37,11 @@ pub trait RandomAccessFile: Send + Sync + fmt::Debug {
     /// How long the file is.
     fn length(&self) -> io::Result<u64>;
 
+    /// What the file takes of the disk. That is less than its length if parts of it were never written.
+    fn allocated(&self) -> io::Result<u64> {
+        self.length()
+    }
+
     /// Makes the file so long. What is added reads as zeros.
     fn set_length(&self, bytes: u64) -> io::Result<()>;
 
@@ -132,6 +137,10 @@ impl RandomAccessFile for OsFile {
 
     fn length(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
+    }
+
+    fn allocated(&self) -> io::Result<u64> {
+        Ok(std::os::unix::fs::MetadataExt::blocks(&self.0.metadata()?) * 512)
     }
 
     fn set_length(&self, bytes: u64) -> io::Result<()> {

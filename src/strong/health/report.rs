@@ -108,6 +108,7 @@ impl<R: Runtime> Strong<R> {
             seconds: self.vitals.past(),
             log_waits_us: self.vitals.log_waits_us(),
             snapshots: self.vitals.not_arrived(needed),
+            copies: self.pace.retention.copies(self.vitals.now_us()),
             changing_ms: self.changing(),
             disk_free_bytes: self.vitals.room(),
             in_flight: self.admission.under_way() as u64,

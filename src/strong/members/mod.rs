@@ -1,6 +1,7 @@
 //! Which nodes belong to the cluster, where each member is, and what all have agreed on.
 //!
 //! `forming` begins a cluster, `membership` and `joining` change it, `moving` and `addresses` find members that have moved.
+//! `releases` and `programs` say what the members' programs have in common.
 
 pub(super) mod addresses;
 pub(super) mod former;

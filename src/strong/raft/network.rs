@@ -42,7 +42,7 @@ use crate::{
         runtime::Runtime,
     },
     facts::status::Member,
-    serve::snapshot_transfer::{self, Undelivered},
+    serve::snapshot_transfer::{self, Transfer, Undelivered},
     storage::{Belonging, SnapshotFile},
     transport::{Kind, Lane, Transport},
 };
@@ -153,15 +153,16 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
             cluster: shared.belonging.cluster(),
         };
         let (transport, file) = (&*shared.transport, snapshot.snapshot);
-        let kept = &shared.pace.retention;
         let index = |file: &SnapshotFile| file.meta.last.map_or(0, |last| last.index);
-        kept.sends(self.target, index(&file));
+        // It ends with this future, which openraft may drop.
+        let way = shared.pace.retention.begins(self.target, shared.vitals.now_us());
         let sent = async {
+            let transfer = Transfer::<R>::begin(transport, &self.peer, &shared.config).await?;
+            way.holds(index(&file));
             let file = shared.store.written(file).await;
             let file = file.map_err(|e| overloaded("disk", format!("write a snapshot: {e}")))?;
-            kept.sends(self.target, index(&file));
-            let sent =
-                snapshot_transfer::send::<R, _>(transport, &self.peer, from, file, &shared.config);
+            let total = file.bytes;
+            let sent = transfer.send(from, file, |bytes| way.has_sent(bytes, total));
             sent.await.map_err(|undelivered| match undelivered {
                 Undelivered::Failed(error) => error,
                 Undelivered::Damaged(damage) => {
@@ -172,12 +173,16 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
         };
         let sent = R::select2(cancel, sent).await;
         match &sent {
-            Select2::First(_) => kept.not_taken(self.target),
-            Select2::Second(Ok(_)) => shared.vitals.sent(self.target),
+            Select2::First(_) => {}
+            Select2::Second(Ok(_)) => {
+                way.has_arrived();
+                shared.vitals.sent(self.target);
+            }
             Select2::Second(Err(error)) => {
-                kept.not_taken(self.target);
                 // Damage on this node has a warning of its own. Damage on the receiver comes as a refusal.
-                if !matches!((error, error.fact()), (Error::Unavailable(_), Fact::Damaged)) {
+                let is_own =
+                    matches!((error, error.fact()), (Error::Unavailable(_), Fact::Damaged));
+                if way.has_begun() && !is_own {
                     shared.vitals.not_sent(self.target, error.fact().because(error.to_string()));
                 }
             }

@@ -45,9 +45,9 @@ use crate::{
         state_hash::Hashes,
     },
     facts::status::Member,
-    machine::table::{Done, Head, take_changed},
+    machine::table::{Copied, Done, Head, take_changed},
     serve::{
-        snapshot_transfer::Renewal,
+        snapshot_transfer::{Renewal, warn_of},
         warnings::{Cause, Warnings},
     },
     storage::{LogStore, SnapshotFile, Snapshots},
@@ -257,7 +257,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let captured = self.state.capture_known()?;
         let captured = captured.ok_or_else(|| io::Error::other("the state is being replaced"))?;
         let snapshots = self.snapshots.clone();
-        let written = R::aside(move || snapshots.lend(captured.meta(), captured));
+        let written = R::aside(move || snapshots.lend(captured.meta(), Copied(captured)));
         let file = written.await.and_then(|written| written)?;
         tracing::info!(last = ?file.meta.last, bytes = file.bytes, "snapshot written to be sent");
         self.replace_current(&file);
@@ -358,16 +358,46 @@ impl<R: Runtime> StateMachineStore<R> {
         spawn::<R>(async move {
             // A snapshot that is under way replaces it, too.
             let Ok(_alone) = store.taking.try_lock() else { return };
-            let damaged = store.current();
-            let renewed = async {
-                let built = store.take_snapshot().await?.snapshot;
-                R::blocking(move || damaged.map_or(Ok(()), |damaged| damaged.give_way_to(&built)))
-                    .await?
-            };
-            if let Err(error) = renewed.await {
+            if let Err(error) = store.replace_damaged().await {
                 tracing::error!(%error, "the damaged snapshot was not replaced");
             }
         });
+    }
+
+    /// Verifies the newest snapshot, and replaces it if it is damaged.
+    pub(in crate::strong) async fn mend(self) -> io::Result<()> {
+        let (done, mended) = tokio::sync::oneshot::channel();
+        // A task of its own, because the caller may give up at any moment.
+        spawn::<R>(async move {
+            let mend = async {
+                let _alone = self.taking.lock().await;
+                let Some(file) = self.current().filter(SnapshotFile::is_written) else {
+                    return Ok(());
+                };
+                match R::aside(move || file.pieces()?.verified().map(drop)).await? {
+                    Err(error) if Fact::of_io(&error) == Fact::Damaged => {
+                        warn_of(&self.warnings, &Explained::of_io(&error));
+                        self.replace_damaged().await
+                    }
+                    // A snapshot of the leader has just taken its place.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                    verified => verified,
+                }
+            };
+            drop(done.send(mend.await));
+        });
+        mended.await.map_err(io::Error::other)?
+    }
+
+    async fn replace_damaged(&self) -> io::Result<()> {
+        let damaged = self.current();
+        let built = self.take_snapshot().await?.snapshot;
+        if built.meta.last.is_none() {
+            return Err(io::Error::other(
+                "the last one is damaged, and no new one can be taken now",
+            ));
+        }
+        R::blocking(move || damaged.map_or(Ok(()), |damaged| damaged.give_way_to(&built))).await?
     }
 
     async fn take_snapshot(&self) -> io::Result<SnapshotOf<Types<R>, SnapshotFile>> {

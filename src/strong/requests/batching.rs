@@ -5,6 +5,7 @@
 //!
 //! Invariants
 //! - Each request is admitted, refused or timed out by itself, as if it had come alone.
+//! - A query whose deadline has passed is not begun.
 //! - The round that reads share begins after the last of them has arrived.
 //!
 //! Does not: serve anything that it would not serve alone.
@@ -90,14 +91,18 @@ impl<R: Runtime> Strong<R> {
             Err(error) => (None, Err(error)),
         };
         let mut turn = R::Instant::now();
+        let mut now = turn;
         for (one, query) in asked.into_iter().zip(queries) {
-            let answered = alone(|| ready.clone().and_then(|()| self.evaluate(&query)));
-            if let Some((one, answer)) = one.zip(answered) {
+            let Some(one) = one else { continue };
+            let is_wanted = if now < one.deadline { ready.clone() } else { Err(expired()) };
+            if let Some(answer) = alone(|| is_wanted.and_then(|()| self.evaluate(&query))) {
                 one.reply(&answer);
             }
-            if R::Instant::now() - turn >= TURN {
+            now = R::Instant::now();
+            if now - turn >= TURN {
                 yield_now().await;
                 turn = R::Instant::now();
+                now = turn;
             }
         }
     }

@@ -124,8 +124,10 @@ impl<R: Runtime> Strong<R> {
             }
             Kind::Read => rpc::reply(id, &self.read_for_client(id, &body, deadline).await),
             Kind::ReadLocal => {
-                let _place = self.state.turn().await;
-                let takes = self.admission.takes_query(&body, self.state.version());
+                let place = R::timeout_at(deadline, self.state.turn()).await;
+                let takes = place.as_ref().map_err(|_elapsed| super::propose::expired());
+                let takes =
+                    takes.and_then(|_| self.admission.takes_query(&body, self.state.version()));
                 rpc::reply(id, &takes.and_then(|()| self.answer_locally(&body)))
             }
             Kind::ReadIndex => {

@@ -75,7 +75,7 @@ impl<R: Runtime> Strong<R> {
         piece
     }
 
-    async fn store(&self) -> Result<StateMachineStore<R>, Error> {
+    pub(super) async fn store(&self) -> Result<StateMachineStore<R>, Error> {
         let store = self.raft.with_state_machine(|store: &mut StateMachineStore<R>| {
             let store = store.clone();
             Box::pin(async { store })

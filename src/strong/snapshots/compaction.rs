@@ -37,6 +37,7 @@ struct Counts {
     /// Since the last snapshot, and how many may be.
     fresh: u64,
     distance: u64,
+    last_bytes: u64,
     snapshot_is_due: bool,
     /// Why there was no room for one.
     no_room: Option<String>,
@@ -49,6 +50,7 @@ impl Compaction {
             snapshot_bytes: config.snapshot_bytes,
             fresh: 0,
             distance: config.snapshot_bytes,
+            last_bytes: 0,
             snapshot_is_due: false,
             no_room: None,
         };
@@ -74,7 +76,12 @@ impl Compaction {
     pub(in crate::strong) fn taken(&self, bytes: u64) {
         let mut counts = self.counts();
         counts.distance = bytes.max(counts.snapshot_bytes);
-        counts.fresh = 0;
+        (counts.fresh, counts.last_bytes) = (0, bytes);
+    }
+
+    /// About how large the next snapshot may be.
+    pub(super) fn snapshot_bytes(&self) -> u64 {
+        self.counts().last_bytes
     }
 
     /// There was no room for a snapshot. It is tried again when as much was applied as before it.

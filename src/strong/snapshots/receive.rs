@@ -3,6 +3,7 @@
 //! Invariants
 //! - openraft gets only a snapshot that this program has read.
 //! - A snapshot is durable before the log is cut for it.
+//! - If the answer to the last piece was lost, that piece gets the same answer again. Nothing is copied twice.
 //!
 //! Does not: collect the pieces; `serve::snapshot_transfer` does.
 
@@ -28,11 +29,33 @@ use crate::{
     transport::rpc::Chunk,
 };
 
+/// The last piece of the snapshot that was installed last, and the answer to it.
+pub(in crate::strong) type Installed<R> = tokio::sync::Mutex<Option<(Chunk, VoteOf<Types<R>>)>>;
+
 impl<R: Runtime> Strong<R> {
     pub(in crate::strong) async fn take_chunk(
         &self,
         chunk: Chunk,
     ) -> Result<SnapshotReply<VoteOf<Types<R>>>, Error> {
+        if !chunk.bytes.is_empty() {
+            return self.take_new_chunk(chunk).await;
+        }
+        let mut installed = self.installed.lock().await;
+        if let Some((last, vote)) = installed.take()
+            && last == chunk
+            && !self.inbox.is_open(chunk.from).await
+        {
+            *installed = Some((last, vote));
+            return Ok(SnapshotReply::Done(vote));
+        }
+        let reply = self.take_new_chunk(chunk.clone()).await?;
+        if let SnapshotReply::Done(vote) = &reply {
+            *installed = Some((chunk, *vote));
+        }
+        Ok(reply)
+    }
+
+    async fn take_new_chunk(&self, chunk: Chunk) -> Result<SnapshotReply<VoteOf<Types<R>>>, Error> {
         let (vote, from) = (decode(&chunk.vote)?, chunk.from);
         let taken = self.inbox.take::<R>(chunk).await;
         let refused = |error: io::Error| {

@@ -8,8 +8,9 @@
 //! Invariants
 //! - An entry goes once it is in a snapshot, and `Config::log_keep_entries` or `Config::log_keep_bytes` were applied
 //!   after it.
-//! - For a member that is behind and answers, and for what follows a snapshot on its way, [`HELD`] times as much is kept.
-//!   A member that needs still more is sent a snapshot.
+//! - For a member that is behind and answers, [`HELD`] times as much is kept. A member that needs still more is sent a snapshot.
+//! - What follows a snapshot is kept while that is on its way, and then while the member catches up. If the disk has no room to
+//!   spare, [`HELD`] times as much is kept of it.
 //!
 //! Does not: order anything. `compaction` does.
 
@@ -18,13 +19,24 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use crate::base::config::Config;
+use crate::{base::config::Config, facts::report::Copying};
 
 /// How many times as much is kept for a member that needs it.
 const HELD: u64 = 4;
 
 /// How exactly entries and bytes are counted: in so many parts of what is kept.
 const PARTS: u64 = 16;
+
+/// For how long the log is kept for a member that has its snapshot, and takes no entry.
+const STANDS_US: u64 = 60_000_000;
+
+/// Room that the disk keeps, beside that for two snapshots.
+const SPARE_BYTES: u64 = 1 << 30;
+
+/// Whether a disk with so many free bytes may keep the log for a copy.
+pub(super) fn has_spare_room(free: Option<u64>, snapshot_bytes: u64) -> bool {
+    free.is_some_and(|free| free > SPARE_BYTES + 2 * snapshot_bytes)
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -44,8 +56,70 @@ struct Counts {
     far: u64,
     /// Up to where the log was to go last.
     ordered: u64,
-    /// The last entry of the snapshot that a member is sent, until it answers from behind it.
-    sent: BTreeMap<u64, u64>,
+    /// The members that are sent a snapshot, until they have caught up.
+    sent: BTreeMap<u64, Sent>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    /// When the transfer began.
+    began_us: u64,
+    /// The member needs what follows this entry. `None` until it has answered.
+    after: Option<u64>,
+    /// Bytes that are there, and all of them. `None` while the file is written.
+    bytes: Option<(u64, u64)>,
+    has_arrived: bool,
+    /// Since when `after` has not moved, once the snapshot has arrived.
+    stands_us: Option<u64>,
+}
+
+/// A snapshot on its way to a member. If this is dropped before the snapshot has arrived, nothing is kept for it.
+pub(in crate::strong) struct OnItsWay<'a> {
+    kept: &'a Retention,
+    member: u64,
+    began_us: u64,
+}
+
+impl OnItsWay<'_> {
+    /// A later transfer to the same member may have taken its place.
+    fn change(&self, change: impl FnOnce(&mut Sent)) {
+        let mut counts = self.kept.counts();
+        counts.sent.get_mut(&self.member).filter(|sent| sent.began_us == self.began_us).map(change);
+    }
+
+    /// It holds at least this entry. The member will need what follows.
+    pub(in crate::strong) fn holds(&self, index: u64) {
+        self.change(|sent| sent.after = Some(index));
+    }
+
+    pub(in crate::strong) fn has_sent(&self, bytes: u64, total: u64) {
+        self.change(|sent| sent.bytes = Some((bytes, total)));
+    }
+
+    /// Whether the member has answered at all.
+    pub(in crate::strong) fn has_begun(&self) -> bool {
+        self.kept.counts().sent.get(&self.member).is_some_and(|sent| sent.after.is_some())
+    }
+
+    pub(in crate::strong) fn has_arrived(&self) {
+        self.change(|sent| sent.has_arrived = true);
+    }
+}
+
+impl Drop for OnItsWay<'_> {
+    fn drop(&mut self) {
+        let is_it =
+            |member: &u64, sent: &Sent| *member == self.member && sent.began_us == self.began_us;
+        self.kept.counts().sent.retain(|member, sent| sent.has_arrived || !is_it(member, sent));
+    }
+}
+
+/// What decides beside the log, at the moment of an order.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Now {
+    pub(super) us: u64,
+    pub(super) leads: bool,
+    pub(super) has_spare_room: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -97,31 +171,51 @@ impl Retention {
 
     /// Up to which entry the log is to go, where the last snapshot holds everything up to `snapshot`. `true` if more is
     /// to go later.
-    pub(in crate::strong) fn order(&self, snapshot: u64, leads: bool) -> (u64, bool) {
+    pub(super) fn order(&self, snapshot: u64, now: Now) -> (u64, bool) {
         let mut counts = self.counts();
-        if !leads {
-            counts.sent.clear();
-        }
-        let needed = counts.sent.values().min().map_or(u64::MAX, |sent| counts.far.max(*sent));
+        counts.sent.retain(|_, sent| {
+            let stands = sent.has_arrived
+                && now.us.saturating_sub(*sent.stands_us.get_or_insert(now.us)) >= STANDS_US;
+            now.leads && !stands
+        });
+        let floor = if now.has_spare_room { 0 } else { counts.far };
+        let needed = counts.sent.values().filter_map(|sent| sent.after).min();
+        let needed = needed.map_or(u64::MAX, |after| after.max(floor));
         counts.ordered = counts.excess.min(snapshot).min(needed).max(counts.ordered);
         (counts.ordered, counts.excess > counts.ordered)
     }
 
-    /// A member is sent a snapshot up to this entry, and will need what follows it.
-    pub(in crate::strong) fn sends(&self, member: u64, snapshot: u64) {
-        self.counts().sent.insert(member, snapshot);
+    /// A member is to be sent a snapshot.
+    pub(in crate::strong) fn begins(&self, member: u64, began_us: u64) -> OnItsWay<'_> {
+        let sent = Sent { began_us, after: None, bytes: None, has_arrived: false, stands_us: None };
+        self.counts().sent.insert(member, sent);
+        OnItsWay { kept: self, member, began_us }
     }
 
-    /// It did not take it.
-    pub(in crate::strong) fn not_taken(&self, member: u64) {
-        self.counts().sent.remove(&member);
+    /// How far each snapshot is that is on its way.
+    pub(in crate::strong) fn copies(&self, now_us: u64) -> BTreeMap<u64, Copying> {
+        let counts = self.counts();
+        let under_way =
+            counts.sent.iter().filter(|(_, sent)| sent.after.is_some() && !sent.has_arrived);
+        let copying = |sent: &Sent| Copying {
+            for_ms: now_us.saturating_sub(sent.began_us) / 1_000,
+            sent_bytes: sent.bytes.map_or(0, |(sent, _)| sent),
+            bytes: sent.bytes.map(|(_, total)| total),
+            is_log_kept: sent.after >= Some(counts.ordered),
+        };
+        under_way.map(|(member, sent)| (*member, copying(sent))).collect()
     }
 
     /// A member holds everything up to this entry. Says whether it needs a snapshot, for what it lacks is to go.
     pub(in crate::strong) fn answered(&self, member: u64, index: u64) -> bool {
         let mut counts = self.counts();
-        if !counts.sent.is_empty() {
-            counts.sent.retain(|sent_to, sent| *sent_to != member || index < *sent);
+        let excess = counts.excess;
+        match counts.sent.get_mut(&member).filter(|sent| sent.has_arrived) {
+            Some(_) if index >= excess => drop(counts.sent.remove(&member)),
+            Some(sent) if sent.after < Some(index) => {
+                (sent.after, sent.stands_us) = (Some(index), None)
+            }
+            _ => {}
         }
         index < counts.far.min(counts.ordered)
     }
@@ -149,6 +243,9 @@ impl Counts {
 mod tests {
     use super::*;
 
+    const FULL: Now = Now { us: 0, leads: true, has_spare_room: false };
+    const ROOMY: Now = Now { has_spare_room: true, ..FULL };
+
     fn kept(log_keep_entries: u64, log_keep_bytes: u64) -> Retention {
         Retention::new(&Config { log_keep_entries, log_keep_bytes, ..Config::default() }, 0)
     }
@@ -157,7 +254,7 @@ mod tests {
         entries.for_each(|index| {
             kept.applied(index, 20);
         });
-        kept.order(u64::MAX, true).0
+        kept.order(u64::MAX, FULL).0
     }
 
     #[test]
@@ -170,7 +267,7 @@ mod tests {
         }
         let kept = kept(8, u64::MAX);
         order_after(&kept, 1..=100);
-        assert_eq!(kept.order(50, true), (91, false), "never less than before");
+        assert_eq!(kept.order(50, FULL), (91, false), "never less than before");
     }
 
     /// Each process began to count anew, so the log of one that was restarted every night grew until the disk was full.
@@ -178,8 +275,8 @@ mod tests {
     fn a_restart_does_not_keep_what_was_to_go() {
         let config = Config { log_keep_entries: 8, ..Config::default() };
         let kept = Retention::new(&config, 100);
-        assert!(kept.applied(101, 20) || kept.order(101, false).0 == 92);
-        assert_eq!(kept.order(101, true), (92, false));
+        assert!(kept.applied(101, 20) || kept.order(101, FULL).0 == 92);
+        assert_eq!(kept.order(101, FULL), (92, false));
 
         let config =
             Config { log_keep_entries: u64::MAX, log_keep_bytes: 160, ..Config::default() };
@@ -188,16 +285,52 @@ mod tests {
         assert_eq!(order_after(&kept, 103..=103), 100, "a quarter of the bytes came since");
     }
 
+    /// A member is sent a snapshot up to entry 15, and 985 entries follow meanwhile.
+    fn long_copy(kept: &Retention) -> OnItsWay<'_> {
+        assert_eq!(order_after(kept, 1..=20), 11);
+        let way = kept.begins(3, 0);
+        way.holds(15);
+        (21..=1_000).for_each(|index| {
+            kept.applied(index, 20);
+        });
+        way
+    }
+
+    /// Three of four copies were out of date when they arrived, so the member never caught up.
     #[test]
-    fn what_follows_a_snapshot_on_its_way_is_kept_but_not_for_ever() {
+    fn what_follows_a_snapshot_is_kept_until_the_member_has_caught_up() {
         let kept = kept(8, u64::MAX);
-        assert_eq!(order_after(&kept, 1..=20), 11);
-        kept.sends(3, 15);
-        assert_eq!(order_after(&kept, 21..=40), 15);
-        assert!(!kept.answered(3, 15), "it finds what follows");
-        assert_eq!(order_after(&kept, 41..=41), 32);
-        kept.sends(3, 41);
-        assert_eq!(order_after(&kept, 42..=100), 67, "four times as much");
-        assert!(kept.answered(3, 66) && !kept.answered(3, 67));
+        let way = long_copy(&kept);
+        assert_eq!(kept.order(1_000, Now { us: 10 * STANDS_US, ..ROOMY }), (15, true));
+        way.has_arrived();
+        drop(way);
+        for index in [15, 500] {
+            assert!(!kept.answered(3, index), "it finds what follows");
+            assert_eq!(kept.order(1_000, ROOMY).0, index);
+        }
+        assert!(!kept.answered(3, 995));
+        assert_eq!(kept.order(1_000, ROOMY), (991, false));
+    }
+
+    #[test]
+    fn nothing_is_kept_for_a_copy_that_failed_or_a_member_that_stands_still() {
+        let failed = kept(8, u64::MAX);
+        drop(long_copy(&failed));
+        assert_eq!(failed.order(1_000, ROOMY).0, 991);
+
+        let still = kept(8, u64::MAX);
+        long_copy(&still).has_arrived();
+        assert_eq!(still.order(1_000, ROOMY).0, 15);
+        assert_eq!(still.order(1_000, Now { us: STANDS_US, ..ROOMY }).0, 991);
+    }
+
+    #[test]
+    fn a_disk_without_room_to_spare_keeps_four_times_as_much() {
+        let kept = kept(8, u64::MAX);
+        let _way = long_copy(&kept);
+        assert!(kept.copies(0)[&3].is_log_kept);
+        assert_eq!(kept.order(1_000, FULL).0, 967);
+        assert!(kept.answered(3, 966) && !kept.answered(3, 967) && !kept.copies(0)[&3].is_log_kept);
+        assert!(has_spare_room(Some(3 << 30), 1 << 20) && !has_spare_room(Some(3 << 30), 1 << 30));
     }
 }

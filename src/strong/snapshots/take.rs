@@ -16,6 +16,7 @@ use openraft::{
     errors::Fatal,
 };
 
+use super::retention::{Now, has_spare_room};
 use crate::{
     base::{
         error::{Error, overloaded},
@@ -31,13 +32,17 @@ use crate::{
 };
 
 impl<R: Runtime> Strong<R> {
-    /// Takes a snapshot of what is applied now; returns once it is durable.
+    /// Takes a snapshot of what is applied now; returns once it is durable. If there is one already, it is verified.
     pub(crate) async fn snapshot(&self) -> Result<(), Error> {
         let wanted = self.state.facts(Facts::applied)?;
         let stopped = |e: &dyn fmt::Display| Error::Stopped(e.to_string());
         let mut metrics = self.raft.metrics();
         let mut again = R::Instant::now();
         drop(self.pace.no_room());
+        if metrics.borrow_watched().snapshot.as_ref().map(types::from_raft::<R>) >= wanted {
+            let mended = self.store().await?.mend().await;
+            mended.map_err(|error| overloaded("disk", format!("snapshot: {error}")))?;
+        }
         while metrics.borrow_watched().snapshot.as_ref().map(types::from_raft::<R>) < wanted {
             // Ignored while an older one is being taken; so it is asked for until it is there. But not
             // at every change of the metrics: asking is one.
@@ -99,7 +104,9 @@ impl<R: Runtime> Strong<R> {
             let index = |id: &Option<LogIdOf<Types<R>>>| id.as_ref().map_or(0, |id| id.index);
             (index(&metrics.snapshot), index(&metrics.purged), metrics.state.is_leader())
         };
-        let (upto, more) = self.pace.retention.order(snapshot, leads);
+        let has_spare_room = has_spare_room(self.vitals.room(), self.pace.snapshot_bytes());
+        let now = Now { us: self.vitals.now_us(), leads, has_spare_room };
+        let (upto, more) = self.pace.retention.order(snapshot, now);
         if upto > purged {
             self.raft.trigger().purge_log(upto).await?;
         }

@@ -56,7 +56,7 @@ pub enum Ailment {
     Stumbling,
     /// All members were restarted a moment ago.
     Restarted,
-    /// A snapshot takes longer than it may.
+    /// A snapshot takes long, in many pieces.
     LongSnapshot,
     /// Clients ask for more than the members take on.
     Crowd,
@@ -181,7 +181,7 @@ impl Ailment {
             Self::HalfChange => Some(Cause::ChangeWaiting),
             Self::Stumbling => Some(Cause::ElectionStorm),
             Self::Restarted => Some(Cause::NoLeader),
-            Self::LongSnapshot => Some(Cause::SnapshotStuck),
+            Self::LongSnapshot => Some(Cause::MemberBehind),
             Self::Crowd => Some(Cause::Overload),
             Self::Impatience => Some(Cause::RetryStorm),
             Self::Latecomer => Some(Cause::MemberBehind),
@@ -226,6 +226,7 @@ impl Ailment {
             Self::Outsider => &["stop it"],
             Self::DamagedSnapshot => &["snapshot-", "writes a new one"],
             Self::DamagedRow | Self::DamagedPage => &["has stopped", "members replace"],
+            Self::LongSnapshot => &["gets a copy", "have arrived"],
             Self::SlowTick => &["`tick`"],
             Self::DatesSetBack => &["half speed", "wait"],
             Self::NewerProgram => &["cannot read", "a release that can"],

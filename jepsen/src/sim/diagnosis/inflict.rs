@@ -67,7 +67,7 @@ impl Case {
                 (config.snapshot_entries, config.log_keep_entries) = (20, 0);
                 config.keys_max = 1_000;
                 // A state of some KiB is as good as one of some GiB, with time and pieces to match.
-                config.snapshot_chunk_bytes = 256;
+                config.snapshot_chunk_bytes = 2;
                 (config.append_timeout, config.snapshot_timeout) = (millis(200), millis(200));
             }),
             Ailment::Crowd => self.cluster.configure(|config| config.in_flight_max = 4),

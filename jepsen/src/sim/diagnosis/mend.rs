@@ -7,8 +7,6 @@
 //!
 //! Does not: look whether it has helped.
 
-use std::time::Duration;
-
 use super::{Ailment, Case, inflict::TODAY, load::Habit};
 use crate::sim::{
     Host, cluster::address, disks, fault::Fault, liveness::eventually, nemesis, schism, world,
@@ -26,6 +24,7 @@ impl Case {
             | Ailment::EventualHealthy
             | Ailment::Repeats
             | Ailment::DamagedSnapshot
+            | Ailment::LongSnapshot
             | Ailment::DatesSetBack => {}
             // The service does less in a tick from now on.
             Ailment::SlowTick => world::look_away(),
@@ -88,10 +87,6 @@ impl Case {
                 eventually("the order is not carried out", again).await?;
             }
             Ailment::Stumbling => self.steady(),
-            Ailment::LongSnapshot => {
-                cluster.configure(|config| config.snapshot_timeout = Duration::from_secs(60));
-                nemesis::operate(cluster, &Fault::RollingRestart).await;
-            }
             Ailment::Crowd | Ailment::Connections => self.hang_up(),
             Ailment::Impatience => {
                 self.hang_up();

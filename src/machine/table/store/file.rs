@@ -2,14 +2,16 @@
 //!
 //! Owns [`File`], its name, which goes with it if it is a temporary one, and [`Backend`], its content.
 //!
-//! Invariant: content is made durable as it is written. A sync of the log would wait for all that is not.
+//! Invariants
+//! - Content is made durable as it is written. A sync of the log would wait for all that is not.
+//! - After a failed sync, every write and every sync fails. The system may have dropped what was written.
 //!
 //! Does not: retry a write, or know what is in the file.
 
 use std::{
     fmt, io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
 };
@@ -60,9 +62,9 @@ impl File {
         self.disk.sync_names()
     }
 
-    /// How long it is, or 0 if the disk does not say.
-    pub(super) fn length(&self) -> u64 {
-        self.content.length().unwrap_or(0)
+    /// What it takes of the disk, or 0 if the disk does not say.
+    pub(super) fn allocated(&self) -> u64 {
+        self.content.allocated().unwrap_or(0)
     }
 
     /// Bytes that can still be written.
@@ -77,7 +79,12 @@ impl File {
     pub(super) fn failed(&self, error: impl Into<redb::Error>) -> io::Error {
         match error.into() {
             redb::Error::Corrupted(reason) => self.damage(reason).into(),
-            redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => {
+            redb::Error::Io(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
+                ) =>
+            {
                 self.damage(error.to_string()).into()
             }
             redb::Error::Io(error) => io::Error::new(error.kind(), format!("{self:?}: {error}")),
@@ -108,11 +115,26 @@ impl Drop for File {
 pub(super) struct Backend {
     file: Arc<dyn RandomAccessFile>,
     unsynced: AtomicUsize,
+    /// How a sync has failed. `redb` drops the error of a write that a reader has caused.
+    failed: OnceLock<(io::ErrorKind, String)>,
+    /// Held during a sync: of two at once, only one may hear of a failure.
+    syncing: Mutex<()>,
 }
 
 impl Backend {
     pub(super) fn of(file: Arc<dyn RandomAccessFile>) -> Self {
-        Self { file, unsynced: AtomicUsize::new(0) }
+        Self {
+            file,
+            unsynced: AtomicUsize::new(0),
+            failed: OnceLock::new(),
+            syncing: Mutex::new(()),
+        }
+    }
+
+    fn works(&self) -> io::Result<()> {
+        let again =
+            |(kind, text): &(_, _)| io::Error::new(*kind, format!("a sync has failed: {text}"));
+        self.failed.get().map(again).map_or(Ok(()), Err)
     }
 }
 
@@ -130,15 +152,67 @@ impl StorageBackend for Backend {
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
+        let _alone = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.works()?;
         self.unsynced.store(0, Ordering::Relaxed);
-        Ok(self.file.sync()?)
+        if let Err(error) = self.file.sync() {
+            self.failed.get_or_init(|| (error.kind(), error.to_string()));
+        }
+        Ok(self.works()?)
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), BackendError> {
+        self.works()?;
         self.file.write_all_at(bytes, offset)?;
         if self.unsynced.fetch_add(bytes.len(), Ordering::Relaxed) >= STEP_BYTES {
             self.sync_data()?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+
+    use super::*;
+
+    /// Its first sync fails, and the later ones do not. Linux does that.
+    #[derive(Debug, Default)]
+    struct FailsOnce(AtomicBool);
+
+    impl RandomAccessFile for FailsOnce {
+        fn read_exact_at(&self, _: &mut [u8], _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn length(&self) -> io::Result<u64> {
+            Ok(0)
+        }
+
+        fn set_length(&self, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn sync(&self) -> io::Result<()> {
+            if self.0.swap(true, Ordering::Relaxed) {
+                Ok(())
+            } else {
+                Err(io::Error::other("lost"))
+            }
+        }
+    }
+
+    /// A reader pushed a page out, that write synced, and `redb` dropped its error. The save counted, without its pages.
+    #[test]
+    fn a_failed_sync_is_not_forgotten() {
+        let backend = Backend::of(Arc::new(FailsOnce::default()));
+        backend.write(0, &vec![0; STEP_BYTES]).unwrap();
+        assert!(backend.write(0, &[0]).is_err(), "it syncs");
+        assert!(backend.sync_data().is_err() && backend.write(0, &[0]).is_err());
     }
 }

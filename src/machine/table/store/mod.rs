@@ -1,6 +1,6 @@
 //! The file with the rows of a node's tables, and the state around them.
 //!
-//! Owns [`Store`]. Only this folder names `redb`: `file` is what that sees of a disk, `rows` reads, and `root` writes a state.
+//! Owns [`Store`]. Only this folder names `redb`: `file` is what that sees of a disk, `rows` reads, `root` writes a state, and `room` says whether that fits.
 //!
 //! ```text
 //! "state"     () -> crc32 of the rest u32 | format u8 | SnapshotMeta | received bool | the state, with a number for each table
@@ -11,17 +11,20 @@
 //! - A save is one durable transaction: rows, state and position change together, or not at all.
 //! - Rows that cannot be read back are not written: then nothing of the save is.
 //! - A row is what was written, or an error: `redb` looks at its own checksums only after a crash.
+//! - A panic of `redb` is damage, wherever it happens.
 //! - A file that is not in use any more, or was never whole, goes with its store.
 //!
 //! Does not: know when to save, or which of several files counts. [`saves`](super::saves) does.
 
 mod file;
+mod room;
 mod root;
 mod rows;
 
 use std::{
     collections::BTreeMap,
     fmt, io, mem,
+    ops::Bound,
     panic::{self, AssertUnwindSafe},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -31,8 +34,12 @@ use std::{
 
 use redb::{Builder, Database, ReadableDatabase, TableDefinition, TableHandle};
 
-use self::file::{Backend, File};
+use self::{
+    file::{Backend, File},
+    room::Inside,
+};
 use super::{
+    layer::{Key, after},
     layers::Seal,
     passing::{Passing, during},
 };
@@ -43,7 +50,7 @@ use crate::{
 
 pub(super) use self::{
     root::{Failed, Root},
-    rows::{Rows, StoredRow, StoredRows, row},
+    rows::{Rows, StoredRow, row},
 };
 
 /// Keys and rows.
@@ -60,10 +67,11 @@ const FILL_BYTES: usize = 8 << 20;
 
 /// See the module.
 pub(crate) struct Store {
-    /// Closed before the file goes.
-    database: Database,
+    /// `None` once it is closed, which comes before the file goes.
+    database: Option<Database>,
     /// The tables in it, and what changed each last.
     known: Mutex<BTreeMap<u64, Seal>>,
+    inside: Mutex<Inside>,
     /// Why nothing can be read any more.
     fault: OnceLock<Explained>,
     /// Whether a save is to be given up: the node ends.
@@ -76,6 +84,17 @@ impl fmt::Debug for Store {
         self.file.fmt(f)
     }
 }
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        // The next start finds what keeps it from closing.
+        let _ = unless_it_panics(|| self.database.take().map_or(Ok(()), Database::close));
+    }
+}
+
+/// How far the file was looked through: a table, and the key in it that comes next.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Bookmark(u64, Key);
 
 /// What a file says of the state in it.
 #[derive(Debug)]
@@ -118,14 +137,15 @@ impl Store {
         let file = File::new(disk, file, name, temporary);
         let database = database.map_err(|e| file.failed(e))?;
         let (known, fault) = (Mutex::default(), OnceLock::new());
-        let store = Self { database, known, fault, ends: ends.clone(), file };
+        let (database, inside) = (Some(database), Mutex::default());
+        let store = Self { database, known, inside, fault, ends: ends.clone(), file };
         let opened = unless_it_panics(|| store.read_state()).map_err(|e| store.failed(e))?;
         let opened = opened.map(|bytes| store.opened(&bytes)).transpose()?;
         Ok((Arc::new(store), opened))
     }
 
     fn read_state(&self) -> Result<Option<Vec<u8>>, redb::Error> {
-        let read = self.database.begin_read()?;
+        let read = self.database().begin_read()?;
         for table in read.list_tables()? {
             if let Ok(number) = table.name().parse() {
                 self.known().insert(number, Seal::default());
@@ -155,6 +175,14 @@ impl Store {
         Ok(Opened { head: Head { meta, received }, state: rest.to_vec() })
     }
 
+    fn database(&self) -> &Database {
+        self.database.as_ref().expect("invariant: it is open until the drop")
+    }
+
+    fn inside(&self) -> MutexGuard<'_, Inside> {
+        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn known(&self) -> MutexGuard<'_, BTreeMap<u64, Seal>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -168,6 +196,38 @@ impl Store {
         self.file.failed(error)
     }
 
+    /// From now on the file is not to be trusted. The first reason stands.
+    fn note(&self, error: &io::Error) -> Explained {
+        let reason = Explained::of_io(error).after("its tables cannot be read: ");
+        self.fault.get_or_init(|| reason).clone()
+    }
+
+    /// As [`failed`](Self::failed), for an error after which the file is not to be trusted.
+    fn breaks(&self, error: impl Into<redb::Error>) -> io::Error {
+        let error = self.failed(error);
+        self.note(&error);
+        error
+    }
+
+    /// Verifies about so many bytes of rows. Returns where to go on, unless the file has ended or has a [`fault`](Self::fault).
+    pub(super) fn verify(
+        self: &Arc<Self>,
+        Bookmark(least, from): Bookmark,
+        bytes: usize,
+    ) -> Option<Bookmark> {
+        let number = *self.known().range(least..).next()?.0;
+        let from = if number == least { from } else { Key::default() };
+        // A save may have deleted the table meanwhile.
+        let last = self
+            .rows(number, 0)
+            .map(|rows| panic::catch_unwind(AssertUnwindSafe(|| rows.verify(from, bytes))));
+        match last {
+            Ok(Ok(Some(last))) => Some(Bookmark(number, after(&last))),
+            _ if self.fault.get().is_some() => None,
+            _ => Some(Bookmark(number + 1, Key::default())),
+        }
+    }
+
     /// Gives the file another name, durably.
     pub(super) fn rename(&self, to: &str) -> io::Result<()> {
         self.file.rename(to)
@@ -177,9 +237,12 @@ impl Store {
     pub(super) fn rows(self: &Arc<Self>, number: u64, save: u64) -> io::Result<Rows> {
         let open = || -> Result<_, redb::Error> {
             let name = number.to_string();
-            Ok(self.database.begin_read()?.open_table(TableDefinition::new(&name))?)
+            Ok(self.database().begin_read()?.open_table(TableDefinition::new(&name))?)
         };
-        let table = unless_it_panics(open).map_err(|e| self.failed(e))?;
+        let table = unless_it_panics(open).map_err(|error| match error {
+            redb::Error::TableDoesNotExist(_) => self.failed(error),
+            error => self.breaks(error),
+        })?;
         Ok(Rows { table, store: self.clone(), number, save })
     }
 
@@ -211,10 +274,20 @@ impl Store {
 
     /// Adds rows in a transaction of their own: in a larger one, `redb` would remember each page.
     fn add(&self, number: u64, rows: Vec<(Vec<u8>, Vec<u8>)>) -> Result<(), redb::Error> {
-        let transaction = self.database.begin_write()?;
+        let transaction = self.database().begin_write()?;
         let name = number.to_string();
         let mut table = transaction.open_table(TableDefinition::<Bytes, Bytes>::new(&name))?;
+        // Rows of a map come in their order, and fill whole pages at its end. Those of a `HashMap` do not.
+        let (mut end, mut others) = (table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?, Vec::new());
         for (key, row) in rows {
+            match others.is_empty().then(|| end.insert_before(&key[..], &row[..])) {
+                Some(Ok(())) => {}
+                None | Some(Err(redb::CursorError::UnorderedKey)) => others.push((key, row)),
+                Some(Err(error)) => return Err(error.into()),
+            }
+        }
+        end.close()?;
+        for (key, row) in others {
             table.insert(&key[..], &row[..])?;
         }
         drop(table);

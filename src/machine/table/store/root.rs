@@ -17,19 +17,19 @@ use std::{
 
 use redb::{Durability, TableDefinition, WriteTransaction};
 
-use super::{Bytes, STATE, Store, row};
+use super::{Bytes, STATE, Store, room::Need, row, unless_it_panics};
 use crate::{
     base::{
         payload::{Encoding, Unfit},
         plant::{Bug, planted},
         runtime::give_way,
     },
-    machine::table::layers::{ALL, Found, Layers, Seal},
+    machine::table::{
+        entries::Found,
+        layer::{Span, Value},
+        layers::{Layers, Seal},
+    },
 };
-
-/// Room that a save needs at least, and for a row that is in a page of its own.
-const ROOM_BYTES: u64 = 16 << 20;
-const PAGE_BYTES: u64 = 6 << 10;
 
 /// Rows that are written before others have the processor.
 const TURN_ROWS: usize = 256;
@@ -87,15 +87,18 @@ impl Root {
 
     /// Writes all of it in one transaction, and tells the tables.
     pub(super) fn write(self, save: u64, state: &[u8]) -> Result<(), Failed> {
-        self.has_room(state.len()).map_err(Failed::State)?;
+        let need = self.store.find_room(|is_close| self.need(state.len(), is_close));
+        let need = need.map_err(Failed::State)?;
         let Self { store, parts, mut known, taken, .. } = self;
         write_all(&store, &parts, (&mut known, &taken), save, state).map_err(
             |error| match error {
                 Unwritten::Ended => Failed::State(io::Error::other("the node was shut down")),
                 Unwritten::Unfit(unfit) => Failed::State(unfit.into()),
-                Unwritten::Disk(error) => Failed::Disk(store.failed(error)),
+                Unwritten::Disk(error) => Failed::Disk(store.breaks(error)),
             },
         )?;
+        let inside = store.inside().after(need, store.file.allocated());
+        *store.inside() = inside;
         *store.known() = known;
         for part in &parts {
             let rows = store.rows(part.number, save).map_err(Failed::Disk)?;
@@ -104,27 +107,18 @@ impl Root {
         Ok(())
     }
 
-    /// Looks for room first: after a write that found none, nothing can be read any more.
-    fn has_room(&self, state_bytes: usize) -> io::Result<()> {
-        let Some(free) = self.store.file.free() else { return Ok(()) };
-        let unsaved = self.parts.iter().map(|part| part.layers.unsaved());
-        let (rows, bytes) = unsaved.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
-        let copied = self.parts.iter().any(|part| part.whole && part.layers.rows.is_some());
-        let needed = needed((rows, bytes), copied, self.store.file.length(), state_bytes as u64);
-        if needed <= free {
-            return Ok(());
+    /// What the save will write. A close look reads the rows beside the changed ones.
+    fn need(&self, state_bytes: usize, is_close: bool) -> Need {
+        let mut need = Need { bytes: state_bytes as u64, ..Need::default() };
+        for Part { layers, whole, .. } in &self.parts {
+            need.add(&layers.changes(), layers.rows.as_deref().filter(|_| is_close));
+            if let Some(rows) = layers.rows.as_ref().filter(|_| *whole) {
+                let (file, stored) = (rows.store.file.allocated(), rows.len().max(1));
+                need.copied += file / stored * layers.len.min(stored);
+            }
         }
-        let text = format!("{free} bytes are free, and a save may need {needed}");
-        Err(io::Error::new(io::ErrorKind::StorageFull, text))
+        need
     }
-}
-
-/// Room for a save of so many rows, which have so many bytes. A table that is copied may need as much as the whole file has.
-fn needed((rows, bytes): (u64, u64), copied: bool, file: u64, state: u64) -> u64 {
-    // Pages are half full at least. And no row needs more than a page of its own, and its bytes.
-    let new =
-        if copied { file + 2 * bytes } else { (file + 2 * bytes).min(rows * PAGE_BYTES + bytes) };
-    ROOM_BYTES + 2 * state + new
 }
 
 /// Why a state was not saved.
@@ -163,7 +157,7 @@ fn write_all(
     save: u64,
     state: &[u8],
 ) -> Result<(), Unwritten> {
-    let mut transaction = store.database.begin_write()?;
+    let mut transaction = unless_it_panics(|| store.database().begin_write())?;
     if planted(Bug::SaveUnsynced) {
         transaction.set_durability(Durability::None)?;
     } else {
@@ -171,7 +165,8 @@ fn write_all(
         transaction.set_quick_repair(true);
     }
     for gone in known.keys().filter(|number| !taken.contains(number)) {
-        transaction.delete_table(TableDefinition::<Bytes, Bytes>::new(&gone.to_string()))?;
+        let name = gone.to_string();
+        unless_it_panics(|| transaction.delete_table(TableDefinition::<Bytes, Bytes>::new(&name)))?;
     }
     known.retain(|number, _| taken.contains(number));
     for part in parts {
@@ -179,9 +174,10 @@ fn write_all(
             known.insert(part.number, part.layers.sealed_for(save));
         }
     }
-    transaction.open_table(STATE)?.insert((), state)?;
-    transaction.commit()?;
-    Ok(())
+    Ok(unless_it_panics(move || {
+        transaction.open_table(STATE)?.insert((), state)?;
+        Ok::<_, redb::Error>(transaction.commit()?)
+    })?)
 }
 
 /// Writes what is new in a table. Says whether there was anything.
@@ -195,29 +191,38 @@ fn write_part(
         return Ok(false);
     }
     let name = part.number.to_string();
-    let mut table = transaction.open_table(TableDefinition::<Bytes, Bytes>::new(&name))?;
+    let definition = TableDefinition::<Bytes, Bytes>::new(&name);
+    let mut table = unless_it_panics(|| transaction.open_table(definition))?;
+    // The user's code runs outside of `unless_it_panics`: its panic is no damage.
+    let encoded = |key: &[u8], value: &dyn Value| {
+        value.write(encoding).map(|value| row(key, &value)).map_err(Unwritten::Unfit)
+    };
     if part.whole {
-        let all = part.layers.entries(&ALL);
-        for (nth, (key, found)) in all.enumerate() {
-            match found {
-                Found::Here(value) => {
-                    let row = row(&key, &value.write(encoding).map_err(Unwritten::Unfit)?);
-                    table.insert(&key[..], &row[..])?;
-                }
-                Found::Stored(row) => drop(table.insert(&key[..], row.bytes())?),
-            }
+        for (nth, (key, found)) in part.layers.entries(Span::all()).enumerate() {
+            let row = match found {
+                Found::Here(value) => encoded(&key, &*value)?,
+                Found::Stored(row) => row.bytes().to_vec(),
+            };
+            unless_it_panics(|| table.insert(&key[..], &row[..]).map(drop))?;
             take_turns(store, nth)?;
         }
         return Ok(true);
     }
-    for (nth, (key, change)) in changes.iter().enumerate() {
-        match change {
-            Some(value) => {
-                let row = row(key, &value.write(encoding).map_err(Unwritten::Unfit)?);
-                table.insert(&key[..], &row[..])?;
-            }
-            None => drop(table.remove(&key[..])?),
-        }
+    let mut count = 0;
+    for span in changes.removed() {
+        let mut goes_on = Ok(());
+        let keeps = |_: &[u8], _: &[u8]| {
+            count += 1;
+            goes_on =
+                std::mem::replace(&mut goes_on, Ok(())).and_then(|()| take_turns(store, count));
+            goes_on.is_err()
+        };
+        unless_it_panics(|| table.retain_in(span.bounds(), keeps))?;
+        goes_on?;
+    }
+    for (nth, (key, held)) in changes.values.iter().enumerate() {
+        let row = encoded(key, &*held.value)?;
+        unless_it_panics(|| table.insert(&key[..], &row[..]).map(drop))?;
         take_turns(store, nth)?;
     }
     Ok(true)
@@ -231,22 +236,4 @@ fn take_turns(store: &Store, nth: usize) -> Result<(), Unwritten> {
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MB: u64 = 1_000_000;
-
-    #[test]
-    fn a_save_needs_room_for_what_is_new_and_no_more_than_twice_the_file() {
-        let of = |rows, row, copied, file| {
-            (needed((rows, rows * row), copied, file, 0) - ROOM_BYTES) / MB
-        };
-        assert_eq!(of(10_000, 100, false, 5_000 * MB), 62, "a few changes of a large table");
-        assert_eq!(of(5 * MB, 100, false, 1_000 * MB), 2_000, "each row was changed");
-        assert_eq!(of(5 * MB, 2_000, false, 0), 20_000, "a large map moves to the disk");
-        assert_eq!(of(10, 100, true, 1_000 * MB), 1_000, "a copy of a table");
-    }
 }

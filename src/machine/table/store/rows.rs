@@ -4,6 +4,7 @@
 //!
 //! Invariants
 //! - What is read is what was written: each row has a checksum, over its key, too.
+//! - A key counts as missing only between two rows that are whole, and in order. So a damaged key does not hide its row.
 //! - Neither a command nor a query goes on without a row that cannot be read. So that is a panic, and
 //!   [`fault`](super::Store::fault) has the reason.
 //!
@@ -11,10 +12,12 @@
 
 use std::{io, ops::Bound, sync::Arc};
 
-use redb::{OwnedAccessGuard, OwnedRange, ReadOnlyTable, ReadableTableMetadata};
+use redb::{
+    AccessGuard, OwnedAccessGuard, OwnedRange, ReadOnlyTable, ReadableTable, ReadableTableMetadata,
+};
 
 use super::{Bytes, Store, unless_it_panics};
-use crate::base::fact::Explained;
+use crate::machine::table::layer::{Key, Span, Way};
 
 /// A value with its checksum.
 pub(in crate::machine::table) fn row(key: &[u8], value: &[u8]) -> Vec<u8> {
@@ -41,14 +44,31 @@ pub(crate) struct Rows {
 
 /// Says why nothing can be read any more.
 fn broken(store: &Store, error: &io::Error) -> ! {
-    let reason = Explained::of_io(error).after("its tables cannot be read: ");
-    // The first reason stands.
-    let _ = store.fault.set(reason.clone());
-    panic!("{reason}")
+    panic!("{}", store.note(error))
 }
 
 fn read<T, E: Into<redb::Error>>(store: &Store, read: impl FnOnce() -> Result<T, E>) -> T {
     unless_it_panics(read).unwrap_or_else(|error| broken(store, &store.failed(error)))
+}
+
+fn damaged(store: &Store, what: &str) -> ! {
+    broken(store, &store.file.damage(format!("{what}; replace this member")).into())
+}
+
+const CHANGED: &str = "the checksum of a row does not match";
+const DISORDER: &str = "rows are missing, or not in their order";
+
+fn is_whole(key: &[u8], row: &[u8]) -> bool {
+    row.split_first_chunk()
+        .is_some_and(|(crc, value)| u32::from_le_bytes(*crc) == checksum(key, value))
+}
+
+/// Whether a key has a row, and the keys of the rows next to it.
+#[derive(Debug, Default)]
+pub(in crate::machine::table) struct Around {
+    pub(in crate::machine::table) before: Option<Key>,
+    pub(in crate::machine::table) is_there: bool,
+    pub(in crate::machine::table) behind: Option<Key>,
 }
 
 impl Rows {
@@ -60,19 +80,76 @@ impl Rows {
     pub(in crate::machine::table) fn get(&self, key: &[u8]) -> Option<StoredRow> {
         let found =
             read(&self.store, || self.table.get_owned(key).map(|row| row.inspect(within_its_page)));
+        if found.is_none() && self.around(key).is_there {
+            damaged(&self.store, DISORDER);
+        }
         found.map(|row| StoredRow::of(key.into(), row, &self.store))
     }
 
-    pub(in crate::machine::table) fn range(
-        &self,
-        from: &Bound<Vec<u8>>,
-        to: &Bound<Vec<u8>>,
-    ) -> StoredRows {
-        let bounds = (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
+    /// Looks at the place of a key. A search that a damaged key has misled ends beside that key, or between rows that do not enclose it.
+    pub(in crate::machine::table) fn around(&self, key: &[u8]) -> Around {
+        let mut are_whole = true;
+        let mut key_of = |(key, row): (AccessGuard<'_, Bytes>, AccessGuard<'_, Bytes>)| {
+            are_whole &= is_whole(key.value(), row.value());
+            Key::from(key.value())
+        };
+        let around = read(&self.store, || {
+            let mut cursor = self.table.lower_bound(Bound::Included(key))?;
+            let before = cursor.peek_prev()?.map(&mut key_of);
+            let next = cursor.next()?.map(&mut key_of);
+            let is_there = next.as_deref() == Some(key);
+            let behind = if is_there { cursor.next()?.map(&mut key_of) } else { next };
+            Ok::<_, redb::StorageError>(Around { before, is_there, behind })
+        });
+        let Around { before, behind, .. } = &around;
+        if !are_whole {
+            damaged(&self.store, CHANGED);
+        }
+        if before.as_deref().is_some_and(|it| it >= key)
+            || behind.as_deref().is_some_and(|it| it <= key)
+        {
+            damaged(&self.store, DISORDER);
+        }
+        around
+    }
+
+    /// The rows in a span that is not empty.
+    pub(in crate::machine::table) fn range(&self, span: &Span, way: Way) -> StoredRows {
+        // The far end stays open, so that the row which ends the span is verified, too.
+        let (from, to) = span.bounds();
+        let (bounds, start) = match way {
+            Way::Up => {
+                ((from, Bound::Unbounded), Some(&*span.from).filter(|from| !from.is_empty()))
+            }
+            Way::Down => ((Bound::Unbounded, to), span.to.as_deref()),
+        };
+        if let Some(start) = start {
+            self.around(start);
+        }
         let range = read(&self.store, || self.table.range_owned(bounds));
-        StoredRows { range, store: self.store.clone() }
+        let left = start.is_none().then(|| self.len());
+        StoredRows { range, store: self.store.clone(), span: span.clone(), way, last: None, left }
+    }
+
+    /// Reads about so many bytes of rows from this key on, and looks each up. Returns the last key, unless the table has ended.
+    pub(super) fn verify(&self, from: Key, bytes: usize) -> Option<Key> {
+        let (mut rows, mut read) = (self.range(&Span { from, to: None }, Way::Up), 0);
+        loop {
+            let row = rows.step()?;
+            // An iterator still finds the rows behind a damaged key of a branch page.
+            if self.get(&row.key).is_none() {
+                damaged(&self.store, DISORDER);
+            }
+            read += LOOK_UP_BYTES + row.bytes().len();
+            if read >= bytes {
+                return Some(row.key);
+            }
+        }
     }
 }
+
+/// A look-up costs about as much as so many bytes.
+const LOOK_UP_BYTES: usize = 128;
 
 /// Panics if the page says that these bytes lie outside it.
 fn within_its_page(bytes: &OwnedAccessGuard<Bytes>) {
@@ -87,13 +164,8 @@ pub(in crate::machine::table) struct StoredRow {
 
 impl StoredRow {
     fn of(key: Arc<[u8]>, row: OwnedAccessGuard<Bytes>, store: &Store) -> Self {
-        let is_whole = row
-            .value()
-            .split_first_chunk()
-            .is_some_and(|(crc, value)| u32::from_le_bytes(*crc) == checksum(&key, value));
-        if !is_whole {
-            let reason = "the checksum of a row does not match; replace this member";
-            broken(store, &store.file.damage(reason.into()).into());
+        if !is_whole(&key, row.value()) {
+            damaged(store, CHANGED);
         }
         Self { key, row }
     }
@@ -112,38 +184,34 @@ impl StoredRow {
     }
 }
 
-/// Rows on disk, from either end.
+/// The rows on disk in a span, one way.
 pub(in crate::machine::table) struct StoredRows {
     range: OwnedRange<Bytes, Bytes>,
     store: Arc<Store>,
+    span: Span,
+    way: Way,
+    last: Option<Key>,
+    /// How many rows the table still has, if this began at one of its ends.
+    left: Option<u64>,
 }
-
-type Next = Option<Result<(OwnedAccessGuard<Bytes>, OwnedAccessGuard<Bytes>), redb::StorageError>>;
 
 impl StoredRows {
-    fn step(
-        &mut self,
-        step: impl FnOnce(&mut OwnedRange<Bytes, Bytes>) -> Next,
-    ) -> Option<StoredRow> {
-        let (key, row) = read(&self.store, || {
-            let next = step(&mut self.range).transpose()?;
+    pub(in crate::machine::table) fn step(&mut self) -> Option<StoredRow> {
+        let next = read(&self.store, || {
+            let next = if self.way == Way::Up { self.range.next() } else { self.range.next_back() };
+            let next = next.transpose()?;
             next.iter().flat_map(|(key, row)| [key, row]).for_each(within_its_page);
             Ok::<_, redb::StorageError>(next)
-        })?;
-        Some(StoredRow::of(key.value().into(), row, &self.store))
-    }
-}
-
-impl Iterator for StoredRows {
-    type Item = StoredRow;
-
-    fn next(&mut self) -> Option<StoredRow> {
-        self.step(Iterator::next)
-    }
-}
-
-impl DoubleEndedIterator for StoredRows {
-    fn next_back(&mut self) -> Option<StoredRow> {
-        self.step(DoubleEndedIterator::next_back)
+        });
+        let Some((key, row)) = next else {
+            return self.left.filter(|left| *left != 0).map(|_| damaged(&self.store, DISORDER));
+        };
+        let row = StoredRow::of(key.value().into(), row, &self.store);
+        let last = self.last.replace(row.key());
+        if last.is_some_and(|last| !self.way.is_before(&last, &row.key)) {
+            damaged(&self.store, DISORDER);
+        }
+        self.left = self.left.map(|left| left.wrapping_sub(1));
+        self.span.has(&row.key).then_some(row)
     }
 }

@@ -1,12 +1,15 @@
 //! A table beside a `BTreeMap`, and through its saves.
 
-use std::{ops::Bound, path::Path};
+mod disks;
+
+use std::{collections::BTreeMap, ops::Bound, path::Path};
 
 use bytes::Bytes;
+use serde::Deserialize;
 
 use super::*;
 use crate::{
-    base::{fact::Fact, ids::LogId},
+    base::ids::LogId,
     machine::erased::check_of,
     storage::{Check, Disk, Layout, OsDisk, Saved, SnapshotMeta},
 };
@@ -129,7 +132,29 @@ fn it_is_the_same_map_as_a_btreemap() {
                     shop.orders.retain(|key, _| key % 3 > 0);
                     map.retain(|key, _| key % 3 > 0);
                 }
+                8 if step % 7 == 1 => {
+                    let (mut upper, mut rest) = (shop.orders.split_off(&key), map.split_off(&key));
+                    same(&upper, &rest, &mut random);
+                    assert_eq!(digest(&upper), digest(&rest));
+                    match random.below(3) {
+                        0 => (shop.orders, map) = (upper, rest),
+                        1 => {
+                            shop.orders.append(&mut upper);
+                            map.append(&mut rest);
+                        }
+                        _ => {}
+                    }
+                }
+                8 if step % 7 == 2 => {
+                    for _ in 0..random.below(9) {
+                        assert_eq!(shop.orders.pop_last(), map.pop_last());
+                    }
+                    shop.orders.extend((key..key + 30).map(|key| (key, value.clone())));
+                    map.extend((key..key + 30).map(|key| (key, value.clone())));
+                }
                 8 => assert_eq!(shop.orders.pop_first(), map.pop_first()),
+                // A save that has begun, and fails.
+                9 if step % 2 == 0 => drop(saves.seal(|| shop.clone())),
                 // A state that tries something, and goes on with the copy.
                 9 => shop = shop.clone(),
                 10 => {
@@ -147,6 +172,9 @@ fn it_is_the_same_map_as_a_btreemap() {
                 _ => save(&saves, step, &shop),
             }
             assert_eq!(digest(&shop.orders), digest(&map), "at {step}");
+            if step % 8 == 0 {
+                same(&shop.orders, &map, &mut random);
+            }
         }
         same(&shop.orders, &map, &mut random);
     }
@@ -293,53 +321,59 @@ impl<S: Serialize + DeserializeOwned> Saved for Part<S> {
     }
 }
 
-/// `redb` gave a flipped bit back as data.
-#[test]
-fn a_flipped_bit_is_no_answer() {
-    let dir = tempfile::tempdir().unwrap();
-    let (disk, saves, _) = open(dir.path());
-    save(&saves, 1, &shop(100));
-    drop((disk, saves));
-    let file = dir.path().join("tables");
-    let mut bytes = std::fs::read(&file).unwrap();
-    let text = b"order 57";
-    for at in 0..bytes.len() - text.len() {
-        if bytes[at..].starts_with(text) {
-            bytes[at + 7] ^= 1;
-        }
-    }
-    std::fs::write(&file, bytes).unwrap();
-    let (_disk, saves, found) = open(dir.path());
-    let shop = found.unwrap().1;
-    assert_eq!(shop.orders.get(&58).unwrap(), "order 58");
-    let read = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.get(&57)));
-    assert!(read.is_err());
-    let reason = saves.fault().unwrap();
-    assert!(reason.text.contains("checksum") && reason.text.contains("tables"), "{reason}");
-    assert_eq!(reason.fact, Fact::Damaged);
+/// A shop whose orders are all on disk.
+fn saved_shop(dir: &Path, rows: u64) -> (Arc<dyn Disk>, Arc<Saves>, Shop) {
+    let (disk, saves, _) = open(dir);
+    let shop = shop(rows);
+    save(&saves, 1, &shop);
+    (disk, saves, shop)
 }
 
-/// `redb` itself panicked at a damaged page, in each query anew. The node went on, and said that nothing was wrong.
+/// Each `pop_first` stepped over all rows that were removed before it. A nightly clean-up stopped a service for 12 minutes.
 #[test]
-fn a_page_at_which_the_store_panics_is_damage() {
-    const PAGE: usize = 4_096;
+fn rows_that_were_removed_side_by_side_are_one_span() {
     let dir = tempfile::tempdir().unwrap();
-    let (disk, saves, _) = open(dir.path());
-    save(&saves, 1, &shop(2_000));
-    drop((disk, saves));
-    let file = dir.path().join("tables");
-    let mut bytes = std::fs::read(&file).unwrap();
-    let has_it = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1057");
-    // The first bytes of a page say what kind it is, and how many rows it has.
-    bytes.chunks_mut(PAGE).filter(has_it).for_each(|page| page[3] ^= 0x40);
-    std::fs::write(&file, bytes).unwrap();
-    let (_disk, saves, found) = open(dir.path());
-    let shop = found.unwrap().1;
-    let read =
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.iter().count()));
-    assert!(read.is_err());
-    let reason = saves.fault().unwrap();
-    assert!(reason.fact == Fact::Damaged && reason.text.contains("a page"), "{reason}");
+    let (_disk, saves, mut shop) = saved_shop(dir.path(), 3_000);
+    for id in 0..500 {
+        assert_eq!(shop.orders.pop_first().unwrap().0, id);
+        assert_eq!(shop.orders.pop_last().unwrap().0, 2_999 - id);
+        let (next, _) = shop.orders.range(1_000..).next().unwrap();
+        assert_eq!((next, shop.orders.remove(&next).is_some()), (1_000 + id, true));
+    }
+    assert_eq!(read(&shop.orders.layers).changes().removed().count(), 3);
+    save(&saves, 2, &shop);
+    assert!(shop.orders.keys().eq((500..1_000).chain(1_500..2_500)));
+}
+
+/// It held the second half in memory.
+#[test]
+fn both_parts_of_a_split_stay_on_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_disk, saves, mut shop) = saved_shop(dir.path(), 3_000);
+    let newer = shop.orders.split_off(&1_000);
+    assert!(
+        [&newer, &shop.orders].iter().all(|part| read(&part.layers).changes().values.is_empty())
+    );
+    let both = (mem::take(&mut shop.orders), newer);
+    let (clone, sealed) = saves.seal(|| both.clone());
+    assert!(matches!(saves.save(&sealed, head(2), Part(clone)).unwrap(), Done::Saved(_)));
+    assert!(both.0.keys().eq(0..1_000) && both.1.keys().eq(1_000..3_000));
+}
+
+/// A copy is not read back whole. So each of its rows is checked, also one that no save has seen.
+#[test]
+fn what_cannot_be_read_back_is_not_copied() {
+    let mut memos: Table<u8, Option<Option<u8>>> =
+        (0..100).map(|id| (id, Some(Some(id)))).collect();
+    let copy = |memos: &Table<_, _>| {
+        let mut bytes = Vec::new();
+        Copied(Part(memos.clone())).save(&mut bytes).map(|()| bytes)
+    };
+    let back: BTreeMap<u8, Option<Option<u8>>> =
+        payload::read_state(Encoding::MessagePack, &mut &copy(&memos).unwrap()[..]).unwrap();
+    assert!(memos.iter().eq(back));
+    memos.insert(77, Some(None));
+    assert!(copy(&memos).unwrap_err().to_string().contains("cannot be written"));
 }
 
 /// A value that MessagePack does not keep stays in memory, as in any other state, and the next save has the rest, too.

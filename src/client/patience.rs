@@ -1,0 +1,152 @@
+//! How long a client waits for a node that is slow to answer a command or a query.
+//!
+//! Owns [`Sign`], what that node says of itself meanwhile, and what follows from it.
+//!
+//! Invariant: one question serves all requests that wait for the same node, whether or not it is answered.
+//!
+//! Does not: send the request again. `attempt` does.
+
+use super::{
+    attempt::LATE,
+    engine::{Remote, STATUS},
+    following::EVENTUAL_STATUS,
+    request::{Failure, Waits},
+};
+use crate::{
+    base::{
+        BoxFuture,
+        error::Error,
+        mode::Mode,
+        runtime::{Instant, Runtime},
+    },
+    facts::status::{CUT_OFF, Role, Status},
+    transport::{Kind, Peer, Unanswered},
+};
+
+/// What a slow node says of itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Sign {
+    /// It does not answer in time.
+    Silent,
+    /// It leads a majority.
+    Leads,
+    /// It follows this leader, or knows none.
+    Follows(Option<(u64, String)>),
+    /// It answers: a leader without a majority, or a node in eventual mode.
+    Lives,
+}
+
+impl Sign {
+    fn of(status: &Status) -> Self {
+        let with_addr = |leader| Some((leader, status.voters.get(&leader)?.addr.clone()));
+        match status.role {
+            _ if status.leads_a_quorum(CUT_OFF) => Self::Leads,
+            Role::Leader => Self::Lives,
+            _ => Self::Follows(status.leader.and_then(with_addr)),
+        }
+    }
+
+    /// Why a request of this kind waits no longer. `None` if it does wait.
+    fn ends(&self, to: &Peer, kind: Kind, waits: Waits) -> Option<Failure> {
+        let lost = |reason: String| Some(Failure::Call(Unanswered::lost(to, reason)));
+        match self {
+            Self::Silent => lost(format!("{LATE}attempt_timeout")),
+            Self::Leads => None,
+            _ if waits == Waits::WhileItLives => None,
+            // A follower may be far behind. A query has no effect, so it goes to the leader at once.
+            Self::Follows(leader) if kind != Kind::Propose => {
+                Some(Failure::Answer(Error::NotLeader { leader: leader.clone() }))
+            }
+            _ => lost("it leads no more".into()),
+        }
+    }
+}
+
+/// The last sign: of which address, and when it was asked for and found.
+#[derive(Debug)]
+pub(super) struct LastSign<I> {
+    addr: String,
+    asked: I,
+    found: I,
+    sign: Sign,
+}
+
+impl<R: Runtime> Remote<R> {
+    /// Ends when a node is not worth waiting for any more. Boxed, for it is needed seldom.
+    pub(super) fn until_it_fails<'a>(
+        &'a self,
+        to: &'a Peer,
+        kind: Kind,
+        waits: Waits,
+    ) -> BoxFuture<'a, Failure> {
+        Box::pin(async move {
+            let pause = self.config.attempt_timeout / 2;
+            loop {
+                let began = R::Instant::now();
+                let mut last = self.last_sign.lock().await;
+                let is_fresh = |last: &&LastSign<_>| {
+                    last.addr == to.addr && (last.found >= began || last.asked + pause > began)
+                };
+                let sign = match last.as_ref().filter(is_fresh) {
+                    Some(last) => last.sign.clone(),
+                    None => {
+                        let asked = R::Instant::now();
+                        let sign = self.sign(to, asked + pause).await;
+                        let (addr, found) = (to.addr.clone(), R::Instant::now());
+                        last.insert(LastSign { addr, asked, found, sign }).sign.clone()
+                    }
+                };
+                drop(last);
+                if let Some(failure) = sign.ends(to, kind, waits) {
+                    return failure;
+                }
+                R::sleep_until(began + pause).await;
+            }
+        })
+    }
+
+    async fn sign(&self, to: &Peer, deadline: R::Instant) -> Sign {
+        let now = R::Instant::now();
+        let sign = match self.config.mode {
+            Mode::Strong => self.attempt(to, 0, &STATUS, now, deadline).await.map(|status| {
+                self.candidates().identified(&to.addr, status.id);
+                Sign::of(&status)
+            }),
+            Mode::Eventual => {
+                self.attempt(to, 0, &EVENTUAL_STATUS, now, deadline).await.map(|_| Sign::Lives)
+            }
+        };
+        sign.unwrap_or(Sign::Silent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::request::peer;
+
+    #[test]
+    fn a_request_waits_for_a_node_that_can_answer_it() {
+        let follows = Sign::Follows(Some((2, "b".into())));
+        let waits = |sign: &Sign, waits| sign.ends(&peer("a"), Kind::Read, waits).is_none();
+        let signs = [Sign::Leads, follows, Sign::Lives, Sign::Silent];
+        assert_eq!(
+            signs.each_ref().map(|sign| waits(sign, Waits::WhileItLeads)),
+            [true, false, false, false]
+        );
+        assert_eq!(
+            signs.each_ref().map(|sign| waits(sign, Waits::WhileItLives)),
+            [true, true, true, false]
+        );
+    }
+
+    /// The node may have carried the command out before it lost the leadership.
+    #[test]
+    fn only_a_query_ends_definitely() {
+        let is_definite = |kind| {
+            let failure = Sign::Follows(None).ends(&peer("a"), kind, Waits::WhileItLeads);
+            Error::from(failure.unwrap()).is_definite()
+        };
+        assert_eq!([Kind::Read, Kind::Propose].map(is_definite), [true, false]);
+    }
+}

@@ -1,0 +1,218 @@
+//! The changes of a table that are in memory: new values, and spans of keys that were removed.
+//!
+//! Owns [`Layer`] and [`Span`].
+//!
+//! Invariants
+//! - A removed span hides the layers below. The layer's own values stand above its spans.
+//! - Spans do not touch each other. So rows that were removed side by side cost one span, and a reader passes them in one step.
+//!
+//! Does not: look at the layers below, or at a disk.
+
+use std::{any::Any, iter, ops::Bound, sync::Arc};
+
+use imbl::OrdMap;
+
+use crate::base::payload::{Encoding, Unfit};
+
+/// The bytes of a key.
+pub(super) type Key = Arc<[u8]>;
+
+/// A value that is in memory.
+pub(super) trait Value: Any + Send + Sync {
+    fn write(&self, encoding: Encoding) -> Result<Vec<u8>, Unfit>;
+}
+
+/// A value, and about how many bytes it has.
+#[derive(Clone)]
+pub(super) struct Held {
+    pub(super) value: Arc<dyn Value>,
+    pub(super) bytes: u64,
+}
+
+/// In which order keys are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Way {
+    Up,
+    Down,
+}
+
+impl Way {
+    /// Whether one key is read before the other.
+    pub(super) fn is_before(self, one: &[u8], other: &[u8]) -> bool {
+        match self {
+            Way::Up => one < other,
+            Way::Down => one > other,
+        }
+    }
+}
+
+/// The keys from one on, and before another one. Without the second, there is no end.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Span {
+    pub(super) from: Key,
+    pub(super) to: Option<Key>,
+}
+
+/// The lowest key that is higher than this one.
+pub(super) fn after(key: &[u8]) -> Key {
+    key.iter().copied().chain([0]).collect()
+}
+
+impl Span {
+    pub(super) fn all() -> Self {
+        Self::default()
+    }
+
+    pub(super) fn between(from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Self {
+        let from = match from {
+            Bound::Included(key) => key.into(),
+            Bound::Excluded(key) => after(&key),
+            Bound::Unbounded => Key::default(),
+        };
+        let to = match to {
+            Bound::Included(key) => Some(after(&key)),
+            Bound::Excluded(key) => Some(key.into()),
+            Bound::Unbounded => None,
+        };
+        Self { from, to }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.has(&self.from)
+    }
+
+    pub(super) fn has(&self, key: &[u8]) -> bool {
+        *self.from <= *key && self.to.as_deref().is_none_or(|to| key < to)
+    }
+
+    pub(super) fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
+        (Bound::Included(&self.from), self.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded))
+    }
+
+    /// What is left for a reader that has passed a span which it was in. `None` if nothing is.
+    pub(super) fn behind(&self, passed: &Span, way: Way) -> Option<Self> {
+        let left = match way {
+            Way::Up => Self { from: passed.to.clone()?, to: self.to.clone() },
+            Way::Down => Self { from: self.from.clone(), to: Some(passed.from.clone()) },
+        };
+        (!left.is_empty()).then_some(left)
+    }
+
+    /// The span of one key.
+    pub(super) fn of(key: &Key) -> Self {
+        Self { from: key.clone(), to: Some(after(key)) }
+    }
+}
+
+/// See the module.
+#[derive(Clone, Default)]
+pub(super) struct Layer {
+    pub(super) values: OrdMap<Key, Held>,
+    /// Where each span ends, by where it begins.
+    removed: OrdMap<Key, Option<Key>>,
+}
+
+/// The most values that are looked up at once.
+const CHUNK_MAX: usize = 64;
+
+impl Layer {
+    pub(super) fn is_empty(&self) -> bool {
+        self.values.is_empty() && self.removed.is_empty()
+    }
+
+    pub(super) fn removed(&self) -> impl Iterator<Item = Span> {
+        self.removed.iter().map(span)
+    }
+
+    /// The removed span that begins last, up to this key.
+    pub(super) fn removed_before(&self, key: &[u8]) -> Option<Span> {
+        self.removed.get_prev(key).map(span)
+    }
+
+    /// The removed span that begins first, from this key on.
+    pub(super) fn removed_after(&self, key: &[u8]) -> Option<Span> {
+        self.removed.get_next(key).map(span)
+    }
+
+    /// The removed span that has this key.
+    pub(super) fn hiding(&self, key: &[u8]) -> Option<Span> {
+        self.removed_before(key).filter(|span| span.has(key))
+    }
+
+    /// Hides these keys in the layers below. The own values stay.
+    pub(super) fn hide(&mut self, Span { mut from, mut to }: Span) {
+        let reaches = |to: &Option<Key>, key: &Key| to.as_ref().is_none_or(|to| to >= key);
+        if let Some(before) = self.removed_before(&from).filter(|span| reaches(&span.to, &from)) {
+            from = before.from;
+        }
+        while let Some(next) = self.removed_after(&from).filter(|span| reaches(&to, &span.from)) {
+            self.removed.remove(&next.from);
+            to = to.zip(next.to).map(|(one, other)| one.max(other));
+        }
+        self.removed.insert(from, to);
+    }
+
+    /// Removes these keys here, and hides them in the layers below.
+    pub(super) fn remove(&mut self, span: Span) {
+        for (key, _) in self.read(span.clone(), Way::Up) {
+            self.values.remove(&key);
+        }
+        self.hide(span);
+    }
+
+    /// One layer that does what this one does with another one above it.
+    pub(super) fn below(mut self, upper: Layer) -> Self {
+        if self.is_empty() {
+            return upper;
+        }
+        upper.removed().for_each(|span| self.remove(span));
+        self.values.extend(upper.values);
+        self
+    }
+
+    /// The values in a span, as they are now. They are looked up in chunks, because the map's own iterators borrow it.
+    pub(super) fn read(&self, span: Span, way: Way) -> impl Iterator<Item = (Key, Held)> + use<> {
+        let (values, mut count) = (self.values.clone(), 1);
+        let mut left = Some(span).filter(|span| !span.is_empty() && !values.is_empty());
+        let chunks = iter::from_fn(move || {
+            let span = left.take()?;
+            let range = values.range::<_, [u8]>(span.bounds());
+            let range = range.map(|(key, held)| (key.clone(), held.clone()));
+            let chunk: Vec<_> = match way {
+                Way::Up => range.take(count).collect(),
+                Way::Down => range.rev().take(count).collect(),
+            };
+            left = span.behind(&Span::of(&chunk.last()?.0), way);
+            count = (2 * count).min(CHUNK_MAX);
+            Some(chunk)
+        });
+        chunks.flatten()
+    }
+}
+
+fn span((from, to): (&Key, &Option<Key>)) -> Span {
+    Span { from: from.clone(), to: to.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(from: u8, to: Option<u8>) -> Span {
+        Span { from: [from].into(), to: to.map(|to| [to].into()) }
+    }
+
+    #[test]
+    fn spans_that_touch_become_one() {
+        let mut layer = Layer::default();
+        for span in [of(1, Some(3)), of(7, Some(9)), of(3, Some(4)), of(5, Some(6)), of(20, None)] {
+            layer.hide(span);
+        }
+        let spans = |layer: &Layer| layer.removed().collect::<Vec<_>>();
+        assert_eq!(spans(&layer), [of(1, Some(4)), of(5, Some(6)), of(7, Some(9)), of(20, None)]);
+        layer.hide(of(2, Some(8)));
+        layer.hide(of(30, Some(31)));
+        assert_eq!(spans(&layer), [of(1, Some(9)), of(20, None)]);
+        assert_eq!([8, 9, 255].map(|key| layer.hiding(&[key]).is_some()), [true, false, true]);
+    }
+}

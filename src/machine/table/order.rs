@@ -1,0 +1,84 @@
+//! Whether the keys of a table come back as they were, and sort as their type does.
+//!
+//! Owns [`check`]. A debug build looks at each new key, and panics. Any other build looks at some, and warns once for each type.
+//!
+//! Does not: refuse a key, or sort it otherwise. Tables that exist have such keys.
+
+use std::{
+    any::type_name,
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+};
+
+use serde::de::DeserializeOwned;
+
+use super::{key, layer::Key, layers::Layers};
+
+/// After a save, so many new keys are looked at, and then one in so many.
+const SOME: usize = 64;
+
+/// Looks at a key that is to be put into a table.
+pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &Layers) {
+    let count = layers.fresh_values();
+    let is_due = cfg!(debug_assertions) || count < SOME || count.is_multiple_of(SOME);
+    let Some(flaw) = is_due.then(|| flaw(key, bytes, &layers.neighbours(bytes))).flatten() else {
+        return;
+    };
+    let name = type_name::<K>();
+    debug_assert!(false, "`{name}` cannot be the key of a table, for {flaw}");
+    static WARNED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+    if WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(name) {
+        tracing::warn!(
+            "`{name}` is the key of a table, but {flaw}. So ranges and iterators differ from those of a `BTreeMap`. The documentation of `Table` says which keys fit"
+        );
+    }
+}
+
+/// What is wrong with a key, given the keys below and above it.
+fn flaw<K: Ord + DeserializeOwned>(
+    key: &K,
+    bytes: &[u8],
+    [below, above]: &[Option<Key>; 2],
+) -> Option<String> {
+    let back = match key::read::<K>(bytes) {
+        Ok(back) => back,
+        Err(error) => return Some(format!("it cannot be read back: {error}")),
+    };
+    let read = |bytes: &Option<Key>| key::read::<K>(bytes.as_ref()?).ok();
+    let is_right = back == *key
+        && read(below).is_none_or(|below| below < *key)
+        && read(above).is_none_or(|above| above > *key);
+    (!is_right).then(|| "it does not sort as it is written".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    /// Whether the second key is found wanting in a table that has the first.
+    fn is_noticed<K: Ord + Serialize + DeserializeOwned>(there: &K, new: &K) -> bool {
+        let [there, bytes] = [there, new].map(|key| Key::from(key::write(key).unwrap()));
+        let neighbours = if there < bytes { [Some(there), None] } else { [None, Some(there)] };
+        flaw(new, &bytes, &neighbours).is_some()
+    }
+
+    #[test]
+    fn an_enum_with_numbers_and_a_path_are_noticed_whichever_key_comes_first() {
+        #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        enum Priority {
+            Low = 10,
+            High = 1,
+        }
+        assert!(
+            is_noticed(&Priority::Low, &Priority::High)
+                && is_noticed(&Priority::High, &Priority::Low)
+        );
+        let [folder, file] = ["a/b", "a.b"].map(PathBuf::from);
+        assert!(is_noticed(&folder, &file) && is_noticed(&file, &folder));
+        assert!(!is_noticed(&-1, &1) && !is_noticed(&1, &-1));
+    }
+}

@@ -1,0 +1,223 @@
+//! Tables on a disk that is full, or that changes what it holds.
+
+use std::{
+    io,
+    path::PathBuf,
+    sync::atomic::{AtomicU64, Ordering},
+};
+
+use super::*;
+use crate::{
+    base::fact::Fact,
+    storage::{DiskFile, DiskReader, RandomAccessFile},
+};
+
+/// A directory that says how much room it has.
+#[derive(Debug)]
+struct Tight(OsDisk, Arc<AtomicU64>);
+
+impl Disk for Tight {
+    fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.0.create(name)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn DiskReader>> {
+        self.0.open(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn names(&self) -> io::Result<Vec<String>> {
+        self.0.names()
+    }
+
+    fn sync_names(&self) -> io::Result<()> {
+        self.0.sync_names()
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path(name)
+    }
+
+    fn open_in_place(&self, name: &str) -> io::Result<Option<Arc<dyn RandomAccessFile>>> {
+        self.0.open_in_place(name)
+    }
+
+    fn free(&self) -> Option<u64> {
+        Some(self.1.load(Ordering::Relaxed))
+    }
+}
+
+/// Each overwritten row counted anew, so saves stayed refused after the disk had room again. Removing orders did not help either.
+#[test]
+fn a_full_disk_is_no_reason_to_refuse_saves_for_ever() {
+    const MB: u64 = 1 << 20;
+    let (dir, free) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(u64::MAX)));
+    let disk: Arc<dyn Disk> = Arc::new(Tight(OsDisk::open(dir.path()).unwrap(), free.clone()));
+    let (saves, mut shop) = (Saves::find(&disk).unwrap().0, Shop::default());
+    let write = |shop: &mut Shop, ids: std::ops::Range<u64>| {
+        shop.orders.extend(ids.map(|id| (id, "x".repeat(2_000))))
+    };
+    let is_saved = |shop: &Shop, mb: u64| {
+        free.store(mb * MB, Ordering::Relaxed);
+        let (clone, sealed) = saves.seal(|| shop.clone());
+        match saves.save(&sealed, head(1), clone) {
+            Ok(done) => matches!(done, Done::Saved(_)),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => false,
+            Err(error) => panic!("{error}"),
+        }
+    };
+    write(&mut shop, 0..4_000);
+    assert!(is_saved(&shop, 1_000));
+    for _ in 0..10 {
+        write(&mut shop, 0..500);
+        assert!(!is_saved(&shop, 17), "500 orders need 2 MiB beside the 16 that stay free");
+    }
+    assert!(is_saved(&shop, 19));
+    shop.orders.retain(|id, _| *id < 1_000);
+    assert!(is_saved(&shop, 17), "a removal needs next to nothing");
+    write(&mut shop, 0..1_000);
+    assert!(is_saved(&shop, 17), "there is room inside the file");
+}
+
+/// Flips a bit in each place of the file that has these bytes, and opens it again.
+fn with_flipped_bit(
+    dir: &Path,
+    bytes: &[u8],
+    is_wanted: impl Fn(&[u8]) -> bool,
+) -> (Arc<dyn Disk>, Arc<Saves>, Shop) {
+    let (file, mut flipped) = (dir.join("tables"), 0);
+    let mut content = std::fs::read(&file).unwrap();
+    for page in content.chunks_mut(4_096).filter(|page| is_wanted(page)) {
+        if let Some(at) = page.windows(bytes.len()).position(|found| found == bytes) {
+            page[at + 6] ^= 0x10;
+            flipped += 1;
+        }
+    }
+    assert!(flipped > 0);
+    std::fs::write(&file, content).unwrap();
+    let (disk, saves, found) = open(dir);
+    (disk, saves, found.unwrap().1)
+}
+
+/// The first byte of a page says whether it holds rows, or keys that lead to other pages.
+const LEAF: u8 = 1;
+const BRANCH: u8 = 2;
+
+fn panics<T>(read: impl FnOnce() -> T) -> bool {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(read)).is_err()
+}
+
+/// One member said `None`, and the others had the order. Writing it again made two.
+#[test]
+fn a_damaged_key_does_not_hide_its_row() {
+    let reads: [fn(&mut Orders); 4] = [
+        |orders| drop(orders.get(&1_057)),
+        |orders| drop(orders.insert(1_057, String::new())),
+        |orders| drop(orders.range(1_057..=1_057).next()),
+        |orders| drop(orders.range(1_057..=1_057).next_back()),
+    ];
+    for read in reads {
+        let dir = tempfile::tempdir().unwrap();
+        drop(saved_shop(dir.path(), 2_000));
+        let key = [1_057_u64.to_be_bytes(), 1_058_u64.to_be_bytes()].concat();
+        let (_disk, saves, mut shop) = with_flipped_bit(dir.path(), &key, |page| page[0] == LEAF);
+        assert!(panics(|| read(&mut shop.orders)));
+        assert_eq!(saves.fault().unwrap().fact, Fact::Damaged);
+    }
+}
+
+fn verify_all(saves: &Saves) -> usize {
+    std::iter::successors(Some(Bookmark::default()), |from| saves.verify(from.clone(), 10_000))
+        .count()
+}
+
+/// An iterator still finds all rows behind a damaged branch page, so a hash of the state does not notice it.
+#[test]
+fn looking_through_the_file_finds_a_damaged_branch() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, shop) = saved_shop(dir.path(), 2_000);
+    assert!(verify_all(&saves) > 10 && saves.fault().is_none());
+    drop((shop, saves, disk));
+    let content = std::fs::read(dir.path().join("tables")).unwrap();
+    let branch = content.chunks(4_096).find(|page| page[0] == BRANCH).unwrap();
+    let keys = (1_000..2_000).map(u64::to_be_bytes);
+    let key = keys.rev().find(|key| branch.windows(8).any(|found| found == key)).unwrap();
+    let (_disk, saves, shop) = with_flipped_bit(dir.path(), &key, |page| page[0] == BRANCH);
+    assert_eq!(shop.orders.iter().count(), 2_000);
+    verify_all(&saves);
+    assert_eq!(saves.fault().unwrap().fact, Fact::Damaged);
+}
+
+/// A save that met the page panicked. That was taken for a state that cannot be written, and the node went on.
+#[test]
+fn a_damaged_page_that_a_save_finds_is_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(saved_shop(dir.path(), 2_000));
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let has_it = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1500");
+    bytes.chunks_mut(4_096).filter(has_it).for_each(|page| page[3] ^= 0x40);
+    std::fs::write(&file, bytes).unwrap();
+    let (_disk, saves, found) = open(dir.path());
+    let mut shop = found.unwrap().1;
+    drop(shop.orders.split_off(&5));
+    let (clone, sealed) = saves.seal(|| shop.clone());
+    assert!(matches!(saves.save(&sealed, head(2), clone).unwrap(), Done::Broken(_)));
+    assert_eq!(saves.fault().unwrap().fact, Fact::Damaged);
+}
+
+/// `redb` gave a flipped bit back as data.
+#[test]
+fn a_flipped_bit_is_no_answer() {
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    save(&saves, 1, &shop(100));
+    drop((disk, saves));
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let text = b"order 57";
+    for at in 0..bytes.len() - text.len() {
+        if bytes[at..].starts_with(text) {
+            bytes[at + 7] ^= 1;
+        }
+    }
+    std::fs::write(&file, bytes).unwrap();
+    let (_disk, saves, found) = open(dir.path());
+    let shop = found.unwrap().1;
+    assert_eq!(shop.orders.get(&58).unwrap(), "order 58");
+    let read = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.get(&57)));
+    assert!(read.is_err());
+    let reason = saves.fault().unwrap();
+    assert!(reason.text.contains("checksum") && reason.text.contains("tables"), "{reason}");
+    assert_eq!(reason.fact, Fact::Damaged);
+}
+
+/// `redb` itself panicked at a damaged page, in each query anew. The node went on, and said that nothing was wrong.
+#[test]
+fn a_page_at_which_the_store_panics_is_damage() {
+    const PAGE: usize = 4_096;
+    let dir = tempfile::tempdir().unwrap();
+    let (disk, saves, _) = open(dir.path());
+    save(&saves, 1, &shop(2_000));
+    drop((disk, saves));
+    let file = dir.path().join("tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let has_it = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1057");
+    // The first bytes of a page say what kind it is, and how many rows it has.
+    bytes.chunks_mut(PAGE).filter(has_it).for_each(|page| page[3] ^= 0x40);
+    std::fs::write(&file, bytes).unwrap();
+    let (_disk, saves, found) = open(dir.path());
+    let shop = found.unwrap().1;
+    let read =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.iter().count()));
+    assert!(read.is_err());
+    let reason = saves.fault().unwrap();
+    assert!(reason.fact == Fact::Damaged && reason.text.contains("a page"), "{reason}");
+}
