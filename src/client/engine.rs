@@ -100,7 +100,7 @@ pub(super) struct Remote<R: Runtime> {
     clock: Mutex<Token>,
     candidates: Mutex<Candidates>,
     budget: Mutex<Budget>,
-    /// The address of the node that said lately that it leads, and until when that counts.
+    /// What a slow node said last of itself.
     pub(super) last_sign: tokio::sync::Mutex<Option<super::patience::LastSign<R::Instant>>>,
     /// The node that was last found silent while a watch waited for it, and when.
     pub(super) silent: tokio::sync::Mutex<Option<(String, R::Instant)>>,

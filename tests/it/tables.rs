@@ -278,7 +278,7 @@ async fn damage_that_no_read_meets_stops_the_node() {
     std::fs::write(&file, bytes).unwrap();
 
     let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
-    eventually("it has found the row", || node.alive().is_err()).await;
+    eventually("it has found the row", || !node.alive().is_ok()).await;
     let reason = node.stopped().await;
     assert!(
         reason.contains(&file.display().to_string()) && reason.contains("checksum"),
