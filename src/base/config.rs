@@ -121,7 +121,7 @@ pub struct Config {
     ///
     /// A follower that was away for a moment then catches up from the log, and needs no snapshot. For a follower that
     /// is behind and answers, four times as many are kept. For one that gets a snapshot, all are kept that follow it, while
-    /// the disk has 1 GiB to spare. A restart reads them too.
+    /// the disk has room for two snapshots and 1 GiB. A restart reads them too.
     pub log_keep_entries: u64,
 
     /// The most bytes that are kept for [`log_keep_entries`](Self::log_keep_entries). Default 256 MiB, some ten

@@ -226,7 +226,7 @@ impl<R: Runtime> Remote<R> {
         let message = Message { kind, request: request.id, body };
         let remaining = deadline.saturating_duration_since(now);
         let (whole, attempt) = (self.config.deadline, self.config.attempt_timeout);
-        // A node that has no way to the leader gives up by itself.
+        // If the client cannot reach the leader, it waits for this node.
         let is_hidden =
             || request.kind != Kind::Propose && self.candidates().passes_on(self.age(now));
         let timeout = match request.waits {

@@ -8,7 +8,7 @@
 
 use super::{
     attempt::LATE,
-    engine::{Remote, STATUS},
+    engine::Remote,
     following::EVENTUAL_STATUS,
     request::{Failure, Waits},
 };
@@ -30,7 +30,9 @@ pub(super) enum Sign {
     Silent,
     /// It leads a majority.
     Leads,
-    /// It follows this leader, or knows none.
+    /// It follows, and has applied all that its leader has committed.
+    KeepsUp,
+    /// It is behind this leader, or knows none.
     Follows(Option<(u64, String)>),
     /// It answers: a leader without a majority, or a node in eventual mode.
     Lives,
@@ -52,8 +54,9 @@ impl Sign {
         match self {
             Self::Silent => lost(format!("{LATE}attempt_timeout")),
             Self::Leads => None,
+            Self::KeepsUp if kind != Kind::Propose => None,
             _ if waits == Waits::WhileItLives => None,
-            // A follower may be far behind. A query has no effect, so it goes to the leader at once.
+            // The query has not begun there. It goes to the leader at once.
             Self::Follows(leader) if kind != Kind::Propose => {
                 Some(Failure::Answer(Error::NotLeader { leader: leader.clone() }))
             }
@@ -106,17 +109,29 @@ impl<R: Runtime> Remote<R> {
     }
 
     async fn sign(&self, to: &Peer, deadline: R::Instant) -> Sign {
-        let now = R::Instant::now();
-        let sign = match self.config.mode {
-            Mode::Strong => self.attempt(to, 0, &STATUS, now, deadline).await.map(|status| {
-                self.candidates().identified(&to.addr, status.id);
-                Sign::of(&status)
-            }),
-            Mode::Eventual => {
-                self.attempt(to, 0, &EVENTUAL_STATUS, now, deadline).await.map(|_| Sign::Lives)
+        if self.config.mode == Mode::Eventual {
+            let status = self.attempt(to, 0, &EVENTUAL_STATUS, R::Instant::now(), deadline).await;
+            return status.map_or(Sign::Silent, |_| Sign::Lives);
+        }
+        let status = self.status_from(&to.addr, deadline).await;
+        let sign = status.map_or(Sign::Silent, |status| Sign::of(&status));
+        match &sign {
+            Sign::Follows(Some((_, leader))) if self.keeps_up(&to.addr, leader, deadline).await => {
+                Sign::KeepsUp
             }
-        };
-        sign.unwrap_or(Sign::Silent)
+            _ => sign,
+        }
+    }
+
+    /// A follower that is far behind does not know that itself. So its leader is asked first.
+    async fn keeps_up(&self, follower: &str, leader: &str, deadline: R::Instant) -> bool {
+        match self.status_from(leader, deadline).await {
+            Ok(leader) if leader.leads_a_quorum(CUT_OFF) => {
+                let follower = self.status_from(follower, deadline).await;
+                follower.is_ok_and(|follower| follower.applied >= leader.applied)
+            }
+            _ => false,
+        }
     }
 }
 
@@ -129,14 +144,14 @@ mod tests {
     fn a_request_waits_for_a_node_that_can_answer_it() {
         let follows = Sign::Follows(Some((2, "b".into())));
         let waits = |sign: &Sign, waits| sign.ends(&peer("a"), Kind::Read, waits).is_none();
-        let signs = [Sign::Leads, follows, Sign::Lives, Sign::Silent];
+        let signs = [Sign::Leads, Sign::KeepsUp, follows, Sign::Lives, Sign::Silent];
         assert_eq!(
             signs.each_ref().map(|sign| waits(sign, Waits::WhileItLeads)),
-            [true, false, false, false]
+            [true, true, false, false, false]
         );
         assert_eq!(
             signs.each_ref().map(|sign| waits(sign, Waits::WhileItLives)),
-            [true, true, true, false]
+            [true, true, true, true, false]
         );
     }
 

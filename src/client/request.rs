@@ -75,7 +75,7 @@ pub(super) struct Request<'a, T> {
 pub(super) enum Waits {
     /// For `ClientConfig::attempt_timeout`.
     Briefly,
-    /// As long as the node says that it leads: a command, or a query that has to be current.
+    /// As long as the node says that it leads: a command, or a query that has to be current. For a query, a follower that keeps up will do.
     WhileItLeads,
     /// As long as the node answers at all: a query of its own state, or a request that it passes on.
     WhileItLives,

@@ -163,7 +163,7 @@ pub struct Copying {
     pub for_ms: u64,
     /// How much has arrived. Once all has, the member reads it.
     pub sent_bytes: u64,
-    /// Its length. `None` while the sender writes it.
+    /// Its length. `None` while the sender writes or verifies it.
     pub bytes: Option<u64>,
     /// Whether the sender's log still has all that follows it.
     pub is_log_kept: bool,

@@ -3,7 +3,7 @@
 //! Owns [`Inbox`], which puts the pieces of each sender together and has the whole verified.
 //!
 //! Invariants
-//! - Pieces of one transfer come in order. The last one may come again, and changes nothing. A piece at any other offset ends the
+//! - Pieces of one transfer come in order. The newest one may come again, and changes nothing. A piece at any other offset ends the
 //!   transfer.
 //! - At most one transfer per sender is open, and nothing is handed over before its checksum is verified. A file that was handed over
 //!   to be installed is never written to again.

@@ -5,8 +5,8 @@
 //! Invariants
 //! - The sender verifies its file before the first piece, and again while it reads. So damage is found on the node whose disk has it.
 //! - The last piece is empty and says: install it.
-//! - A piece that is not answered is sent again, so a broken transfer goes on where it was. It is given up once it has stood still
-//!   for `Config::snapshot_timeout`, or sooner if little is lost by that. A transfer that moves has no time limit.
+//! - A piece that is not answered is sent again, so a broken transfer goes on where it was. The sender waits 30 s for that, or as long
+//!   as the transfer has run, and `Config::snapshot_timeout` at most. A transfer that moves has no time limit.
 //! - Installing is waited for as long as the receiver answers at all.
 //! - Memory: one piece at a time.
 //!
@@ -115,6 +115,7 @@ pub(crate) struct Transfer<'a, R: Runtime> {
     began: R::Instant,
     /// How long a piece is waited for. It grows on a slow link.
     timeout: Duration,
+    verifies: bool,
 }
 
 impl<'a, R: Runtime> Transfer<'a, R> {
@@ -130,9 +131,15 @@ impl<'a, R: Runtime> Transfer<'a, R> {
             config,
             began: R::Instant::now(),
             timeout: config.append_timeout,
+            verifies: true,
         };
         this.probe().await?;
         Ok(this)
+    }
+
+    /// If the receiver has refused the last one, it may refuse this one at its first piece. Then the file is not read whole before that.
+    pub(crate) fn after_refusal(self, was_refused: bool) -> Self {
+        Self { verifies: !was_refused, ..self }
     }
 
     /// Sends a snapshot, and returns what the receiver says. `arrived` hears how many bytes are there.
@@ -148,8 +155,13 @@ impl<'a, R: Runtime> Transfer<'a, R> {
         };
         let (total, piece_bytes, source) =
             (file.bytes, self.config.snapshot_chunk_bytes, file.clone());
+        let verifies = self.verifies;
         // Opened first: a newer snapshot may take its place while it is verified.
-        let opened = R::aside(move || source.pieces().and_then(Pieces::verified));
+        let opened = R::aside(move || {
+            source
+                .pieces()
+                .and_then(|pieces| if verifies { Pieces::verified(pieces) } else { Ok(pieces) })
+        });
         let mut pieces = opened.await.and_then(|opened| opened).map_err(unreadable)?;
         let mut offset = 0;
         loop {
@@ -199,7 +211,9 @@ impl<'a, R: Runtime> Transfer<'a, R> {
                 }
                 Err(error) if now - since >= patience => return Err(error),
                 // The link may be slow, if the node still answers.
-                Err(_) if now - asked >= timeout && self.probe().await.is_ok() => self.timeout *= 2,
+                Err(_) if now - asked >= timeout && self.probe().await.is_ok() => {
+                    self.timeout = (self.timeout * 2).min(snapshot_timeout);
+                }
                 Err(_) => R::sleep(append_timeout.min(PAUSE_MAX)).await,
             }
         }

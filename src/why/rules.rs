@@ -312,7 +312,7 @@ fn snapshot_stuck(view: &View<'_>) -> Vec<Finding> {
                 )],
                 match sending.fact.unwrap_or_else(|| words::of_fault(&sending.reason)) {
                     Fact::DiskFull => "Free room on the disk of that node: it needs twice the size of the state.",
-                    Fact::Deadline => "Raise `Config::snapshot_timeout`, or repair the network if it is slow.",
+                    Fact::Deadline => "Repair the network to that node, or its disk: a piece of the snapshot was not answered for long.",
                     Fact::Unreadable => advice::for_cause(Cause::ReleasesDiffer),
                     Fact::Damaged => {
                         "The snapshot is whole when it leaves, and damaged on the disk of that node. Look at that disk, and replace \
@@ -442,7 +442,7 @@ const COPY_MS: u64 = 2_000;
 fn copying(leader: &Report, node: u64, copy: &Copying) -> Finding {
     let id = leader.status.id;
     let step = match copy.bytes {
-        None => format!("node {id} still writes it"),
+        None => format!("node {id} still writes or verifies it"),
         Some(all) if copy.sent_bytes >= all => {
             format!("all of it has arrived, and node {node} reads it")
         }

@@ -511,7 +511,7 @@ fn a_key_that_is_repeated_is_no_storm_unless_answers_come_late() {
 fn the_advice_for_a_snapshot_that_does_not_arrive_follows_from_the_fact() {
     let table = [
         (Fact::DiskFull, "Free room"),
-        (Fact::Deadline, "Raise `Config::snapshot_timeout`"),
+        (Fact::Deadline, "Repair the network"),
         (Fact::Unreadable, "Run the same release"),
         (Fact::Damaged, "The snapshot is whole when it leaves"),
     ];

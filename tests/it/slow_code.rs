@@ -102,15 +102,21 @@ impl StateMachine for Scans {
 /// The client sent it again after each second, so 12 copies ran at once and none was answered.
 #[tokio::test]
 async fn a_slow_query_of_a_client_runs_once() {
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
-    let builder = Node::<Scans>::builder(1).peers([(1, addrs[0].clone())]);
-    let node = builder.data_dir(dir.path()).start().await.unwrap();
-    patiently(async || node.handle().write(()).await).await;
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(2));
+    let mut nodes = Vec::new();
+    for id in 1..=2 {
+        let builder = Node::<Scans>::builder(id).peers((1..).zip(addrs.iter().cloned()));
+        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
+    }
+    patiently(async || nodes[0].handle().write(()).await).await;
     let config = ClientConfig { deadline: Duration::from_secs(30), ..ClientConfig::default() };
-    let client = Client::<Scans>::connect(addrs, config).await.unwrap();
-    assert_eq!(client.read(1_500).await, Ok(1));
-    assert_eq!(client.read_local(1_500).await, Ok(2));
-    assert_eq!(client.read_within(Duration::from_secs(60), 1_500).await, Ok(3));
+    // One of the two follows.
+    for (before, addr) in [0, 3].into_iter().zip(addrs) {
+        let client = Client::<Scans>::connect([addr], config.clone()).await.unwrap();
+        assert_eq!(client.read(1_300).await, Ok(before + 1));
+        assert_eq!(client.read_local(1_300).await, Ok(before + 2));
+        assert_eq!(client.read_within(Duration::from_secs(60), 1_300).await, Ok(before + 3));
+    }
 }
 
 /// Has a clean-up to do after each command, and that takes long.

@@ -89,7 +89,7 @@ impl Span {
         (Bound::Included(&self.from), self.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded))
     }
 
-    /// What is left for a reader that has passed a span which it was in. `None` if nothing is.
+    /// What is left of this span for a reader after `passed`. `None` if nothing is.
     pub(super) fn behind(&self, passed: &Span, way: Way) -> Option<Self> {
         let left = match way {
             Way::Up => Self { from: passed.to.clone()?, to: self.to.clone() },
@@ -140,7 +140,11 @@ impl Layer {
     }
 
     /// Hides these keys in the layers below. The own values stay.
-    pub(super) fn hide(&mut self, Span { mut from, mut to }: Span) {
+    pub(super) fn hide(&mut self, span: Span) {
+        if span.is_empty() {
+            return;
+        }
+        let Span { mut from, mut to } = span;
         let reaches = |to: &Option<Key>, key: &Key| to.as_ref().is_none_or(|to| to >= key);
         if let Some(before) = self.removed_before(&from).filter(|span| reaches(&span.to, &from)) {
             from = before.from;

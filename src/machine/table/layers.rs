@@ -57,6 +57,8 @@ pub(super) struct Layers {
     before: Seal,
     /// In a copy that is to be saved: whom to tell when it was.
     live: Option<Weak<RwLock<Layers>>>,
+    /// The rows with `saving` in them, once that is saved. A clone that took the place of the sealed table learns it here.
+    landed: Arc<OnceLock<Arc<Rows>>>,
     pub(super) len: u64,
     pub(super) sum: Sum,
     /// Of a table of which nothing else was read.
@@ -112,7 +114,7 @@ impl Layers {
         }
     }
 
-    /// Removes a key. Its span joins the next removed ones, if no row lies between them below.
+    /// Removes a key. Its span joins the next removed ones, if the lower layers have no row between them.
     fn remove(&mut self, key: &Key) {
         self.fresh.values.remove(key);
         let has_below = self.rows.is_some() || !self.saving.values.is_empty();
@@ -125,8 +127,8 @@ impl Layers {
         }
         let Span { mut from, mut to } = Span::of(key);
         let [before, behind] = neighbours(&self.saving, key);
-        let before = before.into_iter().chain(stored.before).max();
-        let behind = behind.into_iter().chain(stored.behind).min();
+        let before = before.into_iter().chain(self.first_shown(stored.before, Way::Down)).max();
+        let behind = behind.into_iter().chain(self.first_shown(stored.behind, Way::Up)).min();
         if let Some(span) = self.fresh.removed_before(key)
             && before.is_none_or(|before| span.to.as_ref().is_some_and(|to| before < *to))
         {
@@ -140,13 +142,34 @@ impl Layers {
         self.fresh.hide(Span { from, to });
     }
 
-    /// Moves the rows from this key on to a table of their own. The caller has added up one of the two parts: the one that lies this way.
+    /// The first key on disk that `saving` does not hide, from this one on.
+    fn first_shown(&self, mut key: Option<Key>, way: Way) -> Option<Key> {
+        while let Some(hidden) = self.saving.hiding(key.as_ref()?) {
+            let rows = self.rows.as_ref()?;
+            key = match way {
+                Way::Down => rows.around(&hidden.from).before,
+                Way::Up => {
+                    let to = hidden.to?;
+                    let around = rows.around(&to);
+                    if around.is_there { Some(to) } else { around.behind }
+                }
+            };
+        }
+        key
+    }
+
+    /// Moves the rows from this key on to a table of their own. `part` is the sum of the smaller part: the upper one, or the lower one.
     pub(super) fn split_off(&mut self, key: &Key, (way, part): (Way, Summed)) -> Self {
+        let lower = Span { from: Key::default(), to: Some(key.clone()) };
+        let higher = Span { from: key.clone(), to: None };
         let mut upper = self.clone();
-        upper.fresh.remove(Span { from: Key::default(), to: Some(key.clone()) });
-        self.fresh.remove(Span { from: key.clone(), to: None });
-        let (known, rest) =
-            if way == Way::Up { (&mut upper, &mut *self) } else { (&mut *self, &mut upper) };
+        let ((known, small), (rest, large)) = match way {
+            Way::Up => ((&mut upper, higher), (&mut *self, lower)),
+            Way::Down => ((&mut *self, lower), (&mut upper, higher)),
+        };
+        known.fresh.values = known.fresh.read(small.clone(), Way::Up).collect();
+        known.fresh.hide(large);
+        rest.fresh.remove(small);
         (known.len, known.sum) = (part.count, Sum::known(part.sum));
         (rest.len, rest.sum.moved) = (rest.len - part.count, rest.sum.moved.wrapping_sub(part.sum));
         // No memory is held, but the next save is to come as after so many removals.
@@ -166,6 +189,9 @@ impl Layers {
 
     /// A copy that is to be saved. From now on, `fresh` is what comes after it.
     pub(super) fn seal(&mut self, seal: Seal, live: Weak<RwLock<Layers>>) -> Self {
+        if let Some(rows) = mem::take(&mut self.landed).get() {
+            (self.rows, self.saving) = (Some(rows.clone()), Layer::default());
+        }
         let fresh = mem::take(&mut self.fresh);
         // What was not saved last time is still to be.
         self.saving = mem::take(&mut self.saving).below(fresh);
@@ -185,6 +211,9 @@ impl Layers {
 
     /// It is on disk now.
     pub(super) fn saved(&self, save: u64, rows: &Arc<Rows>) {
+        if self.seal.0 == save {
+            self.landed.get_or_init(|| rows.clone());
+        }
         let Some(live) = self.live.as_ref().and_then(Weak::upgrade) else { return };
         let mut live = super::write(&live);
         // Unless it was cleared, or is another one by now.

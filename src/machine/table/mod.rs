@@ -14,9 +14,7 @@
 //! Invariants
 //! - A table is the same map as a `BTreeMap` with its entries: it answers alike, and has the same snapshots and hashes. Whether and when
 //!   it was saved makes no difference.
-//! - `apply` waits for a save only if far too much is in memory alone. It reads the disk for what it asks for, and for nothing else.
-//!
-//! Does not: read a value that the machine does not ask for, but for a sum of all rows after a start.
+//! - `apply` waits for a save only if far too much is in memory alone. It reads the disk for what it asks for, and for the rows next to that.
 
 mod copy;
 mod entries;

@@ -37,6 +37,11 @@ pub trait RandomAccessFile: Send + Sync + fmt::Debug {
     /// How long the file is.
     fn length(&self) -> io::Result<u64>;
 
+    /// Says that these bytes will be read soon, so that the system may fetch them together.
+    fn will_read(&self, offset: u64, bytes: u64) {
+        let _ = (offset, bytes);
+    }
+
     /// What the file takes of the disk. That is less than its length if parts of it were never written.
     fn allocated(&self) -> io::Result<u64> {
         self.length()
@@ -137,6 +142,17 @@ impl RandomAccessFile for OsFile {
 
     fn length(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
+    }
+
+    #[cfg(target_os = "linux")]
+    fn will_read(&self, offset: u64, bytes: u64) {
+        // It is only advice.
+        let _ = rustix::fs::fadvise(
+            &self.0,
+            offset,
+            std::num::NonZeroU64::new(bytes),
+            rustix::fs::Advice::WillNeed,
+        );
     }
 
     fn allocated(&self) -> io::Result<u64> {

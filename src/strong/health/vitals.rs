@@ -260,6 +260,11 @@ impl<R: Runtime> Vitals<R> {
         sending.insert(node, Failing { since_us, failures: failures + 1, reason });
     }
 
+    /// Whether the last snapshot for a member found no room there.
+    pub(in crate::strong) fn had_no_room(&self, node: u64) -> bool {
+        self.sending().get(&node).is_some_and(|last| last.reason.fact == Fact::DiskFull)
+    }
+
     /// It has arrived.
     pub(in crate::strong) fn sent(&self, node: u64) {
         self.sending().remove(&node);

@@ -158,6 +158,7 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
         let way = shared.pace.retention.begins(self.target, shared.vitals.now_us());
         let sent = async {
             let transfer = Transfer::<R>::begin(transport, &self.peer, &shared.config).await?;
+            let transfer = transfer.after_refusal(shared.vitals.had_no_room(self.target));
             way.holds(index(&file));
             let file = shared.store.written(file).await;
             let file = file.map_err(|e| overloaded("disk", format!("write a snapshot: {e}")))?;

@@ -370,16 +370,16 @@ impl<R: Runtime> StateMachineStore<R> {
         // A task of its own, because the caller may give up at any moment.
         spawn::<R>(async move {
             let mend = async {
-                let _alone = self.taking.lock().await;
                 let Some(file) = self.current().filter(SnapshotFile::is_written) else {
                     return Ok(());
                 };
                 match R::aside(move || file.pieces()?.verified().map(drop)).await? {
                     Err(error) if Fact::of_io(&error) == Fact::Damaged => {
                         warn_of(&self.warnings, &Explained::of_io(&error));
+                        let _alone = self.taking.lock().await;
                         self.replace_damaged().await
                     }
-                    // A snapshot of the leader has just taken its place.
+                    // A newer one has just taken its place.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                     verified => verified,
                 }

@@ -80,7 +80,7 @@ impl Compaction {
     }
 
     /// About how large the next snapshot may be.
-    pub(super) fn snapshot_bytes(&self) -> u64 {
+    pub(super) fn last_bytes(&self) -> u64 {
         self.counts().last_bytes
     }
 

@@ -5,7 +5,7 @@
 //! - A snapshot is durable before the log is cut for it.
 //! - If the answer to the last piece was lost, that piece gets the same answer again. Nothing is copied twice.
 //!
-//! Does not: collect the pieces; `serve::snapshot_transfer` does.
+//! Does not: collect the pieces; `serve::inbox` does.
 
 use std::io;
 
@@ -37,6 +37,10 @@ impl<R: Runtime> Strong<R> {
         &self,
         chunk: Chunk,
     ) -> Result<SnapshotReply<VoteOf<Types<R>>>, Error> {
+        if chunk.offset == 0 {
+            // A new transfer begins. It does not wait for an earlier one that is still being installed.
+            drop(self.installed.try_lock().map(|mut installed| installed.take()));
+        }
         if !chunk.bytes.is_empty() {
             return self.take_new_chunk(chunk).await;
         }

@@ -213,7 +213,7 @@ impl Retention {
         match counts.sent.get_mut(&member).filter(|sent| sent.has_arrived) {
             Some(_) if index >= excess => drop(counts.sent.remove(&member)),
             Some(sent) if sent.after < Some(index) => {
-                (sent.after, sent.stands_us) = (Some(index), None)
+                (sent.after, sent.stands_us) = (Some(index), None);
             }
             _ => {}
         }

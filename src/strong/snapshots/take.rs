@@ -104,7 +104,7 @@ impl<R: Runtime> Strong<R> {
             let index = |id: &Option<LogIdOf<Types<R>>>| id.as_ref().map_or(0, |id| id.index);
             (index(&metrics.snapshot), index(&metrics.purged), metrics.state.is_leader())
         };
-        let has_spare_room = has_spare_room(self.vitals.room(), self.pace.snapshot_bytes());
+        let has_spare_room = has_spare_room(self.vitals.room(), self.pace.last_bytes());
         let now = Now { us: self.vitals.now_us(), leads, has_spare_room };
         let (upto, more) = self.pace.retention.order(snapshot, now);
         if upto > purged {

@@ -20,7 +20,7 @@ use crate::{
 const STEP_BYTES: usize = 256 << 10;
 const REST: Duration = Duration::from_millis(25);
 
-/// Between two passes lies nine times as long as a pass takes, within these limits.
+/// The pause after a pass is nine times as long as the pass, within these limits.
 const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -9,6 +9,7 @@
 //! Does not: retry a write, or know what is in the file.
 
 use std::{
+    cell::RefCell,
     fmt, io,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -18,6 +19,7 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
+use super::room::Extent;
 use crate::{
     base::{error::Damage, runtime::and_rest},
     storage::{Disk, RandomAccessFile},
@@ -62,9 +64,10 @@ impl File {
         self.disk.sync_names()
     }
 
-    /// What it takes of the disk, or 0 if the disk does not say.
-    pub(super) fn allocated(&self) -> u64 {
-        self.content.allocated().unwrap_or(0)
+    /// What it takes of the disk. That is nothing if the disk does not say.
+    pub(super) fn extent(&self) -> Extent {
+        let allocated = self.content.allocated().unwrap_or(0);
+        Extent { allocated, holes: self.content.length().unwrap_or(0).saturating_sub(allocated) }
     }
 
     /// Bytes that can still be written.
@@ -110,6 +113,30 @@ impl Drop for File {
     }
 }
 
+/// A scan fetches so much of the file at once. Page by page, a cold disk gives it 40 MiB a second.
+const STRETCH_BYTES: u64 = 256 << 10;
+
+/// The stretches of the file that a thread has read last, and how often. The newest is last.
+#[derive(Debug, Default)]
+struct Lately(Vec<(u64, u32)>);
+
+thread_local! {
+    static LATELY: RefCell<Lately> = RefCell::default();
+}
+
+impl Lately {
+    /// Notes a read. Says, once for each stretch, that reads there come so closely that they are a scan.
+    fn is_scanned(&mut self, stretch: u64) -> bool {
+        let known = self.0.iter().rposition(|(known, _)| *known == stretch);
+        let reads = known.map_or(0, |at| self.0.remove(at).1).saturating_add(1);
+        if self.0.len() >= 16 {
+            self.0.remove(0);
+        }
+        self.0.push((stretch, reads));
+        reads == 3
+    }
+}
+
 /// The file as the database sees it. It is made durable as it is written.
 #[derive(Debug)]
 pub(super) struct Backend {
@@ -144,6 +171,11 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        let stretch = offset / STRETCH_BYTES;
+        if LATELY.with_borrow_mut(|lately| lately.is_scanned(stretch)) {
+            (stretch..stretch + 2)
+                .for_each(|stretch| self.file.will_read(stretch * STRETCH_BYTES, STRETCH_BYTES));
+        }
         Ok(self.file.read_exact_at(out, offset)?)
     }
 
@@ -205,6 +237,20 @@ mod tests {
                 Err(io::Error::other("lost"))
             }
         }
+    }
+
+    #[test]
+    fn a_scan_reads_ahead_and_single_reads_do_not() {
+        let ahead = |stretches: &mut dyn Iterator<Item = u64>| {
+            let mut lately = Lately::default();
+            stretches.filter(|stretch| lately.is_scanned(*stretch)).count()
+        };
+        // Every fifth page was changed later, and lies elsewhere.
+        assert_eq!(
+            ahead(&mut (0..640).map(|page| if page % 5 == 0 { 1_000 + page } else { page / 64 })),
+            10
+        );
+        assert_eq!(ahead(&mut (0..640).map(|read| read * 7 % 100)), 0);
     }
 
     /// A reader pushed a page out, that write synced, and `redb` dropped its error. The save counted, without its pages.

@@ -87,7 +87,7 @@ impl fmt::Debug for Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // The next start finds what keeps it from closing.
+        // If closing fails, the next start reports why.
         let _ = unless_it_panics(|| self.database.take().map_or(Ok(()), Database::close));
     }
 }
@@ -262,12 +262,13 @@ impl Store {
                 }
                 true => {
                     bytes = 0;
-                    self.add(number, mem::take(&mut some)).map_err(|e| self.failed(e))
+                    unless_it_panics(|| self.add(number, mem::take(&mut some)))
+                        .map_err(|e| self.failed(e))
                 }
                 false => Ok(()),
             }
         });
-        self.add(number, some).map_err(|e| self.failed(e))?;
+        unless_it_panics(|| self.add(number, some)).map_err(|e| self.failed(e))?;
         self.known().insert(number, Seal::default());
         Ok((filled, self.rows(number, 0)?))
     }

@@ -1,7 +1,7 @@
 //! Whether the disk has room for a save.
 //!
-//! Owns [`Need`], what a save will write, and [`Inside`], the room in the file that no row uses. After a write that found no room,
-//! nothing can be read any more. So a save asks first.
+//! Owns [`Need`], what a save will write, and [`Inside`], the room in the file that no row uses. If a write finds the disk full,
+//! `redb` fails all reads. So a save asks first.
 //!
 //! Invariants
 //! - While the disk has plenty of room, nothing is read to decide this.
@@ -56,42 +56,68 @@ impl Need {
         file.min(self.places * PAGE_BYTES) + 2 * self.bytes + self.copied
     }
 
-    /// Bytes that the disk must have free, if there is so much room inside the file.
-    pub(super) fn of_disk(self, file: u64, inside: u64) -> u64 {
-        ROOM_BYTES + self.pages(file.saturating_sub(inside)).saturating_sub(inside)
+    /// Bytes that the disk must have free.
+    fn of_disk(self, Extent { allocated, holes }: Extent, inside: u64) -> u64 {
+        let pages = self.pages(allocated.saturating_sub(inside));
+        // `redb` may take pages that were never written before those that are free again.
+        (ROOM_BYTES + pages.saturating_sub(inside)).max(pages.min(holes))
     }
+}
+
+/// What the file takes of the disk, and how much of its length was never written.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Extent {
+    pub(super) allocated: u64,
+    pub(super) holes: u64,
 }
 
 /// The room inside the file, as far as it is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Inside {
     bytes: u64,
-    /// Whether nothing was saved since it was counted.
-    is_exact: bool,
+    /// Of that, what the last save has replaced. It is free after the next one.
+    pending: u64,
+    /// How many saves lack room before it is counted again. Counting reads the whole file.
+    count_in: u32,
 }
 
+/// Readers may have held pages while they were counted. So it is done again after so many refusals.
+const COUNT_AGAIN: u32 = 8;
+
 impl Inside {
-    /// What is surely left after a save.
-    pub(super) fn after(self, need: Need, file: u64) -> Self {
-        Self { bytes: self.bytes.saturating_sub(need.pages(file)), is_exact: false }
+    fn usable(self) -> u64 {
+        self.bytes.saturating_sub(self.pending)
+    }
+
+    /// Notes a save.
+    pub(super) fn saved(&mut self, need: Need) {
+        self.bytes = self.bytes.saturating_sub(2 * need.bytes + need.copied);
+        self.pending = need.places * PAGE_BYTES;
+        // Rows may have been removed, and this is only a lower bound.
+        self.count_in = self.count_in.saturating_sub(COUNT_AGAIN / 2);
     }
 }
 
 impl Store {
     /// Refuses a save for which the disk has no room. `need` says what it will write: roughly, or after a close look.
     pub(super) fn find_room(&self, need: impl Fn(bool) -> Need) -> io::Result<Need> {
-        let (file, mut inside) = (self.file.allocated(), self.inside());
+        let (file, mut inside) = (self.file.extent(), self.inside());
         let rough = need(false);
         let free = self.file.free().unwrap_or(u64::MAX);
-        if rough.of_disk(file, inside.bytes) <= free {
+        if rough.of_disk(file, inside.usable()) <= free {
             return Ok(rough);
         }
         let need = need(true);
-        if need.of_disk(file, inside.bytes) > free && !inside.is_exact {
-            let used = unless_it_panics(|| self.used()).map_err(|error| self.breaks(error))?;
-            *inside = Inside { bytes: self.file.allocated().saturating_sub(used), is_exact: true };
+        let may_help = need.of_disk(file, file.allocated) <= free;
+        if need.of_disk(file, inside.usable()) > free && may_help {
+            inside.count_in = inside.count_in.saturating_sub(1);
+            if inside.count_in == 0 {
+                let used = unless_it_panics(|| self.used()).map_err(|error| self.breaks(error))?;
+                let bytes = self.file.extent().allocated.saturating_sub(used);
+                *inside = Inside { bytes, pending: 0, count_in: COUNT_AGAIN };
+            }
         }
-        let needed = need.of_disk(self.file.allocated(), inside.bytes);
+        let needed = need.of_disk(self.file.extent(), inside.usable());
         match self.file.free().unwrap_or(u64::MAX) {
             free if needed <= free => Ok(need),
             free => {
@@ -103,12 +129,10 @@ impl Store {
 
     /// Counts the bytes of the pages that are in use. It reads the whole file.
     fn used(&self) -> Result<u64, redb::Error> {
-        // The pages that the last save has freed count as free after the next one. That needs a few pages itself.
-        if self.file.free().is_none_or(|free| free >= ROOM_BYTES / 2) {
-            let mut nothing = self.database().begin_write()?;
-            nothing.set_quick_repair(true);
-            nothing.commit()?;
-        }
+        // The pages that the last save has freed count as free after the next one.
+        let mut nothing = self.database().begin_write()?;
+        nothing.set_quick_repair(true);
+        nothing.commit()?;
         let stats = self.database().begin_write()?.stats()?;
         Ok(stats.allocated_pages() * stats.page_size() as u64)
     }
@@ -121,6 +145,7 @@ mod tests {
     const MB: u64 = 1_000_000;
 
     fn of(places: u64, bytes: u64, file: u64, inside: u64) -> u64 {
+        let file = Extent { allocated: file, holes: 0 };
         (Need { places, bytes, copied: 0 }.of_disk(file, inside) - ROOM_BYTES) / MB
     }
 
@@ -136,5 +161,10 @@ mod tests {
     fn room_inside_the_file_counts() {
         assert_eq!(of(20_000, 20 * MB, 140 * MB, 0), 162);
         assert_eq!(of(20_000, 20 * MB, 140 * MB, 110 * MB), 0);
+        let (need, file) = (
+            Need { places: 1, bytes: 20 * MB, copied: 0 },
+            Extent { allocated: 140 * MB, holes: 30 * MB },
+        );
+        assert_eq!(need.of_disk(file, 110 * MB), 30 * MB, "the save may fill the holes first");
     }
 }

@@ -97,8 +97,7 @@ impl Root {
                 Unwritten::Disk(error) => Failed::Disk(store.breaks(error)),
             },
         )?;
-        let inside = store.inside().after(need, store.file.allocated());
-        *store.inside() = inside;
+        store.inside().saved(need);
         *store.known() = known;
         for part in &parts {
             let rows = store.rows(part.number, save).map_err(Failed::Disk)?;
@@ -113,7 +112,7 @@ impl Root {
         for Part { layers, whole, .. } in &self.parts {
             need.add(&layers.changes(), layers.rows.as_deref().filter(|_| is_close));
             if let Some(rows) = layers.rows.as_ref().filter(|_| *whole) {
-                let (file, stored) = (rows.store.file.allocated(), rows.len().max(1));
+                let (file, stored) = (rows.store.file.extent().allocated, rows.len().max(1));
                 need.copied += file / stored * layers.len.min(stored);
             }
         }

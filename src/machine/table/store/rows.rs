@@ -86,7 +86,8 @@ impl Rows {
         found.map(|row| StoredRow::of(key.into(), row, &self.store))
     }
 
-    /// Looks at the place of a key. A search that a damaged key has misled ends beside that key, or between rows that do not enclose it.
+    /// Looks at the place of a key. A damaged key may mislead the search. Then it ends beside that key, or between rows that do not enclose
+    /// the one that is sought.
     pub(in crate::machine::table) fn around(&self, key: &[u8]) -> Around {
         let mut are_whole = true;
         let mut key_of = |(key, row): (AccessGuard<'_, Bytes>, AccessGuard<'_, Bytes>)| {

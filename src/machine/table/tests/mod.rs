@@ -154,7 +154,17 @@ fn it_is_the_same_map_as_a_btreemap() {
                 }
                 8 => assert_eq!(shop.orders.pop_first(), map.pop_first()),
                 // A save that has begun, and fails.
-                9 if step % 2 == 0 => drop(saves.seal(|| shop.clone())),
+                9 if step % 3 == 0 => drop(saves.seal(|| shop.clone())),
+                // A save that ends after the state has gone on with a copy.
+                9 if step % 3 == 1 => {
+                    let (clone, sealed) = saves.seal(|| shop.clone());
+                    shop = shop.clone();
+                    assert_eq!(shop.orders.remove(&key), map.remove(&key));
+                    assert!(matches!(
+                        saves.save(&sealed, head(step), clone).unwrap(),
+                        Done::Saved(_)
+                    ));
+                }
                 // A state that tries something, and goes on with the copy.
                 9 => shop = shop.clone(),
                 10 => {
@@ -343,6 +353,22 @@ fn rows_that_were_removed_side_by_side_are_one_span() {
     assert_eq!(read(&shop.orders.layers).changes().removed().count(), 3);
     save(&saves, 2, &shop);
     assert!(shop.orders.keys().eq((500..1_000).chain(1_500..2_500)));
+}
+
+/// A service drops its oldest orders in each command. Each save then ended for a table that was gone, and all stayed in memory.
+#[test]
+fn a_table_that_is_split_during_each_save_lets_go_of_what_was_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_disk, saves, _) = open(dir.path());
+    let mut shop = Shop::default();
+    for round in 1..=5 {
+        shop.orders.extend((0..100).map(|id| (100 * round + id, "order".to_owned())));
+        let (clone, sealed) = saves.seal(|| shop.clone());
+        assert_eq!(read(&shop.orders.layers).changes().values.len(), 100);
+        shop.orders = shop.orders.split_off(&(100 + round));
+        assert!(matches!(saves.save(&sealed, head(round), clone).unwrap(), Done::Saved(_)));
+    }
+    assert!(shop.orders.keys().eq(105..600));
 }
 
 /// It held the second half in memory.
