@@ -33,6 +33,7 @@ use super::{
     ClientConfig, RemoteEngine,
     candidates::Candidates,
     encoding::Known,
+    patience::Signs,
     request::{Aim, Request, Waits, as_meant},
     retry::Budget,
     watch::WATCHES_MAX,
@@ -100,8 +101,7 @@ pub(super) struct Remote<R: Runtime> {
     clock: Mutex<Token>,
     candidates: Mutex<Candidates>,
     budget: Mutex<Budget>,
-    /// What a slow node said last of itself.
-    pub(super) last_sign: tokio::sync::Mutex<Option<super::patience::LastSign<R::Instant>>>,
+    pub(super) signs: Signs<R::Instant>,
     /// The node that was last found silent while a watch waited for it, and when.
     pub(super) silent: tokio::sync::Mutex<Option<(String, R::Instant)>>,
     pub(super) encoding: Known,
@@ -123,7 +123,7 @@ impl<R: Runtime> Remote<R> {
             clock: Mutex::default(),
             candidates: Mutex::new(Candidates::new(addrs)),
             budget: Mutex::new(Budget::new(&config)),
-            last_sign: tokio::sync::Mutex::default(),
+            signs: Signs::default(),
             silent: tokio::sync::Mutex::default(),
             encoding: Known::default(),
             config,

@@ -6,6 +6,11 @@
 //!
 //! Does not: send the request again. `attempt` does.
 
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError, Weak},
+};
+
 use super::{
     attempt::LATE,
     engine::Remote,
@@ -65,13 +70,37 @@ impl Sign {
     }
 }
 
-/// The last sign: of which address, and when it was asked for and found.
+/// A node's last sign, and when it was asked for and found.
 #[derive(Debug)]
-pub(super) struct LastSign<I> {
-    addr: String,
+struct LastSign<I> {
     asked: I,
     found: I,
     sign: Sign,
+}
+
+/// Held while its node is asked.
+type Slot<I> = tokio::sync::Mutex<Option<LastSign<I>>>;
+
+/// The signs of the nodes that requests wait for. Each has a lock of its own: a silent node must not delay a question to another one.
+#[derive(Debug)]
+pub(super) struct Signs<I>(Mutex<BTreeMap<String, Weak<Slot<I>>>>);
+
+impl<I> Default for Signs<I> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<I> Signs<I> {
+    fn of(&self, addr: &str) -> Arc<Slot<I>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, slot| slot.strong_count() > 0);
+        all.get(addr).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let slot = Arc::default();
+            all.insert(addr.to_owned(), Arc::downgrade(&slot));
+            slot
+        })
+    }
 }
 
 impl<R: Runtime> Remote<R> {
@@ -84,19 +113,19 @@ impl<R: Runtime> Remote<R> {
     ) -> BoxFuture<'a, Failure> {
         Box::pin(async move {
             let pause = self.config.attempt_timeout / 2;
+            let slot = self.signs.of(&to.addr);
             loop {
                 let began = R::Instant::now();
-                let mut last = self.last_sign.lock().await;
-                let is_fresh = |last: &&LastSign<_>| {
-                    last.addr == to.addr && (last.found >= began || last.asked + pause > began)
-                };
+                let mut last = slot.lock().await;
+                let is_fresh =
+                    |last: &&LastSign<_>| last.found >= began || last.asked + pause > began;
                 let sign = match last.as_ref().filter(is_fresh) {
                     Some(last) => last.sign.clone(),
                     None => {
                         let asked = R::Instant::now();
                         let sign = self.sign(to, asked + pause).await;
-                        let (addr, found) = (to.addr.clone(), R::Instant::now());
-                        last.insert(LastSign { addr, asked, found, sign }).sign.clone()
+                        let found = R::Instant::now();
+                        last.insert(LastSign { asked, found, sign }).sign.clone()
                     }
                 };
                 drop(last);

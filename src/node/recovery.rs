@@ -181,7 +181,7 @@ fn check_log(
     let reached = snapshot.and_then(|file| file.meta.last);
     if log.purged > reached {
         return Err(damaged(format!(
-            "the log begins after {}, but the newest snapshot holds {}",
+            "the log begins after {}, but the newest snapshot holds {}: a snapshot or the file `tables` is missing, or an older one",
             position(&log.purged),
             position(&reached)
         )));

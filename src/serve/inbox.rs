@@ -12,13 +12,16 @@
 //!
 //! Does not: install a snapshot, or keep pieces over a restart.
 
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, time::Duration};
 
 use tokio::sync::Mutex;
 
 use super::no_room::NoRoom;
 use crate::{
-    base::{error::is_full, runtime::Runtime},
+    base::{
+        error::is_full,
+        runtime::{Runtime, Stopwatch},
+    },
     storage::{Receiving, SnapshotFile, Snapshots},
     transport::rpc::Chunk,
 };
@@ -45,6 +48,8 @@ struct Shelf {
 struct Transfer {
     name: u64,
     receiving: Receiving,
+    /// Since its last piece.
+    idle: Stopwatch,
 }
 
 impl Inbox {
@@ -62,6 +67,20 @@ impl Inbox {
     /// Whether a snapshot of this sender is on its way.
     pub(crate) async fn is_open(&self, from: u64) -> bool {
         self.shelf.lock().await.as_ref().is_some_and(|shelf| shelf.open.contains_key(&from))
+    }
+
+    /// Removes the pieces of transfers that have stood still for so long, and other files that were left to be removed.
+    pub(crate) async fn tidy<R: Runtime>(&self, idle: Duration) {
+        // A piece may wait for a disk that hangs.
+        let Ok(mut shelf) = self.shelf.try_lock() else { return };
+        let Some(shelf) = shelf.as_mut() else { return };
+        let is_left =
+            |_: &u64, transfer: &mut Transfer| transfer.idle.seconds() > idle.as_secs_f64();
+        for (_, left) in shelf.open.extract_if(.., is_left).collect::<Vec<_>>() {
+            // Otherwise the next start does it.
+            let _ = R::blocking(move || left.receiving.discard()).await;
+        }
+        shelf.snapshots.tidy::<R>();
     }
 
     /// Lets go of the disk; takes nothing more.
@@ -122,7 +141,7 @@ impl Inbox {
             }
             Step::Open(receiving) => {
                 let next = receiving.bytes();
-                shelf.open.insert(from, Transfer { name, receiving });
+                shelf.open.insert(from, Transfer { name, receiving, idle: Stopwatch::start() });
                 Err(next)
             }
         })

@@ -8,6 +8,7 @@
 //! - A piece that is not answered is sent again, so a broken transfer goes on where it was. The sender waits 30 s for that, or as long
 //!   as the transfer has run, and `Config::snapshot_timeout` at most. A transfer that moves has no time limit.
 //! - Installing is waited for as long as the receiver answers at all.
+//! - Pieces begin short, and grow while they arrive quickly. So a slow link carries them in time.
 //! - Memory: one piece at a time.
 //!
 //! Does not: decide who needs a snapshot.
@@ -104,6 +105,9 @@ impl<R: Runtime> Renewal<R> {
 /// A transfer waits at least so long for a broken link, and else as long as it has taken so far.
 const BREAK: Duration = Duration::from_secs(30);
 
+/// How long the first piece is, and the shortest one.
+const FIRST_BYTES: usize = 4 << 10;
+
 /// The longest pause before a piece is sent again.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
@@ -153,8 +157,7 @@ impl<'a, R: Runtime> Transfer<'a, R> {
             Fact::Damaged => Undelivered::Damaged(Explained::of_io(&e)),
             _ => overloaded("disk", format!("read snapshot: {e}")).into(),
         };
-        let (total, piece_bytes, source) =
-            (file.bytes, self.config.snapshot_chunk_bytes, file.clone());
+        let (total, most, source) = (file.bytes, self.config.snapshot_chunk_bytes, file.clone());
         let verifies = self.verifies;
         // Opened first: a newer snapshot may take its place while it is verified.
         let opened = R::aside(move || {
@@ -163,7 +166,7 @@ impl<'a, R: Runtime> Transfer<'a, R> {
                 .and_then(|pieces| if verifies { Pieces::verified(pieces) } else { Ok(pieces) })
         });
         let mut pieces = opened.await.and_then(|opened| opened).map_err(unreadable)?;
-        let mut offset = 0;
+        let (mut offset, mut piece_bytes) = (0, FIRST_BYTES.min(most));
         loop {
             arrived(offset);
             let read = R::blocking(move || pieces.next(piece_bytes).map(|bytes| (bytes, pieces)));
@@ -173,7 +176,11 @@ impl<'a, R: Runtime> Transfer<'a, R> {
             let chunk = Chunk { from, vote: vote.clone(), offset, total, bytes };
             let (kind, body) = (Kind::Snapshot, codec::encode(&chunk).into());
             let piece = Message { kind, request: cluster.into(), body };
+            let asked = R::Instant::now();
             let reply = self.deliver(&piece, offset == total).await?;
+            piece_bytes =
+                next_piece(piece_bytes, R::Instant::now() - asked, self.config.append_timeout)
+                    .min(most);
             match rpc::read_reply::<SnapshotReply<T>>(&reply)? {
                 SnapshotReply::Next(next) if next == sent && next > offset => offset = next,
                 SnapshotReply::Next(next) => {
@@ -209,11 +216,15 @@ impl<'a, R: Runtime> Transfer<'a, R> {
                     self.timeout = ((now - asked) * 2).max(append_timeout);
                     return Ok(reply);
                 }
-                Err(error) if now - since >= patience => return Err(error),
-                // The link may be slow, if the node still answers.
-                Err(_) if now - asked >= timeout && self.probe().await.is_ok() => {
-                    self.timeout = (self.timeout * 2).min(snapshot_timeout);
+                // The link may have become slow, if the node still answers.
+                Err(_)
+                    if timeout < snapshot_timeout
+                        && now - asked >= timeout
+                        && self.probe().await.is_ok() =>
+                {
+                    (self.timeout, since) = ((timeout * 2).min(snapshot_timeout), now);
                 }
+                Err(error) if now - since >= patience => return Err(error),
                 Err(_) => R::sleep(append_timeout.min(PAUSE_MAX)).await,
             }
         }
@@ -239,10 +250,32 @@ impl<'a, R: Runtime> Transfer<'a, R> {
     }
 }
 
+/// How long a piece may be after one that took so long.
+fn next_piece(bytes: usize, took: Duration, timeout: Duration) -> usize {
+    match took {
+        _ if took > timeout / 2 => (bytes / 2).max(FIRST_BYTES),
+        _ if took > timeout / 4 => bytes,
+        _ => 2 * bytes,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::base::runtime::{AsyncRuntime, TokioRuntime};
+
+    /// At 60 KiB/s, the first piece of 1 MiB never arrived.
+    #[test]
+    fn pieces_are_as_long_as_the_link_carries_in_time() {
+        let timeout = Duration::from_secs(2);
+        for (rate, longest) in [(4 << 10, 4 << 10), (60 << 10, 32 << 10), (100 << 20, 1 << 20)] {
+            let took = |bytes: usize| Duration::from_secs(bytes as u64) / rate;
+            let pieces = std::iter::successors(Some(FIRST_BYTES), |bytes| {
+                Some(next_piece(*bytes, took(*bytes), timeout).min(1 << 20))
+            });
+            assert_eq!(pieces.take(20).max(), Some(longest), "{rate} bytes a second");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_damaged_snapshot_is_written_again_once_a_minute_at_most() {

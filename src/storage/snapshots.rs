@@ -120,7 +120,7 @@ pub(crate) struct SnapshotFile {
     /// Length of the whole file.
     pub(crate) bytes: u64,
     /// If it is for other nodes alone.
-    _lent: Option<Arc<Lent>>,
+    lent: Option<Arc<Lent>>,
 }
 
 /// Removes a lent file when the last clone of its [`SnapshotFile`] is dropped.
@@ -196,7 +196,7 @@ impl Snapshots {
         let give_up = |e| self.give_up(&temporary, &e);
         let bytes = self.write(&temporary, &meta, &state).map_err(give_up)?;
         let (name, origin) = (temporary.clone(), SnapshotOrigin::Built);
-        let file = SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, _lent: None };
+        let file = SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, lent: None };
         // It needs memory for a second state. Clusters without a version never needed that.
         if state.layout() == Layout::Compressed {
             file.check(state).map_err(give_up)?;
@@ -217,7 +217,7 @@ impl Snapshots {
         let name = format!("{TEMPORARY}foreign");
         let bytes = self.write(&name, &meta, &state).map_err(|e| self.give_up(&name, &e))?;
         let origin = SnapshotOrigin::Received;
-        let file = SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, _lent: None };
+        let file = SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, lent: None };
         file.check(state).map_err(|e| self.give_up(&file.name, &e))?;
         Ok(file)
     }
@@ -226,7 +226,7 @@ impl Snapshots {
     pub(crate) fn none(&self) -> SnapshotFile {
         let meta = SnapshotMeta { last: None, membership: Bytes::new() };
         let (name, origin) = (String::new(), SnapshotOrigin::Built);
-        SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes: 0, _lent: None }
+        SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes: 0, lent: None }
     }
 
     /// Stands for a state that was saved with its tables. It has no file until [`lend`](Self::lend) writes one.
@@ -253,7 +253,7 @@ impl Snapshots {
         let name = format!("{TEMPORARY}lent-{}", COUNT.fetch_add(1, Ordering::Relaxed));
         let bytes = self.write(&name, &meta, &state).map_err(|e| self.give_up(&name, &e))?;
         let lent = Some(Arc::new(Lent { snapshots: self.clone(), name: name.clone() }));
-        let file = SnapshotFile { name, meta, bytes, _lent: lent, ..self.none() };
+        let file = SnapshotFile { name, meta, bytes, lent, ..self.none() };
         file.check(state)?;
         Ok(file)
     }
@@ -409,6 +409,16 @@ impl SnapshotFile {
         !self.name.is_empty()
     }
 
+    /// What stands for a saved state, in the place of this copy of it.
+    pub(crate) fn unwritten(&self, meta: SnapshotMeta, origin: SnapshotOrigin) -> Self {
+        Self { meta, origin, ..self.snapshots.none() }
+    }
+
+    /// Whether it is a copy for other nodes, up to this entry.
+    pub(crate) fn is_lent(&self, last: Option<LogId>) -> bool {
+        self.lent.is_some() && self.meta.last == last
+    }
+
     /// Reads the state back that was written.
     fn check(&self, state: impl Saved) -> io::Result<()> {
         self.load(Reading::InTurns, state.into_check()?)
@@ -483,7 +493,7 @@ impl SnapshotFile {
         let meta = self::verify(&mut *reader, length, reading, &damaged)?;
         let origin =
             if name.ends_with("-built") { SnapshotOrigin::Built } else { SnapshotOrigin::Received };
-        Ok(Self { snapshots: snapshots.clone(), name, meta, origin, bytes: length, _lent: None })
+        Ok(Self { snapshots: snapshots.clone(), name, meta, origin, bytes: length, lent: None })
     }
 }
 
@@ -562,6 +572,13 @@ impl Receiving {
         written.map_err(|e| self.snapshots.give_up(&self.name, &e))?;
         self.bytes += chunk.len() as u64;
         Ok(())
+    }
+
+    /// Removes what has arrived.
+    pub(crate) fn discard(self) -> io::Result<()> {
+        let Self { snapshots, name, file, .. } = self;
+        drop(file);
+        snapshots.readers.take_away(&*snapshots.disk, &name)
     }
 
     /// All bytes are here: verifies them. [`Snapshots::publish`] comes next, or nothing if the

@@ -22,6 +22,9 @@ use crate::base::runtime::{Runtime, spawn};
 /// lost with it, and be a majority.
 const FRESH: Duration = Duration::from_secs(60);
 
+/// How long the pieces of a snapshot are kept at least, for its sender to go on.
+const LEFT: Duration = Duration::from_secs(600);
+
 impl<R: Runtime> Strong<R> {
     /// Starts the tasks that run as long as the node does.
     pub(crate) fn start_tasks(self: &Arc<Self>) {
@@ -83,6 +86,7 @@ impl<R: Runtime> Strong<R> {
             let messages = self.vitals.catching_up.messages();
             R::sleep(patience(&self.config)).await;
             self.outgoing.tidy().await;
+            self.inbox.tidy::<R>(self.config.snapshot_timeout.max(LEFT)).await;
             self.forget_programs();
             let all_know_time = self.look_at_clocks(false).await;
             self.warn_of_time_ahead(&mut time_ahead);

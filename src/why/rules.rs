@@ -332,7 +332,11 @@ fn change_waiting(view: &View<'_>) -> Vec<Finding> {
     let waiting = view.reports.iter().filter_map(|report| report.changing_ms);
     let Some(ms) = waiting.max().filter(|ms| *ms >= CHANGE_MS) else { return Vec::new() };
     let voteless: Vec<Finding> = voteless(view).collect();
-    if !voteless.is_empty() {
+    // A new member that gets a copy is why the order waits.
+    let is_copying = |leader: &Report| {
+        leader.copies.keys().any(|node| leader.status.learners.contains_key(node))
+    };
+    if !voteless.is_empty() || view.leader.is_some_and(is_copying) {
         return voteless;
     }
     vec![finding(
@@ -417,7 +421,10 @@ fn retry_storm(view: &View<'_>) -> Vec<Finding> {
 
 fn member_behind(view: &View<'_>) -> Vec<Finding> {
     let Some(leader) = view.leader else { return Vec::new() };
-    let copies = leader.copies.iter().filter(|(_, copy)| copy.for_ms >= COPY_MS);
+    let copies = leader
+        .copies
+        .iter()
+        .filter(|(node, copy)| copy.for_ms >= COPY_MS && view.report(**node).is_some());
     let copies: BTreeMap<u64, Finding> =
         copies.map(|(node, copy)| (*node, copying(leader, *node, copy))).collect();
     let behind = leader

@@ -180,9 +180,7 @@ async fn a_backup_that_finds_the_snapshot_damaged_or_missing_has_it_written_agai
         eventually("the cluster has a time", || node.status().time.is_some()).await;
         node.snapshot().await.unwrap();
         harm(&cluster.remains[&1].disk);
-        let failed = node.backup(&file).await.unwrap_err();
-        assert!(failed.to_string().contains("damaged"), "{failed}");
+        node.backup(&file).await.unwrap();
         assert_eq!(causes(&node.why().await), [Cause::DamagedDisk]);
-        patiently(async || node.backup(&file).await).await;
     }
 }

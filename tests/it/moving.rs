@@ -77,7 +77,7 @@ async fn a_copy_beside_a_member_is_refused() {
     assert_eq!(site.add("n2", 1, 1).await, 2, "the member goes on");
     site.nodes.remove("copy").unwrap().shutdown().await;
     pass(15).await;
-    assert!(site.nodes["n1"].status().warnings.is_empty());
+    assert_eq!(site.nodes["n1"].status().warnings, [""; 0]);
 }
 
 /// The copy was refused, but not remembered. When a partition left it alone with one member, that one followed it, and both

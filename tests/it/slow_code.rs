@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Client, ClientConfig, Node, StateMachine, Time, why::Cause};
+use sixbells::{At, Client, ClientConfig, Node, StateMachine, Table, Time, why::Cause};
 use tempfile::TempDir;
 
 use crate::{
@@ -117,6 +117,47 @@ async fn a_slow_query_of_a_client_runs_once() {
         assert_eq!(client.read_local(1_300).await, Ok(before + 2));
         assert_eq!(client.read_within(Duration::from_secs(60), 1_300).await, Ok(before + 3));
     }
+}
+
+/// Has a table. Its query waits until so many queries have begun and commands were applied, or for ten seconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Meeting(Table<u64, ()>);
+
+static MET: AtomicU64 = AtomicU64::new(0);
+
+impl StateMachine for Meeting {
+    type Command = u64;
+    type Response = ();
+    type Query = u64;
+    type Answer = bool;
+
+    fn apply(&mut self, key: u64) {
+        self.0.insert(key, ());
+        MET.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn query(&self, count: u64) -> bool {
+        MET.fetch_add(1, Ordering::Relaxed);
+        work(300);
+        (0..1_000).inspect(|_| work(10)).any(|_| MET.load(Ordering::Relaxed) >= count)
+    }
+}
+
+/// Writes waited for a scan until the table was first saved. And scans that a client had sent together ran one after the other.
+#[tokio::test]
+async fn a_scan_holds_up_neither_writes_nor_other_scans() {
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
+    let builder = Node::<Meeting>::builder(1).peers([(1, addrs[0].clone())]);
+    let _node = builder.data_dir(dir.path()).start().await.unwrap();
+    let config = ClientConfig { deadline: Duration::from_secs(60), ..ClientConfig::default() };
+    let client = Client::<Meeting>::connect(addrs, config).await.unwrap();
+    client.write(1).await.unwrap();
+    let write = async {
+        eventually("the scan has begun", || MET.load(Ordering::Relaxed) == 2).await;
+        client.write(2).await
+    };
+    assert_eq!(tokio::join!(client.read(3), write), (Ok(true), Ok(())));
+    assert_eq!(tokio::join!(client.read(5), client.read(5)), (Ok(true), Ok(true)));
 }
 
 /// Has a clean-up to do after each command, and that takes long.

@@ -18,7 +18,7 @@ const NAMED_ONCE: [(&str, &[&str]); 6] = [
     ("openraft::", &["src/strong/", "src/base/runtime.rs"]),
     ("tokio::net", &["src/transport/tcp/", "src/admin/"]),
     // Tests of tables flip bits in their file.
-    ("std::fs", &["src/storage/", "src/machine/table/tests.rs"]),
+    ("std::fs", &["src/storage/", "src/machine/table/tests/"]),
 ];
 
 struct Source {

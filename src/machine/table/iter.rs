@@ -51,6 +51,10 @@ impl<K: DeserializeOwned, V: Clone + DeserializeOwned + 'static> Iterator for It
         self.found(next)
     }
 
+    fn last(mut self) -> Option<(K, V)> {
+        self.next_back()
+    }
+
     fn size_hint(&self) -> (usize, Option<usize>) {
         (self.left.unwrap_or(0), self.left)
     }

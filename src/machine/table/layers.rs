@@ -177,14 +177,16 @@ impl Layers {
         upper
     }
 
-    /// The newest changes next to this key, below and above.
+    /// A key below this one and a key above it, as near as they are cheap to find.
     pub(super) fn neighbours(&self, key: &[u8]) -> [Option<Key>; 2] {
-        neighbours(&self.fresh, key)
-    }
-
-    /// How many values were put since the last save began.
-    pub(super) fn fresh_values(&self) -> usize {
-        self.fresh.values.len()
+        let [below, above] = neighbours(&self.fresh, key);
+        // New keys mostly come last, so the disk is not asked only to find none above.
+        if below.is_some() {
+            return [below, above];
+        }
+        let [saving_below, saving_above] = neighbours(&self.saving, key);
+        let stored = self.rows.as_ref().map(|rows| rows.around(key)).unwrap_or_default();
+        [saving_below.or(stored.before), above.or(saving_above).or(stored.behind)]
     }
 
     /// A copy that is to be saved. From now on, `fresh` is what comes after it.

@@ -113,9 +113,11 @@ pub use self::{
 /// - **Keys sort as they are written.** Numbers, texts, lists, tuples, and structs and enums that derive `Ord` sort as in a `BTreeMap`.
 ///   These do not: an enum with numbers of its own (`High = 1`) sorts by the places of its variants, a `PathBuf` as its text, and a
 ///   `Reverse` as what is in it. A debug build panics at the first key that sorts otherwise. A release build logs a warning.
+///   Two keys are the same if they are written alike: the paths `a/b` and `a//b` are two.
 /// - **A key is found if it is written as the table's keys are.** `&str` finds a `String`, but a slice does not find a `[u8; 32]`. A debug build
 ///   panics at such a look-up.
-/// - `#[serde(flatten)]` does not work on a table.
+/// - `#[serde(flatten)]` does not work on a table. Nor do `flatten`, `tag`, `untagged` and `skip_serializing_if` in a key.
+/// - **`keys().max()` reads all rows.** Use [`last_key_value`](Self::last_key_value).
 /// - **The type of a key cannot change**, but for new variants at the end of an enum. Values may grow, as everything else in a state.
 ///
 /// # What it costs
@@ -459,7 +461,7 @@ const TURN_ROWS: usize = 4_096;
 fn key_of<K: DeserializeOwned>(bytes: &[u8]) -> K {
     key::read(bytes).unwrap_or_else(|error| {
         panic!(
-            "a key of a table cannot be read as `{}`, so its type has changed: {error}",
+            "a key of a table cannot be read as `{}`, so its type has changed or is none for a key: {error}",
             type_name::<K>()
         )
     })

@@ -1,6 +1,6 @@
 //! Whether the keys of a table come back as they were, and sort as their type does.
 //!
-//! Owns [`check`]. A debug build looks at each new key, and panics. Any other build looks at some, and warns once for each type.
+//! Owns [`check`]. It compares each new key with those next to it. A debug build panics, and any other warns once for each type.
 //!
 //! Does not: refuse a key, or sort it otherwise. Tables that exist have such keys.
 
@@ -14,14 +14,12 @@ use serde::de::DeserializeOwned;
 
 use super::{key, layer::Key, layers::Layers};
 
-/// After a save, so many new keys are looked at, and then one in so many.
-const SOME: usize = 64;
-
 /// Looks at a key that is to be put into a table.
 pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &Layers) {
-    let count = layers.fresh_values();
-    let is_due = cfg!(debug_assertions) || count < SOME || count.is_multiple_of(SOME);
-    let Some(flaw) = is_due.then(|| flaw(key, bytes, &layers.neighbours(bytes))).flatten() else {
+    // Numbers, and tuples and arrays of them, have no module in their names.
+    let is_plain = !type_name::<K>().contains(':') || type_name::<K>() == type_name::<String>();
+    let Some(flaw) = (!is_plain).then(|| flaw(key, bytes, &layers.neighbours(bytes))).flatten()
+    else {
         return;
     };
     let name = type_name::<K>();
@@ -29,7 +27,7 @@ pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &L
     static WARNED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     if WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(name) {
         tracing::warn!(
-            "`{name}` is the key of a table, but {flaw}. So ranges and iterators differ from those of a `BTreeMap`. The documentation of `Table` says which keys fit"
+            "`{name}` is the key of a table, but {flaw}. The documentation of `Table` says which keys fit"
         );
     }
 }
@@ -42,13 +40,13 @@ fn flaw<K: Ord + DeserializeOwned>(
 ) -> Option<String> {
     let back = match key::read::<K>(bytes) {
         Ok(back) => back,
-        Err(error) => return Some(format!("it cannot be read back: {error}")),
+        Err(error) => return Some(format!("it cannot be read back ({error}), so iterators panic")),
     };
     let read = |bytes: &Option<Key>| key::read::<K>(bytes.as_ref()?).ok();
     let is_right = back == *key
         && read(below).is_none_or(|below| below < *key)
         && read(above).is_none_or(|above| above > *key);
-    (!is_right).then(|| "it does not sort as it is written".into())
+    (!is_right).then(|| "it does not sort as it is written, so ranges and iterators differ from those of a `BTreeMap`".into())
 }
 
 #[cfg(test)]

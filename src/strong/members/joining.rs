@@ -91,6 +91,7 @@ impl<R: Runtime> Strong<R> {
     /// says so even if the learner's state is still empty.
     async fn caught_up(&self, node: u64, addr: &str, deadline: R::Instant) -> Result<(), Error> {
         let applied = || self.state.facts(|state| state.applied());
+        let is_copying = || self.pace.retention.copies(self.vitals.now_us()).contains_key(&node);
         let (mut began, mut target) = (R::Instant::now(), applied()?);
         let (mut patience, mut first) = (self.soon(deadline), true);
         let reason = loop {
@@ -108,12 +109,19 @@ impl<R: Runtime> Strong<R> {
                 }
                 Ok(_) if R::Instant::now() >= deadline => break "it is still behind".into(),
                 Ok(_) => patience = self.soon(deadline),
+                // The copy goes on after a break.
+                Err(_) if is_copying() && R::Instant::now() < deadline => {}
                 Err(error) if R::Instant::now() >= patience => {
                     break format!("it does not answer: {error}");
                 }
                 Err(_) => {}
             }
             first = false;
+            if self.was_removed(node)? {
+                return Err(Error::invalid(format!(
+                    "node {node} was removed before it had caught up; stop it"
+                )));
+            }
             if self.living_leader() != Some(self.identity.node) {
                 break "this node no longer leads".into();
             }

@@ -21,7 +21,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, TryLockError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -144,6 +144,8 @@ pub(crate) struct SharedState<R: Runtime> {
     /// A state that has arrived, and that openraft is to install.
     arrived: Mutex<Option<State<R>>>,
     pub(crate) saves: Arc<Saves>,
+    /// Whether a command has changed a table. It may not have been saved yet.
+    changes_tables: AtomicBool,
     /// How long the last clone took.
     clone_us: AtomicU64,
 }
@@ -233,6 +235,7 @@ impl<R: Runtime> SharedState<R> {
             ahead: AtomicU64::new(0),
             arrived: Mutex::default(),
             saves,
+            changes_tables: AtomicBool::new(false),
             clone_us: AtomicU64::new(0),
         })
     }
@@ -335,8 +338,8 @@ impl<R: Runtime> SharedState<R> {
     /// Looks at the machine, and at how far it is. What is on the disk may take long to read, so that is done on a clone. But not if cloning
     /// takes long: then commands would wait for that.
     fn ask<T>(&self, ask: impl FnOnce(Option<LogId>, &Applier) -> T) -> Result<T, Error> {
-        let is_cloned =
-            self.saves.has_tables() && self.clone_us.load(Ordering::Relaxed) <= CLONE_US_MAX;
+        let has_tables = self.saves.has_tables() || self.changes_tables.load(Ordering::Relaxed);
+        let is_cloned = has_tables && self.clone_us.load(Ordering::Relaxed) <= CLONE_US_MAX;
         if !is_cloned {
             return self.look(|state| ask(state.applied, &state.applier));
         }
@@ -393,6 +396,24 @@ impl<R: Runtime> SharedState<R> {
             captured
         };
         caught(|| self.look(timed).map_err(io::Error::other))
+    }
+
+    /// A command has changed a table. From now on queries run on clones, if a first one shows that this is quick.
+    pub(super) fn has_changed_tables(&self) {
+        if self.changes_tables.load(Ordering::Relaxed) {
+            return;
+        }
+        // The very first clone may be slow only because its code is cold.
+        for _ in 0..3 {
+            let is_timed = self.capture().is_ok();
+            if !is_timed
+                || !(CLONE_US_MAX..100 * CLONE_US_MAX)
+                    .contains(&self.clone_us.load(Ordering::Relaxed))
+            {
+                break;
+            }
+        }
+        self.changes_tables.store(true, Ordering::Relaxed);
     }
 
     /// Captures the state for a snapshot. `None` while openraft does not know how far the state is.

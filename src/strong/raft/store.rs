@@ -111,6 +111,9 @@ impl<R: Runtime> Drop for Saving<'_, R> {
     }
 }
 
+/// How long a copy of a state with tables is kept for another member, or for another attempt.
+const LENT: Duration = Duration::from_secs(120);
+
 /// How long entries are applied before others have their turn.
 const TURN: Duration = Duration::from_millis(10);
 
@@ -256,11 +259,21 @@ impl<R: Runtime> StateMachineStore<R> {
         }
         let captured = self.state.capture_known()?;
         let captured = captured.ok_or_else(|| io::Error::other("the state is being replaced"))?;
-        let snapshots = self.snapshots.clone();
+        let (snapshots, saved) = (self.snapshots.clone(), (file.meta, file.origin));
         let written = R::aside(move || snapshots.lend(captured.meta(), Copied(captured)));
         let file = written.await.and_then(|written| written)?;
         tracing::info!(last = ?file.meta.last, bytes = file.bytes, "snapshot written to be sent");
         self.replace_current(&file);
+        let (current, last) = (Arc::downgrade(&self.current), file.meta.last);
+        // The next save lets go of it, too. But an idle node makes none.
+        spawn::<R>(async move {
+            R::sleep(LENT).await;
+            let Some(current) = current.upgrade() else { return };
+            let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(copy) = current.as_mut().filter(|file| file.is_lent(last)) {
+                *copy = copy.unwritten(saved.0, saved.1);
+            }
+        });
         Ok(file)
     }
 
@@ -508,6 +521,9 @@ impl<R: Runtime> RaftStateMachine<Types<R>> for StateMachineStore<R> {
                     continue;
                 }
             };
+            if held > 0 {
+                self.state.has_changed_tables();
+            }
             if let Some(state) = hashed {
                 self.hashes.hash::<R>(id.index, state);
             }

@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - Each request is admitted, refused or timed out by itself, as if it had come alone.
-//! - A query whose deadline has passed is not begun.
+//! - A query whose deadline has passed is not begun. While the user's code is slow, no query waits for another one.
 //! - The round that reads share begins after the last of them has arrived.
 //!
 //! Does not: serve anything that it would not serve alone.
@@ -22,7 +22,10 @@ use crate::{
         runtime::{Runtime, spawn, yield_now},
     },
     command::proposal::Proposal,
-    serve::pending::{self, Pending, alone},
+    serve::{
+        pending::{self, Pending, alone},
+        warnings::Cause,
+    },
     strong::Strong,
     transport::{Kind, Request, rpc},
 };
@@ -91,9 +94,13 @@ impl<R: Runtime> Strong<R> {
             Err(error) => (None, Err(error)),
         };
         let mut turn = R::Instant::now();
-        let mut now = turn;
+        let (mut now, mut is_slow) = (turn, self.is_slow());
         for (one, query) in asked.into_iter().zip(queries) {
             let Some(one) = one else { continue };
+            if is_slow && ready.is_ok() {
+                self.answer_apart(one, query);
+                continue;
+            }
             let is_wanted = if now < one.deadline { ready.clone() } else { Err(expired()) };
             if let Some(answer) = alone(|| is_wanted.and_then(|()| self.evaluate(&query))) {
                 one.reply(&answer);
@@ -102,9 +109,32 @@ impl<R: Runtime> Strong<R> {
             if now - turn >= TURN {
                 yield_now().await;
                 turn = R::Instant::now();
-                now = turn;
+                (now, is_slow) = (turn, self.is_slow());
             }
         }
+    }
+
+    /// Whether the user's code has been slow lately.
+    fn is_slow(&self) -> bool {
+        self.warnings.sentence(Cause::SlowCode).is_some()
+    }
+
+    /// Answers a query in a task of its own. The state is current for it already.
+    fn answer_apart(
+        &self,
+        Pending { id, deadline, answer, .. }: Pending<'_, R::Instant>,
+        query: Bytes,
+    ) {
+        let Some(me) = self.me.upgrade() else { return };
+        spawn::<R>(async move {
+            let answered = async {
+                let _permit = me.admission.admit(query.len())?;
+                let _place =
+                    R::timeout_at(deadline, me.state.turn()).await.map_err(|_elapsed| expired())?;
+                me.evaluate(&query)
+            };
+            answer(rpc::reply(id, &answered.await));
+        });
     }
 }
 

@@ -70,6 +70,27 @@ impl File {
         Extent { allocated, holes: self.content.length().unwrap_or(0).saturating_sub(allocated) }
     }
 
+    /// Fails if its name leads to no file any more, or to another one. A start would not find what was just saved.
+    pub(super) fn is_in_place(&self) -> io::Result<()> {
+        // Each save changes the first bytes.
+        let (name, mut own, mut named) = (self.name(), [0; 512], [0; 512]);
+        self.content.read_exact_at(&mut own, 0)?;
+        let is_gone = match self.disk.open(&name).and_then(|mut file| file.read_exact(&mut named)) {
+            Ok(()) => own != named,
+            Err(error) => {
+                matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+            }
+        };
+        let path = self.disk.path(&name);
+        match is_gone {
+            false => Ok(()),
+            true => Err(io::Error::other(format!(
+                "{} was removed or replaced while the node ran. Do not restart it: take a backup, and replace this member",
+                path.display()
+            ))),
+        }
+    }
+
     /// Bytes that can still be written.
     pub(super) fn free(&self) -> Option<u64> {
         self.disk.free()

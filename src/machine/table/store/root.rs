@@ -103,7 +103,7 @@ impl Root {
             let rows = store.rows(part.number, save).map_err(Failed::Disk)?;
             part.layers.saved(save, &Arc::new(rows));
         }
-        Ok(())
+        store.file.is_in_place().map_err(Failed::State)
     }
 
     /// What the save will write. A close look reads the rows beside the changed ones.

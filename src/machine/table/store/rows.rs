@@ -8,7 +8,7 @@
 //! - Neither a command nor a query goes on without a row that cannot be read. So that is a panic, and
 //!   [`fault`](super::Store::fault) has the reason.
 //!
-//! Does not: change anything.
+//! Does not: change anything, or notice an older version of a page, which a disk leaves that loses a write without an error.
 
 use std::{io, ops::Bound, sync::Arc};
 
@@ -111,7 +111,32 @@ impl Rows {
         {
             damaged(&self.store, DISORDER);
         }
+        if !around.is_there && !self.are_adjacent(before.as_deref(), behind.as_deref()) {
+            damaged(&self.store, DISORDER);
+        }
         around
+    }
+
+    /// Whether a search for either key finds the other one next to it. A damaged pointer leads to rows that belong elsewhere.
+    fn are_adjacent(&self, before: Option<&[u8]>, behind: Option<&[u8]>) -> bool {
+        fn is(
+            found: Option<(AccessGuard<'_, Bytes>, AccessGuard<'_, Bytes>)>,
+            key: Option<&[u8]>,
+        ) -> bool {
+            found.map_or(key.is_none(), |(found, _)| key == Some(found.value()))
+        }
+        read(&self.store, || {
+            if let Some(before) = before
+                && !is(self.table.lower_bound(Bound::Excluded(before))?.peek_next()?, behind)
+            {
+                return Ok(false);
+            }
+            let Some(behind) = behind else { return Ok(true) };
+            Ok::<_, redb::StorageError>(is(
+                self.table.lower_bound(Bound::Included(behind))?.peek_prev()?,
+                before,
+            ))
+        })
     }
 
     /// The rows in a span that is not empty.

@@ -62,7 +62,7 @@ fn a_full_disk_is_no_reason_to_refuse_saves_for_ever() {
     let disk: Arc<dyn Disk> = Arc::new(Tight(OsDisk::open(dir.path()).unwrap(), free.clone()));
     let (saves, mut shop) = (Saves::find(&disk).unwrap().0, Shop::default());
     let write = |shop: &mut Shop, ids: std::ops::Range<u64>| {
-        shop.orders.extend(ids.map(|id| (id, "x".repeat(2_000))))
+        shop.orders.extend(ids.map(|id| (id, "x".repeat(2_000))));
     };
     let is_saved = |shop: &Shop, mb: u64| {
         free.store(mb * MB, Ordering::Relaxed);
@@ -220,4 +220,47 @@ fn a_page_at_which_the_store_panics_is_damage() {
     assert!(read.is_err());
     let reason = saves.fault().unwrap();
     assert!(reason.fact == Fact::Damaged && reason.text.contains("a page"), "{reason}");
+}
+
+/// A script cleared the file away. Saves went on into the file without a name, the log was purged, and the next start had nothing.
+#[test]
+fn a_save_does_not_count_once_the_file_was_removed_or_replaced() {
+    for is_replaced in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (_disk, saves, shop) = saved_shop(dir.path(), 10);
+        let file = dir.path().join("tables");
+        let copy = std::fs::read(&file).unwrap();
+        std::fs::remove_file(&file).unwrap();
+        if is_replaced {
+            std::fs::write(&file, copy).unwrap();
+        }
+        let (clone, sealed) = saves.seal(|| shop.clone());
+        let refused = saves.save(&sealed, head(2), clone).unwrap_err().to_string();
+        assert!(refused.contains("removed or replaced"), "{refused}");
+        assert_eq!(shop.orders.iter().count(), 10, "a backup can still be taken");
+    }
+}
+
+/// A damaged pointer led to a page of whole rows from elsewhere, and the search ended between two of them.
+#[test]
+fn a_search_that_ends_in_the_wrong_page_is_damage() {
+    for elsewhere in [&b"order 0500"[..], b"order 1900"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, saves, _) = open(dir.path());
+        let orders = (0..2_000).map(|id| (id, format!("order {id:04}"))).collect();
+        save(&saves, 1, &Shop { orders, ..Shop::default() });
+        drop((disk, saves));
+        let file = dir.path().join("tables");
+        let mut bytes = std::fs::read(&file).unwrap();
+        let page = |text: &[u8]| {
+            4_096 * (bytes.windows(10).position(|found| found == text).unwrap() / 4_096)
+        };
+        let (from, to) = (page(elsewhere), page(b"order 1057"));
+        bytes.copy_within(from..from + 4_096, to);
+        std::fs::write(&file, bytes).unwrap();
+        let (_disk, saves, found) = open(dir.path());
+        let shop = found.unwrap().1;
+        assert!(panics(|| shop.orders.get(&1_057)));
+        assert_eq!(saves.fault().unwrap().fact, Fact::Damaged);
+    }
 }

@@ -457,6 +457,20 @@ fn a_key_that_is_written_otherwise_than_it_is_sought_is_noticed() {
     let _ = table.get(&[7_u8; 4][..]);
 }
 
+/// A queue had thousands of ordinary jobs on the disk when the first urgent one came.
+#[cfg(debug_assertions)]
+#[test]
+#[should_panic(expected = "does not sort as it is written")]
+fn a_key_is_compared_with_those_on_the_disk() {
+    use std::cmp::Reverse;
+    let dir = tempfile::tempdir().unwrap();
+    let (_disk, saves, _) = open(dir.path());
+    let mut table = Table::from([(Reverse(1), ())]);
+    let (clone, sealed) = saves.seal(|| table.clone());
+    saves.save(&sealed, head(1), Part(clone)).unwrap();
+    table.insert(Reverse(2), ());
+}
+
 /// Else entries would come in another order than in a `BTreeMap`, and ranges would end elsewhere.
 #[cfg(debug_assertions)]
 #[test]
