@@ -8,7 +8,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use super::{
@@ -81,9 +81,12 @@ struct LastSign<I> {
 /// Held while its node is asked.
 type Slot<I> = tokio::sync::Mutex<Option<LastSign<I>>>;
 
-/// The signs of the nodes that requests wait for. Each has a lock of its own: a silent node must not delay a question to another one.
+/// The most nodes whose signs are kept while no request waits for them.
+const KEPT: usize = 16;
+
+/// The signs of the nodes that requests have waited for. Each has a lock of its own: a silent node must not delay a question to another one.
 #[derive(Debug)]
-pub(super) struct Signs<I>(Mutex<BTreeMap<String, Weak<Slot<I>>>>);
+pub(super) struct Signs<I>(Mutex<BTreeMap<String, Arc<Slot<I>>>>);
 
 impl<I> Default for Signs<I> {
     fn default() -> Self {
@@ -94,12 +97,10 @@ impl<I> Default for Signs<I> {
 impl<I> Signs<I> {
     fn of(&self, addr: &str) -> Arc<Slot<I>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, slot| slot.strong_count() > 0);
-        all.get(addr).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let slot = Arc::default();
-            all.insert(addr.to_owned(), Arc::downgrade(&slot));
-            slot
-        })
+        if all.len() > KEPT {
+            all.retain(|_, slot| Arc::strong_count(slot) > 1);
+        }
+        all.entry(addr.to_owned()).or_default().clone()
     }
 }
 
