@@ -118,6 +118,7 @@ pub use facts::health::{Check, Health};
 pub use facts::status::{Member, Role, Status};
 pub use facts::trace::{Row, Step, Trace};
 pub use handle::Handle;
+pub use handle::engine::Aged;
 pub use handle::leadership::{Lead, Leadership, LeadershipChanges};
 pub use handle::watch::{Change, Changes, Watch};
 pub use machine::table::{Entry, Iter, Table, ValueMut};

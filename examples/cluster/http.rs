@@ -10,7 +10,7 @@ use anyhow::Context;
 use axum::{
     Json, Router,
     extract::{Path, Query as Parameters, Request, State},
-    http::StatusCode,
+    http::{StatusCode, header::AGE},
     middleware::{Next, from_fn},
     response::{IntoResponse, Response},
     routing::get,
@@ -25,7 +25,7 @@ use crate::{
 
 #[derive(Deserialize)]
 struct Reading {
-    /// `?local` reads this node's own state, which may be stale.
+    /// `?local` reads this node's own state at once. It may be stale, and the header `Age` says by how many seconds at most.
     local: Option<String>,
     /// `?stable` reads the final state in eventual mode. It is never revoked.
     stable: Option<String>,
@@ -66,11 +66,20 @@ async fn read(
     Parameters(Reading { local, stable }): Parameters<Reading>,
 ) -> Response {
     let query = Query::Get(key);
-    let answer = match (local, stable) {
-        (Some(_), _) => node.handle().read_local(query).await,
-        (None, Some(_)) => node.read_stable(query).await,
-        (None, None) => node.handle().read(query).await,
-    };
+    match (local, stable) {
+        (Some(_), _) => match node.handle().read_with_age(query).await {
+            Ok(aged) => {
+                let age = aged.age.map(|age| [(AGE, age.as_millis().div_ceil(1_000).to_string())]);
+                (age, value(Ok(aged.answer))).into_response()
+            }
+            Err(error) => failed(&error),
+        },
+        (None, Some(_)) => value(node.read_stable(query).await),
+        (None, None) => value(node.handle().read(query).await),
+    }
+}
+
+fn value(answer: Result<Answer, Error>) -> Response {
     match answer {
         Ok(Answer::Value(Some(value))) => value.into_response(),
         Ok(_) => (StatusCode::NOT_FOUND, "no such key\n").into_response(),

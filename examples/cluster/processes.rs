@@ -232,7 +232,10 @@ impl Cluster {
         println!("Send requests to any of them:\n");
         println!("  curl -X PUT -d hello {}/kv/greeting", self.http(1));
         println!("  curl {}/kv/greeting", self.http(2));
-        println!("  curl '{}/kv/greeting?local'    # may be stale", self.http(3));
+        println!(
+            "  curl -i '{}/kv/greeting?local'    # may be stale, by `age` seconds at most",
+            self.http(3)
+        );
         println!("  curl {}/status\n", self.http(leader));
         println!("See how the cluster is, in a browser or here. Break something, and ask why:\n");
         println!("  http://{}/", self.admin(1));

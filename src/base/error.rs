@@ -311,8 +311,8 @@ pub enum StartError {
         expected: String,
     },
 
-    /// Data on the disk is damaged. The node does not start, because it may have lost a vote or an acknowledged
-    /// entry. Replace it with a new node under a new id (`Node::replace`).
+    /// Data on the disk is damaged. The other members have not repaired it. The node does not start, because it may
+    /// have lost a vote or an acknowledged entry. Replace it with a new node under a new id (`Node::replace`).
     #[error(transparent)]
     Damaged(#[from] Damage),
 

@@ -8,7 +8,7 @@ use std::{io, pin::pin, sync::Arc, thread};
 
 use futures_util::future::{Either, select};
 
-use super::{error::StartError, spare::Spare};
+use super::{BoxFuture, error::StartError, spare::Spare};
 
 /// How many threads may wait for slow code of the user's, or for a disk, at once.
 const BLOCKED_MAX: usize = 4_096;
@@ -61,8 +61,18 @@ impl Threads {
         started.await.map_err(panicked)?
     }
 
+    /// Runs work on these threads. The result waits for its end, on any executor.
+    pub(crate) fn spawn(&self, work: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        let task = self.runtime().spawn(work);
+        Box::pin(async { drop(task.await) })
+    }
+
     fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        self.0.as_ref().expect("invariant: the runtime exists until the drop").block_on(work)
+        self.runtime().block_on(work)
+    }
+
+    fn runtime(&self) -> &tokio::runtime::Runtime {
+        self.0.as_ref().expect("invariant: the runtime exists until the drop")
     }
 }
 

@@ -42,6 +42,7 @@ use crate::{
     base::{
         BoxFuture, codec,
         error::{Error, overloaded},
+        fact::Fact,
         ids::{RequestId, request_id},
         metric,
         mode::Mode,
@@ -60,7 +61,7 @@ use crate::{
         news::{Applied, News, Seen},
         status::Status,
     },
-    handle::engine::{Engine, no_age},
+    handle::engine::{Aged, Engine, no_age},
     serve::{backup::Progress, places::Places},
     storage::Backup,
     transport::{
@@ -297,6 +298,27 @@ impl<R: Runtime> Remote<R> {
         }
     }
 
+    /// Asks the nearest node. The way back adds to the age.
+    async fn read_aged(&self, query: &dyn Payload) -> Result<Aged<Bytes>, Error> {
+        let work = async |id, deadline| {
+            let query = self.query_bytes(query, deadline).await?;
+            let question = Bytes::from(codec::encode(&Question::ReadWithAge { query }));
+            let (kind, aim, body) = (Kind::Status, Aim::Nearest, &|| question.clone());
+            let answer = &rpc::read_reply::<(Bytes, Option<Duration>)>;
+            let request = Request { kind, id, aim, body, answer, waits: Waits::WhileItLives };
+            let asked = R::Instant::now();
+            let (answer, age) = self.carry_out(&request, deadline).await?;
+            Ok(Aged { answer, age: age.map(|age| age + (R::Instant::now() - asked)) })
+        };
+        if self.config.mode == Mode::Strong {
+            match self.admitted("read_with_age", work).await {
+                Err(error) if error.fact() == Fact::OlderBuild => {}
+                aged => return aged,
+            }
+        }
+        Ok(Aged { answer: self.read_local(query).await?, age: None })
+    }
+
     /// Whether the budget allows one more attempt; counts it.
     pub(super) fn may_retry(&self) -> bool {
         let granted = self.budget().withdraw(self.age(R::Instant::now()));
@@ -387,6 +409,13 @@ impl<R: Runtime> Engine for Remote<R> {
 
     fn changes(&self, from: u64) -> BoxFuture<'_, Result<Vec<Applied>, Error>> {
         Box::pin(self.changes_there(from))
+    }
+
+    fn read_with_age<'a>(
+        &'a self,
+        query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Aged<Bytes>, Error>> {
+        Box::pin(self.read_aged(query))
     }
 
     fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {

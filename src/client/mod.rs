@@ -66,7 +66,7 @@ use crate::{
     facts::{eventual::EventualStatus, status::Status},
     handle::{
         Handle,
-        engine::{Engine, answer},
+        engine::{Aged, Engine, answer},
         watch::{Changes, Watch},
     },
     machine::StateMachine,
@@ -260,6 +260,14 @@ impl<S: StateMachine> Client<S> {
     /// As [`read`](Self::read).
     pub async fn read_local(&self, query: S::Query) -> Result<S::Answer, Error> {
         self.handle.read_local(query).await
+    }
+
+    /// Answers a query at once from one node's state, and says how old that is at most. See [`Handle::read_with_age`].
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_with_age(&self, query: S::Query) -> Result<Aged<S::Answer>, Error> {
+        self.handle.read_with_age(query).await
     }
 
     /// Answers a query from a state that is no older than `age`. See [`Handle::read_within`].

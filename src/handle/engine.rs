@@ -18,6 +18,17 @@ use crate::{
     machine::StateMachine,
 };
 
+/// An answer, and how old it may be. See [`Handle::read_with_age`](crate::Handle::read_with_age).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Aged<A> {
+    /// The answer.
+    pub answer: A,
+    /// The answer includes every write that was acknowledged longer ago than this. `None` if the node does not know: it has not
+    /// caught up with a leader since its start, is in eventual mode, or runs an older release of sixbells.
+    pub age: Option<Duration>,
+}
+
 /// Carries out the methods of a [`Handle`], on bytes.
 pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Runs a command, under the engine's session or the application's `key`.
@@ -39,6 +50,14 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
 
     /// Answers a query with a state that may be old.
     fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+    /// As [`read_local`](Self::read_local), with the age of the state if that is known.
+    fn read_with_age<'a>(
+        &'a self,
+        query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Aged<Bytes>, Error>> {
+        Box::pin(async move { Ok(Aged { answer: self.read_local(query).await?, age: None }) })
+    }
 
     /// Answers a query as [`read`](Self::read) does, or waits for the first answer that is another than what was `seen`.
     fn watch<'a>(

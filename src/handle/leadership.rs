@@ -6,7 +6,7 @@
 //! Does not: elect, or find out who leads; `strong::leader::duty` does.
 
 use std::{
-    fmt,
+    fmt, io,
     marker::PhantomData,
     sync::{Arc, Weak},
 };
@@ -24,6 +24,10 @@ pub(crate) trait Leads: Send + Sync {
     /// Waits until this node leads. `None` once it has stopped.
     fn until_leading(&self) -> BoxFuture<'_, Option<Beginning>>;
     fn until_deposed(&self, term: u64) -> BoxFuture<'_, ()>;
+    /// Whether the work of this tenure may go on now.
+    fn leads(&self, tenure: &Tenure) -> bool;
+    fn until_over<'a>(&'a self, tenure: &'a Tenure) -> BoxFuture<'a, ()>;
+    fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, io::Result<()>>;
     fn leadership_after(&self, last: Option<Leadership>) -> BoxFuture<'_, Option<Leadership>>;
     fn write_as_leader<'a>(
         &'a self,
@@ -120,6 +124,58 @@ impl<S: StateMachine> Lead<S> {
     /// member does not answer, until the first token after an upgrade.
     pub fn token(&self) -> u64 {
         self.token
+    }
+
+    /// Whether this node still leads. Call it right before each effect outside. It waits for nothing, and works on any thread.
+    ///
+    /// The node may stand still right after it. Only the [`token`](Self::token) guards against that.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`] if the work that got this is over, or if another leader may begin at any moment.
+    pub fn check(&self) -> Result<(), Error> {
+        match self.node.leads(&self.tenure) {
+            true => Ok(()),
+            false => Err(Error::NotLeader { leader: None }),
+        }
+    }
+
+    /// Waits until [`check`](Self::check) fails. A task that the work has spawned is not dropped with it, so let it end on this.
+    pub async fn ended(&self) {
+        self.node.until_over(&self.tenure).await;
+    }
+
+    /// Runs work that blocks on a thread of its own. No thread can be stopped from outside, so the work has to call
+    /// [`check`](Self::check) between its steps.
+    ///
+    /// ```no_run
+    /// # fn print_invoice(_: u64) {}
+    /// # async fn example<S: sixbells::StateMachine>(lead: sixbells::Lead<S>) -> Result<(), sixbells::Error> {
+    /// lead.run_blocking(|lead| {
+    ///     for invoice in 1..=1_000 {
+    ///         lead.check()?;
+    ///         print_invoice(invoice);
+    ///     }
+    ///     Ok(())
+    /// })
+    /// .await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// That of the work. [`Error::NotLeader`] if the lead had ended before the work began, and `Unknown` if the work panicked.
+    pub async fn run_blocking<T, E>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E>
+    where
+        T: Send + 'static,
+        E: From<Error> + Send + 'static,
+    {
+        let (lead, (tell, told)) = (self.clone(), tokio::sync::oneshot::channel());
+        let run = move || drop(tell.send(lead.check().map_err(E::from).and_then(|()| work(&lead))));
+        let lost = |reason: &dyn fmt::Display| Error::Unknown(format!("blocking work: {reason}"));
+        self.node.blocking(Box::new(run)).await.map_err(|e| lost(&e))?;
+        told.await.map_err(|e| lost(&e))?
     }
 
     /// Runs a command, but only until the work ends that got this. It takes effect before the work begins again, here or elsewhere,

@@ -19,11 +19,11 @@ use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use self::{
-    engine::{Engine, answer, decode, of_release},
+    engine::{Aged, Engine, answer, decode, of_release},
     watch::{Changes, Watch},
 };
 use crate::{
-    base::{config::Config, error::Error},
+    base::{config::Config, error::Error, runtime::yield_now},
     machine::StateMachine,
     serve::limits::fits,
 };
@@ -163,8 +163,8 @@ impl<S: StateMachine> Handle<S> {
     /// Answers a query from a state that is no older than `age`: the answer includes every write that any node acknowledged
     /// longer ago than that.
     ///
-    /// This costs as much as [`read_local`](Self::read_local), but for one linearizable read in each `age`, with which the node proves
-    /// that its state is new enough. So it also works for that long without a leader. A [`Client`](crate::Client) asks the nearest
+    /// This costs as much as [`read_local`](Self::read_local), if `age` is above half a second: the node proves regularly that
+    /// its state is current. It works for `age` without a leader, too. A [`Client`](crate::Client) asks the nearest
     /// node.
     ///
     /// # Errors
@@ -175,7 +175,11 @@ impl<S: StateMachine> Handle<S> {
         query: S::Query,
     ) -> impl Future<Output = Result<S::Answer, Error>> + Send + use<S> {
         let engine = self.engine.clone();
-        async move { answer(&engine.read_within(age, &query).await.map_err(|e| engine.explained(e))?) }
+        async move {
+            // This read and the next two may never wait, and a loop of them would keep other tasks from running.
+            yield_now().await;
+            answer(&engine.read_within(age, &query).await.map_err(|e| engine.explained(e))?)
+        }
     }
 
     /// Answers a query from this node's state, which **may be old, by an unbounded time**. It may also be older than
@@ -188,7 +192,30 @@ impl<S: StateMachine> Handle<S> {
         query: S::Query,
     ) -> impl Future<Output = Result<S::Answer, Error>> + Send + use<S> {
         let engine = self.engine.clone();
-        async move { answer(&engine.read_local(&query).await?) }
+        async move {
+            yield_now().await;
+            answer(&engine.read_local(&query).await?)
+        }
+    }
+
+    /// Answers a query at once, as [`read_local`](Self::read_local) does, and says how old the answer is at most. Use it for what is
+    /// better old than missing, such as feature flags and prices.
+    ///
+    /// The age stays below about `Config::election_timeout.end` while the node has a leader, and grows while it is cut off. A
+    /// [`Client`](crate::Client) asks the first address that it reaches.
+    ///
+    /// # Errors
+    /// After any error, it is safe to read again.
+    pub fn read_with_age(
+        &self,
+        query: S::Query,
+    ) -> impl Future<Output = Result<Aged<S::Answer>, Error>> + Send + use<S> {
+        let engine = self.engine.clone();
+        async move {
+            yield_now().await;
+            let Aged { answer: bytes, age } = engine.read_with_age(&query).await?;
+            Ok(Aged { answer: answer(&bytes)?, age })
+        }
     }
 
     /// The answers to a query, as they change: first the current one, then each new one.

@@ -10,11 +10,12 @@
 use std::{
     fmt,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use bytes::Bytes;
 
-use super::running::{Control, Running};
+use super::running::{Control, Running, shutdown_limit};
 use crate::{
     admin::{self, Shown},
     base::{BoxFuture, error::Error, payload::Payload, runtime::Runtime},
@@ -45,7 +46,7 @@ pub(crate) type RunningEventual = Running<dyn EventualControl, ()>;
 pub(crate) trait EventualControl: Control + SessionEngine + Receipts {
     fn read_stable(&self, query: &dyn Payload) -> Result<Bytes, Error>;
     fn status(&self) -> EventualStatus;
-    fn shutdown(&self) -> BoxFuture<'_, ()>;
+    fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
 impl<R: Runtime> EventualControl for Eventual<R> {
@@ -57,8 +58,8 @@ impl<R: Runtime> EventualControl for Eventual<R> {
         self.status()
     }
 
-    fn shutdown(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.stop())
+    fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.stop().await })
     }
 }
 
@@ -77,6 +78,10 @@ impl<R: Runtime> Control for Eventual<R> {
 
     fn stopped(&self) -> BoxFuture<'_, String> {
         Box::pin(self.stopped())
+    }
+
+    fn shutdown_limit(&self) -> BoxFuture<'_, ()> {
+        Box::pin(shutdown_limit::<R>(|| Some(self.log_waits())))
     }
 
     fn close(&self) {
@@ -265,6 +270,6 @@ impl<S: StateMachine> EventualNode<S> {
 
     /// Stops the node, and frees the port and the data directory. Remaining handles return [`Error::Stopped`].
     pub async fn shutdown(&self) {
-        self.running.control.shutdown().await;
+        self.running.shut_down(self.running.control.clone().shutdown()).await;
     }
 }

@@ -4,7 +4,7 @@
 //! `checks` refuses wrong ones, `recovery` reads the disk, `setup` connects the parts. `eventual` has the node of the other mode.
 //!
 //! Invariants
-//! - When `shutdown` returns, the data directory and the port are free.
+//! - When `shutdown` returns, the data directory and the port are free, unless the disk hangs.
 //! - A dropped node serves nothing, and its handles return `Stopped`.
 
 pub(crate) mod builder;
@@ -193,7 +193,10 @@ impl<S: StateMachine> Node<S> {
     /// at its next `await` when it does no more. If it ends by itself, it begins again with the next leadership of this node. This
     /// returns once the node has stopped.
     ///
-    /// Two members may overlap for a moment, if one stood still or its clock is slow. What the work does through [`Lead::write`]
+    /// Work that blocks goes on beside the next leader, and so does a task that it has spawned. Use [`Lead::run_blocking`],
+    /// [`Lead::check`] and [`Lead::ended`] there.
+    ///
+    /// Two members may also overlap for a moment, if one stood still or its clock is slow. What the work does through [`Lead::write`]
     /// is safe even then. Systems outside can refuse the older one by its [`token`](Lead::token).
     ///
     /// ```no_run
@@ -237,7 +240,11 @@ impl<S: StateMachine> Node<S> {
 
     /// Stops the node, and frees the port and the data directory. A leader first hands over the leadership. Remaining
     /// handles return [`Error::Stopped`].
+    ///
+    /// It waits until the disk has hung for 5 s, and 20 s at most. The directory then stays locked until the disk answers, or the
+    /// process ends.
     pub async fn shutdown(&self) {
-        self.running.control.shutdown(&self.running.held).await;
+        let running = &self.running;
+        running.shut_down(running.control.clone().shutdown(running.held.clone())).await;
     }
 }

@@ -10,7 +10,7 @@
 //! may. It may also hold other entries than the log, if the node stopped before it cut that: what the snapshot holds is
 //! committed.
 //!
-//! Does not: repair.
+//! Does not: repair; `strong::repair` does.
 
 use std::{io, path::Path, sync::Arc};
 

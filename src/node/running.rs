@@ -3,7 +3,9 @@
 //! Owns [`Running`] and [`Control`], for a node in either mode, and [`Held`]: what must be gone before the data directory of a node in strong
 //! mode is free again.
 //!
-//! Invariant: when `shutdown` returns, the data directory and the port are free.
+//! Invariants
+//! - When `shutdown` returns, the data directory and the port are free, unless the disk hangs.
+//! - A disk that hangs holds up neither `shutdown` nor the end of the process. Only the node's own threads wait for it.
 //!
 //! Does not: start anything (`setup`), or carry anything out itself. `strong` and `eventual` beside it connect the two modes.
 
@@ -13,6 +15,8 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::{Either, select};
+
 use crate::{
     admin::{self, Bound, Shown},
     base::{
@@ -21,11 +25,29 @@ use crate::{
         runtime::{Instant, Runtime},
         threads::Threads,
     },
+    facts::health::DISK_HANGS,
     handle::engine::Engine,
     serve::backup::Progress,
     storage::{Backup, Disk, LogStore},
     transport::{audit, rpc::Admin},
 };
+
+/// How long a shutdown takes at most. Kubernetes kills a process after 30 s.
+const SHUTDOWN_MAX: Duration = Duration::from_secs(20);
+
+/// How often a shutdown looks whether the disk hangs.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Ends when a shutdown has waited long enough. `log_waits` says how long the log has waited, unless the node still hands over.
+pub(super) async fn shutdown_limit<R: Runtime>(log_waits: impl Fn() -> Option<Duration>) {
+    let limit = R::Instant::now() + SHUTDOWN_MAX;
+    loop {
+        R::sleep(LOOK).await;
+        if R::Instant::now() >= limit || log_waits() >= Some(DISK_HANGS) {
+            return;
+        }
+    }
+}
 
 /// The last handles of what must be gone before the data directory is free again. (Weak ones would
 /// not do: their count reaches 0 before the log is closed.)
@@ -69,6 +91,8 @@ pub(crate) trait Control: Engine + Shown {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>>;
     fn stopped(&self) -> BoxFuture<'_, String>;
+    /// See [`shutdown_limit`].
+    fn shutdown_limit(&self) -> BoxFuture<'_, ()>;
     /// Stops serving, at once.
     fn close(&self);
 }
@@ -101,6 +125,22 @@ impl<C: Control + ?Sized, H> Running<C, H> {
             self.admin = Some(admin::serve(bound, node).await?);
         }
         Ok(self)
+    }
+
+    /// Does the work of a shutdown, and waits for it as long as the disk answers.
+    pub(super) async fn shut_down(&self, work: BoxFuture<'static, ()>) {
+        // The caller's runtime would wait for blocked threads when the program ends.
+        let work = match &self.threads {
+            Some(threads) => threads.spawn(work),
+            None => work,
+        };
+        if let Either::Right(_) = select(work, self.control.shutdown_limit()).await {
+            self.control.close();
+            tracing::warn!(
+                "the shutdown does not wait for the disk any longer. No acknowledged write is lost. The data directory stays locked \
+                 until the disk answers or the process ends"
+            );
+        }
     }
 
     /// Carries out an order of the program in which the node runs, and notes it in the audit log.

@@ -38,7 +38,7 @@ use crate::{
     base::{
         BoxFuture, address,
         config::Config,
-        error::StartError,
+        error::{Damage, StartError},
         ids::LogId,
         metric, process,
         runtime::{Runtime, TokioRuntime},
@@ -54,6 +54,7 @@ use crate::{
         Addresses, Lenders, Log, Networks, Raft, Restored, Server, SharedState, StateMachineStore,
         Strong, raft_config,
         recovery::{Survivor, begin_anew, has_gone_on, number_anew},
+        repair::Repair,
     },
     transport::{
         Transport,
@@ -162,14 +163,41 @@ impl Setup {
             let admin = self.bind_admin()?;
             self.take_placed();
             let started = Threads::begin(self.config.threads, async move || {
-                let engine = self.strong_engine();
-                let environment = self.environment(engine, engine.to_string()).await?;
-                self.strong::<TokioRuntime>(machine, environment).await
+                let start = async |setup: Self| {
+                    let engine = setup.strong_engine();
+                    let environment = setup.environment(engine, engine.to_string()).await?;
+                    setup.strong::<TokioRuntime>(machine, environment).await
+                };
+                match start(self.clone()).await {
+                    Err(StartError::Damaged(damage)) => self.repair(machine, damage).await?,
+                    started => return started,
+                }
+                start(self).await
             });
             let (running, threads) = started.await?;
             let node = Arc::downgrade(&running.control);
             running.on(threads, admin.map(|bound| (bound, node as _))).await
         })
+    }
+
+    /// Mends what the other members can mend.
+    async fn repair(&self, machine: Erased, damage: Damage) -> Result<(), StartError> {
+        let (engine, Some(dir)) = (self.strong_engine(), self.data_dir.clone()) else {
+            return Err(damage.into());
+        };
+        let (wanted, path) = (self.identity::<TokioRuntime>(engine.to_string()), dir.clone());
+        let opened = TokioRuntime::blocking(move || {
+            let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(&path).ok()?);
+            recovery::require_log(&path.join(engine.to_string())).ok()?;
+            Some((Identity::find(&*disk, &wanted).ok()??, disk))
+        });
+        let Ok(Some((identity, disk))) = opened.await else { return Err(damage.into()) };
+        let (peers, own) = (self.peers.clone(), self.own_addr());
+        let belonging = Belonging::start::<TokioRuntime>(disk.clone(), peers, own).await?;
+        let (transport, config) = (self.tcp()?(&identity), Arc::new(self.config.clone()));
+        let lenders = Lenders { node: self.id, release: machine.release, transport, config };
+        let wal = (engine == LogEngine::Wal).then_some(dir);
+        Repair { damage, belonging, lenders, disk, wal }.run::<TokioRuntime>().await
     }
 
     /// Starts a node in strong mode in the environment given, on the runtime of its caller.
@@ -280,6 +308,7 @@ impl Setup {
         number_anew::<R>(&identity, &belonging, &state).await?;
         let store = StateMachineStore::new(state, snapshots, snapshot, log.clone(), &config);
         let (node, lending) = (identity.node, transport.clone());
+        store.campaign.starts(node, log.state().vote, config.election_timeout.end);
         let store = store.beside(Lenders {
             node,
             release: machine.release,
@@ -324,7 +353,7 @@ impl Setup {
             return Err(error);
         }
         strong.start_tasks();
-        Ok(RunningStrong::new(strong, held))
+        Ok(RunningStrong::new(strong, Arc::new(held)))
     }
 
     /// Starts a node in eventual mode in the real environment, and on threads of its own.

@@ -1,8 +1,8 @@
 //! What a [`Node`](crate::Node) and its admin page ask of strong mode, without the runtime's type.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
-use super::running::{Control, Held, Running};
+use super::running::{Control, Held, Running, shutdown_limit};
 use crate::{
     admin::{self, Shown},
     base::{
@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// A [`Node`](crate::Node) without its types.
-pub(crate) type RunningStrong = Running<dyn StrongControl, Held>;
+pub(crate) type RunningStrong = Running<dyn StrongControl, Arc<Held>>;
 
 /// What only strong mode offers.
 pub(crate) trait StrongControl: Control + Leads {
     fn status(&self) -> Status;
     fn snapshot(&self) -> BoxFuture<'_, Result<(), Error>>;
-    fn shutdown<'a>(&'a self, held: &'a Held) -> BoxFuture<'a, ()>;
+    fn shutdown(self: Arc<Self>, held: Arc<Held>) -> BoxFuture<'static, ()>;
 }
 
 impl<R: Runtime> StrongControl for Strong<R> {
@@ -38,10 +38,10 @@ impl<R: Runtime> StrongControl for Strong<R> {
         Box::pin(self.snapshot())
     }
 
-    fn shutdown<'a>(&'a self, held: &'a Held) -> BoxFuture<'a, ()> {
+    fn shutdown(self: Arc<Self>, held: Arc<Held>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.leave().await;
-            self.save_tables().await;
+            self.unless_hung(self.save_tables()).await;
             self.stop().await;
             held.release::<R>().await;
         })
@@ -73,6 +73,10 @@ impl<R: Runtime> Control for Strong<R> {
             }
             self.state.fault().unwrap_or(stopped)
         })
+    }
+
+    fn shutdown_limit(&self) -> BoxFuture<'_, ()> {
+        Box::pin(shutdown_limit::<R>(|| self.is_closed().then(|| self.log_waits())))
     }
 
     fn close(&self) {

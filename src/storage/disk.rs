@@ -138,7 +138,11 @@ pub(super) fn private_dir(dir: &Path) -> io::Result<()> {
     let above = dir.ancestors().skip(1).take_while(|above| !above.as_os_str().is_empty());
     let missing = above.take_while(|above| !above.exists()).count();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    dir.ancestors().skip(1).take(missing + 1).try_for_each(sync_dir)
+    dir.ancestors().skip(1).take(missing + 1).try_for_each(|above| match sync_dir(above) {
+        // This user may only pass through it, as with mode 711. A journal records a new directory's name with the directory.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_dir(dir),
+        synced => synced,
+    })
 }
 
 /// A new, empty file; an old one is emptied.

@@ -45,6 +45,7 @@ use super::{
 use crate::base::{
     codec,
     error::Damage,
+    fact::Fact,
     ids::LogId,
     plant::{Bug, planted},
     runtime::{Runtime, give_way, spawn},
@@ -108,6 +109,16 @@ pub(crate) enum SnapshotOrigin {
     Built,
     /// The leader sent it; the own log may never have held these entries.
     Received,
+}
+
+/// What can be said of a snapshot file that may be damaged.
+#[derive(Debug)]
+pub(crate) struct Examined {
+    /// Its last entry, by its name.
+    pub(crate) last: LogId,
+    /// As in [`SnapshotMeta`], but perhaps damaged.
+    pub(crate) membership: Option<Bytes>,
+    pub(crate) is_damaged: bool,
 }
 
 /// A verified snapshot file. Clones name the same file.
@@ -188,6 +199,23 @@ impl Snapshots {
         let verify = |name| SnapshotFile::verify(&this, name, Reading::AtOnce);
         let current = newest.map(verify).transpose()?;
         Ok((this, current))
+    }
+
+    /// Looks at the newest snapshot without believing it.
+    pub(crate) fn examine(disk: Arc<dyn Disk>) -> io::Result<(Self, Option<Examined>)> {
+        let newest = disk.names()?.into_iter().rfind(|name| name.starts_with("snapshot-"));
+        let this = Self { disk, readers: Readers::default(), replaced: Arc::default() };
+        let Some(name) = newest else { return Ok((this, None)) };
+        let mut numbers = name.split('-').skip(1).map(|part| u64::from_str_radix(part, 16).ok());
+        let last = numbers.next().flatten().zip(numbers.next().flatten());
+        let Some((term, index)) = last else { return Ok((this, None)) };
+        let meta = read_meta(&mut *this.disk.open(&name)?, u64::MAX).ok();
+        let is_damaged = match SnapshotFile::verify(&this, name, Reading::AtOnce) {
+            Err(error) if Fact::of_io(&error) != Fact::Damaged => return Err(error),
+            verified => verified.is_err(),
+        };
+        let membership = meta.map(|meta| meta.membership);
+        Ok((this, Some(Examined { last: LogId { term, index }, membership, is_damaged })))
     }
 
     /// Writes a snapshot of the node's own state. Durable on return.

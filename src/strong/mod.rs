@@ -11,6 +11,7 @@
 //! | `members/` | who belongs to the cluster, and where each member is |
 //! | `snapshots/` | snapshots, backups and recovery |
 //! | `health/` | statuses, probes, reports and warnings |
+//! | `repair` | a start on a damaged disk, with the help of the other members |
 //! | `raft/` | what openraft calls, and what it is given |
 //!
 //! Invariants
@@ -26,6 +27,7 @@ pub(crate) mod hostile;
 mod leader;
 mod members;
 mod raft;
+pub(crate) mod repair;
 mod requests;
 mod snapshots;
 #[cfg(test)]
@@ -37,7 +39,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -47,7 +49,7 @@ use self::{
     health::{asked::Asked, vitals::Vitals},
     leader::{clock::Clock, pulse::Pulse},
     members::refusals::Refusals,
-    raft::{campaign::Campaign, types::Types},
+    raft::{campaign::Campaign, synced::Synced, types::Types},
     requests::{
         history::History, overdue::Overdue, queue::Proposals, recency::Recency, watchers::Watches,
     },
@@ -106,6 +108,9 @@ pub(crate) struct Strong<R: Runtime> {
     pace: Arc<Compaction>,
     pub(crate) pulse: Arc<Pulse<R>>,
     campaign: Arc<Campaign<R>>,
+    synced: Synced,
+    /// The last term in which this node has handed the leadership over.
+    handed_over: AtomicU64,
     warnings: Arc<Warnings<R>>,
     vitals: Arc<Vitals<R>>,
     clock: Arc<Clock>,
@@ -190,6 +195,8 @@ impl<R: Runtime> Strong<R> {
             pace,
             pulse,
             campaign,
+            synced: Synced::default(),
+            handed_over: AtomicU64::new(0),
             warnings,
             vitals,
             clock,
@@ -237,7 +244,8 @@ impl<R: Runtime> Strong<R> {
     /// Stops everything and lets go of the disk.
     pub(crate) async fn stop(&self) {
         self.close();
-        if let Err(error) = self.raft.shutdown().await {
+        // The engine waits for the disk when it saves a vote.
+        if let Some(Err(error)) = self.unless_hung(self.raft.shutdown()).await {
             tracing::warn!(%error, "the consensus engine did not end well");
         }
         let state = self.state.clone();

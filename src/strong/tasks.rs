@@ -8,7 +8,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::{join, join5};
+use futures_util::future::{join3, join5};
 use openraft::async_runtime::Instant;
 
 use super::{
@@ -65,7 +65,7 @@ impl<R: Runtime> Strong<R> {
             self.look_for_schisms(),
             self.keep_history(),
         );
-        let loops = join(loops, self.verify_tables());
+        let loops = join3(loops, self.verify_tables(), self.keep_recent());
         R::select2(pin!(self.pulse.ended.notified()), pin!(loops)).await;
     }
 

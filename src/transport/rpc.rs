@@ -23,6 +23,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     time::Duration,
 };
 
@@ -224,6 +225,10 @@ pub(crate) enum Question {
     ChangesOfOthers { from: u64 },
     /// The types of its program, as bytes.
     Types,
+    /// The answer to a query from its own state, and how old that is at most, as `(Bytes, Option<Duration>)`.
+    ReadWithAge { query: Bytes },
+    /// Entries of its log that follow each other, as `Vec<(LogId, Bytes)>`. It is for a member of this cluster whose log is damaged.
+    Entries { cluster: u64, range: Range<u64> },
 }
 
 /// What a node in this mode says to a request that only the other mode knows.

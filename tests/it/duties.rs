@@ -13,11 +13,12 @@ use std::{
 
 use futures_util::future::{Either, join_all, select};
 use sixbells::{
-    Config, Error, Lead, Role, StartError,
+    Config, Error, Lead, Node, Role, StartError,
+    runtime::{AsyncRuntime, TokioRuntime},
     transport::{BoxFuture, CallError, Caller, Lane, Message, Passport, Peer, Service, Transport},
 };
 
-use crate::cluster::{Cluster, Command, Ledger, eventually, pass};
+use crate::cluster::{Cluster, Command, Ledger, addr, eventually, pass};
 
 /// How many duties run now, and which nodes have run one.
 #[derive(Default)]
@@ -214,4 +215,101 @@ async fn tokens_stay_below_until_every_member_is_upgraded() {
             last = token;
         }
     }
+}
+
+/// Runs a story beside the duty of the leader, which is taken out of the cluster for that.
+async fn beside_a_duty(
+    config: Config,
+    story: impl AsyncFnOnce(&mut Cluster, &Node<Ledger>, Lead<Ledger>),
+) {
+    let mut cluster = Cluster::start(3, config).await;
+    let id = cluster.leader().await;
+    let (leader, office) = (cluster.nodes.remove(&id).unwrap(), Office::default());
+    let duty = leader.while_leading(|lead| office.work(id, lead));
+    let story = async {
+        let lead = office.of(id).await;
+        pass(1).await;
+        story(&mut cluster, &leader, lead).await;
+    };
+    assert!(matches!(select(pin!(duty), pin!(story)).await, Either::Right(_)));
+}
+
+/// A follower restarted, had forgotten the lease, and voted at once. Two leaders worked for up to 264 ms.
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_restarts_keeps_the_lease_of_its_leader() {
+    let election_timeout = Duration::from_millis(600)..Duration::from_millis(1_500);
+    for seconds in 4..10 {
+        let config = Config { election_timeout: election_timeout.clone(), ..Config::default() };
+        beside_a_duty(config, async |cluster, leader, lead| {
+            let id = leader.status().id;
+            let [eager, restarts] = cluster.others(id)[..] else { panic!() };
+            cluster.network.isolate(&addr(id), &[&addr(eager)]);
+            pass(seconds).await;
+            cluster.isolate(id);
+            cluster.crash(restarts).await;
+            cluster.start_node(restarts).await;
+            assert_eq!(lead.check(), Ok(()));
+            cluster.leader().await;
+            assert!(lead.check().is_err(), "two leaders work");
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_hands_over_to_a_follower_that_has_just_restarted() {
+    let election_timeout = Duration::from_secs(2)..Duration::from_secs(4);
+    beside_a_duty(Config { election_timeout, ..Config::default() }, async |cluster, leader, _| {
+        let followers = cluster.others(leader.status().id);
+        for id in &followers {
+            cluster.crash(*id).await;
+            cluster.start_node(*id).await;
+        }
+        let handed =
+            TokioRuntime::timeout(Duration::from_secs(1), leader.transfer_leadership(followers[0]));
+        assert_eq!(handed.await.ok(), Some(Ok(())));
+    })
+    .await;
+}
+
+/// The old leader heard nothing of the election, and worked on until its lease ended.
+#[tokio::test(start_paused = true)]
+async fn a_duty_ends_before_the_lead_is_handed_over() {
+    beside_a_duty(Config::default(), async |cluster, leader, lead| {
+        let id = leader.status().id;
+        cluster.network.delay(Duration::from_millis(20));
+        let handed = leader.transfer_leadership(cluster.others(id)[0]);
+        let ended = async {
+            lead.ended().await;
+            assert_eq!(leader.status().role, Role::Leader, "it has not heard of the election yet");
+        };
+        assert_eq!(tokio::join!(handed, ended).0, Ok(()));
+    })
+    .await;
+}
+
+/// A duty that blocked went on for 1.9 s beside the next leader. On the real clock: it holds a thread.
+#[tokio::test]
+async fn blocking_work_is_told_when_the_lead_ends() {
+    beside_a_duty(Config::default(), async |cluster, leader, lead| {
+        let (begins, begun) = tokio::sync::oneshot::channel();
+        let work = lead.run_blocking(move |lead| -> Result<(), Error> {
+            begins.send(()).unwrap();
+            loop {
+                lead.check()?;
+                std::thread::park_timeout(Duration::from_millis(1));
+            }
+        });
+        let cut = async {
+            // On a busy machine, the lead may have ended by itself.
+            let _ = begun.await;
+            cluster.isolate(leader.status().id);
+        };
+        let told = tokio::join!(work, cut).0;
+        assert!(matches!(told, Err(Error::NotLeader { .. })), "{told:?}");
+        let late =
+            lead.run_blocking(|_| -> Result<(), Error> { panic!("it must not begin") }).await;
+        assert!(matches!(late, Err(Error::NotLeader { .. })), "{late:?}");
+    })
+    .await;
 }

@@ -37,6 +37,7 @@ mod receipts;
 mod recent;
 mod refusals;
 mod released;
+mod repair;
 mod runtime;
 mod schism;
 #[cfg(feature = "tls")]
@@ -45,6 +46,7 @@ mod sessions;
 mod shop;
 mod site;
 mod slow_code;
+mod slow_disks;
 mod slow_network;
 mod snapshots;
 mod tables;

@@ -1,8 +1,12 @@
-//! Reads that may be old, but not older than the caller says.
+//! Reads that may be old: not older than the caller says, or as old as the node says.
 
 use std::time::Duration;
 
-use sixbells::{Client, ClientConfig, Config, runtime::TokioRuntime};
+use futures_util::FutureExt;
+use sixbells::{
+    Client, ClientConfig, Config,
+    runtime::{AsyncRuntime, TokioRuntime},
+};
 
 use crate::cluster::{Cluster, Ledger, addr, pass};
 
@@ -32,4 +36,47 @@ async fn a_state_that_was_new_is_used_for_as_long_as_it_may_be_old() {
     assert!(old.is_err(), "11 s ago, both writes were acknowledged: {old:?}");
     assert_eq!(reader.read_within(2 * AGE, 7).await, Ok(1));
     assert_eq!(remote.read_within(AGE, 7).await, Ok(2), "another node is asked");
+}
+
+/// A shop showed no prices while its node was cut off: `read_within` failed after 5 s, and `read_local` told no age.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_answers_at_once_and_tells_the_age() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    let follower = cluster.others(leader)[0];
+    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
+    let remote = Client::<Ledger>::with_transport::<TokioRuntime>(
+        transport,
+        [addr(follower)],
+        ClientConfig::default(),
+    );
+    let (here, remote) = (cluster.node(follower).handle(), remote.unwrap());
+    cluster.add(leader, 7, 1).await.unwrap();
+    for seconds in [0, 60] {
+        pass(5).await;
+        if seconds > 0 {
+            cluster.isolate(follower);
+            cluster.add(leader, 7, 1).await.unwrap();
+            pass(seconds).await;
+        }
+        let both = async { [here.read_with_age(7).await, remote.read_with_age(7).await] };
+        for aged in TokioRuntime::timeout(Duration::from_millis(50), both).await.unwrap() {
+            let aged = aged.unwrap();
+            assert_eq!((aged.answer, aged.age.map(|age| age.as_secs())), (1, Some(seconds)));
+        }
+    }
+    cluster.crash(follower).await;
+    cluster.start_node(follower).await;
+    assert_eq!(cluster.node(follower).handle().read_with_age(7).await.unwrap().age, None);
+}
+
+/// Beside such a loop, single reads of another task took 3 s.
+#[tokio::test(start_paused = true)]
+async fn a_read_that_never_waits_lets_other_tasks_run() {
+    let cluster = Cluster::start(1, Config::default()).await;
+    let reader = cluster.node(cluster.leader().await).handle();
+    reader.read_within(AGE, 7).await.unwrap();
+    assert!(reader.read_within(AGE, 7).now_or_never().is_none());
+    assert!(reader.read_local(7).now_or_never().is_none());
+    assert!(reader.read_with_age(7).now_or_never().is_none());
 }

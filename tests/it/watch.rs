@@ -86,6 +86,23 @@ async fn a_watch_goes_on_elsewhere_and_never_goes_back() {
     until(&mut watch, sum).await;
 }
 
+/// The node that a watcher asked first was paused. The watcher went back to it again and again, and was silent for 23 of 30 s.
+#[tokio::test(start_paused = true)]
+async fn a_watcher_stays_with_the_node_that_answers() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    cluster.leader().await;
+    cluster.node(2).transfer_leadership(2).await.unwrap();
+    cluster.network.cut(&addr(1), "client");
+    let mut watch = client(&cluster).watch(KEY);
+    assert_eq!(watch.next().await, Ok(0));
+    for sum in 1..=30 {
+        pass(1).await;
+        cluster.add(2, KEY, 1).await.unwrap();
+        let told = TokioRuntime::timeout(Duration::from_millis(500), watch.next()).await;
+        assert_eq!(told.ok(), Some(Ok(sum)));
+    }
+}
+
 /// A watcher at a node without a majority would wait for ever.
 #[tokio::test(start_paused = true)]
 async fn who_is_cut_off_sends_watchers_away() {

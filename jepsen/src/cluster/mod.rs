@@ -498,6 +498,19 @@ impl Target for Cluster {
         }
     }
 
+    async fn hang_disk(&self, node: u64) -> anyhow::Result<()> {
+        let file = &self.member(node)?.slow;
+        fs::write(file, slow_disk::HANGS)
+            .with_context(|| format!("cannot write {}", file.display()))
+    }
+
+    async fn shut_down(&self, node: u64) -> anyhow::Result<()> {
+        if let Some(process) = self.member(node)?.process.lock().await.take() {
+            process.close().await;
+        }
+        Ok(())
+    }
+
     async fn set_date(&self, node: u64, ahead_ms: i64) -> anyhow::Result<()> {
         date::set(&self.member(node)?.date, ahead_ms, &self.deaths).await
     }

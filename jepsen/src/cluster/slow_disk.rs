@@ -1,6 +1,7 @@
-//! A disk that takes long to sync, for a real node.
+//! A disk that takes long to sync, or hangs, for a real node.
 //!
 //! Owns [`SlowLog`], a log whose writes are durable [`SYNC`] late as long as a file exists. The harness makes that file, and removes it.
+//! While the file says [`HANGS`], no write is acknowledged.
 //!
 //! Invariant: each write is acknowledged once, after it is durable, and in order. So whatever is found is the node's fault.
 
@@ -24,6 +25,10 @@ use super::tls;
 /// How long a sync takes more. Longer than a client waits for an answer before it wonders.
 const SYNC: Duration = Duration::from_millis(1_200);
 
+/// What the file says of a disk that hangs, and how often it is read then.
+pub(super) const HANGS: &str = "hangs";
+const LOOK: Duration = Duration::from_millis(20);
+
 /// What is durable, and when to say so.
 type Late = (Instant, Box<dyn FnOnce() + Send>);
 
@@ -38,9 +43,13 @@ struct SlowLog {
 impl SlowLog {
     fn new(log: Arc<dyn LogStore>, slow: PathBuf) -> Arc<Self> {
         let (late, told) = mpsc::channel::<Late>();
+        let file = slow.clone();
         thread::spawn(move || {
             for (at, tell) in told {
                 thread::sleep(at.saturating_duration_since(Instant::now()));
+                while fs::read_to_string(&file).is_ok_and(|says| says == HANGS) {
+                    thread::sleep(LOOK);
+                }
                 tell();
             }
         });

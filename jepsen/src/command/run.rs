@@ -58,8 +58,8 @@ pub(crate) struct RunArgs {
     /// Duration of the load and the faults, in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     time_limit: u64,
-    /// Faults to inject: any of kill, pause, partition, delay, slow-disk, members, clock. slow-disk and members need strong mode.
-    /// Default: none.
+    /// Faults to inject: any of kill, restart, pause, partition, delay, slow-disk, hung-disk, members, clock. The disks and members
+    /// need strong mode. Default: none.
     #[arg(long, value_delimiter = ',', value_name = "FAULT,..")]
     nemesis: Vec<Fault>,
     /// Seconds between two steps. Steps inject and heal a fault in turn.
@@ -122,7 +122,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
         tls::make_secret(&folder.secret())?;
     }
     let faults = args.nemesis.clone();
-    if faults.contains(&Fault::SlowDisk) {
+    if faults.iter().any(|fault| matches!(fault, Fault::SlowDisk | Fault::HungDisk)) {
         std::fs::create_dir(folder.slow_disks()).context("cannot make disks slow")?;
     }
     let trial = Trial {
@@ -168,11 +168,13 @@ fn leave(folder: &RunFolder, report: &Report, events: &[Event]) -> std::io::Resu
 impl RunArgs {
     fn check_faults(&self) -> Result<(), BadArguments> {
         for fault in &self.nemesis {
-            let is_strong = matches!(fault, Fault::SlowDisk | Fault::Members);
+            let is_strong = matches!(fault, Fault::SlowDisk | Fault::HungDisk | Fault::Members);
             if is_strong && self.mode == Mode::Eventual {
                 return Err(BadArguments(format!("the fault `{fault}` needs strong mode")));
             }
-            if matches!(fault, Fault::Members | Fault::Clock) && self.upgrade_from.is_some() {
+            if matches!(fault, Fault::HungDisk | Fault::Members | Fault::Clock)
+                && self.upgrade_from.is_some()
+            {
                 return Err(BadArguments(format!(
                     "--upgrade-from does not go with the fault {fault}"
                 )));

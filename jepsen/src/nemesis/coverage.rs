@@ -75,10 +75,8 @@ impl Coverage {
 
     fn fired(&self, fault: Fault) -> bool {
         self.rows_of(fault).any(|row| match fault {
-            Fault::Kill | Fault::Pause | Fault::SlowDisk | Fault::Members | Fault::Clock => {
-                row.installed > 0
-            }
             Fault::Partition | Fault::Delay => row.held_back > 0,
+            _ => row.installed > 0,
         })
     }
 

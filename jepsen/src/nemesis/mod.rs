@@ -44,6 +44,10 @@ pub enum Fault {
     Members,
     /// Dates are ahead or behind, by a second up to two hours. Timers run on as before.
     Clock,
+    /// Syncs never end, and report no error. Later, the processes are asked to shut down, and started again.
+    HungDisk,
+    /// Processes are killed or asked to shut down, and started again at once.
+    Restart,
 }
 
 impl Fault {
@@ -60,6 +64,8 @@ impl Fault {
             Fault::SlowDisk => "slow-disk",
             Fault::Members => "members",
             Fault::Clock => "clock",
+            Fault::HungDisk => "hung-disk",
+            Fault::Restart => "restart",
         }
     }
 }
@@ -74,9 +80,9 @@ impl FromStr for Fault {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let mut all = Fault::ALL.into_iter().chain([Fault::SlowDisk, Fault::Members, Fault::Clock]);
-        all.find(|fault| fault.name() == name).ok_or_else(|| {
-            format!("there is no fault `{name}`: use kill, pause, partition, delay, slow-disk, members or clock")
+        let more = [Fault::SlowDisk, Fault::HungDisk, Fault::Restart, Fault::Members, Fault::Clock];
+        Fault::ALL.into_iter().chain(more).find(|fault| fault.name() == name).ok_or_else(|| {
+            format!("there is no fault `{name}`: use kill, restart, pause, partition, delay, slow-disk, hung-disk, members or clock")
         })
     }
 }
@@ -120,6 +126,17 @@ pub trait Target: Sync {
     fn slow_disk(&self, node: u64, slow: bool) -> impl Future<Output = anyhow::Result<()>> + Send {
         let _disk = (node, slow);
         async { anyhow::bail!("this cluster cannot make disks slow") }
+    }
+
+    /// Lets no sync of a node end any more. Its disk is quick again after [`Target::slow_disk`] with `false`.
+    fn hang_disk(&self, node: u64) -> impl Future<Output = anyhow::Result<()>> + Send {
+        let _disk = node;
+        async { anyhow::bail!("this cluster cannot let disks hang") }
+    }
+
+    /// Asks a process to shut down, and returns when it has ended.
+    fn shut_down(&self, node: u64) -> impl Future<Output = anyhow::Result<()>> + Send {
+        self.kill(node)
     }
 
     /// Sets the date on a node so much ahead. A negative number sets it back, and 0 sets it right.

@@ -96,6 +96,9 @@ enum Action {
     Partition(BTreeSet<Link>),
     Delay(BTreeSet<Link>),
     SlowDisk(Vec<u64>),
+    HungDisk(Vec<u64>),
+    /// With whether they are killed.
+    Restart(Vec<u64>, bool),
     Members(u64, Change),
     Clock(Vec<u64>, i64),
 }
@@ -104,8 +107,15 @@ impl Action {
     /// What it concerns, for the history.
     fn details(&self) -> Vec<(&'static str, Value)> {
         match self {
-            Action::Kill(nodes) | Action::Pause(nodes) | Action::SlowDisk(nodes) => {
+            Action::Kill(nodes)
+            | Action::Pause(nodes)
+            | Action::SlowDisk(nodes)
+            | Action::HungDisk(nodes) => {
                 vec![("nodes", nodes_value(nodes))]
+            }
+            Action::Restart(nodes, kills) => {
+                let how = if *kills { "killed" } else { "shut down" };
+                vec![("nodes", nodes_value(nodes)), ("how", how.into())]
             }
             Action::Members(node, _) => vec![("nodes", nodes_value(&[*node]))],
             Action::Clock(nodes, ms) => {
@@ -140,6 +150,8 @@ pub struct Schedule {
     shapes: Vec<Shape>,
     delays: Vec<Victims>,
     slow_disks: Vec<Victims>,
+    hung_disks: Vec<Victims>,
+    restarts: Vec<Victims>,
     changes: Vec<(&'static str, Change, bool)>,
     clocks: Vec<Victims>,
     keeps_time: bool,
@@ -163,6 +175,8 @@ impl Schedule {
             shapes: Vec::new(),
             delays: Vec::new(),
             slow_disks: Vec::new(),
+            hung_disks: Vec::new(),
+            restarts: Vec::new(),
             changes: Vec::new(),
             clocks: Vec::new(),
             keeps_time: false,
@@ -239,6 +253,17 @@ impl Schedule {
                 possible(&mut self.slow_disks, &Victims::ALL, &mut self.rng, |victims| {
                     let hit = victims.nodes(nodes, &mut rng, leader);
                     (victims.name(), hit.map(Action::SlowDisk))
+                })
+            }
+            Fault::HungDisk => {
+                possible(&mut self.hung_disks, &Victims::ALL, &mut self.rng, |victims| {
+                    (victims.name(), victims.nodes(nodes, &mut rng, leader).map(Action::HungDisk))
+                })
+            }
+            Fault::Restart => {
+                possible(&mut self.restarts, &Victims::ALL, &mut self.rng, |victims| {
+                    let hit = victims.nodes(nodes, &mut rng, leader);
+                    (victims.name(), hit.map(|hit| Action::Restart(hit, rng.random())))
                 })
             }
             Fault::Members => {
@@ -330,6 +355,18 @@ async fn install(
         Action::Partition(links) => target.block(links).await,
         Action::Delay(links) => target.delay(links, DELAY).await,
         Action::SlowDisk(nodes) => each(nodes, |node| target.slow_disk(node, true)).await,
+        Action::HungDisk(nodes) => each(nodes, |node| target.hang_disk(node)).await,
+        Action::Restart(nodes, kills) => {
+            each(nodes, async |node| {
+                if *kills {
+                    target.kill(node).await?
+                } else {
+                    target.shut_down(node).await?
+                }
+                target.start(node).await
+            })
+            .await
+        }
         Action::Members(node, change) => target.begin_change(*node, *change).await,
         Action::Clock(nodes, ms) => each(nodes, |node| target.set_date(node, *ms)).await,
     };
@@ -351,6 +388,15 @@ async fn heal(
         Action::SlowDisk(nodes) => {
             each(nodes, |node| target.slow_disk(node, false)).await.map(|()| 0)
         }
+        Action::HungDisk(nodes) => {
+            let heal = async |node| {
+                target.shut_down(node).await?;
+                target.slow_disk(node, false).await?;
+                target.start(node).await
+            };
+            each(nodes, heal).await.map(|()| 0)
+        }
+        Action::Restart(..) => Ok(0),
         Action::Members(node, change) => target.end_change(*node, *change).await.map(|()| 0),
         Action::Clock(nodes, _) => each(nodes, |node| target.set_date(node, 0)).await.map(|()| 0),
         Action::Partition(_) | Action::Delay(_) => target.heal().await,

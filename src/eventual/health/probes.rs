@@ -14,6 +14,11 @@ use crate::{
 };
 
 impl<R: Runtime> Eventual<R> {
+    /// For how long the log has waited for the disk.
+    pub(crate) fn log_waits(&self) -> Duration {
+        self.vitals.log_waits()
+    }
+
     /// Whether this node works at all. This depends on no other node.
     pub(crate) fn alive(&self) -> Health {
         self.works_with_disk(DISK_DEAD)

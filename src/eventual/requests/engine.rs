@@ -132,7 +132,11 @@ impl<R: Runtime> Engine for Eventual<R> {
     }
 
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(self.read_soon(query))
+        Box::pin(async move {
+            // It may never wait, and a loop of reads would keep other tasks from running.
+            crate::base::runtime::yield_now().await;
+            self.read_soon(query).await
+        })
     }
 
     fn read_within<'a>(

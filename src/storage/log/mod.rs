@@ -24,6 +24,7 @@ mod commit;
 pub(super) mod file_system;
 mod files;
 mod front;
+pub(super) mod gap;
 pub(super) mod home;
 pub(super) mod index;
 pub(super) mod memory;
@@ -34,6 +35,7 @@ mod sled;
 pub(super) mod slot;
 mod state;
 pub(super) mod stepped;
+pub(super) mod survey;
 mod wal;
 
 use std::{cmp::Ordering, fmt, io, ops::Range, str::FromStr};

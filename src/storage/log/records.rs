@@ -274,6 +274,18 @@ pub(in crate::storage) fn entry(bytes: &Bytes, position: u64) -> Result<Record, 
     }
 }
 
+/// What these bytes say as one entry, whatever their header and their checksum say.
+pub(super) fn unchecked_entry(bytes: &[u8]) -> Option<(LogId, &[u8])> {
+    let (_end, body) = bytes.get(HEADER_BYTES as usize..)?.split_last()?;
+    let (id, payload) = body.split_at_checked(ID_BYTES as usize)?;
+    Some((codec::decode(id).ok()?, payload))
+}
+
+/// How far the log was durable by the header that these bytes begin with.
+pub(super) fn unchecked_durable(bytes: &[u8]) -> Option<u64> {
+    bytes.get(8..)?.first_chunk().map(|durable| u64::from_le_bytes(*durable))
+}
+
 /// The state after each record of the scan, and whether the entries it speaks of were there.
 #[derive(Default)]
 pub(in crate::storage) struct Replay {

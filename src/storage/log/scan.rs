@@ -13,7 +13,7 @@
 //! The rule of sectors is that of etcd's log (`wal/decoder.go`, `isTornEntry`), which has files of zeros as well.
 //! Everything else is [`Damage`], named by file and offset of the record.
 //!
-//! Does not: change a file, or repair.
+//! Does not: change a file, or repair; `survey` does.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ use crate::base::{
 
 /// How much may be decoded in search of a record behind a bad one. A torn tail is part of one
 /// group of writes, so a file on which this is spent was not merely torn.
-const SEARCH_BYTES: usize = 512 << 20;
+pub(super) const SEARCH_BYTES: usize = 512 << 20;
 /// What a disk writes whole or not at all.
 const SECTOR_BYTES: usize = 512;
 
@@ -161,18 +161,18 @@ pub(in crate::storage) fn scan_file(
 }
 
 /// What is no record, to the end of its file.
-struct Bad<'a> {
-    file: &'a [u8],
-    offset: usize,
+pub(super) struct Bad<'a> {
+    pub(super) file: &'a [u8],
+    pub(super) offset: usize,
     /// Behind here are zeros.
-    used: usize,
+    pub(super) used: usize,
     /// Of the file.
-    start: u64,
+    pub(super) start: u64,
 }
 
 impl Bad<'_> {
     /// Why it is no torn tail.
-    fn refuse_to_cut(&self, promised: u64) -> Option<String> {
+    pub(super) fn refuse_to_cut(&self, promised: u64) -> Option<String> {
         let position = self.start + self.offset as u64;
         if planted(Bug::DamageCut) {
             return None;

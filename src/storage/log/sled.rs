@@ -20,7 +20,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    fs::File,
+    fs::{self, File},
     io,
     ops::Range,
     path::{Path, PathBuf},
@@ -132,6 +132,7 @@ fn open_db(dir: &Path) -> Result<Db, StartError> {
     if lock::stays_locked(&path) {
         return Err(StartError::Locked(dir.to_owned()));
     }
+    remove_unfinished(dir).map_err(|e| StartError::io(format!("open log {}", dir.display()), e))?;
     let error = match guard(|| Ok(config.open())) {
         Ok(Ok(db)) => return Ok(db),
         Ok(Err(error)) => error,
@@ -156,6 +157,17 @@ fn open_db(dir: &Path) -> Result<Db, StartError> {
         }
         _ => Damage { file: path, offset: 0, reason: text }.into(),
     })
+}
+
+/// A start on a full disk leaves half of the store's index. The store would take it for a whole one, and never open again.
+fn remove_unfinished(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "generating") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Reads all of the store and compares it with what its meta says.

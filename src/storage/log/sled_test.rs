@@ -39,6 +39,17 @@ fn after(change: impl FnOnce(&Db)) -> Result<LogState, String> {
     }
 }
 
+/// The node was started on a full disk, and then never again.
+#[test]
+fn what_a_start_on_a_full_disk_leaves_is_cleared_away() {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = reopen(dir.path()).unwrap();
+    opened.engine.write(&[append(1, 0..5)], true).unwrap();
+    drop(opened);
+    fs::write(dir.path().join("log/snap.00000000FFFFFFFF.generating"), "").unwrap();
+    assert_eq!(reopen(dir.path()).unwrap().state.last, Some(LogId { term: 1, index: 4 }));
+}
+
 #[test]
 fn nothing_changed_is_nothing_found() {
     assert_eq!(after(|_| ()).unwrap().last, Some(LogId { term: 2, index: 14 }));

@@ -6,8 +6,9 @@
 //!
 //! Does not: ask other members; `report` does.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
+use futures_util::future::{Either, select};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::vitals::Standing;
@@ -47,7 +48,21 @@ impl<R: Runtime> Strong<R> {
         Health::default().check("node", stopped.or_else(|| hung_disk(self.log_waits(), limit)))
     }
 
-    fn log_waits(&self) -> Duration {
+    /// Waits for work that needs the disk. `None` once the disk hangs.
+    pub(crate) async fn unless_hung<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let hangs = async {
+            while self.log_waits() < DISK_HANGS {
+                R::sleep(self.config.heartbeat).await;
+            }
+        };
+        match select(pin!(work), pin!(hangs)).await {
+            Either::Left((done, _)) => Some(done),
+            Either::Right(_) => None,
+        }
+    }
+
+    /// For how long the log has waited for the disk.
+    pub(crate) fn log_waits(&self) -> Duration {
         Duration::from_micros(self.vitals.log_waits_us())
     }
 

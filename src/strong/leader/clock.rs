@@ -5,8 +5,9 @@
 //! In: the members' dates, and the time of entries that were applied. Out: a [`Time`] for each entry.
 //!
 //! Invariants
-//! - Most members' dates have reached the time that is given. So one wrong clock does no harm, even if it is the leader's.
-//! - It never goes back. If it was ahead, it runs at half speed until the dates have caught up.
+//! - It leaps only to a date that most members have reached. So one wrong clock does no harm, even if it is the leader's.
+//! - It never goes back. If it is ahead of most dates, it runs at half speed until they have caught up.
+//! - Between the dates, it runs at its usual speed. So one wrong clock does no harm either while another member is away.
 //! - Until a majority has said its date, time goes on from the last entry.
 //!
 //! Does not: ask the members, `dates` does; or wait for what is due, `timers` does.
@@ -37,8 +38,16 @@ struct Known {
     dates: BTreeMap<u64, Offset>,
     /// The members that did not answer when they were last asked. Their clocks may have been set since.
     silent: BTreeSet<u64>,
-    /// How far the time is from "now", once a majority has said its date.
-    ahead_us: Option<u64>,
+    /// Once a majority has said its date.
+    most: Option<Most>,
+}
+
+/// How far the date is from "now" that most members have reached, and the one that most have not passed. Of an odd number that all
+/// answer, these are the same.
+#[derive(Clone, Copy, Debug)]
+struct Most {
+    reached_us: u64,
+    not_passed_us: u64,
 }
 
 impl Clock {
@@ -54,11 +63,11 @@ impl Clock {
         Time::from_millis(self.known().time_us(now_us) / 1_000)
     }
 
-    /// How far the time is ahead of the date that most members have reached.
+    /// How far the time is ahead of the dates of most members.
     pub(super) fn ahead(&self, now_us: u64) -> Duration {
         let known = self.known();
-        let ahead = |dates_us| known.time_us(now_us).saturating_sub(now_us + dates_us);
-        Duration::from_micros(known.ahead_us.map_or(0, ahead))
+        let ahead = |most: Most| known.time_us(now_us).saturating_sub(now_us + most.not_passed_us);
+        Duration::from_micros(known.most.map_or(0, ahead))
     }
 
     /// An entry with this time was applied.
@@ -92,20 +101,31 @@ impl Clock {
     }
 
     /// Goes by what most of these members say. Returns whether a majority has said its date.
-    pub(super) fn settle(&self, own: u64, voters: &[u64]) -> bool {
+    pub(super) fn settle(&self, own: u64, voters: &[u64], now_us: u64) -> bool {
         let mut known = self.known();
+        // A time that has run slowly must not make up for that when the dates allow it.
+        let time_us = known.time_us(now_us);
+        if time_us < known.last_us + now_us.saturating_sub(known.at_us) {
+            (known.last_us, known.at_us) = (time_us, now_us);
+        }
         let heard = voters.iter().filter(|node| !known.silent.contains(node));
         let dates = heard.filter_map(|node| known.dates.get(node).map(Offset::ahead_at_least_ms));
         let mut dates: Vec<i64> = dates.collect();
-        dates.sort_unstable_by(|a, b| b.cmp(a));
+        dates.sort_unstable();
+        let own = known.dates.get(&own).map(Offset::ahead_at_least_ms);
         let most = match planted(Bug::ClockTrusted) {
-            true => known.dates.get(&own).map(Offset::ahead_at_least_ms),
-            false => dates.get(voters.len() / 2).copied(),
+            true => own.zip(own),
+            false => {
+                let half = voters.len() / 2;
+                dates.iter().nth_back(half).copied().zip(dates.get(half).copied())
+            }
         };
-        if let Some(ahead_ms) = most {
-            known.ahead_us = Some(u64::try_from(ahead_ms).unwrap_or(0) * 1_000);
+        if let Some((reached_ms, not_passed_ms)) = most {
+            let us = |ms| u64::try_from(ms).unwrap_or(0) * 1_000;
+            known.most =
+                Some(Most { reached_us: us(reached_ms), not_passed_us: us(not_passed_ms) });
         }
-        known.ahead_us.is_some()
+        known.most.is_some()
     }
 
     /// Whether a member has said its date since this node was started.
@@ -114,7 +134,7 @@ impl Clock {
     }
 
     pub(super) fn is_settled(&self) -> bool {
-        self.known().ahead_us.is_some()
+        self.known().most.is_some()
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -125,10 +145,10 @@ impl Clock {
 impl Known {
     fn time_us(&self, now_us: u64) -> u64 {
         let passed_us = now_us.saturating_sub(self.at_us);
-        match self.ahead_us {
-            Some(ahead_us) => (now_us + ahead_us).max(self.last_us + passed_us / 2),
-            None => self.last_us + passed_us,
-        }
+        let usual_us = self.last_us + passed_us;
+        let Some(most) = self.most else { return usual_us };
+        let slowest_us = self.last_us + passed_us / 2;
+        usual_us.min(now_us + most.not_passed_us).max(slowest_us).max(now_us + most.reached_us)
     }
 }
 
@@ -156,7 +176,7 @@ mod tests {
             clock.measure(node, DATE_MS.checked_add_signed(*off).unwrap(), 0, 0);
         }
         let voters: Vec<u64> = (1..).zip(off_ms).map(|(node, _)| node).collect();
-        assert!(clock.settle(1, &voters));
+        assert!(clock.settle(1, &voters, 0));
         clock
     }
 
@@ -176,8 +196,32 @@ mod tests {
         let clock = clock(&[84_000, 0, 0]);
         clock.misses(1);
         clock.measure(3, DATE_MS + HOUR_MS, 0, 0);
-        assert!(clock.settle(3, &[1, 2, 3]) && clock.knows(1));
+        assert!(clock.settle(3, &[1, 2, 3], 0) && clock.knows(1));
         assert!(ms(clock.next(0)) <= DATE_MS);
+    }
+
+    /// One clock was two hours behind, and another member was down. Leases lasted twice as long.
+    #[test]
+    fn one_wrong_clock_does_no_harm_while_a_member_is_away() {
+        for off in [-2 * HOUR_MS.cast_signed(), 2 * HOUR_MS.cast_signed()] {
+            let clock = clock(&[0, off, 0]);
+            assert_eq!(ms(clock.next(0)), DATE_MS);
+            clock.misses(3);
+            assert!(clock.settle(1, &[1, 2, 3], SECOND));
+            assert_eq!(ms(clock.next(10 * SECOND)), DATE_MS + 10_000, "{off}");
+            assert_eq!(clock.ahead(10 * SECOND), Duration::ZERO);
+        }
+    }
+
+    /// Without an entry meanwhile, the node counted from the last one, and leapt an hour ahead again.
+    #[test]
+    fn a_time_that_has_run_slowly_does_not_make_up_for_it() {
+        let clock = clock(&[0, 8 * HOUR_MS.cast_signed(), 0]);
+        clock.heard(Time::from_millis(DATE_MS + HOUR_MS), 0);
+        clock.misses(3);
+        let later_us = 3 * HOUR_MS * 1_000;
+        assert!(clock.settle(1, &[1, 2, 3], later_us));
+        assert_eq!(ms(clock.next(later_us)), DATE_MS + 3 * HOUR_MS);
     }
 
     #[test]
@@ -185,10 +229,10 @@ mod tests {
         let clock = Clock::default();
         clock.heard(Time::from_millis(5_000), SECOND);
         clock.measure(1, DATE_MS, SECOND, SECOND);
-        assert!(!clock.settle(1, &[1, 2, 3]));
+        assert!(!clock.settle(1, &[1, 2, 3], SECOND));
         assert_eq!(ms(clock.next(3 * SECOND)), 7_000, "it goes on from the last entry");
         clock.measure(3, DATE_MS, SECOND, SECOND);
-        assert!(clock.settle(1, &[1, 2, 3]));
+        assert!(clock.settle(1, &[1, 2, 3], SECOND));
         assert_eq!(ms(clock.next(3 * SECOND)), DATE_MS + 2_000);
     }
 

@@ -55,13 +55,14 @@ impl<R: Runtime> Strong<R> {
                 knows
             })
             .collect();
+        let settle = || self.clock.settle(own, &voters, self.vitals.now_us());
         let mut all = true;
-        while !(hurry && self.clock.settle(own, &voters))
+        while !(hurry && settle())
             && let Some(knows) = asked.next().await
         {
             all &= knows;
         }
-        self.clock.settle(own, &voters);
+        settle();
         all
     }
 

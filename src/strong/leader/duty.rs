@@ -7,12 +7,12 @@
 //! - A duty begins with an entry of the log, and each has a higher token than all before, as soon as every member reads such entries.
 //! - What a leader writes through its duty stands before the entry in which the next one begins, or nowhere. Under another leader,
 //!   openraft compares the term where it appends. Under the same one, the queue of proposals knows which duty is over.
-//! - A leader that hears from no majority ends its duty before the others elect another one. Only a node that stood still, or whose
-//!   clock is slow, may be late. The term tells the two apart.
+//! - A leader that hears from no majority ends its duty before the others elect another one, and so does one that hands over. Only a node
+//!   that stood still, or whose clock is slow, may be late. The term tells the two apart.
 //!
 //! Does not: run the duty; `Node::while_leading` does.
 
-use std::time::Duration;
+use std::{io, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
@@ -122,6 +122,7 @@ impl<R: Runtime> Strong<R> {
         let lease = self.config.election_timeout.end - self.config.heartbeat / 2;
         let lately = R::Instant::now() - lease;
         let leads = metrics.current_leader == Some(self.identity.node)
+            && metrics.current_term > self.handed_over.load(Ordering::Relaxed)
             && quorum_acked(&metrics).is_some_and(|acked| acked > lately);
         leads.then_some(metrics.current_term)
     }
@@ -170,6 +171,23 @@ impl<R: Runtime> Leads for Strong<R> {
 
     fn until_deposed(&self, term: u64) -> BoxFuture<'_, ()> {
         Box::pin(self.until_deposed(term))
+    }
+
+    fn leads(&self, tenure: &Tenure) -> bool {
+        !tenure.is_over() && self.works().is_ok() && self.leads_in() == Some(tenure.term)
+    }
+
+    fn until_over<'a>(&'a self, tenure: &'a Tenure) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut known = self.raft.server_metrics();
+            while self.leads(tenure) {
+                drop(R::timeout(self.config.heartbeat / 2, known.changed()).await);
+            }
+        })
+    }
+
+    fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(R::blocking(work))
     }
 
     fn leadership_after(&self, last: Option<Leadership>) -> BoxFuture<'_, Option<Leadership>> {

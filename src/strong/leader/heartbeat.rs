@@ -26,7 +26,7 @@ use openraft::{
 use super::pulse::quorum_acked;
 use crate::{
     base::runtime::Runtime,
-    facts::status::Status,
+    facts::status::{Member, Status},
     strong::{Leader, Strong, raft::types::peer},
     transport::{Kind, Lane, Message, Transport, Unanswered, versioned},
 };
@@ -72,15 +72,24 @@ impl<R: Runtime> Strong<R> {
             Leader::Here => return Some(Ok(())),
             Leader::Unknown => return None,
         };
-        let request = Message { kind: Kind::Status, request: versioned::ASK, body: Bytes::new() };
-        let (to, patience) = (peer(leader, &member), self.config.append_timeout);
         // Whether one that does not answer lives, its beats tell.
-        let reply = self.transport.call_explained(0, &to, Lane::Control, request, patience).await;
-        Some(reply.map(|reply| {
-            if let Ok(said) = versioned::read_reply::<Status>(&reply) {
+        Some(self.ask_status(leader, &member).await.map(|said| {
+            if let Some(said) = said {
                 self.pulse.hear(leader, said.term, said.leader == Some(leader));
             }
         }))
+    }
+
+    /// Asks another member for its status. `None` if it answers with an error.
+    pub(in crate::strong) async fn ask_status(
+        &self,
+        node: u64,
+        member: &Member,
+    ) -> Result<Option<Status>, Unanswered> {
+        let request = Message { kind: Kind::Status, request: versioned::ASK, body: Bytes::new() };
+        let (to, patience) = (peer(node, member), self.config.append_timeout);
+        let reply = self.transport.call_explained(0, &to, Lane::Control, request, patience).await?;
+        Ok(versioned::read_reply(&reply).ok())
     }
 
     /// How long a majority took to say yes.

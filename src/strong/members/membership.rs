@@ -10,8 +10,9 @@
 //!
 //! Does not: form the cluster, bring a new member up to date, or notice dead members.
 
-use std::pin::pin;
+use std::{pin::pin, sync::atomic::Ordering};
 
+use futures_util::future::{Either, select};
 use openraft::{
     ChangeMembers, RaftMetrics,
     async_runtime::{Instant, Select2, watch::WatchReceiver},
@@ -231,6 +232,8 @@ impl<R: Runtime> Strong<R> {
             rare::pause::<R>().await;
         }
         loop {
+            // A leader must have committed an entry of its own term first, and it may have been elected anew since the order came.
+            self.barrier(request_id::<R>(), deadline).await?;
             let changing = async {
                 let _alone = self.changes.lock().await;
                 self.raft.change_membership(change.clone(), retain).await
@@ -261,22 +264,43 @@ impl<R: Runtime> Strong<R> {
         self.can_lead(to).await?;
         let stopped = |e: &dyn std::fmt::Display| Error::Stopped(e.to_string());
         if !planted(Bug::TransferForgotten) {
+            // The next leader does not wait for this one's lease, so the duty ends first.
+            let term = self.raft.metrics().borrow_watched().current_term;
+            if matches!(self.leader(), Leader::Here) {
+                self.handed_over.store(term, Ordering::Relaxed);
+            }
             self.raft.trigger().transfer_leader(to).await.map_err(|e| stopped(&e))?;
         }
-        let mut metrics = self.raft.metrics();
-        loop {
-            match metrics.borrow_watched().current_leader {
-                Some(leader) if leader == to => return Ok(()),
-                Some(leader) if leader != self.identity.node => {
-                    return Err(Error::Unknown(format!("node {leader} leads now, not node {to}")));
+        let here = async {
+            let mut metrics = self.raft.metrics();
+            loop {
+                match metrics.borrow_watched().current_leader {
+                    Some(leader) if leader == to => return Ok(()),
+                    Some(leader) if leader != self.identity.node => {
+                        let reason = format!("node {leader} leads now, not node {to}");
+                        return Err(Error::Unknown(reason));
+                    }
+                    Some(_) | None => {}
                 }
-                Some(_) | None => {}
+                metrics.changed().await.map_err(|e| stopped(&e))?;
             }
-            match R::timeout_at(deadline, metrics.changed()).await {
-                Ok(changed) => changed.map_err(|e| stopped(&e))?,
-                Err(_elapsed) => {
-                    return Err(Error::Unknown(format!("node {to} does not lead yet")));
-                }
+        };
+        match R::timeout_at(deadline, select(pin!(here), pin!(self.until_it_leads(to)))).await {
+            Ok(Either::Left((led, _))) => led,
+            Ok(Either::Right(_)) => Ok(()),
+            Err(_elapsed) => Err(Error::Unknown(format!("node {to} does not lead yet"))),
+        }
+    }
+
+    /// Waits until a member says that it leads. This node learns that only once it has saved its vote, and its disk may hang.
+    async fn until_it_leads(&self, node: u64) {
+        loop {
+            R::sleep(self.config.heartbeat).await;
+            let Some(member) = self.membership().get_node(&node).cloned() else { continue };
+            if let Ok(Some(said)) = self.ask_status(node, &member).await
+                && said.leader == Some(node)
+            {
+                return;
             }
         }
     }

@@ -17,7 +17,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, async_runtime::Instant};
 
 use crate::{
     base::{
@@ -207,6 +207,10 @@ impl<R: Runtime> Strong<R> {
                     self.transport.moved(node, &addr, &before);
                 }
                 continue;
+            }
+            // A leader must have committed an entry of its own term before it changes the members.
+            if self.barrier(0, R::Instant::now() + self.config.request_timeout).await.is_err() {
+                return;
             }
             let nodes = ChangeMembers::SetNodes([(node, Member { addr, disk })].into());
             let changing = self.raft.change_membership(nodes, true);

@@ -1,6 +1,9 @@
-//! Candidates that ask for votes at the same time.
+//! When a node stays out of an election: after its restart, and beside a better candidate.
 //!
 //! Owns [`Campaign`], which knows whether this node is asking for pre-votes, and gives way to a better candidate.
+//!
+//! A follower promises its leader not to vote for a while: the lease. openraft forgets that at a restart. So a node that last followed
+//! another one neither votes nor asks for votes until a whole lease has passed, unless that leader hands over.
 //!
 //! A pre-vote promises nothing, so a node grants it to each that asks. Two candidates that ask before they hear of each
 //! other would then both go on to the vote, split it, and have to begin anew. Where a round trip takes 150 ms, that happened
@@ -9,25 +12,32 @@
 //! Invariants
 //! - The better candidate is the one with the longer log, then with the higher term, then with the higher id. All nodes
 //!   compare alike, so of two candidates at most one gives way.
-//! - Votes are never refused here, only pre-votes. Safety is openraft's matter.
+//! - A better candidate refuses only pre-votes. Safety is openraft's matter.
 //! - A node refuses other candidates for at most `Config::election_timeout.start` after it asked.
 //!
 //! Does not: decide when a node becomes a candidate; openraft does.
 
 use std::{
     cmp::Ordering,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
 use openraft::{async_runtime::Instant, raft::VoteRequest};
 
 use super::types::{Types, from_raft};
-use crate::base::{ids::LogId, runtime::Runtime};
+use crate::{
+    base::{ids::LogId, runtime::Runtime},
+    storage::Vote,
+};
 
 /// Whether this node is asking for pre-votes.
 #[derive(Debug)]
-pub(crate) struct Campaign<R: Runtime>(Mutex<Option<Own<R>>>);
+pub(crate) struct Campaign<R: Runtime> {
+    own: Mutex<Option<Own<R>>>,
+    /// When the lease ends that this node may have granted before its start.
+    lease_ends: OnceLock<R::Instant>,
+}
 
 #[derive(Debug)]
 struct Own<R: Runtime> {
@@ -53,11 +63,28 @@ impl Candidate {
 
 impl<R: Runtime> Default for Campaign<R> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self { own: Mutex::default(), lease_ends: OnceLock::new() }
     }
 }
 
+/// Whether a node that starts with this vote may have granted a lease.
+fn has_followed(node: u64, vote: Option<Vote>) -> bool {
+    vote.is_some_and(|vote| vote.committed && vote.voted_for != node)
+}
+
 impl<R: Runtime> Campaign<R> {
+    /// The node starts now, with this vote on its disk.
+    pub(crate) fn starts(&self, node: u64, vote: Option<Vote>, lease: Duration) {
+        if has_followed(node, vote) {
+            self.lease_ends.get_or_init(|| R::Instant::now() + lease);
+        }
+    }
+
+    /// Whether a leader may still count on a lease that this node has granted before its start.
+    pub(in crate::strong) fn owes_lease(&self) -> bool {
+        self.lease_ends.get().is_some_and(|ends| R::Instant::now() < *ends)
+    }
+
     /// This node asks for pre-votes, and waits that long for the answers.
     pub(in crate::strong) fn begin(&self, request: &VoteRequest<Types<R>>, patience: Duration) {
         let candidate = Candidate::of(request);
@@ -83,6 +110,18 @@ impl<R: Runtime> Campaign<R> {
     }
 
     fn own(&self) -> MutexGuard<'_, Option<Own<R>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_former_follower_owes_a_lease() {
+        let vote = |voted_for, committed| Some(Vote { term: 4, voted_for, committed });
+        let votes = [vote(2, true), vote(2, false), vote(1, true), None];
+        assert_eq!(votes.map(|vote| has_followed(1, vote)), [true, false, false, false]);
     }
 }

@@ -4,7 +4,8 @@
 //!
 //! Invariants
 //! - A vote is durable before `save_vote` returns; an append is acknowledged to openraft after its
-//!   sync; truncation and purging are durable before they return.
+//!   sync; truncation is durable before it returns.
+//! - A purge does not wait for the disk, for the engine sends no heartbeat meanwhile. A crash may take it back: the snapshot is durable.
 //! - Reads that need the disk run where they do not hold up other tasks.
 //! - What a member is to be sent that is no longer in memory comes in batches of at most
 //!   [`LITTLE_BYTES`].
@@ -193,8 +194,14 @@ impl<R: Runtime> RaftLogStorage<Types<R>> for Log<R> {
     }
 
     async fn purge(&mut self, upto: LogIdOf<Types<R>>) -> Result<(), io::Error> {
-        let upto = from_raft::<R>(&upto);
-        self.synced(|done| self.store.purge(upto, done)).await
+        let (vitals, from) = (self.vitals.clone(), self.vitals.logs());
+        let done = move |result: io::Result<()>| {
+            vitals.synced(from);
+            // The store has closed then, so the next write stops the node.
+            drop(result.map_err(|error| vitals.disk_failed(error)));
+        };
+        self.store.purge(from_raft::<R>(&upto), Box::new(done));
+        Ok(())
     }
 }
 

@@ -13,4 +13,5 @@ pub(super) mod replicate;
 pub(super) mod settings;
 pub(super) mod state;
 pub(super) mod store;
+pub(super) mod synced;
 pub(crate) mod types;

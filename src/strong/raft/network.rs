@@ -131,6 +131,10 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
         request: VoteRequest<Types<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types<R>>, RPCError<Types<R>>> {
+        if self.shared.campaign.owes_lease() {
+            let waits = AnyError::error("this node has just started, and its last leader may live");
+            return Err(RPCError::Network(NetworkError::new(&waits)));
+        }
         let patience = option.hard_ttl();
         self.shared.campaign.begin(&request, patience);
         let mut voted: VoteResponse<_> =

@@ -539,6 +539,7 @@ impl<R: Runtime> RaftStateMachine<Types<R>> for StateMachineStore<R> {
             };
             if let Some(batch) = batch {
                 slow::applied(&self.warnings, &batch, took);
+                self.pace.worked(took.tick + took.apply);
                 if !repeated.is_empty() {
                     self.vitals.resent(resent(id, &batch, &repeated));
                 }

@@ -109,7 +109,7 @@ pub(in crate::strong) fn to_raft<R: Runtime>(id: LogId) -> LogIdOf<Types<R>> {
     LogIdOf::<Types<R>>::new(CommittedLeaderIdOf::<Types<R>>::new(id.term), id.index)
 }
 
-pub(super) fn vote_from_raft<R: Runtime>(vote: &VoteOf<Types<R>>) -> Vote {
+pub(in crate::strong) fn vote_from_raft<R: Runtime>(vote: &VoteOf<Types<R>>) -> Vote {
     Vote {
         term: vote.leader_id.term,
         voted_for: vote.leader_id.voted_for,
@@ -154,6 +154,14 @@ pub(in crate::strong) fn to_entry<R: Runtime>(record: Record) -> io::Result<Entr
     Ok(EntryOf::<Types<R>> { log_id: to_raft::<R>(id), payload })
 }
 
+/// The members in the payload of an entry, if it is a change of the members.
+pub(in crate::strong) fn members_in(payload: &[u8]) -> Option<openraft::Membership<u64, Member>> {
+    match payload {
+        [FORMAT, MEMBERSHIP, members @ ..] => codec::decode(members).ok(),
+        _ => None,
+    }
+}
+
 /// What a record says, to those who do not know openraft.
 pub(crate) fn content<R: Runtime>(record: &Record) -> io::Result<Content> {
     Ok(match to_entry::<R>(record.clone())?.payload {
@@ -177,7 +185,7 @@ pub(super) fn encode_membership<R: Runtime>(membership: &StoredMembershipOf<Type
     codec::encode_tagged(membership).into()
 }
 
-pub(super) fn decode_membership<R: Runtime>(
+pub(in crate::strong) fn decode_membership<R: Runtime>(
     bytes: &[u8],
 ) -> Result<StoredMembershipOf<Types<R>>, CodecError> {
     codec::decode_tagged(bytes)

@@ -13,7 +13,7 @@ use crate::{
         within::new_request,
     },
     facts::news::{Applied, News, Seen},
-    handle::engine::{Engine, encode_query},
+    handle::engine::{Aged, Engine, encode_query},
     strong::Strong,
 };
 
@@ -70,6 +70,16 @@ impl<R: Runtime> Engine for Strong<R> {
             Error::NotLeader { leader: None } => Error::Unavailable(self.why_unled()),
             error => error,
         }
+    }
+
+    fn read_with_age<'a>(
+        &'a self,
+        query: &'a dyn Payload,
+    ) -> BoxFuture<'a, Result<Aged<Bytes>, Error>> {
+        Box::pin(async move {
+            let _place = self.state.turn().await;
+            self.answer_with_age(&encode_query(query, self.encoding())?)
+        })
     }
 
     fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {

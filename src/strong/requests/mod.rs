@@ -8,6 +8,7 @@ mod engine;
 pub(super) mod history;
 pub(crate) mod overdue;
 pub(super) mod propose;
+mod protocol;
 pub(super) mod queue;
 pub(super) mod read;
 pub(super) mod recency;

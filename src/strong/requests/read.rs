@@ -31,7 +31,7 @@ use crate::{
         runtime::Runtime,
         spare::Place,
     },
-    handle::engine::encode_query,
+    handle::engine::{Aged, encode_query},
     strong::{
         Leader, Strong,
         health::slow,
@@ -115,6 +115,42 @@ impl<R: Runtime> Strong<R> {
         let answer = self.evaluate(query)?;
         // The process may have stood still before it answered.
         Ok(self.recency.is_within(age, self.moment()).then_some(answer))
+    }
+
+    /// Answers from the state as it is here, and says how old that is at most.
+    pub(super) fn answer_with_age(&self, query: &[u8]) -> Result<Aged<Bytes>, Error> {
+        // First, for the state may become current while the query runs.
+        let current = self.recency.last();
+        let answer = self.answer_locally(query)?;
+        Ok(Aged { answer, age: current.map(|then| self.moment().since(then)) })
+    }
+
+    /// As [`answer_with_age`](Self::answer_with_age), but for a client.
+    pub(super) async fn read_aged_for_client(
+        &self,
+        query: &[u8],
+        deadline: R::Instant,
+    ) -> Result<(Bytes, Option<Duration>), Error> {
+        let place = R::timeout_at(deadline, self.state.turn()).await;
+        let _place = place.map_err(|_elapsed| super::propose::expired())?;
+        self.admission.takes_query(query, self.state.version())?;
+        self.answer_with_age(query).map(|aged| (aged.answer, aged.age))
+    }
+
+    /// Finds out again and again that the state is current. So its age is known when the node is cut off.
+    pub(in crate::strong) async fn keep_recent(&self) {
+        loop {
+            let (began, now) = (self.moment(), R::Instant::now());
+            let pause = match self.barrier(0, now + self.config.request_timeout).await {
+                Ok(()) => {
+                    self.recency.was_current(began);
+                    self.config.election_timeout.end
+                }
+                Err(_) if self.living_leader().is_none() => self.config.heartbeat,
+                Err(_) => self.config.election_timeout.end,
+            };
+            R::sleep(pause).await;
+        }
     }
 
     /// Now, by both clocks: the monotonic one stands still while the machine is suspended.

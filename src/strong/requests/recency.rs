@@ -1,4 +1,4 @@
-//! How recent this node's state is known to be, for reads that accept an age.
+//! How recent this node's state is known to be, for reads that accept an age, or tell it.
 //!
 //! Owns [`Recency`], the last [`Moment`] at which the state held every acknowledged write.
 //!
@@ -18,6 +18,13 @@ pub(super) struct Moment {
     pub(super) date: Duration,
 }
 
+impl Moment {
+    /// The time since then, by the clock that says more.
+    pub(super) fn since(self, then: Self) -> Duration {
+        self.now.saturating_sub(then.now).max(self.date.saturating_sub(then.date))
+    }
+}
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct Recency(Mutex<Option<Moment>>);
@@ -29,11 +36,13 @@ impl Recency {
         *current = current.filter(|current| current.now > then.now).or(Some(then));
     }
 
-    /// Whether the state is no older than `age`, by both clocks.
+    /// The last such moment, if there was one since the start.
+    pub(super) fn last(&self) -> Option<Moment> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the state is no older than `age`.
     pub(super) fn is_within(&self, age: Duration, now: Moment) -> bool {
-        let current = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let since =
-            |then: Moment| now.now.saturating_sub(then.now).max(now.date.saturating_sub(then.date));
-        current.is_some_and(|then| since(then) <= age || planted(Bug::AgeIgnored))
+        self.last().is_some_and(|then| now.since(then) <= age || planted(Bug::AgeIgnored))
     }
 }

@@ -8,15 +8,12 @@
 //!   cannot reach the leader asks for its command to be passed on. A client's read is served here, with the leader's consent.
 //! - The protocol's own messages are not subject to admission: load must not cause elections.
 //!
-//! Does not: trust a body. What cannot be decoded is refused.
+//! Does not: answer Raft's own messages; `protocol` does. Nor trust a body. What cannot be decoded is refused.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use openraft::{
-    async_runtime::Instant,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest},
-};
+use openraft::async_runtime::Instant;
 use serde::de::DeserializeOwned;
 use tracing::Instrument;
 
@@ -32,14 +29,7 @@ use crate::{
     },
     command::{applier::Outcome, proposal::Proposal},
     facts::status::Status,
-    strong::{
-        Strong,
-        leader::clock::date_ms,
-        raft::{
-            acknowledged::Lost,
-            types::{Types, from_raft},
-        },
-    },
+    strong::{Strong, leader::clock::date_ms},
     transport::{
         Caller, Kind, Message, Needs, Passport, Request, Rights, Service,
         rpc::{self, Admin, Greeting, Probe, Question, named},
@@ -201,69 +191,6 @@ impl<R: Runtime> Strong<R> {
         self.answer_when_ready(request, query, deadline).await
     }
 
-    async fn answer_member(self: &Arc<Self>, kind: Kind, number: u128, body: &[u8]) -> Message {
-        let (cluster, held) = rpc::read_member_request(number);
-        if let Err(error) = self.takes_part().and_then(|()| self.is_own(cluster)) {
-            return rpc::reply::<()>(0, &Err(error));
-        }
-        let raft = &self.raft;
-        match kind {
-            Kind::Append => rpc::reply(0, &self.append(body, held).await),
-            Kind::Vote => {
-                let voted =
-                    async { raft.vote(decode(body)?).await.map_err(|e| self.last_word(&e)) };
-                rpc::reply(0, &voted.await)
-            }
-            Kind::PreVote => {
-                let voted = async {
-                    let request: VoteRequest<Types<R>> = decode(body)?;
-                    let mut voted =
-                        raft.pre_vote(request.clone()).await.map_err(|e| self.last_word(&e))?;
-                    voted.vote_granted = voted.vote_granted && self.campaign.gives_way_to(&request);
-                    Ok::<_, Error>(voted)
-                };
-                rpc::reply(0, &voted.await)
-            }
-            Kind::Transfer => {
-                let taken = async {
-                    raft.handle_transfer_leader(decode(body)?).await.map_err(|e| self.last_word(&e))
-                };
-                rpc::reply(0, &taken.await)
-            }
-            _ => {
-                let taken = async { self.take_chunk(decode(body)?).await };
-                rpc::reply(0, &taken.await)
-            }
-        }
-    }
-
-    /// Whether a member's message is of this node's cluster. Its connection may be older than this node's belonging.
-    fn is_own(&self, cluster: u64) -> Result<(), Error> {
-        match self.belonging.cluster() {
-            own if own == cluster || own == 0 || cluster == 0 => Ok(()),
-            _ => Err(Error::refused(Fact::OtherCluster, "this node belongs to another cluster")),
-        }
-    }
-
-    async fn append(
-        self: &Arc<Self>,
-        body: &[u8],
-        held: bool,
-    ) -> Result<AppendEntriesResponse<Types<R>>, Error> {
-        let request: AppendEntriesRequest<Types<R>> = decode(body)?;
-        let held = request.prev_log_id.as_ref().filter(|_| held).map(from_raft::<R>);
-        let committed = request.leader_commit.as_ref().map_or(0, |id| id.index);
-        let reply = self.raft.append_entries(request).await.map_err(|e| self.last_word(&e))?;
-        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.vitals.catching_up.hears(committed);
-        }
-        if let (AppendEntriesResponse::Conflict, Some(entry)) = (&reply, held) {
-            let lost = Lost { member: self.identity.node, entry };
-            self.end(Fact::EntriesLost.because(lost.to_string()));
-        }
-        Ok(reply)
-    }
-
     async fn say_who(&self, greeting: &[u8]) -> Result<Probe, Error> {
         let mut removed = false;
         if !greeting.is_empty() {
@@ -315,6 +242,13 @@ impl<R: Runtime> Strong<R> {
                 let read = self.read_recent_for_client(id, age, &query, deadline).await;
                 rpc::reply(id, &read.map_err(rpc::not_me))
             }
+            Question::ReadWithAge { query } => rpc::reply(
+                id,
+                &self.read_aged_for_client(&query, deadline).await.map_err(rpc::not_me),
+            ),
+            Question::Entries { cluster, range } => {
+                rpc::reply(id, &self.lend_entries(cluster, range).await)
+            }
             Question::Changes { from } => {
                 rpc::reply(id, &self.changes_for_client(id, from, deadline).await)
             }
@@ -348,6 +282,7 @@ fn needs(request: &Message) -> Needs {
                     | Question::Outline
                     | Question::Types
                     | Question::Earlier { .. }
+                    | Question::Entries { .. }
                     | Question::Rival { .. })
             ) =>
         {
@@ -417,7 +352,8 @@ mod tests {
     #[test]
     fn no_client_speaks_for_a_cluster() {
         let rival = Question::Rival { cluster: 1, member: 2, disk: 3 };
-        for question in [rival, Question::Earlier { upto: 9 }] {
+        let entries = Question::Entries { cluster: 1, range: 2..3 };
+        for question in [rival, entries, Question::Earlier { upto: 9 }] {
             assert_eq!(needs(&message(Kind::Status, &question)), Needs::Member);
         }
     }

@@ -31,7 +31,7 @@ use crate::{
     storage::{SnapshotFile, Snapshots},
     strong::raft::types::peer,
     transport::{
-        Kind, Lane, Message, Transport,
+        Kind, Lane, Message, Peer, Transport,
         rpc::{self, Admin, Probe},
         versioned,
     },
@@ -130,7 +130,7 @@ impl Lenders {
         loop {
             let mut reason = "there is no other member".to_owned();
             for (node, member) in members.nodes().filter(|(node, _)| **node != self.node) {
-                match self.fetch::<R>(snapshots, (*node, member), entry).await {
+                match self.fetch::<R>(snapshots, (0, &peer(*node, member)), entry).await {
                     Ok(file) => return Ok(file),
                     Err(error) => reason = format!("node {node}: {error}"),
                 }
@@ -142,14 +142,15 @@ impl Lenders {
         }
     }
 
-    async fn fetch<R: Runtime>(
+    /// The snapshot of one member, if it is of this cluster. 0 is any.
+    pub(in crate::strong) async fn fetch<R: Runtime>(
         &self,
         snapshots: &Snapshots,
-        (node, member): (u64, &Member),
+        (cluster, peer): (u64, &Peer),
         entry: LogId,
     ) -> Result<SnapshotFile, Error> {
         let written = |e: std::io::Error| Error::Unavailable(format!("cannot write it: {e}"));
-        let (peer, id) = (peer(node, member), request_id::<R>());
+        let id = request_id::<R>();
         let (mut receiving, mut lends) = (None, true);
         loop {
             let offset = receiving.as_ref().map_or(0, crate::storage::Receiving::bytes);
@@ -160,7 +161,8 @@ impl Lenders {
             let (kind, body) = (Kind::Admin, codec::encode(&order).into());
             let timeout = if offset == 0 { SNAPSHOT_MAX } else { self.config.request_timeout };
             let request = Message { kind, request: 0, body };
-            let reply = self.transport.call(&peer, Lane::Client, request, timeout).await?;
+            let call = self.transport.call_explained(cluster, peer, Lane::Client, request, timeout);
+            let reply = call.await.map_err(|e| Error::of(Error::Unavailable, e.explained()))?;
             let Piece { whole, bytes } = match rpc::read_reply(&reply) {
                 // A member of `e7ddf01` gives a backup, if there is a leader. That holds what was committed, too.
                 Err(Error::Refused(_)) if lends && offset == 0 => {

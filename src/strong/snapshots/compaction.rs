@@ -10,17 +10,25 @@
 //! - A snapshot is due when as many bytes were applied as the last one has, and no fewer than
 //!   `Config::snapshot_bytes`. So all snapshots together cost the disk no more than the log does (Ongaro's
 //!   dissertation, section 5.1.3).
+//! - It is due earlier if the user's code is slow, because a start runs that code again for all entries since the last one.
 //! - A state with tables is saved earlier, if much of it is in memory alone: see [`Backlog`].
 //! - What is applied while a snapshot is taken counts for that one.
 //!
 //! Does not: decide what is purged, [`Retention`] does; or take snapshots, `take` does.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use tokio::sync::Notify;
 
 use super::{backlog::Backlog, retention::Retention};
 use crate::base::config::Config;
+
+/// How long the user's code may have run since the last snapshot: this, and a second for so many bytes of that snapshot.
+const REPLAY: Duration = Duration::from_secs(10);
+const BYTES_A_SECOND: u64 = 10 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Compaction {
@@ -38,6 +46,8 @@ struct Counts {
     fresh: u64,
     distance: u64,
     last_bytes: u64,
+    /// How long the user's code has run since then.
+    worked: Duration,
     snapshot_is_due: bool,
     /// Why there was no room for one.
     no_room: Option<String>,
@@ -51,6 +61,7 @@ impl Compaction {
             fresh: 0,
             distance: config.snapshot_bytes,
             last_bytes: 0,
+            worked: Duration::ZERO,
             snapshot_is_due: false,
             no_room: None,
         };
@@ -72,11 +83,21 @@ impl Compaction {
         }
     }
 
+    /// The user's code has run so long for an entry.
+    pub(in crate::strong) fn worked(&self, time: Duration) {
+        let mut counts = self.counts();
+        counts.worked += time;
+        if counts.worked >= REPLAY + Duration::from_secs(counts.last_bytes / BYTES_A_SECOND) {
+            (counts.worked, counts.snapshot_is_due) = (Duration::ZERO, true);
+            self.changed.notify_one();
+        }
+    }
+
     /// Records a new snapshot of this size, whether or not this module ordered it.
     pub(in crate::strong) fn taken(&self, bytes: u64) {
         let mut counts = self.counts();
         counts.distance = bytes.max(counts.snapshot_bytes);
-        (counts.fresh, counts.last_bytes) = (0, bytes);
+        (counts.fresh, counts.last_bytes, counts.worked) = (0, bytes, Duration::ZERO);
     }
 
     /// About how large the next snapshot may be.
@@ -124,6 +145,19 @@ impl Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// After 500 ticks of a second each, a node did not start for minutes.
+    #[test]
+    fn slow_code_makes_a_snapshot_due() {
+        let pace = Compaction::new(&Config::default(), 0);
+        let due = |seconds| {
+            pace.worked(Duration::from_secs(seconds));
+            pace.snapshot_is_due()
+        };
+        assert_eq!([due(9), due(1), due(9)], [false, true, false]);
+        pace.taken(1 << 30);
+        assert_eq!([due(111), due(1)], [false, true], "a large state takes long to write");
+    }
 
     /// With a state that is larger than the log, a snapshot for each 64 MiB would write it again and again.
     #[tokio::test]

@@ -1,0 +1,269 @@
+//! Damaged bytes in a write-ahead log, and what may take their place.
+//!
+//! Owns [`Gap`]. In: the bytes, what stands around them, and entries of another member. Out: records of exactly the same length, or
+//! why those entries do not do.
+//!
+//! Invariants
+//! - An entry is taken only if it is known to be the lost one. Either its checksum or its bytes are still in the gap, or the entries on
+//!   both sides say so: logs that have an entry of the same term and index have the same entries up to there.
+//! - A gap that may have held the node's last vote is not filled.
+//! - Only entries that are purged get stand-ins, and a stand-in is never taken for an entry.
+//!
+//! Does not: read or write a disk, or ask a member.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{
+    LogState, Record,
+    records::{self, Change, Writer},
+};
+use crate::base::ids::LogId;
+
+/// The length of a record that says what is committed or purged. That of a vote is one more.
+const NOTE_BYTES: u64 = 38;
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub(crate) struct Gap {
+    pub(super) position: u64,
+    pub(super) bytes: Vec<u8>,
+    /// The state before it, and how far the log was durable at the record before it.
+    pub(super) before: LogState,
+    pub(super) durable: u64,
+    pub(super) anchor: Option<Anchor>,
+    /// Whether a later record has the node's vote.
+    pub(super) has_later_vote: bool,
+    /// The highest term of a later entry.
+    pub(super) later_term: u64,
+    /// The last entry that is purged, also by later records.
+    pub(super) purged: Option<LogId>,
+}
+
+/// The first entry that is named behind a gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Anchor {
+    /// It follows the last one of the gap.
+    Next(LogId),
+    /// It is the last one of the gap, or before it.
+    Last(LogId),
+}
+
+/// Why a gap is not filled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Unfit {
+    #[error("its log lacks the entries")]
+    Missing,
+    #[error("its entries are not known to be the lost ones")]
+    Others,
+    #[error("more than entries is lost, perhaps a vote")]
+    MoreIsLost,
+}
+
+impl Gap {
+    /// The entries to ask for. `None` if no entries can fill it.
+    pub(crate) fn wanted(&self) -> Option<Range<u64>> {
+        let last = self.before.last?;
+        let Some((lost, anchor)) = self.lost() else {
+            return self.anchor.is_none().then_some(last.index + 1..last.index + 2);
+        };
+        // Where the term changes, the other log has to show the entries on both sides.
+        let wanted = if anchor.term == last.term { lost } else { last.index..anchor.index + 1 };
+        Some(wanted).filter(|wanted| !wanted.is_empty())
+    }
+
+    /// What fills it without another member: its own entry under a new header, notes, or stand-ins for purged entries.
+    pub(crate) fn fill_alone(&self) -> Option<Vec<u8>> {
+        let own = self.own_entry().and_then(|entry| self.by_checksum(&entry));
+        let notes =
+            || self.lost().filter(|(lost, _)| lost.is_empty()).and_then(|_| self.with(&[]).ok());
+        own.or_else(notes).or_else(|| self.stand_ins())
+    }
+
+    /// What fills it, from the [`wanted`](Self::wanted) entries of another member.
+    pub(crate) fn fill(&self, theirs: &[Record]) -> Result<Vec<u8>, Unfit> {
+        let (wanted, last) = self.wanted().zip(self.before.last).ok_or(Unfit::MoreIsLost)?;
+        if !theirs.iter().map(|record| record.id.index).eq(wanted) {
+            return Err(Unfit::Missing);
+        }
+        if theirs.iter().any(|record| is_stand_in(&record.payload)) {
+            return Err(Unfit::Missing);
+        }
+        let next = theirs.iter().find(|record| record.id.index == last.index + 1);
+        let same = |entry: &Record| {
+            let is_there = self.own_entry().as_ref() == Some(entry);
+            is_there.then(|| self.written(std::slice::from_ref(entry), self.durable))
+        };
+        if let Some(bytes) = next.and_then(|entry| self.by_checksum(entry).or_else(|| same(entry)))
+        {
+            return Ok(bytes);
+        }
+        let (lost, anchor) = self.lost().ok_or(Unfit::Others)?;
+        let ids = || theirs.iter().map(|record| record.id);
+        let fits = match anchor.term == last.term {
+            true => ids().all(|id| id.term == last.term),
+            false => ids().next() == Some(last) && ids().next_back() == Some(anchor),
+        };
+        let entries = theirs.iter().filter(|record| lost.contains(&record.id.index));
+        if fits { self.with(&entries.cloned().collect::<Vec<_>>()) } else { Err(Unfit::Others) }
+    }
+
+    /// The indexes of the entries in it, and the entry by which they are known.
+    fn lost(&self) -> Option<(Range<u64>, LogId)> {
+        let first = self.before.last?.index + 1;
+        let (end, anchor) = match self.anchor? {
+            Anchor::Next(id) => (id.index, id),
+            Anchor::Last(id) => (id.index + 1, id),
+        };
+        (first <= end).then_some((first..end, anchor))
+    }
+
+    /// These entries, and notes in the rest.
+    fn with(&self, entries: &[Record]) -> Result<Vec<u8>, Unfit> {
+        let taken: u64 = entries.iter().map(records::bytes_of).sum();
+        let rest = self.length().checked_sub(taken).ok_or(Unfit::Others)?;
+        // Under one leader, only votes by the dozen would be as long as a number of notes.
+        let has_no_vote = rest <= NOTE_BYTES || (self.has_one_leader() && rest < NOTE_BYTES * 39);
+        if !rest.is_multiple_of(NOTE_BYTES) || !(has_no_vote || self.has_later_vote) {
+            return Err(Unfit::MoreIsLost);
+        }
+        let mut out = self.written(entries, self.durable);
+        let position = self.position + taken;
+        let mut writer = Writer { out: &mut out, position, durable: self.durable };
+        for _ in 0..rest / NOTE_BYTES {
+            writer.change(&Change::Committed(self.before.committed.ok_or(Unfit::MoreIsLost)?));
+        }
+        Ok(out)
+    }
+
+    /// Whether the node has followed one leader from before the gap to the end of the log.
+    fn has_one_leader(&self) -> bool {
+        let term = self.before.vote.filter(|vote| vote.committed).map(|vote| vote.term);
+        let terms = [self.before.last, self.lost().map(|(_, anchor)| anchor)];
+        terms.iter().all(|id| id.map(|id| id.term) == term) && Some(self.later_term) <= term
+    }
+
+    /// The gap, read as one entry.
+    fn own_entry(&self) -> Option<Record> {
+        let (id, payload) = records::unchecked_entry(&self.bytes)?;
+        Some(Record { id, payload: Bytes::copy_from_slice(payload) })
+    }
+
+    /// The record of this entry, if the checksum in the gap is its.
+    fn by_checksum(&self, entry: &Record) -> Option<Vec<u8>> {
+        if records::bytes_of(entry) != self.length() {
+            return None;
+        }
+        let durables = [records::unchecked_durable(&self.bytes)?, self.durable, self.position];
+        let written = durables.map(|durable| self.written(std::slice::from_ref(entry), durable));
+        written.into_iter().find(|bytes| bytes[..4] == self.bytes[..4])
+    }
+
+    fn stand_ins(&self) -> Option<Vec<u8>> {
+        let (last, (lost, anchor)) = self.before.last.zip(self.lost())?;
+        let count = lost.end - lost.start;
+        let is_one_entry = count == 1 && records::length_of(&self.bytes) == Some(self.bytes.len());
+        if count == 0 || lost.end - 1 > self.purged?.index || !(self.has_later_vote || is_one_entry)
+        {
+            return None;
+        }
+        let empty = records::bytes_of(&Record { id: last, payload: Bytes::new() });
+        let rest = usize::try_from(self.length().checked_sub(count.checked_mul(empty)?)?).ok()?;
+        let entries = lost.clone().map(|index| Record {
+            id: if index == anchor.index { anchor } else { LogId { index, ..last } },
+            payload: vec![0; if index == lost.start { rest } else { 0 }].into(),
+        });
+        Some(self.written(&entries.collect::<Vec<_>>(), self.durable))
+    }
+
+    fn written(&self, entries: &[Record], durable: u64) -> Vec<u8> {
+        let mut out = Vec::new();
+        let mut writer = Writer { out: &mut out, position: self.position, durable };
+        for entry in entries {
+            writer.entry(entry);
+        }
+        out
+    }
+
+    fn length(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+}
+
+fn is_stand_in(payload: &[u8]) -> bool {
+    payload.iter().all(|byte| *byte == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Vote;
+
+    fn id(term: u64, index: u64) -> LogId {
+        LogId { term, index }
+    }
+
+    fn entry(term: u64, index: u64) -> Record {
+        Record { id: id(term, index), payload: Bytes::from_static(b"sixbells") }
+    }
+
+    /// Garbage in the place of entries 5 and 6, and of so many more bytes.
+    fn gap(more: usize, next: LogId) -> Gap {
+        let vote = Some(Vote { term: 2, voted_for: 1, committed: true });
+        let last = Some(id(2, 4));
+        Gap {
+            position: 1_000,
+            bytes: vec![0xff; 2 * 42 + more],
+            before: LogState { vote, committed: last, purged: None, last },
+            durable: 900,
+            anchor: Some(Anchor::Next(next)),
+            has_later_vote: false,
+            later_term: next.term,
+            purged: None,
+        }
+    }
+
+    #[test]
+    fn entries_of_the_same_term_fill_it() {
+        let gap = gap(2 * 38, id(2, 7));
+        assert_eq!((gap.wanted(), gap.fill_alone()), (Some(5..7), None));
+        assert_eq!(gap.fill(&[entry(2, 5), entry(2, 6)]).unwrap().len(), gap.bytes.len());
+        assert_eq!(gap.fill(&[entry(2, 5)]), Err(Unfit::Missing));
+        assert_eq!(gap.fill(&[entry(2, 5), entry(3, 6)]), Err(Unfit::Others));
+    }
+
+    #[test]
+    fn where_the_term_changes_the_other_log_has_both_neighbours() {
+        let gap = gap(0, id(3, 7));
+        assert!(gap.fill(&[entry(2, 4), entry(2, 5), entry(3, 6), entry(3, 7)]).is_ok());
+        let parted = [entry(2, 4), entry(2, 5), entry(2, 6), entry(2, 7)];
+        assert_eq!(gap.fill(&parted), Err(Unfit::Others));
+    }
+
+    #[test]
+    fn a_gap_that_may_have_held_the_last_vote_stays() {
+        let theirs = [entry(2, 5), entry(2, 6)];
+        assert_eq!(gap(39, id(2, 7)).fill(&theirs), Err(Unfit::MoreIsLost));
+        // A vote, a truncation and a blank entry are as long as three notes.
+        let gap = Gap { later_term: 4, ..gap(3 * 38, id(2, 7)) };
+        assert_eq!(gap.fill(&theirs), Err(Unfit::MoreIsLost));
+        assert!(Gap { has_later_vote: true, ..gap }.fill(&theirs).is_ok());
+    }
+
+    #[test]
+    fn without_an_entry_behind_it_only_its_own_bytes_tell() {
+        let gap = Gap { anchor: None, bytes: vec![0xff; 42], ..gap(0, id(2, 7)) };
+        assert_eq!(gap.fill(&[entry(2, 5)]), Err(Unfit::Others));
+    }
+
+    #[test]
+    fn stand_ins_are_for_purged_entries_alone() {
+        let purged =
+            |index| Gap { purged: Some(id(2, index)), has_later_vote: true, ..gap(5, id(2, 7)) };
+        assert_eq!((purged(6).fill_alone().is_some(), purged(5).fill_alone()), (true, None));
+        assert_eq!(Gap { has_later_vote: false, ..purged(6) }.fill_alone(), None);
+        let stand_in = Record { payload: vec![0; 8].into(), ..entry(2, 6) };
+        assert_eq!(gap(0, id(2, 7)).fill(&[entry(2, 5), stand_in]), Err(Unfit::Missing));
+    }
+}

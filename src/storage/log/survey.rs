@@ -1,0 +1,291 @@
+//! Reads a write-ahead log past its damage, and writes what mends it.
+//!
+//! Owns [`Survey`]: the entries that are whole, and the first damaged place. A record's checksum covers its position, so the next whole
+//! record behind damage is found again.
+//!
+//! Invariants
+//! - Only damaged bytes are written, in place. A crash meanwhile leaves them damaged or mended.
+//! - A short record that is no entry, such as a vote, is mended if one flipped bit explains its checksum. No other member has it.
+//! - The entries that are handed out were in this log at the same time.
+//!
+//! Does not: decide what fills a [`Gap`], or say that the log is whole. The next scan does.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+
+use super::{
+    LogEngine, LogState, Record,
+    file_system::{Opening, read_whole},
+    files::{self, Folder},
+    gap::{Anchor, Gap},
+    home::Home,
+    records::{self, CHANGE_BYTES, Change, Decoded, Place, Said, cost_of, decode, start_of},
+    scan::{Bad, SEARCH_BYTES, used},
+};
+use crate::base::{
+    error::{Damage, StartError},
+    ids::LogId,
+};
+
+/// See the module. It holds the lock of the log's directory.
+#[derive(Debug)]
+pub(crate) struct Survey {
+    home: Home,
+    found: Found,
+}
+
+#[derive(Debug, Default)]
+struct Found {
+    /// Each file, by its position in the log.
+    files: BTreeMap<u64, PathBuf>,
+    entries: BTreeMap<u64, Whole>,
+    state: LogState,
+    durable: u64,
+    /// How many damaged places were passed.
+    passed: usize,
+    /// The first of them, unless nothing can be known of it.
+    gap: Option<Gap>,
+    /// Whether the next entry that is named says what the gap held.
+    seeks_anchor: bool,
+    /// Records with one flipped bit, as they were written.
+    flips: Vec<(u64, Vec<u8>)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Whole {
+    place: Place,
+    /// Damaged places before it.
+    passed: usize,
+}
+
+impl Survey {
+    /// Reads the log of this data directory, and mends flipped bits. `each` sees every whole entry.
+    pub(crate) fn open(dir: &Path, each: &mut dyn FnMut(LogId, &[u8])) -> Result<Self, StartError> {
+        let home = Home::open(&dir.join(LogEngine::Wal.to_string()), LogEngine::Wal)?;
+        let mut survey = Self { home, found: Found::default() };
+        survey.read(each).map_err(|e| StartError::io("look through the log", e))?;
+        Ok(survey)
+    }
+
+    /// The first damaged place, if something may fill it.
+    pub(crate) fn gap(&self) -> Option<&Gap> {
+        self.found.gap.as_ref()
+    }
+
+    /// Writes records in the place of the gap, and reads the log again.
+    pub(crate) fn fill(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let gap = self.gap().filter(|gap| gap.bytes.len() == bytes.len());
+        let position = gap.ok_or_else(|| io::Error::other("it does not fit the gap"))?.position;
+        self.write(position, bytes)?;
+        self.read(&mut |_, _| {})?;
+        match self.gap().is_some_and(|gap| gap.position <= position) {
+            true => Err(io::Error::other("the disk does not keep what is written")),
+            false => Ok(()),
+        }
+    }
+
+    /// The entries from the start of `range`, as far as they are whole and fit `bytes_max`.
+    pub(crate) fn entries(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>> {
+        let Found { entries, state, .. } = &self.found;
+        let first = entries.get(&range.start).filter(|_| range.start >= state.floor());
+        let Some(first) = first else { return Ok(Vec::new()) };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for whole in range.map_while(|index| entries.get(&index)) {
+            bytes += whole.place.payload_bytes();
+            if whole.passed != first.passed || bytes > bytes_max {
+                break;
+            }
+            let (file, offset) = self.place(whole.place.position)?;
+            let mut buffer = vec![0; whole.place.length as usize];
+            self.home.files.open(file, Opening::Existing)?.read_exact_at(&mut buffer, offset)?;
+            let entry = records::entry(&Bytes::from(buffer), whole.place.position);
+            records.push(entry.map_err(|reason| Damage { file: file.into(), offset, reason })?);
+        }
+        Ok(records)
+    }
+
+    fn read(&mut self, each: &mut dyn FnMut(LogId, &[u8])) -> io::Result<()> {
+        let folder = Folder { files: self.home.files.clone(), dir: self.home.log_dir() };
+        let mut found = Found::default();
+        for path in files::list(&folder)? {
+            let mut bytes = read_whole(&*folder.files, &path)?;
+            found.read_file(path, &mut bytes, self.home.promised(), each);
+        }
+        if let Some(gap) = &mut found.gap {
+            gap.purged = found.state.purged;
+        }
+        self.found = found;
+        self.found.flips.iter().try_for_each(|(position, bytes)| self.write(*position, bytes))
+    }
+
+    fn write(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        let (path, offset) = self.place(position)?;
+        let file = self.home.files.open(path, Opening::Existing)?;
+        file.write_all_at(bytes, offset)?;
+        file.sync()?;
+        tracing::warn!(
+            file = %path.display(),
+            offset,
+            bytes = bytes.len(),
+            "damage in the log was repaired; check this disk"
+        );
+        Ok(())
+    }
+
+    /// The file with this position, and the offset there.
+    fn place(&self, position: u64) -> io::Result<(&Path, u64)> {
+        let file = self.found.files.range(..=position).next_back();
+        let (start, path) = file.ok_or_else(|| io::Error::other("no file has this position"))?;
+        Ok((path, position - start))
+    }
+}
+
+impl Found {
+    fn read_file(
+        &mut self,
+        path: PathBuf,
+        bytes: &mut [u8],
+        promised: u64,
+        each: &mut dyn FnMut(LogId, &[u8]),
+    ) {
+        let used = used(bytes);
+        if used == 0 {
+            return;
+        }
+        let told = |bytes: &[u8]| start_of(bytes).filter(|start| decode(bytes, *start).is_ok());
+        let Some(start) = told(bytes).or_else(|| told(&flipped(bytes, told)?)) else {
+            return self.passes(None);
+        };
+        self.files.insert(start, path);
+        let mut offset = 0;
+        while offset < used {
+            let position = start + offset as u64;
+            if let Ok(decoded) = decode(&bytes[offset..], position) {
+                let end = offset + decoded.place.length as usize;
+                if let (Said::Entry(_), Some((id, payload))) =
+                    (decoded.said, records::unchecked_entry(&bytes[offset..end]))
+                {
+                    each(id, payload);
+                }
+                self.follow(&decoded);
+                offset = end;
+                continue;
+            }
+            if (Bad { file: bytes, offset, used, start }).refuse_to_cut(promised).is_none() {
+                return;
+            }
+            if let Some(record) = mended_change(&bytes[offset..], position) {
+                bytes[offset..offset + record.len()].copy_from_slice(&record);
+                self.flips.push((position, record));
+                continue;
+            }
+            let end = next_record(&bytes[..used], offset, start);
+            self.passes(Some((position, &bytes[offset..end])));
+            offset = end;
+        }
+    }
+
+    fn passes(&mut self, damaged: Option<(u64, &[u8])>) {
+        let is_first = self.passed == 0;
+        (self.passed, self.seeks_anchor) = (self.passed + 1, is_first);
+        if let Some((position, bytes)) = damaged.filter(|_| is_first) {
+            self.gap = Some(Gap {
+                position,
+                bytes: bytes.to_vec(),
+                before: self.state,
+                durable: self.durable,
+                anchor: None,
+                has_later_vote: false,
+                later_term: 0,
+                purged: None,
+            });
+        }
+    }
+
+    fn follow(&mut self, Decoded { said, durable, place }: &Decoded) {
+        self.durable = *durable;
+        if let Some(gap) = &mut self.gap {
+            gap.has_later_vote |=
+                matches!(said, Said::Checkpoint(_) | Said::Change(Change::Vote(_)));
+            let anchor = match *said {
+                Said::Entry(id) => {
+                    gap.later_term = gap.later_term.max(id.term);
+                    Some(Some(Anchor::Next(id)))
+                }
+                Said::Checkpoint(state) => Some(state.last.map(Anchor::Last)),
+                // The end of the log may move, so what follows says nothing about the gap.
+                Said::Change(Change::TruncateAfter(_)) => Some(None),
+                Said::Change(Change::Purge(upto)) if Some(upto) > gap.before.last => Some(None),
+                Said::Change(_) => None,
+            };
+            if let Some(anchor) = anchor.filter(|_| self.seeks_anchor) {
+                (gap.anchor, self.seeks_anchor) = (anchor, false);
+            }
+        }
+        let is_possible = match *said {
+            Said::Entry(id) => {
+                drop(self.entries.split_off(&id.index));
+                self.entries.insert(id.index, Whole { place: *place, passed: self.passed });
+                true
+            }
+            Said::Change(Change::TruncateAfter(last)) => {
+                drop(self.entries.split_off(&last.map_or(0, |last| last.index + 1)));
+                self.state.may_truncate_after(last)
+            }
+            Said::Change(Change::Purge(upto)) => self.state.may_purge(upto),
+            Said::Checkpoint(_) | Said::Change(_) => true,
+        };
+        if is_possible {
+            said.step(&mut self.state);
+        }
+    }
+}
+
+/// The first bytes, with the one bit turned over that lets them pass.
+fn flipped<T>(bytes: &[u8], passes: impl Fn(&[u8]) -> Option<T>) -> Option<Vec<u8>> {
+    let mut window: Vec<u8> = bytes.iter().zip(0..CHANGE_BYTES).map(|(byte, _)| *byte).collect();
+    for bit in 0..window.len() * 8 {
+        window[bit / 8] ^= 1 << (bit % 8);
+        if passes(&window).is_some() {
+            return Some(window);
+        }
+        window[bit / 8] ^= 1 << (bit % 8);
+    }
+    None
+}
+
+/// The record at the start of these bytes, if it is no entry and one bit of it has flipped.
+fn mended_change(bytes: &[u8], position: u64) -> Option<Vec<u8>> {
+    let length = |bytes: &[u8]| {
+        let decoded = decode(bytes, position).ok()?;
+        (!matches!(decoded.said, Said::Entry(_))).then_some(decoded.place.length as usize)
+    };
+    let mut record = flipped(bytes, length)?;
+    record.truncate(length(&record)?);
+    Some(record)
+}
+
+/// Where the next whole record begins behind this offset, or else the end.
+fn next_record(file: &[u8], damaged: usize, start: u64) -> usize {
+    let mut budget = SEARCH_BYTES;
+    for offset in damaged + 1..file.len() {
+        let (bytes, position) = (&file[offset..], start + offset as u64);
+        let Some(cost) = cost_of(bytes, position, 0) else { continue };
+        if decode(bytes, position).is_ok() {
+            return offset;
+        }
+        let Some(left) = budget.checked_sub(cost) else { break };
+        budget = left;
+    }
+    file.len()
+}
+
+#[cfg(test)]
+#[path = "survey_test.rs"]
+mod tests;

@@ -1,0 +1,152 @@
+//! Real nodes that find damage at their start, and ask each other for what they have lost.
+
+use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use sixbells::{Builder, Config, Node, StartError, StateMachine};
+use tempfile::TempDir;
+
+use crate::{
+    cluster::{eventually, patiently},
+    real::free_ports,
+};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Notes(Vec<String>);
+
+impl StateMachine for Notes {
+    type Command = String;
+    type Response = ();
+    type Query = ();
+    type Answer = Vec<String>;
+
+    fn apply(&mut self, note: String) {
+        self.0.push(note);
+    }
+
+    fn query(&self, (): ()) -> Vec<String> {
+        self.0.clone()
+    }
+}
+
+fn note(n: u64) -> String {
+    format!("this is note {n:02}")
+}
+
+struct Site {
+    dir: TempDir,
+    addrs: Vec<String>,
+}
+
+impl Site {
+    /// Three nodes that have stopped. Each has notes 0 to 9 in its snapshot, and 10 to 19 in its log.
+    async fn stopped(addrs: Vec<String>) -> Self {
+        let site = Self { dir: TempDir::new().unwrap(), addrs };
+        let nodes = site.start().await;
+        for n in 0..20 {
+            let handle = nodes[&1].handle();
+            patiently(async || handle.write_once(note(n), note(n)).await).await;
+            for node in nodes.values().filter(|_| n % 10 == 9) {
+                patiently(async || node.handle().read(()).await).await;
+                if n == 9 {
+                    node.snapshot().await.unwrap();
+                }
+            }
+        }
+        join_all(nodes.values().map(Node::shutdown)).await;
+        site
+    }
+
+    fn builder(&self, id: u64) -> Builder<Notes> {
+        let peers = (1..).zip(self.addrs.iter().cloned());
+        Node::builder(id).peers(peers).data_dir(self.dir.path().join(id.to_string()))
+    }
+
+    async fn start(&self) -> BTreeMap<u64, Node<Notes>> {
+        let started = (1..=3).map(async |id| (id, self.builder(id).start().await.unwrap()));
+        join_all(started).await.into_iter().collect()
+    }
+
+    fn files(&self, dir: String) -> impl Iterator<Item = PathBuf> {
+        fs::read_dir(self.dir.path().join(dir)).unwrap().map(|file| file.unwrap().path())
+    }
+
+    fn flip_in_log(&self, id: u64, n: u64) {
+        let text = note(n).into_bytes();
+        let found = self.files(format!("{id}/wal/log")).find_map(|file| {
+            let bytes = fs::read(&file).unwrap();
+            Some((file, bytes.windows(text.len()).rposition(|part| part == text)?))
+        });
+        let (file, at) = found.unwrap();
+        flip(&file, |_| at);
+    }
+
+    fn flip_in_snapshot(&self, id: u64) {
+        let is_it =
+            |file: &PathBuf| file.file_name().unwrap().to_str().unwrap().starts_with("snap");
+        flip(&self.files(id.to_string()).find(is_it).unwrap(), |length| length - 20);
+    }
+
+    /// Why node 1 does not start.
+    async fn refusal(&self) -> String {
+        let config = Config { request_timeout: Duration::from_millis(500), ..Config::default() };
+        match self.builder(1).config(config).start().await {
+            Err(StartError::Damaged(damage)) => damage.to_string(),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn flip(file: &PathBuf, at: impl FnOnce(usize) -> usize) {
+    let mut bytes = fs::read(file).unwrap();
+    let at = at(bytes.len());
+    bytes[at] ^= 4;
+    fs::write(file, bytes).unwrap();
+}
+
+async fn has_all(node: &Node<Notes>) {
+    let notes = patiently(async || node.handle().read(()).await).await;
+    assert_eq!(notes, (0..20).map(note).collect::<Vec<_>>());
+}
+
+/// One bit had flipped on each of three nodes. No majority started, although each bit of the data existed twice.
+#[tokio::test]
+async fn three_damaged_nodes_mend_each_other() {
+    let site = Site::stopped(free_ports(3)).await;
+    site.flip_in_log(1, 12);
+    site.flip_in_log(1, 19);
+    site.flip_in_log(2, 15);
+    site.flip_in_snapshot(2);
+    site.flip_in_snapshot(3);
+    let nodes = site.start().await;
+    join_all(nodes.values().map(has_all)).await;
+    join_all(nodes.values().map(Node::shutdown)).await;
+    // The repair is on the disk: each starts alone now.
+    for id in 1..=3 {
+        site.builder(id).start().await.unwrap().shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_alone_says_whom_it_has_asked_and_is_mended_later() {
+    let site = Site::stopped(free_ports(3)).await;
+    site.flip_in_log(1, 12);
+    let said = site.refusal().await;
+    assert!(said.contains("wal/log") && said.contains(&site.addrs[2]), "{said}");
+    let _other = site.builder(2).start().await.unwrap();
+    has_all(&site.builder(1).start().await.unwrap()).await;
+}
+
+/// It has entries of the same terms and indexes.
+#[tokio::test]
+async fn another_cluster_at_the_same_addresses_mends_nothing() {
+    let site = Site::stopped(free_ports(3)).await;
+    let other = Site::stopped(site.addrs.clone()).await;
+    let strangers = join_all([2, 3].map(async |id| other.builder(id).start().await.unwrap())).await;
+    eventually("they serve", || strangers.iter().all(|node| node.ready().is_ok())).await;
+    site.flip_in_snapshot(1);
+    assert!(site.refusal().await.contains("another cluster"));
+    site.flip_in_log(1, 12);
+    assert!(site.refusal().await.contains("another cluster"));
+}

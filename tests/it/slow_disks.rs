@@ -1,0 +1,113 @@
+//! Disks that are slow or hang, and report no error.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::future::{Either, join_all, select};
+use sixbells::{
+    Config, Role,
+    runtime::{AsyncRuntime, TokioRuntime},
+};
+
+use crate::cluster::{Cluster, eventually, pass};
+
+const SYNC: Duration = Duration::from_millis(1_300);
+
+/// Runs a story while each sync of these members takes [`SYNC`].
+async fn with_slow_syncs<T>(
+    cluster: &Cluster,
+    members: &[u64],
+    story: impl Future<Output = T>,
+) -> T {
+    let slow = join_all(members.iter().map(async |id| {
+        let log = &cluster.remains[id].log;
+        loop {
+            log.hold();
+            while log.waiting() == 0 {
+                TokioRuntime::sleep(Duration::from_millis(1)).await;
+            }
+            TokioRuntime::sleep(SYNC).await;
+            log.release();
+        }
+    }));
+    match select(pin!(slow), pin!(story)).await {
+        Either::Left(_) => panic!("the disks stay slow"),
+        Either::Right((told, _)) => told,
+    }
+}
+
+async fn warm(config: Config) -> (Cluster, u64) {
+    let cluster = Cluster::start(3, config).await;
+    let leader = cluster.leader().await;
+    cluster.add(leader, 7, 1).await.unwrap();
+    pass(2).await;
+    (cluster, leader)
+}
+
+/// With syncs of 1 s on both followers, reads took up to 2 s.
+#[tokio::test(start_paused = true)]
+async fn a_read_does_not_wait_for_the_disks_of_other_members() {
+    let (cluster, leader) = warm(Config::default()).await;
+    let reads = async {
+        for _ in 0..10 {
+            TokioRuntime::sleep(SYNC / 12).await;
+            let read = cluster.node(leader).handle().read(7);
+            assert_eq!(TokioRuntime::timeout(SYNC / 100, read).await.ok(), Some(Ok(1)));
+        }
+    };
+    let story = async { tokio::join!(cluster.add(leader, 7, 1), reads).0 };
+    assert_eq!(with_slow_syncs(&cluster, &cluster.others(leader), story).await, Ok(2));
+}
+
+/// In 20 s, 16 writes were acknowledged, and 8 were `Unknown`: the same node lost and won the lead.
+#[tokio::test(start_paused = true)]
+async fn slow_syncs_on_all_members_cause_no_election() {
+    let purging = Config { snapshot_entries: 5, log_keep_entries: 2, ..Config::default() };
+    let (cluster, leader) = warm(purging).await;
+    let before = cluster.status(leader);
+    let writers = join_all((0..4).map(async |writer| {
+        TokioRuntime::sleep(SYNC / 4 * writer).await;
+        for _ in 0..12 {
+            cluster.add(leader, 7, 1).await.unwrap();
+        }
+    }));
+    with_slow_syncs(&cluster, &[1, 2, 3], writers).await;
+    let after = cluster.status(leader);
+    assert!(after.purged > before.purged, "{after}");
+    assert_eq!((after.term, cluster.node(leader).handle().read(7).await), (before.term, Ok(49)));
+}
+
+/// The order said "outcome unknown", although the other node led within a second.
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_disk_hangs_hands_over() {
+    let (cluster, leader) = warm(Config::default()).await;
+    cluster.remains[&leader].log.hold();
+    let heir = cluster.others(leader)[0];
+    assert_eq!(cluster.node(leader).transfer_leadership(heir).await, Ok(()));
+    assert_eq!(cluster.status(heir).role, Role::Leader);
+}
+
+/// SIGTERM did not end the process.
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_disk_hangs_shuts_down() {
+    for leads in [true, false] {
+        let (mut cluster, leader) = warm(Config::default()).await;
+        let id = if leads { leader } else { cluster.others(leader)[0] };
+        cluster.remains[&id].log.hold();
+        cluster.add(leader, 7, 1).await.unwrap();
+        let node = cluster.nodes.remove(&id).unwrap();
+        assert!(TokioRuntime::timeout(Duration::from_secs(6), node.shutdown()).await.is_ok());
+        assert_eq!(cluster.add(cluster.leader().await, 7, 1).await, Ok(3));
+    }
+}
+
+/// A removal would be half done: the hung member answers no entry.
+#[tokio::test(start_paused = true)]
+async fn a_member_whose_disk_hangs_is_not_counted_on() {
+    let (cluster, leader) = warm(Config::default()).await;
+    let [hangs, well] = cluster.others(leader)[..] else { panic!() };
+    cluster.remains[&hangs].log.hold();
+    cluster.add(leader, 7, 1).await.unwrap();
+    eventually("it hangs", || !cluster.node(hangs).ready().is_ok()).await;
+    pass(1).await;
+    assert!(cluster.node(leader).remove(well).await.unwrap_err().refusal().is_some());
+}
