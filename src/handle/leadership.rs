@@ -8,7 +8,10 @@
 use std::{
     fmt, io,
     marker::PhantomData,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -23,8 +26,7 @@ use crate::{
 pub(crate) trait Leads: Send + Sync {
     /// Waits until this node leads. `None` once it has stopped.
     fn until_leading(&self) -> BoxFuture<'_, Option<Beginning>>;
-    fn until_deposed(&self, term: u64) -> BoxFuture<'_, ()>;
-    /// Whether the work of this tenure may go on now.
+    /// Whether the work of this tenure may go on now. If not, the tenure is over for good.
     fn leads(&self, tenure: &Tenure) -> bool;
     fn until_over<'a>(&'a self, tenure: &'a Tenure) -> BoxFuture<'a, ()>;
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, io::Result<()>>;
@@ -77,13 +79,13 @@ impl fmt::Debug for LeadershipChanges {
 pub(crate) struct Beginning {
     pub(crate) term: u64,
     pub(crate) token: u64,
-    lasts: Arc<()>,
+    lasts: Arc<AtomicBool>,
 }
 
 impl Beginning {
     /// The token is that of a release that has no better one.
     pub(crate) fn new(term: u64) -> Self {
-        Self { term, token: term, lasts: Arc::default() }
+        Self { term, token: term, lasts: Arc::new(AtomicBool::new(true)) }
     }
 
     pub(crate) fn tenure(&self) -> Tenure {
@@ -95,12 +97,16 @@ impl Beginning {
 #[derive(Clone, Debug)]
 pub(crate) struct Tenure {
     pub(crate) term: u64,
-    lasts: Weak<()>,
+    lasts: Weak<AtomicBool>,
 }
 
 impl Tenure {
     pub(crate) fn is_over(&self) -> bool {
-        self.lasts.strong_count() == 0
+        self.lasts.upgrade().is_none_or(|lasts| !lasts.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn end(&self) {
+        self.lasts.upgrade().inspect(|lasts| lasts.store(false, Ordering::Relaxed));
     }
 }
 
@@ -131,7 +137,8 @@ impl<S: StateMachine> Lead<S> {
     /// The node may stand still right after it. Only the [`token`](Self::token) guards against that.
     ///
     /// # Errors
-    /// [`Error::NotLeader`] if the work that got this is over, or if another leader may begin at any moment.
+    /// [`Error::NotLeader`] if the work that got this is over, or if another leader may begin at any moment. It then fails for good. If this
+    /// node leads after all, the work begins anew.
     pub fn check(&self) -> Result<(), Error> {
         match self.node.leads(&self.tenure) {
             true => Ok(()),

@@ -163,9 +163,9 @@ impl<S: StateMachine> Handle<S> {
     /// Answers a query from a state that is no older than `age`: the answer includes every write that any node acknowledged
     /// longer ago than that.
     ///
-    /// This costs as much as [`read_local`](Self::read_local), if `age` is above half a second: the node proves regularly that
-    /// its state is current. It works for `age` without a leader, too. A [`Client`](crate::Client) asks the nearest
-    /// node.
+    /// The node proves once in each `Config::election_timeout.end` that its state is current. With a longer `age`, this costs as much
+    /// as [`read_local`](Self::read_local), and works without a leader until the last proof is that old. A [`Client`](crate::Client)
+    /// asks the nearest node.
     ///
     /// # Errors
     /// As [`read`](Self::read). `Refused` in eventual mode, where no node knows how old its state is.

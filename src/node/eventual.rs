@@ -11,11 +11,12 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
 
-use super::running::{Control, Running, shutdown_limit};
+use super::running::{Control, Running};
 use crate::{
     admin::{self, Shown},
     base::{BoxFuture, error::Error, payload::Payload, runtime::Runtime},
@@ -80,8 +81,12 @@ impl<R: Runtime> Control for Eventual<R> {
         Box::pin(self.stopped())
     }
 
-    fn shutdown_limit(&self) -> BoxFuture<'_, ()> {
-        Box::pin(shutdown_limit::<R>(|| Some(self.log_waits())))
+    fn shutdown_waits(&self) -> Duration {
+        self.log_waits()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move { R::sleep(time).await })
     }
 
     fn close(&self) {

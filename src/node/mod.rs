@@ -4,7 +4,7 @@
 //! `checks` refuses wrong ones, `recovery` reads the disk, `setup` connects the parts. `eventual` has the node of the other mode.
 //!
 //! Invariants
-//! - When `shutdown` returns, the data directory and the port are free, unless the disk hangs.
+//! - When `shutdown` returns, the data directory and the port are free, unless the disk hangs or it has taken 20 s.
 //! - A dropped node serves nothing, and its handles return `Stopped`.
 
 pub(crate) mod builder;
@@ -218,7 +218,8 @@ impl<S: StateMachine> Node<S> {
     pub async fn while_leading<W: Future<Output = ()>>(&self, work: impl Fn(Lead<S>) -> W) {
         let node = &self.running.control;
         while let Some(begun) = node.until_leading().await {
-            let deposed = node.until_deposed(begun.term);
+            let tenure = begun.tenure();
+            let deposed = node.until_over(&tenure);
             let work = pin!(work(Lead::new(node.clone(), &begun)));
             if let Either::Left(((), deposed)) = select(work, deposed).await {
                 deposed.await;

@@ -205,21 +205,25 @@ fn check_log(
 }
 
 /// Removes the entries that the log has otherwise than a snapshot up to `kept`. No majority agreed to them.
-pub(crate) fn cut_conflict(log: &dyn LogStore, kept: LogId) -> io::Result<()> {
-    let at = |index: u64| {
-        io::Result::Ok(log.read(index..index + 1, u64::MAX)?.pop().map(|held| held.id))
+pub(crate) async fn cut_conflict<R: Runtime>(
+    log: &Arc<dyn LogStore>,
+    kept: LogId,
+) -> io::Result<()> {
+    let at = async |index: u64| {
+        let log = log.clone();
+        let mut held = R::blocking(move || log.read(index..index + 1, u64::MAX)).await??;
+        io::Result::Ok(held.pop().map(|held| held.id))
     };
-    if at(kept.index)?.is_none_or(|own| own == kept) {
+    if at(kept.index).await?.is_none_or(|own| own == kept) {
         return Ok(());
     }
     let before = match kept.index.checked_sub(1) {
-        Some(index) => at(index)?.or(log.state().purged),
+        Some(index) => at(index).await?.or(log.state().purged),
         None => None,
     };
     tracing::warn!(%kept, ?before, "the log ends otherwise than a snapshot that was received, and is cut");
-    let (done, cut) = std::sync::mpsc::channel();
-    log.truncate_after(before, Box::new(move |result| drop(done.send(result))));
-    cut.recv().map_err(io::Error::other)?
+    // No thread may wait for this: in a simulation, the log runs on the same one.
+    strong::durable(|done| log.truncate_after(before, done)).await
 }
 
 /// Refuses an identity without its log: what the node has promised was deleted. The log's format file
@@ -237,25 +241,37 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::storage::{MemoryLog, Record};
+    use crate::{
+        base::runtime::{TokioRuntime, yield_now},
+        storage::{MemoryLog, Record},
+    };
 
     fn id(term: u64, index: u64) -> LogId {
         LogId { term, index }
     }
 
     /// A node received a snapshot up to 3.2, and was killed before it cut its own entries 2.2 and 2.3.
-    #[test]
-    fn a_log_that_ends_otherwise_than_the_snapshot_is_cut_at_the_start() {
-        let log = MemoryLog::default();
+    #[tokio::test]
+    async fn a_log_that_ends_otherwise_than_the_snapshot_is_cut_at_the_start() {
+        let memory = MemoryLog::default();
+        let log: Arc<dyn LogStore> = Arc::new(memory.clone());
         let ids = [id(1, 0), id(1, 1), id(2, 2), id(2, 3)];
         let records = ids.map(|id| Record { id, payload: Bytes::new() });
         log.append(records.to_vec(), Box::new(|_| {}));
 
-        cut_conflict(&log, id(2, 3)).unwrap();
-        cut_conflict(&log, id(3, 9)).unwrap();
+        cut_conflict::<TokioRuntime>(&log, id(2, 3)).await.unwrap();
+        cut_conflict::<TokioRuntime>(&log, id(3, 9)).await.unwrap();
         assert_eq!(log.state().last, Some(id(2, 3)), "both agree with the log");
 
-        cut_conflict(&log, id(3, 2)).unwrap();
+        // A simulation stood still here: its log is synced by another task of the same thread.
+        memory.hold();
+        let syncs = async {
+            while memory.waiting() == 0 {
+                yield_now().await;
+            }
+            memory.release();
+        };
+        tokio::join!(cut_conflict::<TokioRuntime>(&log, id(3, 2)), syncs).0.unwrap();
         assert_eq!(log.state().last, Some(id(1, 1)));
     }
 }

@@ -4,7 +4,7 @@
 //! mode is free again.
 //!
 //! Invariants
-//! - When `shutdown` returns, the data directory and the port are free, unless the disk hangs.
+//! - When `shutdown` returns, the data directory and the port are free, unless the disk hangs or the shutdown has taken 20 s.
 //! - A disk that hangs holds up neither `shutdown` nor the end of the process. Only the node's own threads wait for it.
 //!
 //! Does not: start anything (`setup`), or carry anything out itself. `strong` and `eventual` beside it connect the two modes.
@@ -12,6 +12,7 @@
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError, Weak},
+    thread::park_timeout,
     time::Duration,
 };
 
@@ -22,7 +23,7 @@ use crate::{
     base::{
         BoxFuture,
         error::{Error, StartError},
-        runtime::{Instant, Runtime},
+        runtime::{Instant, Runtime, TokioRuntime},
         threads::Threads,
     },
     facts::health::DISK_HANGS,
@@ -32,22 +33,9 @@ use crate::{
     transport::{audit, rpc::Admin},
 };
 
-/// How long a shutdown takes at most. Kubernetes kills a process after 30 s.
-const SHUTDOWN_MAX: Duration = Duration::from_secs(20);
-
-/// How often a shutdown looks whether the disk hangs.
-const LOOK: Duration = Duration::from_millis(100);
-
-/// Ends when a shutdown has waited long enough. `log_waits` says how long the log has waited, unless the node still hands over.
-pub(super) async fn shutdown_limit<R: Runtime>(log_waits: impl Fn() -> Option<Duration>) {
-    let limit = R::Instant::now() + SHUTDOWN_MAX;
-    loop {
-        R::sleep(LOOK).await;
-        if R::Instant::now() >= limit || log_waits() >= Some(DISK_HANGS) {
-            return;
-        }
-    }
-}
+/// How often a shutdown looks whether the disk hangs, and how many looks it takes at most: 20 s. Kubernetes kills a process after 30.
+const LOOK: Duration = Duration::from_millis(20);
+const LOOKS_MAX: u32 = 1_000;
 
 /// The last handles of what must be gone before the data directory is free again. (Weak ones would
 /// not do: their count reaches 0 before the log is closed.)
@@ -91,8 +79,9 @@ pub(crate) trait Control: Engine + Shown {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>>;
     fn stopped(&self) -> BoxFuture<'_, String>;
-    /// See [`shutdown_limit`].
-    fn shutdown_limit(&self) -> BoxFuture<'_, ()>;
+    /// For how long a shutdown has waited for the log's disk.
+    fn shutdown_waits(&self) -> Duration;
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
     /// Stops serving, at once.
     fn close(&self);
 }
@@ -130,17 +119,30 @@ impl<C: Control + ?Sized, H> Running<C, H> {
     /// Does the work of a shutdown, and waits for it as long as the disk answers.
     pub(super) async fn shut_down(&self, work: BoxFuture<'static, ()>) {
         // The caller's runtime would wait for blocked threads when the program ends.
-        let work = match &self.threads {
+        let mut work = match &self.threads {
             Some(threads) => threads.spawn(work),
             None => work,
         };
-        if let Either::Right(_) = select(work, self.control.shutdown_limit()).await {
-            self.control.close();
-            tracing::warn!(
-                "the shutdown does not wait for the disk any longer. No acknowledged write is lost. The data directory stays locked \
-                 until the disk answers or the process ends"
-            );
+        for _ in 0..LOOKS_MAX {
+            let look = match &self.threads {
+                // On the clock of those threads: a test may have paused that of the caller.
+                Some(_) => {
+                    Box::pin(async { drop(TokioRuntime::blocking(|| park_timeout(LOOK)).await) })
+                }
+                None => self.control.sleep(LOOK),
+            };
+            if let Either::Left(_) = select(&mut work, look).await {
+                return;
+            }
+            if self.control.shutdown_waits() >= DISK_HANGS {
+                break;
+            }
         }
+        self.control.close();
+        tracing::warn!(
+            "the shutdown waits no longer: the disk hangs, or the service's code is slow. No acknowledged write is lost. The data \
+             directory stays locked until that is over, or the process ends"
+        );
     }
 
     /// Carries out an order of the program in which the node runs, and notes it in the audit log.

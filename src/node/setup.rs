@@ -272,9 +272,8 @@ impl Setup {
         let programs = R::blocking(move || starting.begin(on)).await;
         let programs = programs.map_err(|e| StartError::io("remember the types", e))??;
         if let Some(kept) = held {
-            let log = log.clone();
-            let cut = R::blocking(move || recovery::cut_conflict(&*log, kept));
-            cut.await.and_then(|cut| cut).map_err(|e| StartError::io("cut the log", e))?;
+            let cut = recovery::cut_conflict::<R>(&log, kept).await;
+            cut.map_err(|e| StartError::io("cut the log", e))?;
         }
         let (own, config) = (self.own_addr(), Arc::new(self.config));
         let belonging = Arc::new(Belonging::start::<R>(disk.clone(), self.peers, own).await?);

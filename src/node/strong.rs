@@ -1,8 +1,8 @@
 //! What a [`Node`](crate::Node) and its admin page ask of strong mode, without the runtime's type.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use super::running::{Control, Held, Running, shutdown_limit};
+use super::running::{Control, Held, Running};
 use crate::{
     admin::{self, Shown},
     base::{
@@ -75,8 +75,13 @@ impl<R: Runtime> Control for Strong<R> {
         })
     }
 
-    fn shutdown_limit(&self) -> BoxFuture<'_, ()> {
-        Box::pin(shutdown_limit::<R>(|| self.is_closed().then(|| self.log_waits())))
+    fn shutdown_waits(&self) -> Duration {
+        // The handover comes first.
+        if self.is_closed() { self.log_waits() } else { Duration::ZERO }
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move { R::sleep(time).await })
     }
 
     fn close(&self) {

@@ -39,7 +39,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
 };
 
@@ -47,7 +47,7 @@ use openraft::{async_runtime::watch::WatchReceiver, errors::ForwardToLeader};
 
 use self::{
     health::{asked::Asked, vitals::Vitals},
-    leader::{clock::Clock, pulse::Pulse},
+    leader::{clock::Clock, duty::Duties, pulse::Pulse},
     members::refusals::Refusals,
     raft::{campaign::Campaign, synced::Synced, types::Types},
     requests::{
@@ -71,7 +71,7 @@ pub(crate) use self::{
     health::metrics,
     members::{addresses::Addresses, membership::or_nothing},
     raft::{
-        log::Log,
+        log::{Log, durable},
         network::Networks,
         settings::raft_config,
         state::SharedState,
@@ -109,8 +109,7 @@ pub(crate) struct Strong<R: Runtime> {
     pub(crate) pulse: Arc<Pulse<R>>,
     campaign: Arc<Campaign<R>>,
     synced: Synced,
-    /// The last term in which this node has handed the leadership over.
-    handed_over: AtomicU64,
+    duties: Duties,
     warnings: Arc<Warnings<R>>,
     vitals: Arc<Vitals<R>>,
     clock: Arc<Clock>,
@@ -196,7 +195,7 @@ impl<R: Runtime> Strong<R> {
             pulse,
             campaign,
             synced: Synced::default(),
-            handed_over: AtomicU64::new(0),
+            duties: Duties::default(),
             warnings,
             vitals,
             clock,

@@ -1,11 +1,11 @@
-//! A start on a damaged disk: the node asks the other members for what it has lost, and lends them what they have.
+//! A start on a damaged disk: the node asks the other members for what it has lost, and lends them what they have lost.
 //!
 //! Owns [`Repair`], which runs in the place of the node. In: the data directory, and addresses of members. Out: a directory whose log
 //! and snapshot are mended, or why they are not.
 //!
 //! Invariants
 //! - No consensus runs meanwhile, so the node neither votes nor leads. It refuses clients and Raft's messages, and says why.
-//! - It needs no leader and no majority: all members may be damaged, each in another place.
+//! - It needs no leader and no majority: all logs may be damaged, each in another place. One member needs a whole snapshot.
 //! - It takes entries and snapshots only from its own cluster. A snapshot holds at least what the damaged one held.
 //!
 //! Does not: decide whether entries are the lost ones; [`Gap`] does. Nor mend sled's files, tables, or the small files.

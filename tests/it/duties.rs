@@ -277,7 +277,6 @@ async fn a_leader_hands_over_to_a_follower_that_has_just_restarted() {
 async fn a_duty_ends_before_the_lead_is_handed_over() {
     beside_a_duty(Config::default(), async |cluster, leader, lead| {
         let id = leader.status().id;
-        cluster.network.delay(Duration::from_millis(20));
         let handed = leader.transfer_leadership(cluster.others(id)[0]);
         let ended = async {
             lead.ended().await;
@@ -312,4 +311,22 @@ async fn blocking_work_is_told_when_the_lead_ends() {
         assert!(matches!(late, Err(Error::NotLeader { .. })), "{late:?}");
     })
     .await;
+}
+
+/// The order was given up after the duty had ended, and before the other node was asked. No member worked until the next election.
+#[tokio::test(start_paused = true)]
+async fn a_duty_that_was_told_to_end_begins_anew_if_its_node_leads_on() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let id = cluster.leader().await;
+    let (leader, office) = (cluster.node(id), Office::default());
+    let story = async {
+        let first = office.of(id).await;
+        let handed = leader.transfer_leadership(cluster.others(id)[0]);
+        let told = eventually("it is told", || first.check().is_err());
+        drop(select(Box::pin(handed), Box::pin(told)).await);
+        eventually("it works again", || office.leads.borrow().len() == 2).await;
+        assert!(first.check().is_err() && office.of(id).await.token() > first.token());
+    };
+    let duty = leader.while_leading(|lead| office.work(id, lead));
+    assert!(matches!(select(pin!(duty), pin!(story)).await, Either::Right(_)));
 }

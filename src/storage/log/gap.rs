@@ -33,6 +33,8 @@ pub(crate) struct Gap {
     pub(super) before: LogState,
     pub(super) durable: u64,
     pub(super) anchor: Option<Anchor>,
+    /// What it has said of commits and purges, as far as the next checkpoint shows that.
+    pub(super) notes: Vec<Change>,
     /// Whether a later record has the node's vote.
     pub(super) has_later_vote: bool,
     /// The highest term of a later entry.
@@ -64,33 +66,36 @@ pub(crate) enum Unfit {
 impl Gap {
     /// The entries to ask for. `None` if no entries can fill it.
     pub(crate) fn wanted(&self) -> Option<Range<u64>> {
-        let last = self.before.last?;
+        let first = self.before.end();
         let Some((lost, anchor)) = self.lost() else {
-            return self.anchor.is_none().then_some(last.index + 1..last.index + 2);
+            return self.anchor.is_none().then_some(first..first + 1);
         };
         // Where the term changes, the other log has to show the entries on both sides.
-        let wanted = if anchor.term == last.term { lost } else { last.index..anchor.index + 1 };
+        let wanted =
+            if self.is_one_term(anchor) { lost } else { first.saturating_sub(1)..anchor.index + 1 };
         Some(wanted).filter(|wanted| !wanted.is_empty())
     }
 
     /// What fills it without another member: its own entry under a new header, notes, or stand-ins for purged entries.
     pub(crate) fn fill_alone(&self) -> Option<Vec<u8>> {
         let own = self.own_entry().and_then(|entry| self.by_checksum(&entry));
-        let notes =
-            || self.lost().filter(|(lost, _)| lost.is_empty()).and_then(|_| self.with(&[]).ok());
-        own.or_else(notes).or_else(|| self.stand_ins())
+        // Between two terms, a longer gap may have replaced the entry before it.
+        let has_no_entry = self.lost().is_some_and(|(lost, anchor)| {
+            lost.is_empty() && (self.is_one_term(anchor) || self.length() == NOTE_BYTES)
+        });
+        own.or_else(|| self.with(&[]).ok().filter(|_| has_no_entry)).or_else(|| self.stand_ins())
     }
 
     /// What fills it, from the [`wanted`](Self::wanted) entries of another member.
     pub(crate) fn fill(&self, theirs: &[Record]) -> Result<Vec<u8>, Unfit> {
-        let (wanted, last) = self.wanted().zip(self.before.last).ok_or(Unfit::MoreIsLost)?;
-        if !theirs.iter().map(|record| record.id.index).eq(wanted) {
+        let wanted = self.wanted().ok_or(Unfit::MoreIsLost)?;
+        let ids = || theirs.iter().map(|record| record.id);
+        if !ids().map(|id| id.index).eq(wanted)
+            || theirs.iter().any(|record| is_stand_in(&record.payload))
+        {
             return Err(Unfit::Missing);
         }
-        if theirs.iter().any(|record| is_stand_in(&record.payload)) {
-            return Err(Unfit::Missing);
-        }
-        let next = theirs.iter().find(|record| record.id.index == last.index + 1);
+        let next = theirs.iter().find(|record| record.id.index == self.before.end());
         let same = |entry: &Record| {
             let is_there = self.own_entry().as_ref() == Some(entry);
             is_there.then(|| self.written(std::slice::from_ref(entry), self.durable))
@@ -100,10 +105,12 @@ impl Gap {
             return Ok(bytes);
         }
         let (lost, anchor) = self.lost().ok_or(Unfit::Others)?;
-        let ids = || theirs.iter().map(|record| record.id);
-        let fits = match anchor.term == last.term {
-            true => ids().all(|id| id.term == last.term),
-            false => ids().next() == Some(last) && ids().next_back() == Some(anchor),
+        let fits = match self.is_one_term(anchor) {
+            true => ids().all(|id| id.term == anchor.term),
+            false => {
+                self.before.last.is_none_or(|last| ids().next() == Some(last))
+                    && ids().next_back() == Some(anchor)
+            }
         };
         let entries = theirs.iter().filter(|record| lost.contains(&record.id.index));
         if fits { self.with(&entries.cloned().collect::<Vec<_>>()) } else { Err(Unfit::Others) }
@@ -111,7 +118,7 @@ impl Gap {
 
     /// The indexes of the entries in it, and the entry by which they are known.
     fn lost(&self) -> Option<(Range<u64>, LogId)> {
-        let first = self.before.last?.index + 1;
+        let first = self.before.end();
         let (end, anchor) = match self.anchor? {
             Anchor::Next(id) => (id.index, id),
             Anchor::Last(id) => (id.index + 1, id),
@@ -119,22 +126,34 @@ impl Gap {
         (first <= end).then_some((first..end, anchor))
     }
 
+    fn is_one_term(&self, anchor: LogId) -> bool {
+        self.before.last.is_some_and(|last| last.term == anchor.term)
+    }
+
     /// These entries, and notes in the rest.
     fn with(&self, entries: &[Record]) -> Result<Vec<u8>, Unfit> {
         let taken: u64 = entries.iter().map(records::bytes_of).sum();
         let rest = self.length().checked_sub(taken).ok_or(Unfit::Others)?;
-        // Under one leader, only votes by the dozen would be as long as a number of notes.
+        // A vote has 39 bytes, so it takes 38 votes to be as long as a number of notes. Truncated entries could make up for fewer.
         let has_no_vote = rest <= NOTE_BYTES || (self.has_one_leader() && rest < NOTE_BYTES * 39);
         if !rest.is_multiple_of(NOTE_BYTES) || !(has_no_vote || self.has_later_vote) {
             return Err(Unfit::MoreIsLost);
         }
+        self.with_notes(entries, rest / NOTE_BYTES).ok_or(Unfit::MoreIsLost)
+    }
+
+    /// These entries, and so many notes. The last ones are those that are known, and the others say nothing new.
+    fn with_notes(&self, entries: &[Record], notes: u64) -> Option<Vec<u8>> {
         let mut out = self.written(entries, self.durable);
-        let position = self.position + taken;
+        let position = self.position + out.len() as u64;
         let mut writer = Writer { out: &mut out, position, durable: self.durable };
-        for _ in 0..rest / NOTE_BYTES {
-            writer.change(&Change::Committed(self.before.committed.ok_or(Unfit::MoreIsLost)?));
+        for _ in 0..notes.checked_sub(self.notes.len() as u64)? {
+            writer.change(&Change::Committed(self.before.committed?));
         }
-        Ok(out)
+        for note in &self.notes {
+            writer.change(note);
+        }
+        Some(out)
     }
 
     /// Whether the node has followed one leader from before the gap to the end of the log.
@@ -161,20 +180,22 @@ impl Gap {
     }
 
     fn stand_ins(&self) -> Option<Vec<u8>> {
-        let (last, (lost, anchor)) = self.before.last.zip(self.lost())?;
-        let count = lost.end - lost.start;
+        let (lost, anchor) = self.lost()?;
+        let (count, notes) = (lost.end - lost.start, self.notes.len() as u64);
         let is_one_entry = count == 1 && records::length_of(&self.bytes) == Some(self.bytes.len());
-        if count == 0 || lost.end - 1 > self.purged?.index || !(self.has_later_vote || is_one_entry)
-        {
+        let is_purged = count > 0 && lost.end - 1 <= self.purged?.index;
+        if !is_purged || !(self.has_later_vote || is_one_entry) {
             return None;
         }
-        let empty = records::bytes_of(&Record { id: last, payload: Bytes::new() });
-        let rest = usize::try_from(self.length().checked_sub(count.checked_mul(empty)?)?).ok()?;
+        let term = self.before.last.map_or(0, |last| last.term);
+        let empty = records::bytes_of(&Record { id: anchor, payload: Bytes::new() });
+        let taken = count.checked_mul(empty)? + notes * NOTE_BYTES;
+        let rest = usize::try_from(self.length().checked_sub(taken)?).ok()?;
         let entries = lost.clone().map(|index| Record {
-            id: if index == anchor.index { anchor } else { LogId { index, ..last } },
+            id: if index == anchor.index { anchor } else { LogId { term, index } },
             payload: vec![0; if index == lost.start { rest } else { 0 }].into(),
         });
-        Some(self.written(&entries.collect::<Vec<_>>(), self.durable))
+        self.with_notes(&entries.collect::<Vec<_>>(), notes)
     }
 
     fn written(&self, entries: &[Record], durable: u64) -> Vec<u8> {
@@ -218,6 +239,7 @@ mod tests {
             before: LogState { vote, committed: last, purged: None, last },
             durable: 900,
             anchor: Some(Anchor::Next(next)),
+            notes: Vec::new(),
             has_later_vote: false,
             later_term: next.term,
             purged: None,
@@ -249,6 +271,20 @@ mod tests {
         let gap = Gap { later_term: 4, ..gap(3 * 38, id(2, 7)) };
         assert_eq!(gap.fill(&theirs), Err(Unfit::MoreIsLost));
         assert!(Gap { has_later_vote: true, ..gap }.fill(&theirs).is_ok());
+    }
+
+    /// The gap held a vote, a truncation, and entry 3.4 in the place of 2.4. Notes would have kept 2.4, which was never committed.
+    #[test]
+    fn a_gap_that_may_have_replaced_the_entry_before_it_stays() {
+        let gap = Gap { bytes: vec![0xff; 3 * 38], has_later_vote: true, ..gap(0, id(3, 5)) };
+        assert_eq!(gap.fill_alone(), None);
+        assert_eq!(gap.fill(&[entry(3, 4), entry(3, 5)]), Err(Unfit::Others));
+    }
+
+    #[test]
+    fn the_first_entry_of_all_is_asked_for_too() {
+        let gap = Gap { before: LogState::default(), bytes: vec![0xff; 42], ..gap(0, id(1, 1)) };
+        assert!(gap.fill(&[entry(0, 0), entry(1, 1)]).is_ok());
     }
 
     #[test]

@@ -201,6 +201,7 @@ impl Found {
                 before: self.state,
                 durable: self.durable,
                 anchor: None,
+                notes: Vec::new(),
                 has_later_vote: false,
                 later_term: 0,
                 purged: None,
@@ -213,6 +214,12 @@ impl Found {
         if let Some(gap) = &mut self.gap {
             gap.has_later_vote |=
                 matches!(said, Said::Checkpoint(_) | Said::Change(Change::Vote(_)));
+            if let (Said::Checkpoint(told), 1) = (said, self.passed) {
+                let committed = told.committed.filter(|_| told.committed != self.state.committed);
+                let purged = told.purged.filter(|_| told.purged != self.state.purged);
+                gap.notes.extend(committed.map(Change::Committed));
+                gap.notes.extend(purged.map(Change::Purge));
+            }
             let anchor = match *said {
                 Said::Entry(id) => {
                     gap.later_term = gap.later_term.max(id.term);

@@ -12,7 +12,11 @@
 //!
 //! Does not: run the duty; `Node::while_leading` does.
 
-use std::{io, sync::atomic::Ordering, time::Duration};
+use std::{
+    io,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
@@ -39,9 +43,34 @@ use crate::{
 /// How soon after an election all members that live have connected.
 const ACQUAINTED: Duration = Duration::from_secs(3);
 
+/// What a handover and the duties know of each other.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct Duties {
+    /// Whether the program has any.
+    are_wanted: AtomicBool,
+    /// The last term in which this node has handed the leadership over.
+    handed_over: AtomicU64,
+}
+
+/// A handover that has not begun. If it is dropped, the duties begin again.
+pub(in crate::strong) struct HandingOver<'a>(Option<&'a Duties>);
+
+impl HandingOver<'_> {
+    pub(in crate::strong) fn has_begun(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for HandingOver<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|duties| duties.handed_over.store(0, Ordering::Relaxed));
+    }
+}
+
 impl<R: Runtime> Strong<R> {
     /// Waits until this node leads, and begins a duty. `None` once the node has stopped.
     pub(crate) async fn until_leading(&self) -> Option<Beginning> {
+        self.duties.are_wanted.store(true, Ordering::Relaxed);
         let mut known = self.raft.server_metrics();
         // Since when it leads.
         let mut since = None;
@@ -105,13 +134,18 @@ impl<R: Runtime> Strong<R> {
         self.readers.all(&mut others, format)
     }
 
-    /// Waits until this node leads no more in this term.
-    pub(crate) async fn until_deposed(&self, term: u64) {
-        let mut known = self.raft.server_metrics();
-        let leads = || self.leads_in() == Some(term) || planted(Bug::DutyGoesOn);
-        while self.works().is_ok() && leads() {
-            drop(R::timeout(self.config.heartbeat / 2, known.changed()).await);
+    /// Ends the duties before the leadership is handed over: the next leader does not wait for this one's lease.
+    pub(in crate::strong) async fn end_duties(&self) -> HandingOver<'_> {
+        let term = self.raft.metrics().borrow_watched().current_term;
+        if self.living_leader() == Some(self.identity.node) {
+            self.duties.handed_over.store(term, Ordering::Relaxed);
         }
+        let handing = HandingOver(Some(&self.duties));
+        if self.duties.are_wanted.load(Ordering::Relaxed) {
+            // Each looks twice meanwhile.
+            R::sleep(self.config.heartbeat).await;
+        }
+        handing
     }
 
     /// The term in which this node leads, as long as a majority has answered it lately.
@@ -122,7 +156,7 @@ impl<R: Runtime> Strong<R> {
         let lease = self.config.election_timeout.end - self.config.heartbeat / 2;
         let lately = R::Instant::now() - lease;
         let leads = metrics.current_leader == Some(self.identity.node)
-            && metrics.current_term > self.handed_over.load(Ordering::Relaxed)
+            && metrics.current_term > self.duties.handed_over.load(Ordering::Relaxed)
             && quorum_acked(&metrics).is_some_and(|acked| acked > lately);
         leads.then_some(metrics.current_term)
     }
@@ -169,12 +203,12 @@ impl<R: Runtime> Leads for Strong<R> {
         Box::pin(self.until_leading())
     }
 
-    fn until_deposed(&self, term: u64) -> BoxFuture<'_, ()> {
-        Box::pin(self.until_deposed(term))
-    }
-
     fn leads(&self, tenure: &Tenure) -> bool {
-        !tenure.is_over() && self.works().is_ok() && self.leads_in() == Some(tenure.term)
+        let leads = self.leads_in() == Some(tenure.term) || planted(Bug::DutyGoesOn);
+        if !leads || self.works().is_err() {
+            tenure.end();
+        }
+        !tenure.is_over()
     }
 
     fn until_over<'a>(&'a self, tenure: &'a Tenure) -> BoxFuture<'a, ()> {

@@ -10,7 +10,7 @@
 //!
 //! Does not: form the cluster, bring a new member up to date, or notice dead members.
 
-use std::{pin::pin, sync::atomic::Ordering};
+use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use openraft::{
@@ -232,13 +232,16 @@ impl<R: Runtime> Strong<R> {
             rare::pause::<R>().await;
         }
         loop {
-            // A leader must have committed an entry of its own term first, and it may have been elected anew since the order came.
-            self.barrier(request_id::<R>(), deadline).await?;
             let changing = async {
                 let _alone = self.changes.lock().await;
-                self.raft.change_membership(change.clone(), retain).await
+                self.may_change(deadline).await?;
+                Ok::<_, Error>(self.raft.change_membership(change.clone(), retain).await)
             };
-            match R::timeout_at(deadline, changing).await {
+            let changed = match R::timeout_at(deadline, changing).await {
+                Ok(changed) => Ok(changed?),
+                Err(elapsed) => Err(elapsed),
+            };
+            match changed {
                 Ok(Err(error)) if is_busy(&error) && self.pause(deadline).await => {}
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(error)) => {
@@ -255,6 +258,21 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
+    /// Waits until this leader has committed an entry of its own term. Before that, two sets of members without a common majority could
+    /// both be committed. The caller holds the lock of changes.
+    pub(super) async fn may_change(&self, deadline: R::Instant) -> Result<(), Error> {
+        let leads_in = || {
+            let term = self.raft.metrics().borrow_watched().current_term;
+            matches!(self.leader(), Leader::Here).then_some(term)
+        };
+        let before = leads_in();
+        self.barrier(0, deadline).await?;
+        match before.is_some() && before == leads_in() {
+            true => Ok(()),
+            false => Err(Error::NotLeader { leader: None }),
+        }
+    }
+
     /// Hands over the leadership. No node accepts writes meanwhile. So this begins only if the other node can take
     /// over.
     async fn hand_over(&self, to: u64, deadline: R::Instant) -> Result<(), Error> {
@@ -264,12 +282,9 @@ impl<R: Runtime> Strong<R> {
         self.can_lead(to).await?;
         let stopped = |e: &dyn std::fmt::Display| Error::Stopped(e.to_string());
         if !planted(Bug::TransferForgotten) {
-            // The next leader does not wait for this one's lease, so the duty ends first.
-            let term = self.raft.metrics().borrow_watched().current_term;
-            if matches!(self.leader(), Leader::Here) {
-                self.handed_over.store(term, Ordering::Relaxed);
-            }
+            let handing = self.end_duties().await;
             self.raft.trigger().transfer_leader(to).await.map_err(|e| stopped(&e))?;
+            handing.has_begun();
         }
         let here = async {
             let mut metrics = self.raft.metrics();

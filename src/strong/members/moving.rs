@@ -208,8 +208,7 @@ impl<R: Runtime> Strong<R> {
                 }
                 continue;
             }
-            // A leader must have committed an entry of its own term before it changes the members.
-            if self.barrier(0, R::Instant::now() + self.config.request_timeout).await.is_err() {
+            if self.may_change(R::Instant::now() + self.config.request_timeout).await.is_err() {
                 return;
             }
             let nodes = ChangeMembers::SetNodes([(node, Member { addr, disk })].into());

@@ -20,6 +20,7 @@ use crate::{
         error::Error,
         fact::Fact,
         payload::{Encoding, dialect::Reread},
+        plant::{Bug, planted},
         runtime::Runtime,
         schema::memory::Reads,
     },
@@ -132,6 +133,9 @@ impl<R: Runtime> Strong<R> {
         command: &Bytes,
         deadline: R::Instant,
     ) -> Result<(), Error> {
+        if planted(Bug::CommandUnread) {
+            return Ok(());
+        }
         for (other, nodes) in self.other_programs() {
             let Other::Types(types) = other else {
                 self.is_read_by_one(&nodes, command, deadline).await?;

@@ -93,7 +93,7 @@ impl<R: Runtime> Log<R> {
 }
 
 /// Waits until what `write` does to the store is durable.
-pub(in crate::strong) async fn durable(write: impl FnOnce(Done)) -> io::Result<()> {
+pub(crate) async fn durable(write: impl FnOnce(Done)) -> io::Result<()> {
     let (sender, receiver) = oneshot::channel();
     write(Box::new(move |result| drop(sender.send(result))));
     receiver.await.map_err(|_dropped| io::Error::other("the log store dropped a write"))?
