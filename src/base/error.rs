@@ -259,6 +259,7 @@ impl Refusal {
             | Fact::Diverged
             | Fact::EntriesLost
             | Fact::DiskHangs
+            | Fact::Repairing
             | Fact::Damaged => Self::Invalid,
         }
     }

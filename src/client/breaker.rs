@@ -66,6 +66,11 @@ impl Breakers {
         self.0.contains_key(addr)
     }
 
+    /// When the address has last failed, if it has not worked since.
+    pub(super) fn failed_at(&self, addr: &str) -> Option<Duration> {
+        self.0.get(addr).map(|breaker| breaker.failed_at)
+    }
+
     /// The address is about to be dialled. If its breaker was open, this is the probe.
     pub(super) fn dial(&mut self, addr: &str, now: Duration) {
         if let Some(breaker) = self.0.get_mut(addr) {

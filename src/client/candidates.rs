@@ -39,6 +39,9 @@ use crate::{
     transport::{Unanswered, may_be_one},
 };
 
+/// How long reads for the nearest node pass over one that was silent.
+const NEAREST_RESTS: Duration = Duration::from_secs(15);
+
 /// Hints that one request follows at once and for free. One is usual, two after a failover.
 const REDIRECTS_MAX: u32 = 4;
 
@@ -216,7 +219,10 @@ impl Candidates {
     /// Whether `addr` was not asked in this round and will answer, as far as is known.
     fn answers(&self, course: &Course, addr: &str, now: Duration) -> bool {
         let permitted = self.breakers.permits(addr, now) && self.silent.permits(addr, now);
-        permitted && !course.asked.contains(addr)
+        // Nothing else keeps such a read from a paused node, and each probe would hold one up.
+        let rests = course.aim == Aim::Nearest
+            && self.silent.failed_at(addr).is_some_and(|at| now < at + NEAREST_RESTS);
+        permitted && !rests && !course.asked.contains(addr)
     }
 
     fn order(&self, course: &Course) -> impl Iterator<Item = &str> {

@@ -82,6 +82,7 @@ impl<S: StateMachine> Builder<S> {
             encryption: None,
             admin: None,
             admin_names: Vec::new(),
+            repaired: None,
         };
         Self { setup, twice: None, machine: PhantomData }
     }

@@ -127,6 +127,7 @@ mod tests {
             encryption: None,
             admin: None,
             admin_names: Vec::new(),
+            repaired: None,
         }
     }
 

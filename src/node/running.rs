@@ -33,9 +33,9 @@ use crate::{
     transport::{audit, rpc::Admin},
 };
 
-/// How often a shutdown looks whether the disk hangs, and how many looks it takes at most: 20 s. Kubernetes kills a process after 30.
+/// How often a shutdown looks whether the disk hangs, and how many looks it takes at most: within 20 s. Kubernetes kills a process after 30.
 const LOOK: Duration = Duration::from_millis(20);
-const LOOKS_MAX: u32 = 1_000;
+const LOOKS_MAX: u32 = 850;
 
 /// The last handles of what must be gone before the data directory is free again. (Weak ones would
 /// not do: their count reaches 0 before the log is closed.)

@@ -47,6 +47,7 @@ use crate::{
     command::applier::Applier,
     eventual::{self, Eventual},
     machine::erased::Erased,
+    serve::warnings::Cause,
     storage::{
         Belonging, Disk, Identity, LogEngine, LogStore, OsDisk, backup::PLACED, contents, open_log,
     },
@@ -114,6 +115,8 @@ pub(crate) struct Setup {
     pub(crate) admin: Option<String>,
     /// Names under which people ask there, beside those of the peers.
     pub(crate) admin_names: Vec<String>,
+    /// What this start has found first, and repaired.
+    pub(crate) repaired: Option<Damage>,
 }
 
 /// Members that are lost for good.
@@ -169,7 +172,10 @@ impl Setup {
                     setup.strong::<TokioRuntime>(machine, environment).await
                 };
                 match start(self.clone()).await {
-                    Err(StartError::Damaged(damage)) => self.repair(machine, damage).await?,
+                    Err(StartError::Damaged(damage)) => {
+                        self.repair(machine, damage.clone()).await?;
+                        self.repaired = Some(damage);
+                    }
                     started => return started,
                 }
                 start(self).await
@@ -314,17 +320,19 @@ impl Setup {
             transport: lending,
             config: config.clone(),
         });
+        if let Some(damage) = &self.repaired {
+            let text = format!("its start has repaired data that the disk had changed ({damage})");
+            store.warnings.raise(Cause::Damaged, text);
+        }
+        let networks =
+            Networks::new(node, transport.clone(), config.clone(), belonging.clone(), &store);
+        let own = Log::new(log.clone(), config.append_bytes_max, store.vitals.clone());
+        let (own, canvass) = own.beside(&networks);
         let raft = Raft::<R>::new(
-            identity.node,
+            node,
             Arc::new(raft_config(&identity, &config)?),
-            Networks::new(
-                identity.node,
-                transport.clone(),
-                config.clone(),
-                belonging.clone(),
-                &store,
-            ),
-            Log::new(log.clone(), config.append_bytes_max, store.vitals.clone()),
+            networks,
+            own,
             store.clone(),
         );
         let held = Held::new(log, disk);
@@ -336,6 +344,7 @@ impl Setup {
                 return Err(StartError::io("start consensus", error));
             }
         };
+        canvass.upgrade().inspect(|canvass| canvass.follow(raft.metrics()));
         let strong = Strong::new(
             identity,
             belonging,

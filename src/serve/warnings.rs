@@ -58,7 +58,7 @@ pub(crate) enum Cause {
     Mute,
     /// A sync of the log does not end.
     DiskHangs,
-    /// This node's snapshot was damaged on its disk.
+    /// This node's snapshot or log was damaged on its disk, and was repaired.
     Damaged,
     /// The cluster's time is ahead of the members' dates.
     TimeAhead,

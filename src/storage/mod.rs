@@ -35,10 +35,13 @@ pub use self::identity::Identity;
 pub use self::log::file_system::{FileSystem, Opening, OsFiles, RandomAccessFile};
 pub(crate) use self::log::home::FORMAT as LOG_FORMAT_FILE;
 pub use self::log::memory::MemoryLog;
-pub(crate) use self::log::{gap::Gap, survey::Survey};
+pub(crate) use self::log::{
+    gap::{Gap, Unfit},
+    survey::Survey,
+};
 pub(crate) use self::snapshots::{
-    Check, Layout, Pieces, Reading, Receiving, Saved, SnapshotFile, SnapshotMeta, SnapshotOrigin,
-    Snapshots,
+    Check, Examined, Layout, Pieces, Reading, Receiving, Saved, SnapshotFile, SnapshotMeta,
+    SnapshotOrigin, Snapshots,
 };
 
 pub use self::log::stepped::{Batch, SteppedLog};

@@ -112,8 +112,9 @@ pub(crate) enum SnapshotOrigin {
 }
 
 /// What can be said of a snapshot file that may be damaged.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Examined {
+    name: String,
     /// Its last entry, by its name.
     pub(crate) last: LogId,
     /// As in [`SnapshotMeta`], but perhaps damaged.
@@ -210,12 +211,25 @@ impl Snapshots {
         let last = numbers.next().flatten().zip(numbers.next().flatten());
         let Some((term, index)) = last else { return Ok((this, None)) };
         let meta = read_meta(&mut *this.disk.open(&name)?, u64::MAX).ok();
-        let is_damaged = match SnapshotFile::verify(&this, name, Reading::AtOnce) {
+        let is_damaged = match SnapshotFile::verify(&this, name.clone(), Reading::AtOnce) {
             Err(error) if Fact::of_io(&error) != Fact::Damaged => return Err(error),
             verified => verified.is_err(),
         };
         let membership = meta.map(|meta| meta.membership);
-        Ok((this, Some(Examined { last: LogId { term, index }, membership, is_damaged })))
+        Ok((this, Some(Examined { name, last: LogId { term, index }, membership, is_damaged })))
+    }
+
+    /// Puts a snapshot in the place of a damaged one. It may be older, or missing, if the log has the rest.
+    pub(crate) fn replace(
+        &self,
+        damaged: Option<&Examined>,
+        by: Option<SnapshotFile>,
+    ) -> io::Result<()> {
+        let by = by.map(|file| self.publish(file)).transpose()?;
+        if let Some(damaged) = damaged.filter(|it| by.is_none_or(|by| by.name != it.name)) {
+            unless_gone(self.disk.remove(&damaged.name))?;
+        }
+        self.disk.sync_names()
     }
 
     /// Writes a snapshot of the node's own state. Durable on return.

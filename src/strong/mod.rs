@@ -47,7 +47,7 @@ use openraft::{async_runtime::watch::WatchReceiver, errors::ForwardToLeader};
 
 use self::{
     health::{asked::Asked, vitals::Vitals},
-    leader::{clock::Clock, duty::Duties, pulse::Pulse},
+    leader::{clock::Clock, handover::Handover, pulse::Pulse},
     members::refusals::Refusals,
     raft::{campaign::Campaign, synced::Synced, types::Types},
     requests::{
@@ -109,7 +109,7 @@ pub(crate) struct Strong<R: Runtime> {
     pub(crate) pulse: Arc<Pulse<R>>,
     campaign: Arc<Campaign<R>>,
     synced: Synced,
-    duties: Duties,
+    handover: Handover,
     warnings: Arc<Warnings<R>>,
     vitals: Arc<Vitals<R>>,
     clock: Arc<Clock>,
@@ -195,7 +195,7 @@ impl<R: Runtime> Strong<R> {
             pulse,
             campaign,
             synced: Synced::default(),
-            duties: Duties::default(),
+            handover: Handover::default(),
             warnings,
             vitals,
             clock,

@@ -5,8 +5,8 @@
 //!
 //! Invariants
 //! - No consensus runs meanwhile, so the node neither votes nor leads. It refuses clients and Raft's messages, and says why.
-//! - It needs no leader and no majority: all logs may be damaged, each in another place. One member needs a whole snapshot.
-//! - It takes entries and snapshots only from its own cluster. A snapshot holds at least what the damaged one held.
+//! - It needs no leader and no majority: all logs may be damaged, each in another place.
+//! - It takes entries and snapshots only from its own cluster. The new snapshot and the log hold at least what the damaged one held.
 //!
 //! Does not: decide whether entries are the lost ones; [`Gap`] does. Nor mend sled's files, tables, or the small files.
 
@@ -38,10 +38,10 @@ use crate::{
     },
     facts::status::{Member, Status},
     machine::table::Saves,
-    storage::{Belonging, Disk, Gap, Record, Snapshots, Survey},
+    storage::{Belonging, Disk, Examined, Gap, Record, Snapshots, Survey, Unfit},
     transport::{
         Caller, Kind, Lane, Message, Needs, Passport, Peer, Service,
-        rpc::{self, Question},
+        rpc::{self, Greeting, Question},
         versioned,
     },
 };
@@ -53,6 +53,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// For how many of `Config::request_timeout` the members are asked: they may be starting, too.
 const PATIENCE: u32 = 3;
+
+const REPLACE: &str = "Replace this node. If a majority cannot start, see docs/recovery.md";
+const AGAIN: &str = "Start this node again while the others run or start, with their present addresses in `peers`. Or replace it";
 
 type Lent = Vec<(LogId, Bytes)>;
 
@@ -70,10 +73,56 @@ pub(crate) struct Repair {
 struct Findings {
     log: Option<Arc<Mutex<Survey>>>,
     snapshots: Snapshots,
-    /// The last entry of the snapshot, if that is damaged.
-    lost_snapshot: Option<LogId>,
-    /// Each address that a member has had.
-    members: BTreeSet<(u64, String)>,
+    newest: Option<Examined>,
+    /// The last entry in the file of the tables, or in none. An error if that cannot be read.
+    saved: Result<Option<LogId>, ()>,
+    /// Each address that a member has had, or says now.
+    members: Members,
+}
+
+type Members = Arc<Mutex<BTreeSet<(u64, String)>>>;
+
+/// Why a member has not helped.
+enum Unhelped {
+    /// It has not answered, or not yet.
+    Away(String),
+    /// What it has does not do.
+    Unfit(Unfit),
+}
+
+/// What to do about the snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Need {
+    Nothing,
+    /// The log has all entries, so the damaged one can go.
+    Replay,
+    /// Another one that reaches this entry.
+    Snapshot(LogId),
+}
+
+impl Need {
+    /// `damaged` is the last entry of a damaged snapshot, and whether the log has it. `reached` is that of the newest whole state.
+    fn of(damaged: Option<(LogId, bool)>, reached: Option<LogId>, purged: Option<LogId>) -> Self {
+        match (damaged, purged) {
+            (Some((last, false)), _) => Self::Snapshot(last),
+            (_, Some(purged)) if Some(purged) > reached => Self::Snapshot(purged),
+            (Some(_), _) => Self::Replay,
+            (None, _) => Self::Nothing,
+        }
+    }
+}
+
+impl Findings {
+    fn need(&self) -> Need {
+        let Ok(saved) = self.saved else { return Need::Nothing };
+        let log = self.log.as_deref().map(lock);
+        let holds = |last| log.as_ref().is_some_and(|log| log.holds(last));
+        let (damaged, whole) = match &self.newest {
+            Some(newest) if newest.is_damaged => (Some((newest.last, holds(newest.last))), None),
+            newest => (None, newest.as_ref().map(|newest| newest.last)),
+        };
+        Need::of(damaged, whole.max(saved), log.as_ref().and_then(|log| log.purged()))
+    }
 }
 
 impl Repair {
@@ -99,15 +148,10 @@ impl Repair {
     }
 
     async fn ask<R: Runtime>(&self, found: &Findings) -> Result<(), String> {
-        let own = self.lenders.node;
-        let members = found.members.iter().cloned().chain(self.belonging.peers.clone());
-        let members: BTreeSet<_> = members.filter(|(node, _)| *node != own).collect();
-        // Without the disk id, a member does not take this node for one that takes part.
-        let peer = |(node, addr)| Peer { addr, node: Some(node), disk: None };
-        let peers: Vec<Peer> = members.into_iter().map(peer).collect();
+        lock(&found.members).extend(self.belonging.peers.clone());
         let mut listens = false;
         let mut listen = async || {
-            if peers.is_empty() {
+            if self.peers(found).is_empty() {
                 return Err("there is no other member".to_owned());
             }
             if !std::mem::replace(&mut listens, true) {
@@ -117,85 +161,106 @@ impl Repair {
             }
             Ok(())
         };
-        while let Some(log) = &found.log
-            && let Some(gap) = Self::gap_of(log)
-        {
+        let hopeless = || format!("more than entries is lost. {REPLACE}");
+        while let Some(log) = &found.log {
+            if lock(log).is_beyond_repair() {
+                return Err(hopeless());
+            }
+            let Some(gap) = lock(log).gap().cloned() else { break };
             let bytes = match (gap.fill_alone(), gap.wanted()) {
                 (Some(bytes), _) => bytes,
-                (None, None) => return Err("more than entries is lost".into()),
+                (None, None) => return Err(hopeless()),
                 (None, Some(range)) => {
                     listen().await?;
                     let ask = async |peer: &Peer| self.filling(peer, &gap, range.clone()).await;
-                    self.first::<R, _>(&peers, ask).await?
+                    self.first::<R, _>(found, ask).await?
                 }
             };
             let log = log.clone();
             let filled = R::blocking(move || lock(&log).fill(&bytes)).await;
             filled.and_then(|filled| filled).map_err(|e| e.to_string())?;
         }
-        if let Some(last) = found.lost_snapshot {
-            listen().await?;
-            let fetch = async |peer: &Peer| {
-                let from = (self.belonging.cluster(), peer);
-                let file = self.lenders.fetch::<R>(&found.snapshots, from, last).await;
-                let file = file.map_err(|error| error.explained().text)?;
-                match file.meta.last >= Some(last) {
-                    true => Ok(file),
-                    false => Err(format!("its snapshot does not reach entry {last}")),
-                }
-            };
-            let (file, snapshots) =
-                (self.first::<R, _>(&peers, fetch).await?, found.snapshots.clone());
-            let published = R::blocking(move || snapshots.publish(file)).await;
-            published.and_then(|published| published).map_err(|e| e.to_string())?;
-            tracing::warn!("a damaged snapshot was replaced by another member's; check this disk");
-        }
+        let file = match found.need() {
+            Need::Nothing => return Ok(()),
+            Need::Replay => None,
+            Need::Snapshot(last) => {
+                listen().await?;
+                let fetch = async |peer: &Peer| {
+                    let from = (self.belonging.cluster(), peer);
+                    let file = self.lenders.fetch::<R>(&found.snapshots, from, last).await;
+                    let file = file.map_err(|error| Unhelped::Away(error.explained().text))?;
+                    Some(file)
+                        .filter(|file| file.meta.last >= Some(last))
+                        .ok_or(Unhelped::Unfit(Unfit::Missing))
+                };
+                Some(self.first::<R, _>(found, fetch).await?)
+            }
+        };
+        let (snapshots, damaged) =
+            (found.snapshots.clone(), found.newest.clone().filter(|it| it.is_damaged));
+        let replaced = R::blocking(move || snapshots.replace(damaged.as_ref(), file)).await;
+        replaced.and_then(|replaced| replaced).map_err(|e| e.to_string())?;
+        tracing::warn!("a damaged or missing snapshot was replaced; check this disk");
         Ok(())
     }
 
-    fn gap_of(log: &Mutex<Survey>) -> Option<Gap> {
-        lock(log).gap().cloned()
+    fn peers(&self, found: &Findings) -> Vec<Peer> {
+        let members = lock(&found.members);
+        let others = members.iter().filter(|(node, _)| *node != self.lenders.node);
+        // Without the disk id, a member does not take this node for one that takes part.
+        others
+            .map(|(node, addr)| Peer { addr: addr.clone(), node: Some(*node), disk: None })
+            .collect()
     }
 
     /// Asks the members in turn until one helps. The error says what each has said last.
     async fn first<R: Runtime, T>(
         &self,
-        peers: &[Peer],
-        ask: impl AsyncFn(&Peer) -> Result<T, String>,
+        found: &Findings,
+        ask: impl AsyncFn(&Peer) -> Result<T, Unhelped>,
     ) -> Result<T, String> {
         let patience = self.lenders.config.request_timeout * PATIENCE;
         let until = R::Instant::now() + patience;
         loop {
-            let mut reasons = Vec::new();
-            for peer in peers {
-                match ask(peer).await {
+            let (mut reasons, mut advice) = (Vec::new(), REPLACE);
+            for peer in self.peers(found) {
+                match ask(&peer).await {
                     Ok(help) => return Ok(help),
-                    Err(reason) => reasons.push(format!("{peer}: {reason}")),
+                    Err(Unhelped::Unfit(unfit)) => reasons.push(format!("{peer}: {unfit}")),
+                    Err(Unhelped::Away(reason)) => {
+                        reasons.push(format!("{peer}: {reason}"));
+                        advice = AGAIN;
+                    }
                 }
             }
             if R::Instant::now() >= until {
+                let reasons = reasons.join("; ");
                 return Err(format!(
-                    "no member has helped within {patience:.0?} ({}). Start this node again while the others run or start, or \
-                     replace it",
-                    reasons.join("; ")
+                    "no member has helped within {patience:.0?} ({reasons}). {advice}"
                 ));
             }
             R::sleep(PAUSE).await;
         }
     }
 
-    async fn filling(&self, peer: &Peer, gap: &Gap, range: Range<u64>) -> Result<Vec<u8>, String> {
+    async fn filling(
+        &self,
+        peer: &Peer,
+        gap: &Gap,
+        range: Range<u64>,
+    ) -> Result<Vec<u8>, Unhelped> {
         let Lenders { transport, config, .. } = &self.lenders;
         let cluster = self.belonging.cluster();
         let body = codec::encode(&Question::Entries { cluster, range }).into();
         let request = Message { kind: Kind::Status, request: 0, body };
         let call =
             transport.call_explained(cluster, peer, Lane::Client, request, config.request_timeout);
-        let reply = call.await.map_err(|error| error.reason().text)?;
-        let lent: Lent = rpc::read_reply(&reply).map_err(|error| error.explained().text)?;
+        let reply = call.await.map_err(|error| Unhelped::Away(error.reason().text))?;
+        let lent: Lent =
+            rpc::read_reply(&reply).map_err(|error| Unhelped::Away(error.explained().text))?;
         let records: Vec<_> =
             lent.into_iter().map(|(id, payload)| Record { id, payload }).collect();
-        gap.fill(&records).map_err(|unfit| unfit.to_string())
+        gap.fill(&records).map_err(Unhelped::Unfit)
     }
 }
 
@@ -208,21 +273,23 @@ fn examine<R: Runtime>(disk: &Arc<dyn Disk>, wal: Option<PathBuf>) -> Result<Fin
     let log = wal.map(|dir| Survey::open(&dir, &mut each)).transpose()?;
     let examined = Snapshots::examine(disk.clone());
     let (snapshots, newest) = examined.map_err(|e| StartError::io("open snapshots", e))?;
-    let saved = Saves::find(disk).ok().and_then(|(_, saved)| Some(saved?.head.meta.membership));
-    for stored in newest.iter().flat_map(|newest| &newest.membership).chain(&saved) {
+    let saved =
+        Saves::find(disk).map(|(_, saved)| saved.map(|saved| saved.head.meta)).map_err(drop);
+    let in_tables = saved.iter().flatten().map(|meta| &meta.membership);
+    for stored in newest.iter().flat_map(|newest| &newest.membership).chain(in_tables) {
         decode_membership::<R>(stored).iter().for_each(|stored| note(stored.membership()));
     }
-    let lost_snapshot = newest.filter(|newest| newest.is_damaged).map(|newest| newest.last);
     Ok(Findings {
         log: log.map(|log| Arc::new(Mutex::new(log))),
         snapshots,
-        lost_snapshot,
-        members,
+        newest,
+        saved: saved.map(|meta| meta.and_then(|meta| meta.last)),
+        members: Arc::new(Mutex::new(members)),
     })
 }
 
-fn lock(log: &Mutex<Survey>) -> MutexGuard<'_, Survey> {
-    log.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Reads entries for a member of this cluster.
@@ -255,6 +322,7 @@ impl<R: Runtime> Strong<R> {
 struct Desk<R> {
     passport: Passport,
     log: Weak<Mutex<Survey>>,
+    members: Members,
     reason: Explained,
     runtime: std::marker::PhantomData<fn() -> R>,
 }
@@ -265,7 +333,8 @@ impl<R: Runtime> Desk<R> {
         Self {
             passport: Passport::of(&repair.belonging),
             log: found.log.as_ref().map(Arc::downgrade).unwrap_or_default(),
-            reason: Fact::Damaged.because(text),
+            members: found.members.clone(),
+            reason: Fact::Repairing.because(text),
             runtime: std::marker::PhantomData,
         }
     }
@@ -280,6 +349,10 @@ impl<R: Runtime> Service for Desk<R> {
                 log.upgrade().map_or(Ok(Vec::new()), |log| lock(&log).entries(range, LENT_BYTES))
             };
             return Box::pin(async move { rpc::reply(id, &lend::<R>(clusters, read).await) });
+        }
+        // A member that has moved says where it is. What is taken from there is checked as any other.
+        if let (Kind::Probe, Ok(Greeting { node, addr: Some(addr), .. })) = (kind, decode(&body)) {
+            lock(&self.members).insert((node, addr));
         }
         let stopped = Error::of(Error::Stopped, self.reason.clone());
         Box::pin(ready(match kind {
@@ -306,5 +379,21 @@ impl<R: Runtime> Service for Desk<R> {
 
     fn needs(&self, _request: &Message) -> Needs {
         Needs::Member
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The others had applied one entry less than the damaged snapshot held, and could apply no more without this node.
+    #[test]
+    fn a_snapshot_need_not_hold_what_the_log_does() {
+        let at = |index| LogId { term: 2, index };
+        assert_eq!(Need::of(Some((at(9), true)), None, Some(at(4))), Need::Snapshot(at(4)));
+        assert_eq!(Need::of(Some((at(9), true)), None, None), Need::Replay);
+        assert_eq!(Need::of(Some((at(9), false)), None, Some(at(4))), Need::Snapshot(at(9)));
+        assert_eq!(Need::of(None, None, Some(at(4))), Need::Snapshot(at(4)), "it was deleted");
+        assert_eq!(Need::of(None, Some(at(9)), Some(at(4))), Need::Nothing);
     }
 }

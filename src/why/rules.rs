@@ -119,8 +119,14 @@ fn stopped(view: &View<'_>) -> Vec<Finding> {
             Fact::Damaged => (
                 Cause::DamagedDisk,
                 format!("Data on the disk of node {id} is damaged, so it"),
-                "Start a new node on an empty disk under a new id, and run `sixbells members replace`.",
+                "Start it again: the others may repair its log or its snapshot. If it stops again, start a new node on an empty disk \
+                 under a new id, and run `sixbells members replace`.",
             ),
+            Fact::Repairing => {
+                let summary = format!("Node {id} has found damage on its disk, and asks the others to repair it.");
+                let next = "Start the members that do not run, and keep this node's disk. If its start fails, the error says what to do.";
+                return Some(finding(Cause::DamagedDisk, summary, vec![fault.text.clone()], next));
+            }
             Fact::Unreadable => (
                 Cause::ReleasesDiffer,
                 format!("Node {id} cannot read what another release wrote, so it"),
@@ -221,7 +227,7 @@ fn slow_disk(view: &View<'_>) -> Vec<Finding> {
                 false => format!("The disk of node {id} is slow."),
             },
             evidence,
-            "See what else uses that disk, and whether it fails. If the node leads, let another one lead: `sixbells members \
+            "See what else uses that disk, and whether it fails. If the node leads and another disk is quick, let that one lead: `sixbells members \
              transfer`.",
         )
     });

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use crate::{
     cluster::{eventually, patiently},
+    diagnoses::until_named,
     real::free_ports,
 };
 
@@ -37,12 +38,13 @@ fn note(n: u64) -> String {
 struct Site {
     dir: TempDir,
     addrs: Vec<String>,
+    purges: bool,
 }
 
 impl Site {
     /// Three nodes that have stopped. Each has notes 0 to 9 in its snapshot, and 10 to 19 in its log.
-    async fn stopped(addrs: Vec<String>) -> Self {
-        let site = Self { dir: TempDir::new().unwrap(), addrs };
+    async fn stopped(addrs: Vec<String>, purges: bool) -> Self {
+        let site = Self { dir: TempDir::new().unwrap(), addrs, purges };
         let nodes = site.start().await;
         for n in 0..20 {
             let handle = nodes[&1].handle();
@@ -51,6 +53,7 @@ impl Site {
                 patiently(async || node.handle().read(()).await).await;
                 if n == 9 {
                     node.snapshot().await.unwrap();
+                    eventually("it purges", || node.status().purged.is_some() == site.purges).await;
                 }
             }
         }
@@ -60,7 +63,9 @@ impl Site {
 
     fn builder(&self, id: u64) -> Builder<Notes> {
         let peers = (1..).zip(self.addrs.iter().cloned());
-        Node::builder(id).peers(peers).data_dir(self.dir.path().join(id.to_string()))
+        let log_keep_entries = if self.purges { 1 } else { 1_000 };
+        let builder = Node::builder(id).config(Config { log_keep_entries, ..Config::default() });
+        builder.peers(peers).data_dir(self.dir.path().join(id.to_string()))
     }
 
     async fn start(&self) -> BTreeMap<u64, Node<Notes>> {
@@ -113,13 +118,14 @@ async fn has_all(node: &Node<Notes>) {
 /// One bit had flipped on each of three nodes. No majority started, although each bit of the data existed twice.
 #[tokio::test]
 async fn three_damaged_nodes_mend_each_other() {
-    let site = Site::stopped(free_ports(3)).await;
+    let site = Site::stopped(free_ports(3), true).await;
     site.flip_in_log(1, 12);
     site.flip_in_log(1, 19);
     site.flip_in_log(2, 15);
     site.flip_in_snapshot(2);
     site.flip_in_snapshot(3);
     let nodes = site.start().await;
+    assert!(nodes[&3].status().warnings.iter().any(|warning| warning.contains("has repaired")));
     join_all(nodes.values().map(has_all)).await;
     join_all(nodes.values().map(Node::shutdown)).await;
     // The repair is on the disk: each starts alone now.
@@ -130,7 +136,7 @@ async fn three_damaged_nodes_mend_each_other() {
 
 #[tokio::test]
 async fn a_node_that_is_alone_says_whom_it_has_asked_and_is_mended_later() {
-    let site = Site::stopped(free_ports(3)).await;
+    let site = Site::stopped(free_ports(3), true).await;
     site.flip_in_log(1, 12);
     let said = site.refusal().await;
     assert!(said.contains("wal/log") && said.contains(&site.addrs[2]), "{said}");
@@ -138,11 +144,44 @@ async fn a_node_that_is_alone_says_whom_it_has_asked_and_is_mended_later() {
     has_all(&site.builder(1).start().await.unwrap()).await;
 }
 
+#[tokio::test]
+async fn damaged_snapshots_are_done_without_while_the_log_has_everything() {
+    let site = Site::stopped(free_ports(3), false).await;
+    (1..=3).for_each(|id| site.flip_in_snapshot(id));
+    join_all(site.start().await.values().map(has_all)).await;
+}
+
+/// `why` said that the node had stopped, and advised to replace it. The error advised another start, which could not help.
+#[tokio::test]
+async fn a_node_that_no_member_can_help_says_so_and_so_does_why() {
+    let site = Site::stopped(free_ports(3), true).await;
+    let others = join_all([2, 3].map(async |id| site.builder(id).start().await.unwrap())).await;
+    for node in &others {
+        patiently(async || node.handle().write_once("more", note(20)).await).await;
+        patiently(async || node.handle().read(()).await).await;
+        node.snapshot().await.unwrap();
+        let applied = node.status().snapshot.unwrap().index;
+        eventually("it purges", || node.status().purged.is_some_and(|id| id.index + 6 > applied))
+            .await;
+    }
+    site.flip_in_log(1, 10);
+    let named = until_named(async || others[0].why().await, "keep this node's disk");
+    let said = tokio::join!(
+        named,
+        site.builder(1)
+            .config(Config { request_timeout: Duration::from_secs(2), ..Config::default() })
+            .start()
+    )
+    .1;
+    let said = said.unwrap_err().to_string();
+    assert!(said.contains("lacks the entries") && said.contains("Replace this node"), "{said}");
+}
+
 /// It has entries of the same terms and indexes.
 #[tokio::test]
 async fn another_cluster_at_the_same_addresses_mends_nothing() {
-    let site = Site::stopped(free_ports(3)).await;
-    let other = Site::stopped(site.addrs.clone()).await;
+    let site = Site::stopped(free_ports(3), true).await;
+    let other = Site::stopped(site.addrs.clone(), true).await;
     let strangers = join_all([2, 3].map(async |id| other.builder(id).start().await.unwrap())).await;
     eventually("they serve", || strangers.iter().all(|node| node.ready().is_ok())).await;
     site.flip_in_snapshot(1);

@@ -5,10 +5,10 @@ use std::{pin::pin, time::Duration};
 use futures_util::future::{Either, join_all, select};
 use sixbells::{
     Config, Role,
-    runtime::{AsyncRuntime, TokioRuntime},
+    runtime::{AsyncRuntime, Instant, TokioRuntime},
 };
 
-use crate::cluster::{Cluster, eventually, pass};
+use crate::cluster::{Cluster, Command, eventually, pass, patiently};
 
 const SYNC: Duration = Duration::from_millis(1_300);
 
@@ -110,4 +110,34 @@ async fn a_member_whose_disk_hangs_is_not_counted_on() {
     eventually("it hangs", || !cluster.node(hangs).ready().is_ok()).await;
     pass(1).await;
     assert!(cluster.node(leader).remove(well).await.unwrap_err().refusal().is_some());
+}
+
+/// From syncs of 300 ms on, no leader was elected any more: each vote came too late. And `why` advised a transfer.
+#[tokio::test(start_paused = true)]
+async fn a_leader_is_elected_on_disks_that_are_slower_than_the_timeout() {
+    for (slow, crashes) in [(2, true), (1, true), (3, false)] {
+        let (mut cluster, leader) = warm(Config::default()).await;
+        let mut members = cluster.others(leader);
+        if slow == 1 {
+            // Only the quick one has the last entry, so it needs the vote of the slow one.
+            cluster.isolate(members[0]);
+            cluster.add(leader, 8, 1).await.unwrap();
+        }
+        if crashes {
+            cluster.crash(leader).await;
+            cluster.network.heal();
+        }
+        members.push(leader);
+        let story = async {
+            if !crashes {
+                // It may take longer than the order waits.
+                drop(cluster.node(leader).transfer_leadership(members[0]).await);
+            }
+            let handle = cluster.node(members[1]).handle();
+            patiently(async || handle.write_once("k", Command::Add(7, 1)).await).await
+        };
+        let began = <TokioRuntime as AsyncRuntime>::Instant::now();
+        assert_eq!(with_slow_syncs(&cluster, &members[..slow], story).await, 2);
+        assert!(began.elapsed() < 15 * SYNC, "{slow} slow: {:?}", began.elapsed());
+    }
 }

@@ -125,6 +125,8 @@ facts! {
     54 Damaged "damaged";
     /// The member's program cannot read a request, an entry or a snapshot that another release wrote.
     55 Unreadable "unreadable";
+    /// The member has found damage at its start, and asks the others for what it has lost.
+    56 Repairing "repairing";
 }
 
 impl Fact {
@@ -230,7 +232,7 @@ mod tests {
             12 other-cluster-name, 13 other-cluster, 14 other-node, 15 other-disk, 16 other-secret, 17 one-sided-tls, \
             18 certificate-name, 19 certificate-invalid, 20 shut-out, 21 removed, 22 replaced, 23 strangers, 30 invalid, \
             31 forbidden, 32 misconfigured, 33 older-build, 34 older-release, 35 not-now, 36 no-longer-kept, 37 never-member, \
-            38 carried-out, 39 too-late, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable";
+            38 carried-out, 39 too-late, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing";
         assert_eq!(all.join(", "), released);
     }
 

@@ -292,3 +292,18 @@ async fn a_new_client_does_not_wait_for_silent_nodes_one_after_the_other() {
     assert_eq!(client.unwrap().write(5).await, Ok(5));
     assert!(net.elapsed() < ms(1_000), "{:?}", net.elapsed());
 }
+
+/// The nearest node was paused for 30 s, and a reader of feature flags waited for 15 of them.
+#[tokio::test(start_paused = true)]
+async fn reads_for_the_nearest_node_pass_over_a_paused_one_and_come_back() {
+    let is_paused = |sent: &Sent| sent.to == "a" && sent.at < ms(30_000);
+    let net = Net::new(move |sent| if is_paused(sent) { Fate::Hang } else { Fate::Serve });
+    let (client, mut slow) = (net.client(), 0);
+    while net.elapsed() < ms(50_000) {
+        let began = net.elapsed();
+        client.read_local(()).await.unwrap();
+        slow += u32::from(net.elapsed() > began + ms(100));
+        TokioRuntime::sleep(ms(100)).await;
+    }
+    assert_eq!((slow, net.sent().pop().unwrap().to.as_str()), (2, "a"));
+}

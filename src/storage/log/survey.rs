@@ -59,6 +59,7 @@ struct Found {
 
 #[derive(Clone, Copy, Debug)]
 struct Whole {
+    term: u64,
     place: Place,
     /// Damaged places before it.
     passed: usize,
@@ -76,6 +77,23 @@ impl Survey {
     /// The first damaged place, if something may fill it.
     pub(crate) fn gap(&self) -> Option<&Gap> {
         self.found.gap.as_ref()
+    }
+
+    /// The last entry that is purged.
+    pub(crate) fn purged(&self) -> Option<LogId> {
+        self.found.state.purged
+    }
+
+    /// Whether the log has no damage, and has this entry.
+    pub(crate) fn holds(&self, id: LogId) -> bool {
+        let Found { entries, passed, state, .. } = &self.found;
+        let has_it = entries.get(&id.index).is_some_and(|whole| whole.term == id.term);
+        *passed == 0 && has_it && id.index >= state.floor()
+    }
+
+    /// Whether there is damage of which nothing can be known, such as the first record of a file.
+    pub(crate) fn is_beyond_repair(&self) -> bool {
+        self.found.passed > 0 && self.found.gap.is_none()
     }
 
     /// Writes records in the place of the gap, and reads the log again.
@@ -238,7 +256,8 @@ impl Found {
         let is_possible = match *said {
             Said::Entry(id) => {
                 drop(self.entries.split_off(&id.index));
-                self.entries.insert(id.index, Whole { place: *place, passed: self.passed });
+                self.entries
+                    .insert(id.index, Whole { term: id.term, place: *place, passed: self.passed });
                 true
             }
             Said::Change(Change::TruncateAfter(last)) => {

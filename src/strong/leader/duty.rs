@@ -12,16 +12,12 @@
 //!
 //! Does not: run the duty; `Node::while_leading` does.
 
-use std::{
-    io,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
-    time::Duration,
-};
+use std::{io, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::pulse::quorum_acked;
+use super::{handover::HandingOver, pulse::quorum_acked};
 use crate::{
     base::{
         BoxFuture,
@@ -43,34 +39,10 @@ use crate::{
 /// How soon after an election all members that live have connected.
 const ACQUAINTED: Duration = Duration::from_secs(3);
 
-/// What a handover and the duties know of each other.
-#[derive(Debug, Default)]
-pub(in crate::strong) struct Duties {
-    /// Whether the program has any.
-    are_wanted: AtomicBool,
-    /// The last term in which this node has handed the leadership over.
-    handed_over: AtomicU64,
-}
-
-/// A handover that has not begun. If it is dropped, the duties begin again.
-pub(in crate::strong) struct HandingOver<'a>(Option<&'a Duties>);
-
-impl HandingOver<'_> {
-    pub(in crate::strong) fn has_begun(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for HandingOver<'_> {
-    fn drop(&mut self) {
-        self.0.inspect(|duties| duties.handed_over.store(0, Ordering::Relaxed));
-    }
-}
-
 impl<R: Runtime> Strong<R> {
     /// Waits until this node leads, and begins a duty. `None` once the node has stopped.
     pub(crate) async fn until_leading(&self) -> Option<Beginning> {
-        self.duties.are_wanted.store(true, Ordering::Relaxed);
+        self.handover.has_duties.store(true, Ordering::Relaxed);
         let mut known = self.raft.server_metrics();
         // Since when it leads.
         let mut since = None;
@@ -137,11 +109,9 @@ impl<R: Runtime> Strong<R> {
     /// Ends the duties before the leadership is handed over: the next leader does not wait for this one's lease.
     pub(in crate::strong) async fn end_duties(&self) -> HandingOver<'_> {
         let term = self.raft.metrics().borrow_watched().current_term;
-        if self.living_leader() == Some(self.identity.node) {
-            self.duties.handed_over.store(term, Ordering::Relaxed);
-        }
-        let handing = HandingOver(Some(&self.duties));
-        if self.duties.are_wanted.load(Ordering::Relaxed) {
+        let leads = self.living_leader() == Some(self.identity.node);
+        let handing = self.handover.prepare(if leads { term } else { 0 });
+        if self.handover.has_duties.load(Ordering::Relaxed) {
             // Each looks twice meanwhile.
             R::sleep(self.config.heartbeat).await;
         }
@@ -156,7 +126,7 @@ impl<R: Runtime> Strong<R> {
         let lease = self.config.election_timeout.end - self.config.heartbeat / 2;
         let lately = R::Instant::now() - lease;
         let leads = metrics.current_leader == Some(self.identity.node)
-            && metrics.current_term > self.duties.handed_over.load(Ordering::Relaxed)
+            && self.handover.allows(metrics.current_term)
             && quorum_acked(&metrics).is_some_and(|acked| acked > lately);
         leads.then_some(metrics.current_term)
     }

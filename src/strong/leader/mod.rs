@@ -5,6 +5,7 @@
 pub(super) mod clock;
 mod dates;
 pub(super) mod duty;
+pub(super) mod handover;
 pub(super) mod heartbeat;
 pub(super) mod pulse;
 mod round;

@@ -353,7 +353,12 @@ impl<R: Runtime> Strong<R> {
                 let lag = next(last).saturating_sub(next(matched.map(|id| id.index)));
                 return Err(Error::refused(
                     Fact::NotNow,
-                    format!("node {node} still lacks {lag} log entries"),
+                    match matched {
+                        Some(_) => format!("node {node} still lacks {lag} log entries"),
+                        None => format!(
+                            "node {node} still lacks log entries: it has acknowledged none to this leader"
+                        ),
+                    },
                 ));
             }
         }

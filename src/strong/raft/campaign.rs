@@ -1,4 +1,4 @@
-//! When a node stays out of an election: after its restart, and beside a better candidate.
+//! When a node stays out of an election: after its restart, beside a better candidate, and while a slow election goes on.
 //!
 //! Owns [`Campaign`], which knows whether this node is asking for pre-votes, and gives way to a better candidate.
 //!
@@ -19,7 +19,10 @@
 
 use std::{
     cmp::Ordering,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{
+        Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{self, AtomicBool},
+    },
     time::Duration,
 };
 
@@ -37,6 +40,9 @@ pub(crate) struct Campaign<R: Runtime> {
     own: Mutex<Option<Own<R>>>,
     /// When the lease ends that this node may have granted before its start.
     lease_ends: OnceLock<R::Instant>,
+    /// See `canvass` for these two.
+    out_until: Mutex<Option<R::Instant>>,
+    votes_were_late: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -63,7 +69,27 @@ impl Candidate {
 
 impl<R: Runtime> Default for Campaign<R> {
     fn default() -> Self {
-        Self { own: Mutex::default(), lease_ends: OnceLock::new() }
+        Self {
+            own: Mutex::default(),
+            lease_ends: OnceLock::new(),
+            out_until: Mutex::default(),
+            votes_were_late: AtomicBool::new(false),
+        }
+    }
+}
+
+/// See [`Campaign::awaits_vote`].
+pub(super) struct AwaitedVote<'a>(Option<&'a AtomicBool>);
+
+impl AwaitedVote<'_> {
+    pub(super) fn has_come(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for AwaitedVote<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|late| late.store(true, atomic::Ordering::Relaxed));
     }
 }
 
@@ -83,6 +109,27 @@ impl<R: Runtime> Campaign<R> {
     /// Whether a leader may still count on a lease that this node has granted before its start.
     pub(in crate::strong) fn owes_lease(&self) -> bool {
         self.lease_ends.get().is_some_and(|ends| R::Instant::now() < *ends)
+    }
+
+    /// For so long from now, this node neither asks for pre-votes nor grants them.
+    pub(super) fn stay_out(&self, time: Duration) {
+        let mut until = self.out_until.lock().unwrap_or_else(PoisonError::into_inner);
+        *until = Some(R::Instant::now() + time);
+    }
+
+    pub(in crate::strong) fn stays_out(&self) -> bool {
+        let until = *self.out_until.lock().unwrap_or_else(PoisonError::into_inner);
+        self.owes_lease() || until.is_some_and(|until| R::Instant::now() < until)
+    }
+
+    /// Counts a vote as late when the result is dropped, unless it [has come](AwaitedVote::has_come).
+    pub(super) fn awaits_vote(&self) -> AwaitedVote<'_> {
+        AwaitedVote(Some(&self.votes_were_late))
+    }
+
+    /// Whether a vote has come late since this node last knew a leader. With `is_led`, it knows one now.
+    pub(super) fn votes_were_late(&self, is_led: bool) -> bool {
+        self.votes_were_late.fetch_and(!is_led, atomic::Ordering::Relaxed)
     }
 
     /// This node asks for pre-votes, and waits that long for the answers.

@@ -16,7 +16,7 @@ use std::{
     fmt::Debug,
     io,
     ops::{Bound, Range, RangeBounds},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use openraft::{
@@ -27,11 +27,12 @@ use openraft::{
 use tokio::sync::oneshot;
 
 use super::types::{Types, from_raft, to_entry, to_raft, to_record, vote_from_raft, vote_to_raft};
+use super::{canvass::Canvass, network::Networks};
 use crate::{
     base::{
         plant::{Bug, planted},
         rare::{Branch, rare},
-        runtime::Runtime,
+        runtime::{Instant, Runtime},
     },
     storage::{Done, LogStore, Record},
     strong::health::vitals::Vitals,
@@ -42,6 +43,8 @@ pub(crate) struct Log<R: Runtime> {
     store: Arc<dyn LogStore>,
     append_bytes_max: u64,
     vitals: Arc<Vitals<R>>,
+    /// Only of the one that writes.
+    canvass: Option<Arc<Canvass<R>>>,
 }
 
 impl<R: Runtime> Clone for Log<R> {
@@ -50,6 +53,7 @@ impl<R: Runtime> Clone for Log<R> {
             store: self.store.clone(),
             append_bytes_max: self.append_bytes_max,
             vitals: self.vitals.clone(),
+            canvass: None,
         }
     }
 }
@@ -60,7 +64,14 @@ impl<R: Runtime> Log<R> {
         append_bytes_max: u64,
         vitals: Arc<Vitals<R>>,
     ) -> Self {
-        Self { store, append_bytes_max, vitals }
+        Self { store, append_bytes_max, vitals, canvass: None }
+    }
+
+    /// Tells a canvass on these networks of each vote. It lives as long as the engine has this log.
+    pub(crate) fn beside(self, networks: &Networks<R>) -> (Self, Weak<Canvass<R>>) {
+        let canvass = networks.canvass();
+        let weak = Arc::downgrade(&canvass);
+        (Self { canvass: Some(canvass), ..self }, weak)
     }
 
     /// Waits until a write is durable, and remembers how long that took.
@@ -148,8 +159,12 @@ impl<R: Runtime> RaftLogStorage<Types<R>> for Log<R> {
     }
 
     async fn save_vote(&mut self, vote: &VoteOf<Types<R>>) -> Result<(), io::Error> {
-        let vote = vote_from_raft::<R>(vote);
-        self.synced(|done| self.store.save_vote(vote, done)).await
+        let began = R::Instant::now();
+        self.synced(|done| self.store.save_vote(vote_from_raft::<R>(vote), done)).await?;
+        if let Some(canvass) = &self.canvass {
+            canvass.after(vote, R::Instant::now() - began).await;
+        }
+        Ok(())
     }
 
     async fn save_committed(

@@ -4,6 +4,7 @@
 
 pub(super) mod acknowledged;
 pub(super) mod campaign;
+mod canvass;
 #[cfg(test)]
 mod leader_restore_test;
 pub(super) mod link;

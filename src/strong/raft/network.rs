@@ -28,6 +28,7 @@ use openraft::{
 
 use super::{
     acknowledged::Acknowledged,
+    canvass::Canvass,
     link::{Network, Shared},
     replicate,
     store::StateMachineStore,
@@ -74,6 +75,10 @@ impl<R: Runtime> Networks<R> {
             vitals,
             store: store.clone(),
         }))
+    }
+
+    pub(super) fn canvass(&self) -> Arc<Canvass<R>> {
+        Arc::new(Canvass::new(self.0.clone()))
     }
 
     fn network(&self, target: u64, member: &Member, append_lane: Lane) -> Network<R> {
@@ -123,7 +128,11 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
         request: VoteRequest<Types<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types<R>>, RPCError<Types<R>>> {
-        self.call(Lane::Control, Kind::Vote, &request, option.hard_ttl()).await
+        // openraft drops this call when its own time is over, which comes first.
+        let awaited = self.shared.campaign.awaits_vote();
+        let voted = self.call(Lane::Control, Kind::Vote, &request, 2 * option.hard_ttl()).await;
+        awaited.has_come();
+        voted
     }
 
     async fn pre_vote(
@@ -131,8 +140,8 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
         request: VoteRequest<Types<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types<R>>, RPCError<Types<R>>> {
-        if self.shared.campaign.owes_lease() {
-            let waits = AnyError::error("this node has just started, and its last leader may live");
+        if self.shared.campaign.stays_out() {
+            let waits = AnyError::error("this node has just started, or waits for a slow election");
             return Err(RPCError::Network(NetworkError::new(&waits)));
         }
         let patience = option.hard_ttl();
@@ -187,7 +196,7 @@ impl<R: Runtime> RaftNetworkV2<Types<R>> for Network<R> {
                 // Damage on this node has a warning of its own. Damage on the receiver comes as a refusal.
                 let is_own =
                     matches!((error, error.fact()), (Error::Unavailable(_), Fact::Damaged));
-                if way.has_begun() && !is_own {
+                if way.has_begun() && !is_own && error.fact() != Fact::Repairing {
                     shared.vitals.not_sent(self.target, error.fact().because(error.to_string()));
                 }
             }

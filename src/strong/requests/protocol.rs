@@ -70,7 +70,11 @@ impl<R: Runtime> Strong<R> {
 
     async fn vote(&self, kind: Kind, body: &[u8]) -> Result<VoteResponse<Types<R>>, Error> {
         let request: VoteRequest<Types<R>> = decode(body)?;
-        if self.campaign.owes_lease() && !request.leadership_transfer {
+        let refuses = match kind {
+            Kind::Vote => self.campaign.owes_lease() && !request.leadership_transfer,
+            _ => self.campaign.stays_out(),
+        };
+        if refuses {
             let own = self.raft.metrics().borrow_watched().vote;
             return Ok(VoteResponse::new(own, None, false));
         }
@@ -79,7 +83,10 @@ impl<R: Runtime> Strong<R> {
         }
         let mut voted =
             self.raft.pre_vote(request.clone()).await.map_err(|e| self.last_word(&e))?;
-        voted.vote_granted = voted.vote_granted && self.campaign.gives_way_to(&request);
+        // The engine may have synced a vote meanwhile.
+        voted.vote_granted = voted.vote_granted
+            && !self.campaign.stays_out()
+            && self.campaign.gives_way_to(&request);
         Ok(voted)
     }
 

@@ -32,7 +32,7 @@ use crate::{
         runtime::Runtime,
     },
     command::version::ClusterVersion,
-    facts::status::Member,
+    facts::{health::DISK_HANGS, status::Member},
     serve::backup::{Piece, Progress, save, unreadable},
     storage::{Backup, Pieces, SnapshotFile, contents},
     strong::{
@@ -66,7 +66,15 @@ impl<R: Runtime> Strong<R> {
         offset: u64,
         lent: Option<LogId>,
     ) -> Result<Piece, Error> {
-        let piece = self.outgoing.piece::<R>(id, offset, self.begin_backup(lent)).await;
+        // The caller waits long for the first piece, and could ask another member meanwhile.
+        let hangs = || Error::of(Error::Unavailable, Fact::DiskHangs.because("its disk hangs"));
+        let begin = async {
+            match self.log_waits() < DISK_HANGS {
+                true => self.unless_hung(self.begin_backup(lent)).await.ok_or_else(hangs)?,
+                false => Err(hangs()),
+            }
+        };
+        let piece = self.outgoing.piece::<R>(id, offset, begin).await;
         if let Err(error) = &piece
             && error.fact() == Fact::Damaged
         {
