@@ -1,6 +1,6 @@
-//! A small service with registers over HTTP. Alone, it is linearizable. Several do not know each other, and are not: the tests show that this is found.
+//! A small service with registers, sets, queues and counters over HTTP, in memory alone. Alone, it is linearizable. Several do not know each other, and are not: the tests show that this is found.
 //!
-//! `register PORT` answers `GET /health`, and `POST` on `/read`, `/write` and `/cas` with a body such as `{"key":1,"from":2,"to":3}`.
+//! `register PORT` answers `GET /health`, and `POST` on `/read`, `/write`, `/cas`, `/push`, `/pop` and `/add` with a body such as `{"key":1,"from":2,"to":3}`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -43,7 +43,23 @@ fn serve(mut stream: &TcpStream, registers: &Registers) -> std::io::Result<()> {
     let mut registers = registers.lock().unwrap_or_else(PoisonError::into_inner);
     let register = registers.entry(body["key"].to_string()).or_default();
     let answer = match first.split(' ').nth(1).unwrap_or_default() {
+        "/read" | "/pop" if register.is_null() => {
+            return write!(stream, "HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n");
+        }
         "/read" => json!({ "value": register }),
+        "/push" => {
+            let before = register.as_array().into_iter().flatten();
+            *register = before.chain([&body["to"]]).cloned().collect();
+            json!({})
+        }
+        "/pop" => {
+            let items = register.as_array_mut().filter(|items| !items.is_empty());
+            json!({ "value": items.map(|items| items.remove(0)) })
+        }
+        "/add" => {
+            *register = json!(register.as_i64().unwrap_or(0) + body["to"].as_i64().unwrap_or(0));
+            json!({ "value": register })
+        }
         "/cas" if *register != body["from"] => json!({ "changed": false }),
         "/write" | "/cas" => {
             *register = body["to"].clone();

@@ -63,7 +63,9 @@ pub(crate) struct Faults {
 
 impl Faults {
     pub(crate) fn new(rng: SmallRng, kinds: Vec<Fault>, interval: u64) -> Self {
-        Self { rng, kinds, left: Vec::new(), interval, next: interval, broken: None }
+        // The first fault comes at once. But a node that is killed then has nothing to lose.
+        let next = if kinds.contains(&Fault::Kill) { interval / 2 } else { 0 };
+        Self { rng, kinds, left: Vec::new(), interval, next, broken: None }
     }
 
     /// When the next step is due.
@@ -121,14 +123,21 @@ mod tests {
 
     use super::*;
 
+    /// Maelstrom's documented commands run for 10 s, and had no partition.
+    #[test]
+    fn a_partition_begins_at_once() {
+        let mut faults = Faults::new(SmallRng::seed_from_u64(1), vec![Fault::Partition], 10);
+        assert!(matches!(faults.due(0, 5), Some(Step::Cut(..))));
+    }
+
     #[test]
     fn what_breaks_is_healed_before_the_next_fault() {
         let kinds = vec![Fault::Partition, Fault::Kill, Fault::Pause];
         let mut faults = Faults::new(SmallRng::seed_from_u64(1), kinds, 10);
-        assert_eq!(faults.due(9, 5), None);
+        assert_eq!(faults.due(4, 5), None);
         let mut broken = BTreeSet::new();
         for round in 1..20 {
-            let step = faults.due(round * 10, 5).unwrap();
+            let step = faults.due(round * 10 - 5, 5).unwrap();
             assert_eq!(matches!(step, Step::Heal(_)), round % 2 == 0, "{step:?}");
             broken.insert(matches!(step, Step::Kill(_)));
         }

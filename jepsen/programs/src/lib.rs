@@ -15,11 +15,12 @@
 //! Invariants
 //! - The seed decides requests, delays and faults. What happens inside a program is its own.
 //! - No answer is not a failure: such an operation may have happened.
-//! - When a test is over, no program of it is left.
+//! - When a test is over, no program of it is left. `keeper` sees to that if the tester is killed.
 
 pub mod command;
 mod faults;
 pub mod generator;
+mod keeper;
 mod message;
 mod network;
 mod node;

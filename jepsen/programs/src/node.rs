@@ -19,6 +19,8 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use rustix::io::{ioctl_fionbio, ioctl_fionread};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
+use crate::keeper::Kept;
+
 /// How much is read at once.
 const PIECE: usize = 64 * 1024;
 
@@ -53,6 +55,8 @@ struct Running {
     unread: Vec<u8>,
     /// A line that has not ended.
     line: Vec<u8>,
+    has_written: bool,
+    _kept: Kept,
 }
 
 impl Node {
@@ -88,7 +92,9 @@ impl Node {
         };
         let quick = ioctl_fionbio(&stdin, true).and_then(|()| ioctl_fionbio(&stdout, true));
         quick.map_err(|error| error.to_string())?;
-        self.running = Some(Running { child, stdin, stdout, unread: Vec::new(), line: Vec::new() });
+        let (unread, line, _kept) = (Vec::new(), Vec::new(), Kept::of(&child));
+        self.running =
+            Some(Running { child, stdin, stdout, unread, line, has_written: false, _kept });
         (self.is_ready, self.is_paused, self.is_busy) = (false, false, true);
         Ok(())
     }
@@ -144,6 +150,7 @@ impl Node {
             match running.stdout.read(&mut piece) {
                 Ok(0) => return false,
                 Ok(count) => {
+                    running.has_written = true;
                     let mut parts = piece[..count].split(|byte| *byte == b'\n').peekable();
                     while let Some(part) = parts.next() {
                         running.line.extend_from_slice(part);
@@ -162,6 +169,11 @@ impl Node {
             }
         }
         true
+    }
+
+    /// Whether it has written anything since its start.
+    pub(crate) fn has_written(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| running.has_written)
     }
 
     /// The beginning of a line that has not ended.

@@ -63,9 +63,9 @@ pub struct Options {
     /// What breaks.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "FAULTS")]
     pub(crate) nemesis: Vec<Fault>,
-    /// How many seconds pass until something breaks or heals.
-    #[arg(long, value_name = "SECONDS", default_value_t = 10.0, value_parser = positive)]
-    pub(crate) nemesis_interval: f64,
+    /// How many seconds pass until something breaks or heals. Default: 10, or so few that each fault gets its turn.
+    #[arg(long, value_name = "SECONDS", value_parser = positive)]
+    nemesis_interval: Option<f64>,
     /// Which neighbours `broadcast` names to each node.
     #[arg(long, value_enum, default_value = "grid")]
     pub(crate) topology: Topology,
@@ -100,6 +100,12 @@ impl Options {
 
     pub(crate) fn rate_or(&self, usual: f64) -> f64 {
         self.rate.unwrap_or(usual)
+    }
+
+    /// Seconds between two steps of the faults.
+    pub(crate) fn nemesis_interval(&self) -> f64 {
+        let steps = 2.0 * f64::from(u32::try_from(self.nemesis.len()).unwrap_or(u32::MAX).max(1));
+        self.nemesis_interval.unwrap_or(f64::min(10.0, self.time_limit / steps))
     }
 
     /// How many clients there are.
@@ -195,6 +201,15 @@ mod tests {
         assert_eq!(count("-w lin-kv --node-count 3"), Ok(6));
         assert_eq!(count("-w echo --node-count 3 --concurrency 4n"), Ok(12));
         assert!(count("-w echo --concurrency many").unwrap_err().contains("2n"));
+    }
+
+    #[test]
+    fn each_fault_gets_its_turn() {
+        let interval =
+            |words: &str| options(&format!("-w echo {words}")).nemesis_interval().to_string();
+        assert_eq!(interval("--nemesis kill,partition --time-limit 10"), "2.5");
+        assert_eq!(interval("--nemesis kill,partition"), "10");
+        assert_eq!(interval("--nemesis kill --time-limit 10 --nemesis-interval 7"), "7");
     }
 
     /// Each neighbour knows the other, and all nodes hang together.

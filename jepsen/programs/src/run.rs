@@ -8,7 +8,8 @@
 //!
 //! Invariants
 //! - Each client has one request in flight. Without an answer, its operation may have happened, and it goes on under a new number.
-//! - A program that writes what is no message, that ends by itself, or that does not begin makes the test invalid, and is told why.
+//! - A program that writes what is no message, or that ends by itself, makes the test invalid, and is told why. One that writes
+//!   nothing at all gets no verdict.
 //! - With simulated time, time moves on only when all programs have read everything and wait for more.
 //!
 //! Does not: judge answers. See [`workload`](crate::workload).
@@ -34,7 +35,8 @@ use sixbells_checker::report::Exit;
 
 use self::clients::Client;
 use self::results::Sent;
-pub(crate) use self::results::{leave, missing, replay};
+pub(crate) use self::results::{explain_unknown, leave, missing, replay};
+use self::start::Awaited;
 use crate::faults::Faults;
 use crate::generator::rng;
 use crate::message::Message;
@@ -66,6 +68,8 @@ enum End {
     Broken(String),
     /// The test can have no verdict: a program did not keep to the rules of simulated time.
     Unclear(String),
+    /// A program has not begun. The machine may be to blame.
+    Silent(String),
     Interrupted,
 }
 
@@ -82,8 +86,8 @@ struct Test<'a> {
     workload: Box<dyn Workload>,
     rng: SmallRng,
     clients: Vec<Client>,
-    /// Requests that the starter waits for: the node, what it was asked, and until when.
-    awaited: BTreeMap<i64, (usize, &'static str, u64)>,
+    /// Requests that the starter waits for.
+    awaited: BTreeMap<i64, Awaited>,
     last_id: i64,
     events: Vec<Event>,
     sent: Vec<Sent>,

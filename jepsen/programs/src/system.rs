@@ -2,14 +2,15 @@
 //!
 //! ```text
 //!   file      what the file says, and what is wrong with it
+//!   model     registers, sets, queues or counters: what clients do, and what must hold
+//!   request   what an HTTP answer means
 //!   words     fills `{port}` and `{key}` into texts
 //!   process   a node that runs
 //!   link      what nodes say to each other goes through here, and can be cut
 //!   client    one request and its answer, over HTTP or by a program of the user
 //! ```
 //!
-//! In: a [`File`](file::File) and the options. Out: a report, and a folder with everything. Clients write, read and compare-and-set registers, each of which must be
-//! linearizable.
+//! In: a [`File`](file::File) and the options. Out: a report, and a folder with everything.
 //!
 //! Invariants
 //! - Clients dial nodes directly, so that a node behind a partition still answers them.
@@ -19,7 +20,9 @@
 mod client;
 mod file;
 mod link;
+mod model;
 mod process;
+mod request;
 mod words;
 
 use std::collections::BTreeSet;
@@ -33,11 +36,8 @@ use anyhow::Context;
 use rand::RngExt;
 use serde_json::json;
 use sixbells_checker::Verdict;
-use sixbells_checker::budget::Budget;
 use sixbells_checker::command::BadArguments;
-use sixbells_checker::history::{Clock, Completion, Operation, Outcome, Recorder, Value, pairing};
-use sixbells_checker::linearizable::check_operations;
-use sixbells_checker::model::Keyed;
+use sixbells_checker::history::{Clock, Completion, Recorder, Value, pairing};
 use sixbells_checker::report::{Check, Exit, Report};
 use sixbells_checker::stats::Stats;
 use sixbells_checker::terminal::Ink;
@@ -48,7 +48,7 @@ use self::link::Links;
 use self::process::Process;
 use self::words::Words;
 use crate::faults::{DELAY_MS, Fault, Faults, Step};
-use crate::generator::{Invocation, RegisterWorkload, rng};
+use crate::generator::{RegisterWorkload, rng};
 use crate::options::Options;
 use crate::partition::links_of;
 use crate::store::RunFolder;
@@ -57,9 +57,8 @@ use crate::time::{nanoseconds, seconds};
 /// How long a service may take to begin, and to serve again after the last fault.
 const READY_MAX: Duration = Duration::from_secs(60);
 
-/// How long the checker searches, and in how much memory.
-const CHECK_MAX: Duration = Duration::from_secs(120);
-const CHECK_BYTES_MAX: usize = 1 << 30;
+/// How many last requests for one key may fail.
+const FAILURES_MAX: usize = 3;
 
 /// A service that runs.
 struct System<'a> {
@@ -102,6 +101,11 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         replay: Some(replay),
         ..Report::default()
     };
+    if let Some(warning) = file.warning() {
+        eprintln!("warning: {warning}");
+        report.notes.push(warning);
+    }
+    report.notes.extend(file.assumption());
     let mut system = System::new(&file, folder.path())?;
     let ended = system.test(options, seed, clients, &recorder, &interrupted);
     let (bytes, connections) = (system.links.held_back(), system.links.held_connections());
@@ -112,25 +116,18 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     let events = recorder.events();
     let (clock, operations) = pairing::pair(&events).unwrap_or((Clock::Nanoseconds, Vec::new()));
     report.stats = Stats::of(&operations, clock);
-    let reads = || operations.iter().filter(|read| read.f == "read" && read.outcome == Outcome::Ok);
-    let has_written =
-        operations.iter().any(|write| write.f == "write" && write.outcome == Outcome::Ok);
-    let is_empty =
-        |read: &Operation| read.value.as_pair().is_some_and(|(_, held)| *held == Value::Nil);
-    if has_written && reads().count() > 0 && reads().all(is_empty) {
-        let reason = "no read ever found a value, though writes succeeded: does `value` name the right place?";
+    let offer = file.offer();
+    if offer.finds_nothing(&operations) {
+        let reason = "no read ever found a value, though writes succeeded: do `path` and `value` name the right place?";
         report.failures.push(reason.to_owned());
     }
-    let mut budget = Budget::new(CHECK_MAX, CHECK_BYTES_MAX);
-    let verdict = match check_operations(&mut Keyed::kv(), &operations, clock, &[], &mut budget) {
-        Ok(found) => Verdict::from(found),
-        Err(error) => Verdict::Unknown { why: error.reason },
-    };
     let check = |name: &str, verdict| Check { name: name.to_owned(), verdict, details: json!({}) };
-    report.checks.push(check("linearizable (kv)", verdict));
+    let name = format!("linearizable ({})", offer.model.name());
+    report.checks.push(check(&name, offer.judge(operations, clock)));
     if let verdict @ Verdict::Unknown { .. } = report.stats.verdict() {
         report.checks.push(check("stats", verdict));
     }
+    crate::run::explain_unknown(&mut report, &events);
     report.gaps.extend(crate::run::missing(&events, &options.nemesis));
     if options.nemesis.contains(&Fault::Partition) && report.gaps.is_empty() {
         let note = format!("partitions held back {bytes} bytes and {connections} new connections");
@@ -142,6 +139,9 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     }
     report.took = Some(began.elapsed());
     crate::run::leave(&folder, &report, &events, &[])?;
+    if report.exit() == Exit::Valid {
+        folder.remove_data().context("cannot remove the nodes' data")?;
+    }
     println!("{}", report.words_in(Ink::of_stdout()));
     Ok(report.exit())
 }
@@ -177,7 +177,7 @@ impl<'a> System<'a> {
         let workload = RegisterWorkload::new(seed, clients as u64);
         let rate = options.rate_or(100.0) / f64::from(u32::try_from(clients).unwrap_or(u32::MAX));
         let stop = AtomicBool::new(false);
-        let (file, words) = (self.file, self.words.clone());
+        let (file, offer, words) = (self.file, self.file.offer(), self.words.clone());
         scope(|threads| {
             for number in 0..clients {
                 let (stop, words, recorder) =
@@ -191,7 +191,7 @@ impl<'a> System<'a> {
                     let (began, limit) = (Instant::now(), seconds(options.time_limit));
                     while !stop.load(Ordering::Relaxed) && nanoseconds(began.elapsed()) < limit {
                         sleep(Duration::from_nanos(seconds(pauses.random_range(0.0..2.0) / rate)));
-                        let asked = file.possible(generator.next_operation());
+                        let asked = offer.instead_of(generator.next_operation());
                         worker.invoke(asked.f, asked.value());
                         let ended = client.ask(&asked);
                         if let Completion::Ok(told) = &ended {
@@ -218,7 +218,7 @@ impl<'a> System<'a> {
         recorder: &Recorder,
         interrupted: &AtomicBool,
     ) -> anyhow::Result<()> {
-        let interval = seconds(options.nemesis_interval);
+        let interval = seconds(options.nemesis_interval());
         let mut faults = Faults::new(rng(seed, 3), options.nemesis.clone(), interval);
         let (began, end) = (Instant::now(), seconds(options.time_limit));
         loop {
@@ -304,13 +304,15 @@ impl<'a> System<'a> {
         for place in 0..self.nodes.len() {
             let mut client = Client::new(self.file, self.words[place].clone());
             while let Err(why) = client.is_ready() {
-                self.nodes[place].check()?;
+                // Another node may know the reason, such as a port that is in use.
+                self.nodes.iter_mut().try_for_each(Process::check)?;
                 anyhow::ensure!(!interrupted.load(Ordering::Relaxed), "the test was interrupted");
                 anyhow::ensure!(
                     began.elapsed() < READY_MAX,
-                    "n{} is not ready after {} s: {why}",
+                    "n{} is not ready after {} s: {why}{}",
                     place + 1,
-                    READY_MAX.as_secs()
+                    READY_MAX.as_secs(),
+                    self.nodes[place].last_words()
                 );
                 sleep(Duration::from_millis(50));
             }
@@ -318,7 +320,7 @@ impl<'a> System<'a> {
         Ok(())
     }
 
-    /// Reads each register once more, through each node that clients ask.
+    /// Reads each key once more, through each node that clients ask. A queue is read until it is empty.
     fn last_reads(&self, clients: usize, recorder: &Arc<Recorder>) {
         let events = recorder.events();
         let keys: BTreeSet<i64> =
@@ -328,10 +330,23 @@ impl<'a> System<'a> {
             let (mut client, mut worker) =
                 (Client::new(self.file, words.clone()), recorder.worker(number));
             for key in &keys {
-                let asked = Invocation { f: "read", key: Some(*key), argument: Value::Nil };
-                worker.invoke("read", asked.value());
-                let node = format!("n{}", node + 1);
-                worker.complete(client.ask(&asked), Some(node), None);
+                let (asked, mut failures) = (self.file.offer().last(*key), 0);
+                // A wrong queue may never be empty.
+                for _ in 0..=events.len() {
+                    worker.invoke(asked.f, asked.value());
+                    let ended = client.ask(&asked);
+                    let goes_on = match &ended {
+                        Completion::Ok(told) => asked.f == "dequeue" && *told != asked.value(),
+                        _ => {
+                            failures += 1;
+                            failures < FAILURES_MAX
+                        }
+                    };
+                    worker.complete(ended, Some(format!("n{}", node + 1)), None);
+                    if !goes_on {
+                        break;
+                    }
+                }
             }
         }
     }

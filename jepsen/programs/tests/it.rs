@@ -2,7 +2,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 /// The example `node`, which cargo builds for the tests.
 fn node() -> PathBuf {
@@ -77,7 +78,7 @@ fn faults_come_and_go() {
     let folder = tempfile::tempdir().unwrap();
     let faults = "--nemesis partition,pause --nemesis-interval 2";
     let arguments = format!(
-        "-w g-set --node-count 5 --rate 50 --time-limit 21 --latency 5 {faults} {}",
+        "-w g-set --node-count 5 --rate 50 --time-limit 19 --latency 5 {faults} {}",
         quick()
     );
     let output = test(folder.path(), &node(), &arguments);
@@ -120,6 +121,34 @@ fn a_program_that_does_not_fit_is_told_why() {
     assert!(wrong.contains("a field `text`"), "{wrong}");
     let missing = test(folder.path(), Path::new("no-such-node"), "-w echo");
     assert_eq!(missing.status.code(), Some(254), "{missing:?}");
+}
+
+/// On a busy machine, a right node was called invalid after 10 s.
+#[test]
+fn a_program_that_writes_nothing_gets_a_minute_and_no_verdict() {
+    let folder = tempfile::tempdir().unwrap();
+    let script = folder.path().join("node.sh");
+    fs::write(&script, "read line; read line").unwrap();
+    let arguments = format!("-w echo --node-count 1 {} -- {}", quick(), script.display());
+    let (code, said) = ended(&test(folder.path(), Path::new("/bin/sh"), &arguments));
+    assert!(code == Some(255) && said.contains("within 60 s"), "{said}");
+}
+
+#[test]
+fn the_seed_decides_the_requests_and_a_short_test_has_its_partition() {
+    let folder = tempfile::tempdir().unwrap();
+    let requests = || {
+        let arguments =
+            "-w g-set --node-count 5 --rate 20 --time-limit 4 --latency 100 --nemesis partition";
+        let output = test(folder.path(), &node(), &format!("{arguments} {}", quick()));
+        assert_eq!(ended(&output).0, Some(0), "{output:?}");
+        let history = fs::read_to_string(folder.path().join("latest/history.jsonl")).unwrap();
+        let events =
+            history.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+        let calls = events.filter(|event| event["type"] == "invoke").take(50);
+        calls.map(|call| format!("{} {}", call["f"], call["value"])).collect::<Vec<_>>()
+    };
+    assert_eq!(requests(), requests());
 }
 
 fn service(folder: &Path, file: &Path, arguments: &str) -> Output {
@@ -170,6 +199,104 @@ has = "true"
     let output = service(folder.path(), &file, "");
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.code() == Some(254) && said.contains("line 5"), "{said}");
+}
+
+/// The file of the example service, with these requests: their names, paths, and whether they are answered with a value.
+fn file_of(folder: &Path, model: &str, requests: &[(&str, &str, bool)]) -> PathBuf {
+    let start = example("register");
+    let mut text = format!(
+        "model = '{model}'\nnodes = 1\nports = ['p']\nstart = ['{}', '{{p}}']\nready.path = '/health'\n",
+        start.display()
+    );
+    for (f, path, has_value) in requests {
+        let to = if matches!(*f, "read" | "dequeue") { "0" } else { "{value}" };
+        let value = if *has_value { "value = '/value'" } else { "" };
+        text +=
+            &format!("[{f}]\npath = '{path}'\nbody = '{{\"key\":{{key}},\"to\":{to}}}'\n{value}\n");
+    }
+    let file = folder.join(format!("{model}.toml"));
+    fs::write(&file, text).expect("the folder is there");
+    file
+}
+
+const REGISTER: [(&str, &str, bool); 2] = [("read", "/read", true), ("write", "/write", false)];
+
+/// The service forgot all at each kill, answered 404, and was called valid.
+#[test]
+fn each_model_is_valid_and_finds_what_a_kill_loses() {
+    let folder = tempfile::tempdir().unwrap();
+    let models: [(&str, &[_]); 5] = [
+        ("register", &REGISTER),
+        ("set", &[("read", "/read", true), ("add", "/push", false)]),
+        ("queue", &[("dequeue", "/pop", true), ("enqueue", "/push", false)]),
+        ("counter", &[("add", "/add", true)]),
+        ("counter", &[("read", "/read", true), ("add", "/add", false)]),
+    ];
+    for (model, requests) in models {
+        let file = file_of(folder.path(), model, requests);
+        let output = service(folder.path(), &file, "--time-limit 0.5 --rate 300");
+        assert_eq!(ended(&output).0, Some(0), "{model}: {output:?}");
+        assert!(!folder.path().join("latest/data").exists(), "it was valid");
+        let kills =
+            "--time-limit 2 --rate 2000 --concurrency 5 --nemesis kill --nemesis-interval 0.4";
+        let output = service(folder.path(), &file, kills);
+        assert_eq!(ended(&output).0, Some(1), "{model}: {output:?}");
+        assert!(folder.path().join("latest/data").exists());
+    }
+}
+
+#[test]
+fn a_mistake_in_the_file_is_told_with_its_reason() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = file_of(folder.path(), "register", &REGISTER);
+    let good = fs::read_to_string(&file).unwrap();
+    let said = |text: String, code| {
+        fs::write(&file, text).unwrap();
+        let (found, said) = ended(&service(folder.path(), &file, "--time-limit 0.5"));
+        assert_eq!(found, Some(code), "{said}");
+        said
+    };
+    let lacks = said(format!("{good}has = 'stored'"), 2);
+    assert!(lacks.contains("the first write ended with: its answer lacks `stored`"), "{lacks}");
+    // The first node never becomes ready, and only the second one knows why.
+    let starts = "nodes = 2\nstart_first = ['sleep', '90']\nstart = ['sh', '-c', 'echo port in use; exit 1']\n#";
+    let ends = said(good.replace("nodes = 1\n", "").replacen("start = ", starts, 1), 255);
+    assert!(ends.contains("n2 ended") && ends.contains("port in use"), "{ends}");
+}
+
+/// The nodes of a test that was killed ran on, and kept their ports.
+#[cfg(target_os = "linux")]
+#[test]
+fn nodes_end_with_a_tester_that_is_killed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, ids) = (folder.path().join("service.toml"), folder.path().join("ids"));
+    let start = "start = ['sh', '-c', 'sleep 90 & echo $$ $! >> ids; wait']";
+    // The client is started once all nodes are.
+    fs::write(
+        &file,
+        format!("nodes = 2\nports = ['p']\n{start}\nclient = ['sh', '-c', 'touch asked; cat']"),
+    )
+    .unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sixbells-test"));
+    let mut tester =
+        command.arg(&file).arg("--store").arg(folder.path()).stdout(Stdio::null()).spawn().unwrap();
+    let until = |is_so: &dyn Fn() -> bool| {
+        let began = Instant::now();
+        while !is_so() {
+            assert!(began.elapsed() < Duration::from_secs(60), "nothing happened");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    };
+    let ids = || fs::read_to_string(&ids).unwrap_or_default();
+    until(&|| ids().split_whitespace().count() == 4 && folder.path().join("asked").exists());
+    tester.kill().unwrap();
+    tester.wait().unwrap();
+    let runs = |id| {
+        fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+    };
+    for id in ids().split_whitespace().map(str::to_owned) {
+        until(&|| !runs(id.clone()));
+    }
 }
 
 /// Both answers are known. If the service is not installed, the test says that nothing was tested.

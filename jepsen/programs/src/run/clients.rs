@@ -24,6 +24,8 @@ pub(super) struct Client {
     flight: Option<Flight>,
     /// Whether its last request was answered.
     pub(super) succeeded: bool,
+    /// The last message to it that answers no request.
+    stray: Option<Json>,
 }
 
 #[derive(Debug)]
@@ -36,7 +38,14 @@ struct Flight {
 impl Client {
     pub(super) fn new(number: usize, node: usize) -> Self {
         let process = number as u64;
-        Self { name: format!("c{}", number + 1), node, process, flight: None, succeeded: false }
+        Self {
+            name: format!("c{}", number + 1),
+            node,
+            process,
+            flight: None,
+            succeeded: false,
+            stray: None,
+        }
     }
 
     pub(super) fn is_free(&self) -> bool {
@@ -75,6 +84,11 @@ impl Test<'_> {
     pub(super) fn answered(&mut self, message: &Message) -> Result<(), End> {
         if message.dest == STARTER {
             return self.started(message);
+        }
+        if message.in_reply_to().is_none()
+            && let Some(client) = self.clients.iter_mut().find(|client| client.name == message.dest)
+        {
+            client.stray = Some(Json::Object(message.body.clone()));
         }
         let waits = |client: &Client| {
             let id = client.flight.as_ref().map(|flight| flight.id);
@@ -140,7 +154,7 @@ impl Test<'_> {
     pub(super) fn deadline(&self) -> u64 {
         let clients =
             self.clients.iter().filter_map(|client| Some(client.flight.as_ref()?.deadline));
-        clients.chain(self.awaited.values().map(|(.., until)| *until)).min().unwrap_or(u64::MAX)
+        clients.chain(self.awaited.values().map(|awaited| awaited.until)).min().unwrap_or(u64::MAX)
     }
 
     /// Ends what was waited for in vain.
@@ -149,13 +163,17 @@ impl Test<'_> {
         if now < self.deadline() {
             return Ok(());
         }
-        if let Some((place, what, _)) = self.awaited.values().find(|(.., until)| *until <= now) {
-            return Err(End::Broken(self.silent(*place, what)));
-        }
+        self.expire_starts(now)?;
         for client in 0..self.clients.len() {
             let is_over = |flight: &Flight| flight.deadline <= now;
             if self.clients[client].flight.as_ref().is_some_and(is_over) {
-                self.end(client, Completion::Info("no answer".to_owned()));
+                let error = match self.clients[client].stray.take() {
+                    Some(said) => format!(
+                        "no answer: {said} lacks `in_reply_to`, the number of the request's `msg_id`"
+                    ),
+                    None => "no answer".to_owned(),
+                };
+                self.end(client, Completion::Info(error));
             }
         }
         Ok(())

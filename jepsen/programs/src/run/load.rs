@@ -2,10 +2,10 @@
 //!
 //! Invariants
 //! - Requests begin at random moments with the rate that was asked for, as long as a client is free.
+//! - Random numbers are drawn for each request, and not for each turn of the loop. So the seed decides the requests.
 //! - In the end, nothing is broken any more, and each client asks until it has got an answer, or has failed [`TRIES`] times.
 
 use rand::RngExt;
-use rand::seq::IteratorRandom;
 use sixbells_checker::history::{EventType, Process, Value};
 
 use super::{ANSWER_MAX, End, Test};
@@ -20,7 +20,7 @@ impl Test<'_> {
         let began = self.time.now();
         let end = began + seconds(self.options.time_limit);
         let rng = crate::generator::rng(self.rng.random(), 0);
-        let interval = seconds(self.options.nemesis_interval);
+        let interval = seconds(self.options.nemesis_interval());
         self.faults = Faults::new(rng, self.options.nemesis.clone(), interval);
         let mut due = began;
         while self.time.now() < end {
@@ -29,10 +29,11 @@ impl Test<'_> {
                 self.carry_out(step)?;
             }
             let free = (0..self.clients.len()).filter(|client| self.clients[*client].is_free());
-            let free = free.choose(&mut self.rng);
+            let free = free.collect::<Vec<_>>();
             let mut next = end.min(self.faults.next().map_or(end, |next| began + next));
-            if let Some(client) = free {
+            if !free.is_empty() {
                 if due <= now {
+                    let client = free[self.rng.random::<u32>() as usize % free.len()];
                     let asked = self.workload.next(client, &mut self.rng);
                     self.ask(client, asked);
                     due = now.max(due)
@@ -72,7 +73,7 @@ impl Test<'_> {
             Step::Kill(place) => {
                 self.nodes[place].kill();
                 // The next process must not get what was meant for this one.
-                self.awaited.retain(|_, (at, ..)| *at != place);
+                self.awaited.retain(|_, awaited| awaited.place != place);
                 self.network.forget(&self.nodes[place].name);
             }
             Step::Pause(place) => self.nodes[place].pause(),
@@ -92,8 +93,8 @@ impl Test<'_> {
             } else if self.nodes[place].is_paused {
                 self.nodes[place].resume();
                 let until = self.time.now() + seconds(ANSWER_MAX);
-                let mine = self.awaited.values_mut().filter(|(at, ..)| *at == place);
-                mine.for_each(|(.., deadline)| *deadline = until);
+                let mine = self.awaited.values_mut().filter(|awaited| awaited.place == place);
+                mine.for_each(|awaited| awaited.until = awaited.until.max(until));
             }
         }
         Ok(())

@@ -5,12 +5,13 @@
 //!
 //! Does not: decide anything.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::{Value as Json, json};
-use sixbells_checker::history::{Clock, Event, pairing};
+use sixbells_checker::history::{Clock, Event, EventType, pairing};
 use sixbells_checker::junit::{self, Undecided};
 use sixbells_checker::page::{Message as Drawn, Page};
 use sixbells_checker::report::{Check, Report};
@@ -106,6 +107,7 @@ impl Test<'_> {
                 report.checks.push(check("programs", Verdict::Invalid { explanation }));
             }
             Some(End::Unclear(why)) => report.checks.push(check("time", Verdict::Unknown { why })),
+            Some(End::Silent(reason)) => report.failures.push(reason.replace("\n    ", "; ")),
             Some(End::Interrupted) => report.failures.push("the test was interrupted".to_owned()),
             None => {
                 let history = History { operations: &operations, clock, calm };
@@ -132,6 +134,11 @@ impl Test<'_> {
             }
         }
         report.stats = stats;
+        explain_unknown(&mut report, &self.events);
+        let unseen = report.checks.iter().find_map(|check| check.details.get("unseen")?.as_u64());
+        report.notes.extend(unseen.filter(|unseen| *unseen > 0).map(|unseen| {
+            format!("{unseen} acknowledged messages at the ends of their logs were never shown, which Maelstrom allows")
+        }));
         let requests = u32::try_from((ok + fail + info).max(1)).unwrap_or(u32::MAX);
         let between = u32::try_from(self.network.between_nodes).unwrap_or(u32::MAX);
         let per_request = (f64::from(between) / f64::from(requests) * 100.0).round() / 100.0;
@@ -180,6 +187,21 @@ impl Test<'_> {
             }
         };
         Some(Check { name: "availability".to_owned(), verdict, details: Json::Null })
+    }
+}
+
+/// Adds the first error to verdicts that are unknown, if some kind of request never succeeded.
+pub(crate) fn explain_unknown(report: &mut Report, events: &[Event]) {
+    let succeeded = events.iter().filter(|event| event.event_type == EventType::Ok);
+    let succeeded: BTreeSet<&str> = succeeded.map(|event| event.f.as_str()).collect();
+    let mut others = events.iter().filter(|event| !succeeded.contains(event.f.as_str()));
+    let Some((f, error)) = others.find_map(|event| Some((&event.f, event.error()?))) else {
+        return;
+    };
+    for check in &mut report.checks {
+        if let Verdict::Unknown { why } = &mut check.verdict {
+            *why = format!("{why}; the first {f} ended with: {error}");
+        }
     }
 }
 

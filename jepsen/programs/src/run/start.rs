@@ -11,6 +11,18 @@ use crate::message::{Body, Message, body};
 use crate::time::seconds;
 use crate::workload::Name;
 
+/// How long a program may take to write anything: a virtual machine on a busy host needs more than [`ANSWER_MAX`].
+const START_MAX: f64 = 60.0;
+
+/// A request of the starter.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Awaited {
+    pub(super) place: usize,
+    what: &'static str,
+    pub(super) until: u64,
+    is_prolonged: bool,
+}
+
 impl Test<'_> {
     pub(super) fn start_all(&mut self) -> Result<(), End> {
         for place in 0..self.nodes.len() {
@@ -50,7 +62,7 @@ impl Test<'_> {
     fn order(&mut self, place: usize, what: &'static str, asked: serde_json::Value) {
         self.last_id += 1;
         let until = self.time.now() + seconds(ANSWER_MAX);
-        self.awaited.insert(self.last_id, (place, what, until));
+        self.awaited.insert(self.last_id, Awaited { place, what, until, is_prolonged: false });
         let mut said: Body = body(asked);
         said.insert("type".to_owned(), what.into());
         said.insert("msg_id".to_owned(), self.last_id.into());
@@ -60,7 +72,7 @@ impl Test<'_> {
     /// Takes in what a node answers to that.
     pub(super) fn started(&mut self, message: &Message) -> Result<(), End> {
         let Some(id) = message.in_reply_to() else { return Ok(()) };
-        let Some((place, what, _)) = self.awaited.remove(&id) else { return Ok(()) };
+        let Some(Awaited { place, what, .. }) = self.awaited.remove(&id) else { return Ok(()) };
         if message.kind() != format!("{what}_ok") {
             let said = serde_json::Value::Object(message.body.clone());
             return Err(End::Broken(format!("{} answered `{what}` with {said}", message.src)));
@@ -72,23 +84,42 @@ impl Test<'_> {
         Ok(())
     }
 
+    /// Ends the test if a node has not answered in time. One that has written nothing yet gets longer.
+    pub(super) fn expire_starts(&mut self, now: u64) -> Result<(), End> {
+        for awaited in self.awaited.values_mut().filter(|awaited| awaited.until <= now) {
+            let node = &self.nodes[awaited.place];
+            if !node.has_written() && !awaited.is_prolonged {
+                eprintln!("{} has written nothing yet; it has {START_MAX} s in all", node.name);
+                awaited.until += seconds(START_MAX - ANSWER_MAX);
+                awaited.is_prolonged = true;
+            }
+        }
+        match self.awaited.values().find(|awaited| awaited.until <= now) {
+            None => Ok(()),
+            Some(late) if self.nodes[late.place].has_written() => {
+                Err(End::Broken(self.silent(late)))
+            }
+            Some(late) => Err(End::Silent(self.silent(late))),
+        }
+    }
+
     /// Why a node that has not answered may be silent.
-    pub(super) fn silent(&self, place: usize, what: &str) -> String {
+    fn silent(&self, &Awaited { place, what, is_prolonged, .. }: &Awaited) -> String {
+        let waited = if is_prolonged { START_MAX } else { ANSWER_MAX };
         let node = &self.nodes[place];
         let answer =
             self.sent.iter().rev().find(|sent| sent.from == node.name && sent.is_to(STARTER));
-        let talks = self.sent.iter().any(|sent| sent.from == node.name);
         let hint = match (node.half_a_line(), answer) {
             (Some(half), _) => format!("it wrote `{half}`, and never ended the line"),
             (None, Some(answer)) => format!(
                 "it wrote {}, and `in_reply_to` must be the number of the request's `msg_id`",
                 answer.said()
             ),
-            (None, None) if talks => "it wrote other messages".to_owned(),
+            (None, None) if node.has_written() => "it wrote other messages".to_owned(),
             (None, None) => "it wrote nothing: is each line flushed?".to_owned(),
         };
         format!(
-            "{} did not answer `{what}` within {ANSWER_MAX} s; {hint}{}",
+            "{} did not answer `{what}` within {waited} s; {hint}{}",
             node.name,
             self.last_words(place)
         )

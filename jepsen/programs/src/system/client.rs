@@ -1,10 +1,11 @@
 //! One request and its answer.
 //!
-//! Owns [`Client`]. In: an operation on a register. Out: how it ended. It speaks HTTP as the file says, or asks a program of the user, which reads and writes lines of
+//! Owns [`Client`]. In: an operation. Out: how it ended. It speaks HTTP as the file says, or asks a program of the user, which reads and writes lines of
 //! JSON:
 //!
 //! ```text
 //!   {"f":"ready"}   {"f":"read","key":1}   {"f":"write","key":1,"value":2}   {"f":"cas","key":1,"from":2,"to":3}
+//!   {"f":"add","key":1,"value":2}   {"f":"enqueue","key":1,"value":2}   {"f":"dequeue","key":1}
 //!   {"type":"ok","value":2}   {"type":"fail","error":"read only"}   {"type":"info","error":"lost connection"}
 //! ```
 //!
@@ -20,7 +21,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value as Json, json};
 use sixbells_checker::history::{Completion, Value};
 
-use super::file::{File, Request};
+use super::file::File;
+use super::model::Model;
+use super::request::{Answer, Request, value};
 use super::words::Words;
 use super::{number, process};
 use crate::generator::Invocation;
@@ -65,14 +68,7 @@ impl<'a> Client<'a> {
     pub(super) fn is_ready(&mut self) -> Result<(), String> {
         if let Some(ready) = &self.file.ready {
             let answer = self.send(ready, &self.words).map_err(|error| error.to_string())?;
-            return match answer.1.contains(ready.has.as_deref().unwrap_or_default()) && answer.0 {
-                true => Ok(()),
-                false => Err(format!(
-                    "its answer lacks `{}`: {}",
-                    ready.has.as_deref().unwrap_or_default(),
-                    answer.1
-                )),
-            };
+            return ready.says_ready(&answer);
         }
         match self.by_program(&json!({ "f": "ready" })) {
             Completion::Ok(_) => Ok(()),
@@ -88,14 +84,23 @@ impl<'a> Client<'a> {
         };
         let ended = match &self.file.client {
             Some(_) => self.by_program(&match asked.f {
-                "read" => json!({ "f": "read", "key": key }),
-                "write" => json!({ "f": "write", "key": key, "value": to }),
-                f => json!({ "f": f, "key": key, "from": from, "to": to }),
+                "cas" => json!({ "f": "cas", "key": key, "from": from, "to": to }),
+                f if to.is_none() => json!({ "f": f, "key": key }),
+                f => json!({ "f": f, "key": key, "value": to }),
             }),
             None => self.over_http(asked.f, key, from, to),
         };
+        let offer = self.file.offer();
+        let is_sum = asked.f == "add" && offer.model == Model::Counter;
         match ended {
-            Completion::Ok(read) if asked.f == "read" => Completion::Ok(asked.keyed(read)),
+            Completion::Ok(Value::Nil) if to.is_none() => {
+                Completion::Ok(asked.keyed(offer.model.nothing()))
+            }
+            Completion::Ok(Value::Nil) if is_sum && offer.has_sums => {
+                Completion::Info("its answer has no sum where `value` points".to_owned())
+            }
+            Completion::Ok(Value::Nil) => Completion::Ok(asked.value()),
+            Completion::Ok(told) if to.is_none() || is_sum => Completion::Ok(asked.keyed(told)),
             Completion::Ok(_) => Completion::Ok(asked.value()),
             // A read that got no answer has changed nothing.
             Completion::Info(error) if asked.f == "read" => Completion::Fail(error),
@@ -113,27 +118,17 @@ impl<'a> Client<'a> {
             let text = number.map_or(String::new(), |number| number.to_string());
             words = words.with(name, &text).with(&format!("{name}64"), &STANDARD.encode(text));
         }
-        let (is_ok, text) = match self.send(request, &words) {
-            Ok(answer) => answer,
-            Err(error) => return lost(&error),
-        };
-        let is_definite = file.definite.iter().any(|definite| text.contains(definite));
-        let error = || text.chars().take(200).collect::<String>();
-        match request.has.as_deref().is_none_or(|has| text.contains(has)) {
-            _ if !is_ok && is_definite => Completion::Fail(error()),
-            _ if !is_ok => Completion::Info(error()),
-            false if f == "cas" => Completion::Fail("it held something else".to_owned()),
-            false => Completion::Info(error()),
-            true if f == "read" => match request.read(&text) {
-                Ok(value) => Completion::Ok(value),
-                Err(why) => Completion::Fail(why),
-            },
-            true => Completion::Ok(Value::Nil),
+        match self.send(request, &words) {
+            Ok(answer) => request.ended(f, &answer, &file.definite),
+            Err(ureq::Error::Timeout(_)) => Completion::Info(format!(
+                "no answer within {} ms, the file's `timeout_ms`",
+                file.timeout_ms
+            )),
+            Err(error) => lost(&error),
         }
     }
 
-    /// Whether the status was good, and the text.
-    fn send(&self, request: &Request, words: &Words) -> Result<(bool, String), ureq::Error> {
+    fn send(&self, request: &Request, words: &Words) -> Result<Answer, ureq::Error> {
         let uri = format!(
             "http://127.0.0.1:{}{}",
             words.get(&self.file.ports[0]),
@@ -149,7 +144,7 @@ impl<'a> Client<'a> {
             }
             None => self.agent.run(asked.body(())?)?,
         };
-        Ok((answer.status().is_success(), answer.body_mut().read_to_string()?))
+        Ok(Answer { status: answer.status().as_u16(), text: answer.body_mut().read_to_string()? })
     }
 
     /// Asks the program, and starts it if it does not run.
@@ -171,18 +166,27 @@ impl<'a> Client<'a> {
             self.program = Some(program);
         }
         match self.program.as_mut().and_then(|program| program.ask(asked, self.file.timeout_ms)) {
-            Some(ended) => ended,
-            None => {
+            Some(Ok(ended)) => ended,
+            failed => {
                 // What it may still say would be taken for the next answer.
                 self.program = None;
-                Completion::Info("the client gave no answer".to_owned())
+                Completion::Info(match failed {
+                    Some(Err(said)) => format!(
+                        "the client wrote `{said}`, and not one line such as {{\"type\":\"ok\"}}"
+                    ),
+                    _ => format!(
+                        "the client has ended, or gave no answer within {} ms",
+                        self.file.timeout_ms
+                    ),
+                })
             }
         }
     }
 }
 
 impl Program {
-    fn ask(&mut self, asked: &Json, timeout_ms: u64) -> Option<Completion> {
+    /// `None` without an answer. The error is what it wrote in the place of one.
+    fn ask(&mut self, asked: &Json, timeout_ms: u64) -> Option<Result<Completion, String>> {
         writeln!(self.stdin, "{asked}").ok()?;
         let end = Instant::now() + Duration::from_millis(timeout_ms);
         let (mut line, mut piece) = (Vec::new(), [0; 4096]);
@@ -199,15 +203,21 @@ impl Program {
                 return None;
             }
         }
-        // Two lines are no answer to one request.
-        let line = line.strip_suffix(b"\n").filter(|line| !line.contains(&b'\n'))?;
-        let told: Json = serde_json::from_slice(line).ok()?;
-        let error = || told["error"].as_str().unwrap_or_default().to_owned();
-        match told["type"].as_str()? {
-            "ok" => Some(Completion::Ok(crate::message::value(&told["value"]))),
-            "fail" => Some(Completion::Fail(error())),
-            _ => Some(Completion::Info(error())),
-        }
+        Some(
+            completion(&line)
+                .ok_or_else(|| String::from_utf8_lossy(&line).trim().chars().take(200).collect()),
+        )
+    }
+}
+
+/// Two lines are no answer to one request.
+fn completion(line: &[u8]) -> Option<Completion> {
+    let told: Json = serde_json::from_slice(line).ok()?;
+    let error = || told["error"].as_str().unwrap_or_default().to_owned();
+    match told["type"].as_str()? {
+        "ok" => Some(Completion::Ok(value(&told["value"], false))),
+        "fail" => Some(Completion::Fail(error())),
+        _ => Some(Completion::Info(error())),
     }
 }
 

@@ -8,21 +8,21 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
-use serde_json::Value as Json;
 use sixbells_checker::command::BadArguments;
-use sixbells_checker::history::Value;
 
 use super::link::Links;
+use super::model::{Model, Offer};
+use super::request::{Request, Statuses};
 use super::words::Words;
-use crate::generator::Invocation;
 
 /// See the module. Texts may have words in braces: see `jepsen/services/etcd.toml`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct File {
+    /// What the service keeps under each key.
+    #[serde(default)]
+    model: Model,
     /// How many nodes there are.
     #[serde(default = "three")]
     pub(super) nodes: usize,
@@ -41,10 +41,16 @@ pub(super) struct File {
     /// Errors with one of these texts say that nothing happened.
     #[serde(default)]
     pub(super) definite: Vec<String>,
+    /// What statuses mean, unless a request says it itself.
+    #[serde(default)]
+    status: Statuses,
     pub(super) ready: Option<Request>,
     read: Option<Request>,
     write: Option<Request>,
     cas: Option<Request>,
+    add: Option<Request>,
+    enqueue: Option<Request>,
+    dequeue: Option<Request>,
     /// A program in place of HTTP.
     pub(super) client: Option<Vec<String>>,
     /// What to run when the leader is cut off, with the words of the next one.
@@ -54,21 +60,6 @@ pub(super) struct File {
     /// Where the file is.
     #[serde(skip)]
     pub(super) folder: PathBuf,
-}
-
-/// An HTTP request, and what its answer says.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Request {
-    pub(super) method: Option<String>,
-    pub(super) path: String,
-    pub(super) body: Option<String>,
-    /// A text that the answer has if it worked.
-    pub(super) has: Option<String>,
-    /// Where the value stands in the answer: a JSON pointer.
-    value: Option<String>,
-    #[serde(default)]
-    base64: bool,
 }
 
 fn three() -> usize {
@@ -89,6 +80,10 @@ impl File {
         let mut file: File = toml::from_str(&text).map_err(|error| wrong(&error))?;
         let folder = path.canonicalize().map_err(|error| wrong(&error))?;
         file.folder = folder.parent().map(Path::to_owned).unwrap_or_default();
+        let Self { status, read, write, cas, add, enqueue, dequeue, .. } = &mut file;
+        for request in [read, write, cas, add, enqueue, dequeue].into_iter().flatten() {
+            request.status = status.clone().into_iter().chain(request.status.clone()).collect();
+        }
         file.check().map_err(|error| wrong(&error))?;
         Ok(file)
     }
@@ -110,52 +105,89 @@ impl File {
         if let Some(links) = self.links.as_ref().filter(|links| !known(links)) {
             return Err(format!("`links` is {links}, which is not among `ports`"));
         }
-        if self.client.is_none()
-            && (self.read.is_none() || self.write.is_none() || self.ready.is_none())
-        {
-            return Err("it needs [ready], [read] and [write], or a `client`".to_owned());
-        }
-        if self.read.as_ref().is_some_and(|read| read.value.is_none()) {
-            return Err(
-                "[read] needs `value`: where the value stands in the answer, such as \"/value\""
-                    .to_owned(),
-            );
+        if self.client.is_none() {
+            self.check_requests()?;
         }
         let mut words = self.words(0, "", &|_| 0, &|_| 0);
         for name in ["key", "value", "from", "to"] {
             words = words.with(name, "").with(&format!("{name}64"), "");
         }
         let words = words.with("to_leader", "");
-        let commands = [
-            Some(&self.start),
-            self.start_first.as_ref(),
-            self.client.as_ref(),
-            self.cut_off.as_ref(),
-            self.healed.as_ref(),
-        ];
-        let requests = [&self.ready, &self.read, &self.write, &self.cas].into_iter().flatten();
-        let texts =
-            requests.flat_map(|request| [Some(&request.path), request.body.as_ref()]).flatten();
-        match commands
-            .into_iter()
-            .flatten()
-            .flatten()
-            .chain(texts)
-            .find_map(|text| words.unknown(text))
-        {
+        match self.texts().find_map(|text| words.unknown(text)) {
             Some(word) => Err(format!("{{{word}}} stands for nothing")),
             None => Ok(()),
         }
     }
 
-    /// Turns a compare-and-set into a write if its client has seen no value to expect yet, or if the system has no compare-and-set.
-    pub(super) fn possible(&self, asked: Invocation) -> Invocation {
-        let has_cas = self.cas.is_some() || self.client.is_some();
-        match asked.argument.as_pair() {
-            Some((from, to)) if asked.f == "cas" && (*from == Value::Nil || !has_cas) => {
-                Invocation { f: "write", argument: to.clone(), ..asked }
+    fn check_requests(&self) -> Result<(), String> {
+        let (needed, optional) = self.model.requests();
+        if self.ready.is_none() || needed.iter().any(|f| self.request(f).is_none()) {
+            return Err(format!("it needs [ready], [{}], or a `client`", needed.join("] and [")));
+        }
+        for (f, request) in self.requests() {
+            if !needed.contains(&f) && !optional.contains(&f) {
+                return Err(format!(
+                    "[{f}] is not for this `model`: register, set, queue and counter have their own requests"
+                ));
             }
-            _ => asked,
+            if matches!(f, "read" | "dequeue") && request.value.is_none() {
+                return Err(format!(
+                    "[{f}] needs `value`: where the value stands in the answer, such as \"/value\", or \"\" for all of it"
+                ));
+            }
+            let is_status =
+                |status: &&String| status.parse().is_ok_and(|n: u16| (100..600).contains(&n));
+            if let Some(status) = request.status.keys().find(|status| !is_status(status)) {
+                return Err(format!("`status` names {status}, which is no number such as 503"));
+            }
+        }
+        let Offer { model, has_read, has_sums, .. } = self.offer();
+        match model == Model::Counter && !has_read && !has_sums {
+            true => {
+                Err("a counter needs [read], or `value` in [add]: where the new sum stands"
+                    .to_owned())
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// What is probably a mistake.
+    pub(super) fn warning(&self) -> Option<String> {
+        let links = (1..=self.nodes)
+            .map(|node| format!("{{to_{node}}}"))
+            .chain(["{to_me}".into(), "{to_leader}".into()]);
+        let mut used = links.filter(|link| self.texts().any(|text| text.contains(link)));
+        let link = used.next().filter(|_| self.links.is_none())?;
+        Some(format!(
+            "{link} is 0, because the file has no `links`: name the port by which nodes dial each other"
+        ))
+    }
+
+    /// What the report has to say about statuses that the file does not explain.
+    pub(super) fn assumption(&self) -> Option<String> {
+        let (f, request) = self.requests().find(|(f, _)| matches!(*f, "read" | "dequeue"))?;
+        (!request.status.contains_key("404")).then(|| {
+            format!("status 404 of a {f} counts as \"nothing there\"; `status` in the file can say otherwise")
+        })
+    }
+
+    /// All texts with words in braces.
+    fn texts(&self) -> impl Iterator<Item = &String> {
+        let commands = [&self.start_first, &self.client, &self.cut_off, &self.healed];
+        let requests = self.ready.iter().chain(self.requests().map(|(_, request)| request));
+        let commands = self.start.iter().chain(commands.into_iter().flatten().flatten());
+        commands.chain(requests.flat_map(|request| request.body.iter().chain([&request.path])))
+    }
+
+    pub(super) fn offer(&self) -> Offer {
+        let has = |f| self.client.is_some() || self.request(f).is_some();
+        let has_key = |text: &String| text.contains("{key}") || text.contains("{key64}");
+        Offer {
+            model: self.model,
+            has_keys: self.client.is_some() || self.texts().any(has_key),
+            has_cas: has("cas"),
+            has_read: has("read"),
+            has_sums: self.add.as_ref().is_some_and(|add| add.value.is_some()),
         }
     }
 
@@ -176,11 +208,19 @@ impl File {
     }
 
     pub(super) fn request(&self, f: &str) -> Option<&Request> {
-        match f {
-            "read" => self.read.as_ref(),
-            "write" => self.write.as_ref(),
-            _ => self.cas.as_ref(),
-        }
+        self.requests().find_map(|(name, request)| (name == f).then_some(request))
+    }
+
+    fn requests(&self) -> impl Iterator<Item = (&'static str, &Request)> {
+        let all = [
+            ("read", &self.read),
+            ("write", &self.write),
+            ("cas", &self.cas),
+            ("add", &self.add),
+            ("enqueue", &self.enqueue),
+            ("dequeue", &self.dequeue),
+        ];
+        all.into_iter().filter_map(|(f, request)| Some((f, request.as_ref()?)))
     }
 
     pub(super) fn start_of(&self, node: usize, words: &Words) -> Vec<String> {
@@ -233,30 +273,6 @@ impl File {
     }
 }
 
-impl Request {
-    /// The value that a read returned.
-    pub(super) fn read(&self, answer: &str) -> Result<Value, String> {
-        let json: Json =
-            serde_json::from_str(answer).map_err(|error| format!("{error}: {answer}"))?;
-        let found = json.pointer(self.value.as_deref().unwrap_or_default());
-        let text = match found {
-            None | Some(Json::Null) => return Ok(Value::Nil),
-            Some(Json::String(text)) => text.clone(),
-            Some(other) => other.to_string(),
-        };
-        let text = match self.base64 {
-            true => STANDARD
-                .decode(&text)
-                .ok()
-                .and_then(|bytes| String::from_utf8(bytes).ok())
-                .unwrap_or(text),
-            false => text,
-        };
-        // Clients write only numbers. So any other text is judged as a value that was never written.
-        Ok(text.parse().map_or(Value::Text(text), Value::Int))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -281,19 +297,22 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_found_in_its_place() {
-        let request = |value: &str, base64| Request {
-            method: None,
-            path: String::new(),
-            body: None,
-            has: None,
-            value: Some(value.to_owned()),
-            base64,
-        };
-        let answer = r#"{"kvs":[{"value":"MTc="}]}"#;
-        assert_eq!(request("/kvs/0/value", true).read(answer), Ok(Value::Int(17)));
-        assert_eq!(request("/kvs/1/value", true).read(answer), Ok(Value::Nil));
-        let strange = request("/kvs/0/value", false).read(answer);
-        assert_eq!(strange, Ok(Value::Text("MTc=".to_owned())));
+    fn a_model_needs_its_own_requests() {
+        let head = "ports = ['p']\nstart = ['x']\nmodel = 'counter'\nready.path = '/'\n";
+        let said = |rest: &str| read(&format!("{head}{rest}")).unwrap_err();
+        assert!(said("").contains("[add]"));
+        assert!(said("add.path = '/'").contains("[read], or `value` in [add]"));
+        assert!(said("add = { path = '/', value = '' }\ncas.path = '/'").contains("[cas] is not"));
+        assert!(
+            said("add = { path = '/', value = '' }\nstatus.busy = 'not-done'").contains("busy")
+        );
+    }
+
+    /// All nodes dialled port 0, and the test said nothing about it.
+    #[test]
+    fn a_link_without_links_is_warned_of() {
+        let text = "ports = ['p']\nstart = ['x', '{to_1}']\nclient = ['y']\n";
+        assert!(read(text).unwrap().warning().unwrap().contains("{to_1}"));
+        assert_eq!(read(&format!("{text}links = 'p'")).unwrap().warning(), None);
     }
 }

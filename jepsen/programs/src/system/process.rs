@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use sixbells_checker::command::BadArguments;
 
 use super::link::members;
+use crate::keeper::Kept;
 use crate::node::has_ended;
 
 /// How many lines of a log are told.
@@ -31,12 +32,20 @@ pub(super) struct Process {
     folder: PathBuf,
     log: PathBuf,
     running: Option<Child>,
+    kept: Option<Kept>,
     is_paused: bool,
 }
 
 impl Process {
     pub(super) fn new(command: Vec<String>, folder: &Path, log: PathBuf) -> Self {
-        Self { command, folder: folder.to_owned(), log, running: None, is_paused: false }
+        Self {
+            command,
+            folder: folder.to_owned(),
+            log,
+            running: None,
+            kept: None,
+            is_paused: false,
+        }
     }
 
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
@@ -45,6 +54,7 @@ impl Process {
         let mut command = prepared(&self.command, &self.folder);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
         self.running = Some(command.spawn().map_err(|error| refused(&self.command, &error))?);
+        self.kept = self.running.as_ref().map(Kept::of);
         Ok(())
     }
 
@@ -62,11 +72,22 @@ impl Process {
         // The signal comes first: the id of a reaped process may belong to another.
         self.signal(Signal::KILL);
         let Some(mut child) = self.running.take() else { return Ok(()) };
+        self.kept = None;
         let status = child.wait()?;
+        bail!("{} ended by itself with {status}{}", self.name(), self.last_words())
+    }
+
+    /// The name of its log, such as `n1`.
+    pub(super) fn name(&self) -> String {
+        self.log.file_stem().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    /// The end of its log, to end a sentence with.
+    pub(super) fn last_words(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let last = lines[lines.len().saturating_sub(LAST_WORDS)..].join("; ");
-        bail!("a node ended by itself with {status}; its last words: {last}")
+        if last.is_empty() { last } else { format!("; its last words: {last}") }
     }
 
     pub(super) fn pause(&mut self) {
@@ -76,6 +97,7 @@ impl Process {
 
     pub(super) fn kill(&mut self) {
         self.signal(Signal::KILL);
+        self.kept = None;
         if let Some(mut child) = self.running.take() {
             // It was killed, so it ends.
             let _status = child.wait();

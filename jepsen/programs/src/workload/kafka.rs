@@ -5,7 +5,7 @@
 //! Invariants
 //! - An offset has one message, and a message one offset.
 //! - A poll has every message between the first offset that it asked for and the last one that it got. Offsets may have gaps.
-//! - In the end, every client can read every message that was acknowledged.
+//! - In the end, every client can read every message that any poll has got. The newest ones may stay unseen, as Maelstrom allows.
 //! - A committed offset does not go back, unless an older commit may still arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +37,7 @@ pub(super) struct Logs {
     acknowledged: Vec<(String, u64)>,
     consumers: BTreeMap<usize, Consumer>,
     polls: Vec<Poll>,
+    polls_before_end: Option<usize>,
     /// By key: the highest offset that a client has asked to commit.
     asked: Offsets,
     committed: Offsets,
@@ -155,15 +156,24 @@ impl Logs {
         })
     }
 
-    /// A message that was acknowledged, and that a last poll does not get.
+    /// By key: the highest offset that the first so many polls have got.
+    fn seen(&self, polls: usize) -> Offsets {
+        let mut seen = Offsets::new();
+        for poll in &self.polls[..polls] {
+            if let Some(last) = poll.got.last() {
+                let seen = seen.entry(poll.key.clone()).or_default();
+                *seen = (*seen).max(*last);
+            }
+        }
+        seen
+    }
+
+    /// A message that a poll has got, and that a last poll does not get.
     fn lost(&self) -> Option<String> {
-        let last = self.polls.iter().filter(|poll| poll.is_last && poll.got.is_empty());
-        last.into_iter().find_map(|poll| {
-            let lost =
-                self.acknowledged.iter().find(|(key, at)| *key == poll.key && *at >= poll.from);
-            lost.map(|(key, at)| {
-                format!("the message at {at} of {key} was acknowledged, and is gone at the end")
-            })
+        let seen = self.seen(self.polls_before_end?);
+        self.polls.iter().filter(|poll| poll.is_last).find_map(|Poll { key, from, .. }| {
+            let at = seen.get(key).filter(|at| *at >= from)?;
+            Some(format!("the message at {at} of {key} was read, and is gone at the end"))
         })
     }
 }
@@ -284,6 +294,7 @@ impl Workload for Logs {
     }
 
     fn last(&mut self, client: usize) -> Option<Asked> {
+        self.polls_before_end.get_or_insert(self.polls.len());
         let consumer = self.consumers.entry(client).or_default();
         if !consumer.ends {
             *consumer = Consumer { ends: true, ..Consumer::default() };
@@ -297,14 +308,52 @@ impl Workload for Logs {
 
     fn judge(&mut self, history: &History<'_>) -> Vec<Check> {
         let wrong = self.wrong.take().or_else(|| self.skipped()).or_else(|| self.lost());
+        let seen = self.seen(self.polls.len());
+        let is_unseen = |(key, at): &&(String, u64)| seen.get(key) < Some(at);
+        let unseen = self.acknowledged.iter().filter(is_unseen).count();
         let verdict = match wrong {
             Some(sentence) => invalid(sentence, []),
             None if !self.polls.iter().any(|poll| poll.is_last) => {
                 Verdict::Unknown { why: "no last poll succeeded".to_owned() }
             }
+            None if seen.is_empty() => {
+                Verdict::Unknown { why: "no poll got any message".to_owned() }
+            }
             None => Verdict::Valid { operations: history.operations.len(), partitions: KEYS },
         };
-        let details = json!({ "acknowledged": self.acknowledged.len(), "polls": self.polls.len() });
+        let details = json!({ "acknowledged": self.acknowledged.len(), "unseen": unseen, "polls": self.polls.len() });
         vec![check("no message is lost, skipped or moved", verdict, details)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sixbells_checker::history::Clock;
+
+    use super::*;
+
+    /// Messages 1 to 3 of `k0` are acknowledged. A poll gets so many of them, and one at the end gets so many.
+    fn judged(early: usize, late: usize) -> Check {
+        let mut logs = Logs::default();
+        let all: Vec<[u64; 2]> = (0..3).map(|at| [at, at + 1]).collect();
+        for [at, message] in &all {
+            logs.wanted.insert(("k0".into(), message.to_string()));
+            logs.acknowledged.push(("k0".into(), *at));
+        }
+        logs.polled(0, &json!({ "k0": all[..early] })).unwrap();
+        let mut left = &all[..late];
+        while logs.last(0).is_some() {
+            logs.polled(0, &json!({ "k0": std::mem::take(&mut left) })).unwrap();
+        }
+        logs.judge(&History { operations: &[], clock: Clock::Nanoseconds, calm: 0 }).remove(0)
+    }
+
+    /// A node showed each message only behind the next one, and was called invalid.
+    #[test]
+    fn the_newest_messages_may_stay_unseen_but_none_that_was_read_may_go() {
+        let verdicts =
+            [(1, 2), (2, 1), (0, 0)].map(|(early, late)| judged(early, late).verdict.word());
+        assert_eq!(verdicts, ["valid", "invalid", "unknown"]);
+        assert_eq!(judged(1, 2).details["unseen"], 1);
     }
 }

@@ -1,0 +1,59 @@
+//! Ends the nodes if the tester cannot: after SIGKILL, or when its terminal closes.
+//!
+//! Owns [`Kept`], and a shell that is told the id of each node. The shell's input closes with the tester, and then it kills what is left.
+//!
+//! Does not: handle SIGHUP. That ends the tester as it ends any program, and not under `nohup`.
+
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+
+/// Children come first, for some services leave the group that they were started in.
+const SCRIPT: &str = r#"
+end() {
+  for child in $(cat /proc/"$1"/task/*/children); do end "$child"; done
+  kill -s KILL "$1"
+}
+while read -r verb id; do
+  if [ "$verb" = keep ]; then ids="$ids $id "; else ids="${ids%% $id *}${ids#* $id }"; fi
+done
+for id in $ids; do end "$id"; kill -s KILL -- "-$id"; done
+"#;
+
+static SHELL: Mutex<Option<Child>> = Mutex::new(None);
+
+/// A node that ends with the tester, until this is dropped. It leads a process group.
+#[derive(Debug)]
+pub(crate) struct Kept(u32);
+
+impl Kept {
+    pub(crate) fn of(node: &Child) -> Self {
+        tell("keep", node.id());
+        Self(node.id())
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        tell("forget", self.0);
+    }
+}
+
+fn tell(verb: &str, id: u32) {
+    let mut shell = SHELL.lock().unwrap_or_else(PoisonError::into_inner);
+    if shell.is_none() {
+        *shell = start().ok();
+    }
+    // Without a shell, the test itself still works.
+    if let Some(input) = shell.as_mut().and_then(|shell| shell.stdin.as_mut()) {
+        let _gone = input.write_all(format!("{verb} {id}\n").as_bytes());
+    }
+}
+
+fn start() -> io::Result<Child> {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    // A signal to the tester's group must not reach it.
+    shell.process_group(0).spawn()
+}

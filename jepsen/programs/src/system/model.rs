@@ -1,0 +1,154 @@
+//! What a service keeps under each key, what clients do with it, and what must hold.
+//!
+//! Owns [`Model`] and [`Offer`]. In: the operations of the generator for registers, which brings keys and unique values. Out: those of the
+//! model, and the verdict on them.
+//!
+//! Invariant: each key must be linearizable.
+//!
+//! Does not: send anything.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use sixbells_checker::Verdict;
+use sixbells_checker::budget::Budget;
+use sixbells_checker::history::{Clock, Operation, Outcome, Value};
+use sixbells_checker::linearizable::check_operations;
+use sixbells_checker::model::{AnsweringCounter, Counter, HistoryModel, Keyed, Queue, Set};
+
+use crate::generator::Invocation;
+
+/// How long the checker searches, and in how much memory.
+const CHECK_MAX: Duration = Duration::from_secs(120);
+const CHECK_BYTES_MAX: usize = 1 << 30;
+
+/// More than the generator writes to one key.
+const VALUES_OF_A_KEY: i64 = 1_000;
+
+/// See the module.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Model {
+    #[default]
+    Register,
+    Set,
+    Queue,
+    Counter,
+}
+
+/// What a service can be asked.
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a request that a file may have")]
+pub(super) struct Offer {
+    pub(super) model: Model,
+    /// Without keys, it has one object.
+    pub(super) has_keys: bool,
+    pub(super) has_cas: bool,
+    pub(super) has_read: bool,
+    /// Whether an `add` is known to be answered with the new sum.
+    pub(super) has_sums: bool,
+}
+
+impl Model {
+    /// The requests that a file must have, and those that it may have.
+    pub(super) fn requests(self) -> (&'static [&'static str], &'static [&'static str]) {
+        match self {
+            Model::Register => (&["read", "write"], &["cas"]),
+            Model::Set => (&["read", "add"], &[]),
+            Model::Queue => (&["enqueue", "dequeue"], &[]),
+            Model::Counter => (&["add"], &["read"]),
+        }
+    }
+
+    /// The name of the checker's model.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Model::Register => "kv",
+            Model::Set => "set",
+            Model::Queue => "queue",
+            Model::Counter => "counter",
+        }
+    }
+
+    /// What a read says that finds nothing.
+    pub(super) fn nothing(self) -> Value {
+        match self {
+            Model::Register | Model::Queue => Value::Nil,
+            Model::Set => Value::Vector(Vec::new()),
+            Model::Counter => Value::Int(0),
+        }
+    }
+}
+
+impl Offer {
+    /// What a client does in the place of this operation on a register.
+    pub(super) fn instead_of(self, Invocation { f, key, argument }: Invocation) -> Invocation {
+        let (from, to) = argument.as_pair().unwrap_or((&Value::Nil, &argument));
+        let to = match (to, key) {
+            (Value::Int(to), Some(key)) if !self.has_keys => Value::Int(key * VALUES_OF_A_KEY + to),
+            (to, _) => to.clone(),
+        };
+        let key = if self.has_keys { key } else { Some(0) };
+        let (f, argument) = match (self.model, f) {
+            // As many as enqueues, so that the queue stays short.
+            (Model::Queue, "read" | "cas") => ("dequeue", Value::Nil),
+            (Model::Queue, _) => ("enqueue", to),
+            (_, "read") if self.has_read => ("read", Value::Nil),
+            // A client that has seen no value yet cannot expect one.
+            (Model::Register, "cas") if self.has_cas && *from != Value::Nil => {
+                ("cas", Value::pair(from.clone(), to))
+            }
+            (Model::Register, _) => ("write", to),
+            (Model::Set, _) => ("add", to),
+            (Model::Counter, _) => ("add", Value::Int(1)),
+        };
+        Invocation { f, key, argument }
+    }
+
+    /// What shows at the end what a key holds.
+    pub(super) fn last(self, key: i64) -> Invocation {
+        self.instead_of(Invocation { f: "read", key: Some(key), argument: Value::Nil })
+    }
+
+    /// Whether reads have never found anything, though changes succeeded. Then the file is to blame.
+    pub(super) fn finds_nothing(self, operations: &[Operation]) -> bool {
+        let succeeded = operations.iter().filter(|operation| operation.outcome == Outcome::Ok);
+        let (looks, changes): (Vec<_>, Vec<_>) =
+            succeeded.partition(|operation| operation.f == "read" || operation.f == "dequeue");
+        let nothing = self.model.nothing();
+        let is_empty =
+            |look: &&Operation| look.value.as_pair().is_some_and(|(_, held)| *held == nothing);
+        !changes.is_empty() && !looks.is_empty() && looks.iter().all(is_empty)
+    }
+
+    pub(super) fn judge(self, mut operations: Vec<Operation>, clock: Clock) -> Verdict {
+        let is_ok =
+            |f: &str, operation: &Operation| operation.f == f && operation.outcome == Outcome::Ok;
+        // If none has ever succeeded, the file may not know a success when it sees one.
+        if !operations.iter().any(|operation| is_ok("cas", operation)) {
+            for cas in operations.iter_mut().filter(|operation| operation.f == "cas") {
+                (cas.outcome, cas.returned) = (Outcome::Info, None);
+            }
+        }
+        let has_sums = self.has_sums
+            || operations.iter().any(|add| is_ok("add", add) && add.value != add.input);
+        let name = self.model.name();
+        match self.model {
+            Model::Register => check(Keyed::kv(), &operations, clock),
+            Model::Set => check(Keyed::of(name, Set::whole()), &operations, clock),
+            Model::Queue => check(Keyed::of(name, Queue::new()), &operations, clock),
+            Model::Counter if has_sums => {
+                check(Keyed::of(name, AnsweringCounter::new()), &operations, clock)
+            }
+            Model::Counter => check(Keyed::of(name, Counter::new()), &operations, clock),
+        }
+    }
+}
+
+fn check(mut model: impl HistoryModel, operations: &[Operation], clock: Clock) -> Verdict {
+    let mut budget = Budget::new(CHECK_MAX, CHECK_BYTES_MAX);
+    match check_operations(&mut model, operations, clock, &[], &mut budget) {
+        Ok(found) => Verdict::from(found),
+        Err(error) => Verdict::Unknown { why: error.reason },
+    }
+}
