@@ -162,7 +162,9 @@ impl<'a> Client<'a> {
             };
             let mut program = Program { child, stdin, stdout };
             // It may take longer to begin than to answer.
-            let _begun = program.ask(&json!({ "f": "ready" }), START_MS);
+            if let Some(Err(said)) = program.ask(&json!({ "f": "ready" }), START_MS) {
+                return Completion::Fail(no_answer(&said));
+            }
             self.program = Some(program);
         }
         match self.program.as_mut().and_then(|program| program.ask(asked, self.file.timeout_ms)) {
@@ -171,9 +173,7 @@ impl<'a> Client<'a> {
                 // What it may still say would be taken for the next answer.
                 self.program = None;
                 Completion::Info(match failed {
-                    Some(Err(said)) => format!(
-                        "the client wrote `{said}`, and not one line such as {{\"type\":\"ok\"}}"
-                    ),
+                    Some(Err(said)) => no_answer(&said),
                     _ => format!(
                         "the client has ended, or gave no answer within {} ms",
                         self.file.timeout_ms
@@ -210,10 +210,14 @@ impl Program {
     }
 }
 
+fn no_answer(said: &str) -> String {
+    format!("the client wrote {said:?}, and not one line such as {{\"type\":\"ok\"}}")
+}
+
 /// Two lines are no answer to one request.
 fn completion(line: &[u8]) -> Option<Completion> {
     let told: Json = serde_json::from_slice(line).ok()?;
-    let error = || told["error"].as_str().unwrap_or_default().to_owned();
+    let error = || told["error"].as_str().unwrap_or("the client names no `error`").to_owned();
     match told["type"].as_str()? {
         "ok" => Some(Completion::Ok(value(&told["value"], false))),
         "fail" => Some(Completion::Fail(error())),

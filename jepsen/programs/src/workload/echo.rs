@@ -44,7 +44,9 @@ impl Workload for Echo {
         let verdict = match wrong {
             None => Verdict::Valid { operations: history.operations.len(), partitions: 1 },
             Some(echo) if echo.outcome == Outcome::Info => {
-                invalid(format!("{} got no answer to {}", who(echo), echo.input), [echo])
+                let error = echo.details.as_ref().and_then(|details| details.error.as_deref());
+                let error = error.unwrap_or("no answer");
+                invalid(format!("{} sent {} and got {error}", who(echo), echo.input), [echo])
             }
             Some(echo) => {
                 let sentence = format!("{} sent {} and got {}", who(echo), echo.input, echo.value);
