@@ -38,6 +38,7 @@ use super::judge::{Judge, Judged, Kind, ModelName};
 use super::{BadArguments, is_input};
 
 mod transact;
+mod unfit;
 
 /// Check recorded histories against a model.
 #[derive(Debug, Args)]
@@ -415,7 +416,7 @@ impl CheckArgs {
                     judged,
                 );
                 let page = Page::of(&report, &history.events, clock, &operations);
-                (report, Some(Page { order, ..page }.html()), line)
+                (report, Some(Page { order, ..page }.html_of(&history, &[])), line)
             }
         };
         Ok(Shown { report: Report { took: Some(began.elapsed()), ..report }, page, line })
@@ -428,6 +429,7 @@ impl CheckArgs {
         operations: &[Operation],
         events: &[Event],
     ) -> Result<Judged, OpError> {
+        unfit::refuse(clock, operations)?;
         Judge {
             kind: self.kind(keyed),
             clock,

@@ -24,7 +24,7 @@ pub(super) enum ModelName {
     Register,
     /// One register: read, write, cas.
     CasRegister,
-    /// Many registers: read, write, cas. Values are [key value].
+    /// Many registers: read, write, cas. Or many strings: get, put, append. Values are [key value].
     Kv,
     /// A set: add, remove, contains, read all. No added element may be lost.
     Set,
@@ -141,6 +141,9 @@ impl Judge<'_> {
     /// Judges the operations. A set without removals is judged twice: whether elements were lost, and whether the
     /// history is linearizable.
     pub(super) fn judge(mut self, operations: &[Operation]) -> Result<Judged, OpError> {
+        if let Some(strings) = super::store::strings(&mut self.kind, operations)? {
+            return Judging { judge: self, operations }.with(strings);
+        }
         let set = self.kind.name == ModelName::Set && !self.kind.keyed;
         self.kind.whole = operations.iter().any(|operation| operation.f == "read");
         self.kind.answers = operations.iter().any(AnsweringCounter::is_answer);

@@ -18,6 +18,7 @@ mod check;
 mod follow;
 mod generate;
 mod judge;
+mod store;
 
 pub use check::CheckArgs;
 pub use generate::GenArgs;

@@ -18,9 +18,11 @@ use std::mem::take;
 use smol_str::SmolStr;
 
 use super::event::{Event, Process};
-use super::found::{Found, may_be_time};
+use super::found::{Fields, Found, may_be_time};
 use super::names::{ProcessNames, Who};
+use super::records::Records;
 use super::skipped::Skipped;
+use super::time::{TIME, Time};
 use super::value::Value;
 
 /// What is wrong with a text, and where: [`super::InputError`] without the name.
@@ -60,6 +62,12 @@ pub(super) struct Batch {
     pub(super) time_field: TimeField,
     /// The names of the fields that were skipped.
     pub(super) others: Vec<SmolStr>,
+    /// The fields that were skipped, by the position of the event.
+    pub(super) fields: Vec<(usize, Fields)>,
+    /// The positions of the events whose time was written as seconds with a fraction.
+    pub(super) fractions: Vec<usize>,
+    /// What makes events of the text, if it holds records instead.
+    pub(super) records: Option<Box<Records>>,
 }
 
 /// Which field of an event holds its time, beside `time`.
@@ -98,34 +106,58 @@ impl Batch {
     pub(super) fn take_others(
         &mut self,
         time: Option<u64>,
-        others: &[(SmolStr, Value)],
+        mut others: Fields,
     ) -> Result<(Option<u64>, Option<u64>), String> {
+        let named = |wanted: &str| others.iter().position(|(name, _)| name == wanted);
+        let chosen = match &self.time_field {
+            TimeField::Named(name) => named(name),
+            TimeField::Unsaid | TimeField::Nowhere => None,
+        };
         let mut found = (time, None);
-        for (name, value) in others {
-            match &self.time_field {
-                TimeField::Named(named) if named == name => {
-                    found = time_of(name, value)?;
-                    continue;
-                }
-                TimeField::Unsaid if time.is_none() && may_be_time(name) => {
-                    return Err(format!(
-                        "the event has no time, but {name}, which may be one: say `--time-field {name}`, or \
-                         `--time-field none` if it is something else and the order of the lines counts"
-                    ));
-                }
-                _ => {}
-            }
+        if let Some(at) = chosen.or_else(|| named(TIME).filter(|_| time.is_none())) {
+            let (name, value) = others.remove(at);
+            found = Time::of(&name, &value)?.map_or((None, None), |time| self.take_time(time));
+        } else if self.time_field == TimeField::Unsaid
+            && time.is_none()
+            && let Some((name, _)) = others.iter().find(|(name, _)| may_be_time(name))
+        {
+            return Err(format!(
+                "the event has no time, but {name}, which may be one: say `--time-field {name}`, or \
+                 `--time-field none` if it is something else and the order of the lines counts"
+            ));
+        }
+        for (name, _) in &others {
             self.skipped.unknown_keys += 1;
             if !self.others.contains(name) {
                 self.others.push(name.clone());
             }
         }
+        if !others.is_empty() {
+            self.fields.push((self.position(), others));
+        }
         Ok(found)
+    }
+
+    /// Takes notice of the time of the event that is appended next. Returns it, and how long it is before the beginning.
+    pub(super) fn take_time(&mut self, time: Time) -> (Option<u64>, Option<u64>) {
+        if time.has_fraction {
+            self.fractions.push(self.position());
+        }
+        time.split()
+    }
+
+    /// Takes in a record of a text that holds records.
+    pub(super) fn put_record(&mut self, line: usize, fields: Fields) -> Result<(), String> {
+        let Some(mut records) = self.records.take() else { return Ok(()) };
+        let pushed = records.push(line, fields, self);
+        self.records = Some(records);
+        pushed
     }
 
     /// Whether half a line at the end of the text may be left out: a text of nothing else is no history.
     pub(super) fn may_end_early(&self) -> bool {
-        self.follows || !self.events.is_empty()
+        let has_records = self.records.as_ref().is_some_and(|records| !records.is_empty());
+        self.follows || !self.events.is_empty() || has_records
     }
 
     /// The position of the next event.
@@ -140,7 +172,7 @@ impl Batch {
     pub(super) fn put(&mut self, line: usize, found: Found) -> Result<(), String> {
         let Found { who, mut event, index, key, mut early, others } = found;
         if !others.is_empty() {
-            let (time, before) = self.take_others(event.time, &others)?;
+            let (time, before) = self.take_others(event.time, others)?;
             (event.time, early) = (time, early.or(before));
         }
         event.process = self.process(who);
@@ -189,6 +221,9 @@ impl Batch {
 
     /// Takes out the events at these positions, which ascend.
     pub(super) fn remove(&mut self, positions: &[usize]) {
+        self.fields.retain_mut(|(position, _)| {
+            positions.binary_search(position).map_err(|removed| *position -= removed).is_err()
+        });
         let events = take(&mut self.events).into_iter().enumerate();
         let (lines, unnumbered) = (take(&mut self.lines), take(&mut self.unnumbered));
         for (position, event) in events {
@@ -204,6 +239,7 @@ impl Batch {
         for position in self.unnumbered.drain(..) {
             self.events[position].index += events as u64;
         }
+        self.fields.iter_mut().for_each(|(position, _)| *position += events);
         self.lines.shift(events, line_feeds);
     }
 
@@ -217,19 +253,9 @@ impl Batch {
     }
 }
 
-/// A time in nanoseconds, and how long it is before the beginning.
-fn time_of(name: &str, value: &Value) -> Result<(Option<u64>, Option<u64>), String> {
-    let nanoseconds = match value.untagged() {
-        Value::Nil => return Ok((None, None)),
-        Value::Int(number) => *number,
-        #[expect(clippy::cast_possible_truncation, reason = "no time is so long")]
-        Value::Float(seconds) => (seconds.0 * 1e9) as i64,
-        other => return Err(format!("{name} {other} is no number")),
-    };
-    Ok(match u64::try_from(nanoseconds) {
-        Ok(time) => (Some(time), None),
-        Err(_) => (Some(0), Some(nanoseconds.unsigned_abs())),
-    })
+/// The fields that were skipped in the event at a position.
+pub(super) fn fields_at(all: &[(usize, Fields)], position: usize) -> &[(SmolStr, Value)] {
+    all.binary_search_by_key(&position, |(at, _)| *at).map_or(&[], |at| &all[at].1)
 }
 
 /// The line of every event, as runs of one event a line: where a run starts, and on which line.

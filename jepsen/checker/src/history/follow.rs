@@ -14,12 +14,13 @@
 //!
 //! Invariants:
 //! - the events of all pushes together, and of [`Follower::finish`], are those that [`History`] reads
-//!   from the whole text, however the bytes were cut; an error names the same line. Only a negative time that is earlier
-//!   than all before it is an error here, and none in a complete text;
+//!   from the whole text, however the bytes were cut; an error names the same line. Two things are errors only here: a negative
+//!   time that is earlier than all before it, and a time with a fraction after whole ones;
 //! - memory: what belongs to no complete event yet, and no more than [`UNFINISHED_BYTES_MAX`] of it;
 //! - an event counts once the line it ends on is complete: half a line may yet become another.
 //!
-//! One vector of events is not followed: it is written when a test is over.
+//! One vector of events is not followed: it is written when a test is over. Neither are records, which leave out what is in
+//! flight.
 //!
 //! [`History`]: super::History
 
@@ -37,10 +38,11 @@ use super::jepsen::EventReader;
 use super::jsonl::ObjectReader;
 use super::names::ProcessNames;
 use super::parallel::Piece;
+use super::records::Shape;
 use super::seam::Seam;
 use super::skipped::Skipped;
 use super::source::{self, BYTE_ORDER_MARK, Syntax};
-use super::{Event, Process};
+use super::{Event, EventType, Process, foreign};
 
 /// How many bytes may belong to one event. A read of a large list is a long line.
 pub const UNFINISHED_BYTES_MAX: usize = 64 << 20;
@@ -61,6 +63,8 @@ pub struct Follower {
     /// What came before.
     seam: Seam,
     events: usize,
+    /// Whether a process has invoked something.
+    has_calls: bool,
     line_feeds: usize,
     skipped: Skipped,
     time_field: TimeField,
@@ -77,6 +81,7 @@ impl Follower {
             unfinished: Vec::new(),
             seam: Seam::default(),
             events: 0,
+            has_calls: false,
             line_feeds: 0,
             skipped: Skipped::default(),
             time_field: TimeField::Unsaid,
@@ -122,15 +127,22 @@ impl Follower {
         let end = memchr::memrchr(b'\n', &self.unfinished[before..]);
         let Some(end) = end else { return self.none_yet() };
         let end = before + end + 1;
-        self.take(end, false)
+        self.take(end, false).map_err(|error| self.explained(error))
     }
 
     /// The events of a last line without a line feed, since nothing more will come; and what was left
     /// out of the whole text.
     pub fn finish(mut self) -> Result<(Vec<Event>, Skipped), InputError> {
         self.decoder.finish(&mut self.unfinished);
-        let events = self.take(self.unfinished.len(), true)?;
+        let events =
+            self.take(self.unfinished.len(), true).map_err(|error| self.explained(error))?;
+        self.seam.end().map_err(|fault| InputError::new(&self.name, fault))?;
         Ok((events, self.skipped))
+    }
+
+    /// Names the format of a text that was refused at its beginning.
+    fn explained(&self, error: InputError) -> InputError {
+        if self.events == 0 { foreign::explained(error, &self.unfinished) } else { error }
     }
 
     fn none_yet(&self) -> Result<Vec<Event>, InputError> {
@@ -166,6 +178,11 @@ impl Follower {
                 let line = self.first_line();
                 Err(Fault { line, reason })
             }
+            _ if !self.has_calls && Shape::of(text, syntax).is_some() => {
+                let reason =
+                    "only calls and answers of processes can be followed: check the complete file";
+                Err(Fault { line: self.first_line(), reason: reason.to_owned() })
+            }
             // Words about these name other lines too, so their readers know where they are.
             Syntax::Edn => {
                 EventReader::within(text, self.first_line()).read_available(last, &mut batch)
@@ -187,6 +204,7 @@ impl Follower {
         })?;
         self.syntax = Some(syntax);
         self.events += batch.events.len();
+        self.has_calls |= batch.events.iter().any(|event| event.event_type == EventType::Invoke);
         self.line_feeds += memchr::memchr_iter(b'\n', &text.as_bytes()[..taken]).count();
         let nemesis = batch.events.iter().filter(|event| event.process == Process::Nemesis);
         batch.skipped.nemesis_events = nemesis.count() as u64;

@@ -5,8 +5,16 @@
 use smol_str::SmolStr;
 
 use super::names::Who;
+use super::time::{TIME, Time};
 use super::value::Value;
 use super::{Event, EventType, Process, Skipped};
+
+/// What to do about an event without a process.
+pub(super) const NO_PROCESS: &str =
+    "say which client it belongs to, so that calls and answers can be paired";
+
+/// Fields with their names.
+pub(super) type Fields = Vec<(SmolStr, Value)>;
 
 /// An event that has no place yet.
 #[derive(Debug)]
@@ -19,25 +27,34 @@ pub(super) struct Found {
     pub(super) key: Option<Value>,
     /// How long before the beginning of the test it took place. Its time is then 0.
     pub(super) early: Option<u64>,
-    /// The fields that mean nothing here.
-    pub(super) others: Vec<(SmolStr, Value)>,
+    /// The fields that mean nothing here, and a `time` in seconds.
+    pub(super) others: Fields,
 }
 
 impl Found {
     /// The event, for a caller that reads it without the rest of the history; `None` if its process has a name.
-    pub(super) fn alone(self, position: u64, skipped: &mut Skipped) -> Option<Event> {
-        let Self { who, event, index, key, early, others } = self;
+    pub(super) fn alone(
+        self,
+        position: u64,
+        skipped: &mut Skipped,
+    ) -> Result<Option<Event>, String> {
+        let Self { who, mut event, index, key, mut early, mut others } = self;
+        if let Some(at) = others.iter().position(|(name, _)| name == TIME)
+            && let Some(time) = Time::of(TIME, &others.remove(at).1)?
+        {
+            (event.time, early) = time.split();
+        }
         skipped.unknown_keys += others.len() as u64;
         let Who::Known(process) = who else {
             skipped.other_processes += 1;
-            return None;
+            return Ok(None);
         };
         skipped.early_times += u64::from(early.is_some());
         let value = match (key, process) {
             (Some(key), Process::Client(_)) => Value::pair(key, event.value),
             (_, _) => event.value,
         };
-        Some(Event { index: index.unwrap_or(position), process, value, ..event })
+        Ok(Some(Event { index: index.unwrap_or(position), process, value, ..event }))
     }
 }
 
@@ -45,11 +62,17 @@ impl Found {
 /// would be read as one about nil, and a history of nothing but nil is valid.
 pub(super) fn may_be_value(event_type: EventType, f: &str, name: &str) -> bool {
     means_value(name)
-        || match event_type {
-            EventType::Invoke => WRITES.contains(&f),
-            EventType::Ok => READS.contains(&f),
-            EventType::Fail | EventType::Info => false,
-        }
+        || name != TIME
+            && match event_type {
+                EventType::Invoke => WRITES.contains(&f),
+                EventType::Ok => is_read(f),
+                EventType::Fail | EventType::Info => false,
+            }
+}
+
+/// Whether the value of this function is that of its completion.
+pub(super) fn is_read(f: &str) -> bool {
+    READS.contains(&f)
 }
 
 /// Whether a field may hold the time of an event. It may also be that of a commit, or come from several clocks.
@@ -60,9 +83,9 @@ pub(super) fn may_be_time(name: &str) -> bool {
 }
 
 /// Functions that are nothing without the value of their invocation.
-const WRITES: [&str; 14] = [
-    "write", "w", "cas", "append", "conj", "add", "insert", "remove", "delete", "enqueue", "enq",
-    "offer", "push", "send",
+const WRITES: [&str; 15] = [
+    "write", "put", "w", "cas", "append", "conj", "add", "insert", "remove", "delete", "enqueue",
+    "enq", "offer", "push", "send",
 ];
 
 /// Functions that are nothing without the value of their completion.

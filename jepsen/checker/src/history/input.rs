@@ -7,11 +7,12 @@ use std::fmt;
 
 use smol_str::SmolStr;
 
-use super::Event;
-use super::batch::{Fault, Lines};
+use super::batch::{Fault, Lines, fields_at};
+use super::found::Fields;
 use super::names::ProcessNames;
 use super::pairing::{Clock, Operation, PairingError, pair, pair_owned};
 use super::skipped::Skipped;
+use super::{Event, Value};
 
 /// How a history is written down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +45,7 @@ pub struct History {
     /// The names of the fields that were skipped.
     pub others: Vec<SmolStr>,
     pub(super) lines: Lines,
+    pub(super) fields: Vec<(usize, Fields)>,
 }
 
 /// The operations of a history that was read from a file, without its events.
@@ -103,7 +105,7 @@ impl History {
 
     /// The clients' operations, paired; the events become them.
     pub fn into_operations(self) -> Result<Operations, InputError> {
-        let Self { name, events, lines, skipped, keyed, names, others } = self;
+        let Self { name, events, lines, skipped, keyed, names, others, .. } = self;
         match pair_owned(events) {
             Ok((clock, operations)) => {
                 Ok(Operations { name, clock, operations, skipped, keyed, names, others, lines })
@@ -113,6 +115,11 @@ impl History {
                 Err(InputError { name, line: lines.line(position), reason })
             }
         }
+    }
+
+    /// The fields of the event at a position that were skipped, with their names.
+    pub fn fields(&self, position: usize) -> &[(SmolStr, Value)] {
+        fields_at(&self.fields, position)
     }
 
     /// The line that the event at a position began on, from 1; 0 if there is no such event.

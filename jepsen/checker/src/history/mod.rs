@@ -10,6 +10,7 @@
 //! - [`follow`] reads a history that is still being written.
 //! - [`jsonl`] is our own format. [`jepsen`] is Jepsen's format, with the EDN reader in [`edn`]. Jepsen's logs and its
 //!   `history.txt` can also be read. [`elle`] writes histories for Elle.
+//! - One record for each operation, and transactions without calls or processes, are read as events too.
 //! - [`ProcessNames`] knows the processes that have names instead of numbers.
 //!
 //! Invariants:
@@ -28,6 +29,7 @@ pub mod elle;
 mod event;
 pub mod file;
 pub mod follow;
+mod foreign;
 mod found;
 #[cfg(test)]
 mod hostile;
@@ -40,9 +42,12 @@ pub mod pairing;
 mod parallel;
 mod plain;
 pub mod recorder;
+mod records;
+mod rising;
 mod seam;
 mod skipped;
 mod source;
+mod time;
 pub mod value;
 
 pub use batch::TimeField;

@@ -8,6 +8,7 @@
 //! - the numbers of names are below 2^53, so that a script on a page can tell them apart.
 
 use std::borrow::Cow;
+use std::fmt;
 use std::ops::Range;
 
 use hashbrown::HashMap;
@@ -23,7 +24,7 @@ const NUMBERS: Range<u64> = 1 << 52..1 << 53;
 const PROCESS: &str = "process ";
 
 /// The process of an event, as a file gives it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Who {
     Known(Process),
     Named(SmolStr),
@@ -46,6 +47,15 @@ impl Who {
         match text.parse::<u64>() {
             Ok(id) if !text.starts_with(['+', '0']) || text == "0" => Who::number(id),
             _ => Who::Named(text.into()),
+        }
+    }
+}
+
+impl fmt::Display for Who {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Who::Known(process) => process.fmt(out),
+            Who::Named(name) => name.fmt(out),
         }
     }
 }

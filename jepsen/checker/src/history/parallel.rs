@@ -212,7 +212,7 @@ impl<R: Read + Send> Work<'_, R> {
         }
         // A thread that panicked sent nothing, so count what there was.
         let whole = early.is_empty() && lock(&self.rest).ended_after(expected);
-        (whole && closed == self.closing.is_some()).then_some(seam)
+        (whole && closed == self.closing.is_some() && seam.end().is_ok()).then_some(seam)
     }
 }
 

@@ -15,7 +15,7 @@
 use std::borrow::Cow;
 use std::str;
 
-use super::log;
+use super::{log, records};
 
 /// How many lines are looked at: one of the first must be an event.
 const LOOK_LINES: usize = 50;
@@ -60,7 +60,8 @@ fn object_at(line: &[u8]) -> Option<usize> {
     let at = memchr::memmem::find(line, b"{\"").or_else(|| memchr::memmem::find(line, b"{ \""))?;
     let object = &line[at..];
     let names = |name: &[u8]| memchr::memmem::find(object, name).is_some();
-    (!is_comment(line) && names(b"\"process\"") && names(b"\"type\"")).then_some(at)
+    let is_event = names(b"\"process\"") && names(b"\"type\"");
+    (!is_comment(line) && (is_event || records::may_be_span(object))).then_some(at)
 }
 
 #[cfg(test)]

@@ -6,7 +6,8 @@
 //! - which number the name of a process has;
 //! - which key an operation has. Where keys stand in a field of their own, a value becomes `[key value]`. A
 //!   completion that leaves its key out has the one of its invocation;
-//! - what time it is. If times lie before 0, all count from the earliest.
+//! - what time it is. If times lie before 0, all count from the earliest. If some have a fraction, all are seconds;
+//! - whether a field of another name may be the time, which [`Seam::end`] says.
 //!
 //! Invariants:
 //! - however a text was cut, the events are the same, and so is the first fault;
@@ -15,7 +16,7 @@
 //! - a named process that invokes an operation is a client. One that only logs `info` events, as Jepsen's setup does, is left out
 //!   and counted. These are never operations that happened, so no verdict becomes better without them;
 //! - the earliest time is that of the first piece with times. Where a later piece has an earlier one, joining fails, and
-//!   the text must be joined as one piece.
+//!   the text must be joined as one piece. That piece also says whether whole numbers are seconds.
 
 use std::mem::take;
 
@@ -23,8 +24,10 @@ use hashbrown::HashMap;
 use rustc_hash::FxBuildHasher;
 use smol_str::SmolStr;
 
-use super::batch::{Batch, Fault};
+use super::batch::{Batch, Fault, TimeField, fields_at};
 use super::names::ProcessNames;
+use super::rising::{Rising, Sample};
+use super::time::SECOND;
 use super::value::Value;
 use super::{Event, EventType, Process};
 
@@ -42,6 +45,9 @@ pub(super) struct Seam {
     keys: HashMap<u64, Value, FxBuildHasher>,
     /// How long before time 0 the earliest event took place; unknown before the first.
     lead: Option<u64>,
+    /// Whether times are written as seconds; unknown before the first.
+    in_seconds: Option<bool>,
+    rising: Rising,
     /// The names of the fields that were skipped.
     pub(super) others: Vec<SmolStr>,
 }
@@ -61,7 +67,9 @@ impl Seam {
         }
         let speakers = self.join_names(batch);
         self.join_keys(batch)?;
+        self.join_units(batch)?;
         self.join_times(batch)?;
+        self.look_for_times(batch, &speakers);
         if !speakers.is_empty() {
             batch.skipped.other_processes += speakers.len() as u64;
             batch.remove(&speakers);
@@ -70,6 +78,30 @@ impl Seam {
         self.events += batch.events.len();
         self.line_feeds += batch.line_feeds;
         Ok(())
+    }
+
+    /// At the end of the text: refuses a history whose time may stand in a field that was skipped.
+    pub(super) fn end(&self) -> Result<(), Fault> {
+        self.rising.end()
+    }
+
+    fn look_for_times(&mut self, batch: &Batch, speakers: &[usize]) {
+        for (position, event) in batch.events.iter().enumerate() {
+            if self.rising.is_settled() {
+                return;
+            }
+            let Process::Client(process) = event.process else { continue };
+            if event.time.is_some() || batch.time_field != TimeField::Unsaid {
+                self.rising.settle();
+            } else if speakers.binary_search(&position).is_err() {
+                self.rising.push(Sample {
+                    process,
+                    is_call: event.event_type == EventType::Invoke,
+                    line: self.line_feeds + batch.lines.line(position),
+                    fields: fields_at(&batch.fields, position),
+                });
+            }
+        }
     }
 
     /// Gives named processes their numbers. Returns the positions of the `info` events of those that have invoked nothing so far.
@@ -151,6 +183,32 @@ impl Seam {
             },
         };
         event.value = Value::pair(key, take(&mut event.value));
+        Ok(())
+    }
+
+    /// Where times are seconds, turns the whole ones into nanoseconds too.
+    fn join_units(&mut self, batch: &mut Batch) -> Result<(), Fault> {
+        let fractions = take(&mut batch.fractions);
+        if self.in_seconds.is_none() && batch.events.iter().any(|event| event.time.is_some()) {
+            self.in_seconds = Some(!fractions.is_empty());
+        }
+        let fault = |position, reason: &str| Fault {
+            line: batch.lines.line(position),
+            reason: reason.to_owned(),
+        };
+        if self.in_seconds != Some(true) {
+            let reason = "a time with a fraction, after whole ones: check the complete file";
+            return fractions.first().map_or(Ok(()), |position| Err(fault(*position, reason)));
+        }
+        let times = batch.events.iter_mut().enumerate();
+        let times = times.filter_map(|(position, event)| Some((position, event.time.as_mut()?)));
+        let early = batch.early.iter_mut().map(|(position, early)| (*position, early));
+        for (position, time) in times.chain(early) {
+            if fractions.binary_search(&position).is_err() {
+                let reason = "other times have a fraction, and this one is too large for seconds";
+                *time = time.checked_mul(SECOND).ok_or_else(|| fault(position, reason))?;
+            }
+        }
         Ok(())
     }
 

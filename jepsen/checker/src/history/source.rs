@@ -25,9 +25,10 @@ use super::jepsen::EventReader;
 use super::jsonl::ObjectReader;
 use super::pairing::{Assembly, Clock};
 use super::parallel::{self, Cut, Parser, Piece};
+use super::records::{Records, Shape};
 use super::seam::Seam;
 use super::skipped::Skipped;
-use super::{Process, decode, log, plain};
+use super::{Process, decode, foreign, log, plain};
 
 /// How much of a text is looked at to find out its format. Logs are long before the first event.
 pub(super) const LOOK_BYTES: usize = 1 << 20;
@@ -77,7 +78,7 @@ fn with_source<T>(
         let text = decode::text(bytes, decode::UNPACKED_BYTES_MAX).map_err(unreadable)?;
         let text = plain::text(&text);
         let source = Source::new(name, Origin::Text(&text), &text, text.len(), format);
-        read(&Source { time_field, ..source })
+        read(&Source { time_field, ..source }).map_err(|error| foreign::explained(error, &text))
     };
     let path = match origin {
         Origin::Text(text) => return in_memory(text),
@@ -93,7 +94,8 @@ fn with_source<T>(
         file.take(limit).read_to_end(&mut start).map_err(failed)?;
         if !decode::is_coded(&start) && !plain::is_to_mend(&start) {
             let source = Source::new(name, origin, &start, bytes, format);
-            return read(&Source { time_field, ..source });
+            let read = read(&Source { time_field, ..source });
+            return read.map_err(|error| foreign::explained(error, &start));
         }
     }
     in_memory(&fs::read(path).map_err(failed)?)
@@ -111,6 +113,8 @@ struct Source<'a> {
     /// How large the text is, about: a file may grow.
     bytes: usize,
     syntax: Syntax,
+    /// How its operations are written, if not as events.
+    shape: Option<Shape>,
     /// What closes the text, if it is one vector or list.
     closing: Option<u8>,
     cuts: Cuts,
@@ -129,7 +133,8 @@ impl<'a> Source<'a> {
             Syntax::Log | Syntax::Txt => Cuts::default(),
         };
         let time_field = &TimeField::Unsaid;
-        Self { name, origin, bytes, syntax, closing, cuts, marked, time_field }
+        let shape = Shape::of(start, syntax);
+        Self { name, origin, bytes, syntax, shape, closing, cuts, marked, time_field }
     }
 
     fn history(&self, cut: Cut) -> Result<History, InputError> {
@@ -141,6 +146,7 @@ impl<'a> Source<'a> {
             }
             whole.events.append(&mut batch.events);
             whole.lines.append(take(&mut batch.lines));
+            whole.fields.append(&mut batch.fields);
             whole.skipped.add(batch.skipped);
             true
         });
@@ -152,12 +158,12 @@ impl<'a> Source<'a> {
                 seam
             }
         };
-        let Batch { events, lines, mut skipped, .. } = whole;
+        let Batch { events, lines, mut skipped, fields, .. } = whole;
         let nemesis = events.iter().filter(|event| event.process == Process::Nemesis);
         skipped.nemesis_events = nemesis.count() as u64;
         let (name, keyed) = (self.name.to_owned(), seam.keyed());
         let Seam { names, others, .. } = seam;
-        Ok(History { name, events, skipped, keyed, names, others, lines })
+        Ok(History { name, events, skipped, keyed, names, others, lines, fields })
     }
 
     fn operations(&self, cut: Cut) -> Result<Operations, InputError> {
@@ -190,7 +196,7 @@ impl<'a> Source<'a> {
     /// Reads all in parallel pieces, if that is worth it; `take` gets each piece with the number of
     /// pieces there may be.
     fn in_pieces(&self, cut: Cut, mut take: impl FnMut(&mut Batch, usize) -> bool) -> Option<Seam> {
-        if !worth_cutting(self.bytes, cut) {
+        if !worth_cutting(self.bytes, cut) || self.shape.is_some() {
             return None;
         }
         let mut take = |batch: &mut Batch| {
@@ -239,10 +245,14 @@ impl<'a> Source<'a> {
             self.error(line, "the text is not UTF-8")
         })?;
         let (mut batch, mut seam) = (Batch::with_times_in(self.time_field), Seam::default());
-        let parsed = (self.syntax.parser())(text, Piece::Whole, &mut batch);
+        batch.records = self.shape.map(|shape| Box::new(Records::new(shape)));
+        let parsed = (self.syntax.parser())(text, Piece::Whole, &mut batch).and_then(|()| {
+            batch.records.take().map_or(Ok(()), |records| records.finish(&mut batch))
+        });
         // What does not fit together before a fault is the earlier one.
         seam.join(&mut batch)
             .and(parsed)
+            .and_then(|()| seam.end())
             .map_err(|Fault { line, reason }| self.error(line, &reason))?;
         Ok((batch, seam))
     }

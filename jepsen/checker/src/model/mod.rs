@@ -33,7 +33,7 @@ mod spec;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-pub use append::{AppendAction, AppendInput, AppendList, Prefix};
+pub use append::{AppendAction, AppendInput, AppendList, Prefix, Text, TextInput};
 pub use counter::{AnsweringCounter, Counter, CounterInput};
 pub use keyed::{Keyed, KeyedInput};
 pub use mutex::{FencedInput, FencedMutex, FencedState, Holder, Mutex, MutexInput};

@@ -1,6 +1,6 @@
 //! A register: read, write and, if allowed, compare-and-set.
 //!
-//! It holds any value that a history can write down. Operations: `read` (`r`), `write` (`w`), and
+//! It holds any value that a history can write down. Operations: `read` (`r`, `get`), `write` (`w`, `put`), and
 //! `cas` with `[from to]`.
 
 use super::{Action, Effect, HistoryModel, Model, Read, Words};
@@ -129,7 +129,7 @@ impl Model for Register {
 impl HistoryModel for Register {
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         let input = match action.f {
-            "read" | "r" => {
+            "read" | "r" | "get" => {
                 // A crashed read saw nothing; what its invocation carried is no result.
                 let saw = match *action.value.untagged() == Value::Nil {
                     _ if action.outcome != Outcome::Ok => None,
@@ -140,7 +140,7 @@ impl HistoryModel for Register {
                 };
                 return Ok((RegisterInput::Read, saw));
             }
-            "write" | "w" => RegisterInput::Write(self.value(action.argument()?)?),
+            "write" | "w" | "put" => RegisterInput::Write(self.value(action.argument()?)?),
             "cas" if self.cas => match action.argument()?.as_pair() {
                 Some((from, to)) => RegisterInput::Cas(self.value(from)?, self.value(to)?),
                 None => {
@@ -148,6 +148,11 @@ impl HistoryModel for Register {
                 }
             },
             "cas" => return Err("the model `register` has no cas; `cas-register` has".to_owned()),
+            "append" => {
+                let others =
+                    "`append` has it for lists, and `kv` for strings, both without --follow";
+                return Err(format!("a register has no operation `append`; the model {others}"));
+            }
             other => return Err(format!("the model `{}` has no operation `{other}`", self.name())),
         };
         Ok((input, None))

@@ -12,9 +12,11 @@
 //! It is the one file here that knows the fields of an operation.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::written::Written;
 use super::{Page, lanes};
 use crate::collection::Map;
 use crate::faults::Band;
@@ -42,6 +44,8 @@ struct Data<'a> {
     texts: Vec<Cow<'a, str>>,
     operations: Columns,
     lanes: Vec<Vec<u64>>,
+    /// The names of the processes that have one.
+    names: BTreeMap<u64, Cow<'a, str>>,
     bands: Vec<BandRow<'a>>,
     nodes: Vec<NodeRow<'a>>,
     culprits: Vec<usize>,
@@ -70,6 +74,8 @@ struct Columns {
     node: Vec<i64>,
     request: Vec<i64>,
     error: Vec<i64>,
+    /// The other fields, a line each: name, tab, value.
+    fields: Vec<i64>,
 }
 
 #[derive(Serialize)]
@@ -137,7 +143,7 @@ impl Dictionary {
 }
 
 /// The JSON of a page.
-pub(super) fn json(page: &Page<'_>) -> String {
+pub(super) fn json(page: &Page<'_>, written: &Written) -> String {
     let operations = page.operations;
     let origin = origin(page);
     let end = end(page).saturating_sub(origin);
@@ -148,7 +154,15 @@ pub(super) fn json(page: &Page<'_>) -> String {
     }
     let mut dictionary = Dictionary::default();
     let lanes = lanes::of(operations);
-    let columns = columns(operations, origin, &lanes, &mut dictionary);
+    let mut columns = columns(operations, origin, &lanes, &mut dictionary);
+    if !written.fields.is_empty() {
+        let fields = |operation: &Operation| {
+            let lines = written.fields.get(&operation.index);
+            let lines = lines.map(|lines| lines.lines().map(clip).collect::<Vec<_>>().join("\n"));
+            dictionary.optional(lines.as_deref())
+        };
+        columns.fields = operations.iter().map(fields).collect();
+    }
     let order = page.order.as_ref().map(|steps| {
         let known =
             steps.iter().filter_map(|step| Some((*slots.get(&(step.operation as u64))?, step)));
@@ -171,6 +185,7 @@ pub(super) fn json(page: &Page<'_>) -> String {
         texts: dictionary.texts(),
         operations: columns,
         lanes,
+        names: written.names.iter().map(|(process, name)| (*process, clip(name))).collect(),
         bands: page.bands.iter().map(|band| band_row(band, since)).collect(),
         nodes: page.nodes.iter().take(NODES_MAX).map(|node| node_row(node, since)).collect(),
         culprits: page

@@ -35,6 +35,7 @@ function readColumns(columns) {
     f: whole(columns.f), key: whole(columns.key),
     input: whole(columns.input), value: whole(columns.value),
     node: whole(columns.node), request: whole(columns.request), error: whole(columns.error),
+    fields: whole(columns.fields),
     // Where the bar of an operation ends that has no end: at the next one of its lane.
     shownUntil: new Float64Array(count),
     reads: null, guilty: new Uint8Array(count), step: new Int32Array(count).fill(-1),

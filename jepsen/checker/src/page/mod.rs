@@ -10,6 +10,7 @@
 //!   *.js        how it behaves, one noun a file     policy   what the browser may run
 //!                                                   cycles   transactions that came before each other
 //!                                                   messages between programs, in time
+//!                                                   written  other fields, and names of processes
 //! ```
 //!
 //! Invariants:
@@ -26,15 +27,17 @@ mod data;
 mod lanes;
 mod messages;
 mod policy;
+mod written;
 
 use crate::faults::{self, Band};
-use crate::history::{Clock, Event, Operation};
+use crate::history::{Clock, Event, History, Operation};
 use crate::nodes::{self, NodeLane};
 use crate::report::{Exit, Report};
 use crate::transactions::ToldCycle;
 use crate::{Explanation, Verdict};
 
 pub use messages::Message;
+use written::Written;
 
 /// The skeleton.
 const SKELETON: &str = include_str!("page.html");
@@ -157,20 +160,26 @@ impl<'a> Page<'a> {
 
     /// The file, with cycles of transactions drawn beside the timeline.
     pub fn html_with(&self, cycles: &[ToldCycle]) -> String {
-        self.whole(cycles, &[])
+        self.whole(cycles, &[], &Written::default())
+    }
+
+    /// The file, with cycles, and with what only the history that was read knows: the other fields of each operation, and the
+    /// names of processes.
+    pub fn html_of(&self, history: &History, cycles: &[ToldCycle]) -> String {
+        self.whole(cycles, &[], &Written::of(history))
     }
 
     /// The file, with the messages between programs drawn below the timeline.
     pub fn html_with_messages(&self, messages: &[Message]) -> String {
-        self.whole(&[], messages)
+        self.whole(&[], messages, &Written::default())
     }
 
-    fn whole(&self, cycles: &[ToldCycle], messages: &[Message]) -> String {
+    fn whole(&self, cycles: &[ToldCycle], messages: &[Message], written: &Written) -> String {
         // One scope of their own, so that nothing of the page can be reached or replaced by name.
         let script = format!("(() => {{\n\"use strict\";\n{}\n}})();\n", SCRIPTS.join("\n"));
         let style = STYLES.join("\n");
         let policy = policy::of(&script, &style);
-        let data = data::json(self);
+        let data = data::json(self, written);
         fill(SKELETON, |hole| match hole {
             "policy" => policy.clone(),
             "style" => style.clone(),

@@ -34,7 +34,7 @@ function writeCulprits() {
     return element("tr", { "data-operation": i },
       element("td", {}, element("span", { class: "badge" }, `${number + 1}`)),
       element("td", { class: "wide" }, link),
-      cell(`${ops.process[i]}`),
+      cell(processName(ops.process[i])),
       cell(moment(ops.invoked[i])),
       cell(ops.returned[i] < 0 ? "never" : moment(ops.returned[i])),
       cell(OUTCOMES[ops.outcome[i]]),
@@ -105,7 +105,7 @@ function writeDetail() {
 
 function detailRows(i) {
   const process = ops.process[i], worker = lanes.processes[ops.lane[i]][0];
-  const rows = [["process", process === worker ? `${process}` : `${process}, which goes on for ${worker}`], ["outcome", outcomeWords(i)]];
+  const rows = [["process", process === worker ? processName(process) : `${processName(process)}, which goes on for ${processName(worker)}`], ["outcome", outcomeWords(i)]];
   rows.push(["called", exactly(ops.invoked[i])]);
   if (ops.returned[i] >= 0) rows.push(["returned", `${exactly(ops.returned[i])}, after ${duration(ops.returned[i] - ops.invoked[i])}`]);
   const optional = [["key", ops.key], ["argument", ops.input], ["result", ops.outcome[i] === OK ? ops.value : null], ["error", ops.error], ["node", ops.node], ["request", ops.request]];
@@ -114,6 +114,10 @@ function detailRows(i) {
     // A request that was slow has its steps behind it.
     const [first, ...steps] = name === "request" ? textOf(column[i]).split(" | ") : [textOf(column[i])];
     rows.push([name, first], ...steps.map((step) => ["", step]));
+  }
+  for (const line of ops.fields[i] < 0 ? [] : textOf(ops.fields[i]).split("\n")) {
+    const [name, ...value] = line.split("\t");
+    rows.push([visible(shorten(name, 24)), value.join("\t")]);
   }
   if (ops.step[i] >= 0) rows.push(["order", `step ${ops.step[i] + 1}, after which: ${textOf(data.order.state[ops.step[i]])}`]);
   rows.push(["event", numbers.format(ops.index[i])]);

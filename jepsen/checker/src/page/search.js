@@ -9,7 +9,7 @@ const COLUMNS_OF = {
   f: ["f"], function: ["f"], key: ["key"], k: ["key"], value: ["input", "value"], v: ["input", "value"],
   node: ["node"], error: ["error"], request: ["request"],
 };
-const ANYWHERE = ["f", "key", "input", "value", "node", "request", "error"];
+const ANYWHERE = ["f", "key", "input", "value", "node", "request", "error", "fields"];
 const OUTCOME_NAMES = [["ok"], ["fail", "failed"], ["info", "unknown"]];
 
 /// Which texts of the dictionary hold a word; a number only as a whole number.
@@ -27,7 +27,7 @@ function textsWith(word) {
 function matcher(field, word) {
   const name = field.toLowerCase();
   if (["process", "p", "worker"].includes(name)) {
-    const wanted = Number(word);
+    const wanted = Number(Object.keys(data.names).find((process) => data.names[process] === word) ?? word);
     if (name === "worker") return (i) => lanes.processes[ops.lane[i]].includes(wanted);
     return (i) => ops.process[i] === wanted;
   }

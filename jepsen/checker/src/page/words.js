@@ -18,6 +18,9 @@ function visible(text) {
 
 const shorten = (text, length) => (text.length > length ? text.slice(0, length - 1) + "…" : text);
 
+/// A process as the history calls it.
+const processName = (process) => visible(shorten(data.names[process] ?? `${process}`, 40));
+
 /// What an operation did, such as "read → 17".
 function act(i, length = LABEL_MAX) {
   const input = textOf(ops.input[i]), value = textOf(ops.value[i]);
@@ -43,7 +46,7 @@ function outcomeWords(i) {
 function sentenceOf(i) {
   const until = ops.returned[i] < 0 ? "never returned" : `returned ${moment(ops.returned[i])}`;
   const guilty = ops.guilty[i] ? `, number ${ops.guilty[i]} of the contradiction` : "";
-  return `process ${ops.process[i]}, ${actAt(i)}, ${OUTCOMES[ops.outcome[i]]}, ` +
+  return `process ${processName(ops.process[i])}, ${actAt(i)}, ${OUTCOMES[ops.outcome[i]]}, ` +
     `called ${moment(ops.invoked[i])}, ${until}${guilty}`;
 }
 
@@ -75,7 +78,8 @@ function duration(length) {
 
 function laneName(lane) {
   const processes = lanes.processes[lane];
-  return processes.length === 1 ? `process ${processes[0]}` : `process ${processes[0]} +${processes.length - 1}`;
+  const first = processes[0] in data.names ? shorten(processName(processes[0]), 14) : `process ${processes[0]}`;
+  return processes.length === 1 ? first : `${first} +${processes.length - 1}`;
 }
 
 const $ = (id) => document.getElementById(id);

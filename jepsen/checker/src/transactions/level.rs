@@ -214,6 +214,11 @@ pub(super) const LADDER: [&str; 7] = [
 ];
 
 impl Level {
+    /// The order that it keeps beside that of the values.
+    pub fn order(&self) -> Order {
+        self.order
+    }
+
     /// The strongest: transactions happen one after the other, in real time.
     pub const STRICT: Level = LEVELS[LEVELS.len() - 1];
 

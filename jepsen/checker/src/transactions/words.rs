@@ -147,6 +147,8 @@ fn subject(record: &Record, clock: Clock, txn: u32) -> String {
     let txn = &record.txns[txn as usize];
     let from = moment(clock, txn.invoked);
     let interval = match (txn.outcome, txn.returned) {
+        // The history has no times.
+        (_, 0) => return format!("process {}'s transaction", txn.process),
         (Outcome::Fail, _) => format!("called at {from}, failed"),
         (_, NEVER) => format!("called at {from}, outcome unknown"),
         (_, returned) => format!("{from} to {}", moment(clock, returned)),

@@ -9,9 +9,7 @@
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sixbells_checker::history::{
-    Clock, Event, EventType, Format, History, Operation, Value, pairing,
-};
+use sixbells_checker::history::{Clock, EventType, Format, History, Operation, Value, pairing};
 use sixbells_checker::nodes;
 use sixbells_checker::page::{Page, Step};
 use sixbells_checker::report::{Check, Report};
@@ -23,7 +21,7 @@ const MS: u64 = 1_000_000;
 
 /// A history with its verdict.
 pub(crate) struct Scene {
-    events: Vec<Event>,
+    history: History,
     operations: Vec<Operation>,
     clock: Clock,
     report: Report,
@@ -35,8 +33,7 @@ impl Scene {
     /// From a history in Jepsen's form, which stays when the fields of an event do not.
     fn new(name: &str, text: &str, verdict: impl Fn(&[Operation]) -> Verdict) -> Self {
         let history = History::parse(name, text, Format::Edn).expect("scenes are readable");
-        let events = history.events;
-        let (clock, operations) = pairing::pair(&events).expect("scenes are well formed");
+        let (clock, operations) = pairing::pair(&history.events).expect("scenes are well formed");
         let check = Check {
             name: "linearizable (kv)".to_owned(),
             verdict: verdict(&operations),
@@ -49,13 +46,13 @@ impl Scene {
             notes: vec!["served through every node 1043 ms after healing".to_owned()],
             ..Report::default()
         };
-        Self { events, operations, clock, report, order: None, cycles: Vec::new() }
+        Self { history, operations, clock, report, order: None, cycles: Vec::new() }
     }
 
     /// The file.
     pub(crate) fn html(&self) -> String {
-        let page = Page::of(&self.report, &self.events, self.clock, &self.operations);
-        Page { order: self.order.clone(), ..page }.html_with(&self.cycles)
+        let page = Page::of(&self.report, &self.history.events, self.clock, &self.operations);
+        Page { order: self.order.clone(), ..page }.html_of(&self.history, &self.cycles)
     }
 }
 

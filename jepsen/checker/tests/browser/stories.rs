@@ -416,3 +416,21 @@ fn a_foreign_history_without_times_shows_its_faults_and_positions() {
     assert!(detail.contains("event 5") && detail.contains("after 3 events"), "{detail}");
     is_clean(&mut tab);
 }
+
+#[test]
+fn an_operation_shows_its_other_fields_and_the_name_of_its_process() {
+    let text = r#"{:process :reader :type :invoke :f :read :value nil :time 1}
+        {:process :writer :type :invoke :f :write :value 1 :time 2 :zone "<b>west</b>"}
+        {:process :nemesis :type :info :f "n2 is leader" :time 3}
+        {:process :writer :type :ok :f :write :value 1 :time 4 :tries 2}"#;
+    let Some(Open { mut tab, .. }) = open(&scenes::foreign(text), false) else { return };
+    assert!(tab.text("#moments").contains("n2 is leader"));
+    tab.press("/");
+    tab.enter("west process:writer");
+    tab.press("Enter");
+    let detail = tab.text("#detail");
+    for row in ["processwriter", "zone\"<b>west</b>\"", "tries2"] {
+        assert!(detail.contains(row), "{detail}");
+    }
+    is_clean(&mut tab);
+}

@@ -112,3 +112,85 @@ fn a_page_and_a_document_for_build_servers_are_written_on_demand() {
     assert_eq!(xml.matches("<testsuite ").count(), 2, "{xml}");
     assert!(xml.starts_with("<?xml") && xml.contains("tests=\"2\" failures=\"1\""), "{xml}");
 }
+
+/// Checks a text. Returns the exit code, and all that was printed.
+fn checked(text: &str, arguments: &str) -> (i32, String) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let path = [file.path().to_str().unwrap()];
+    let output = check(&path.into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code().unwrap(), said)
+}
+
+/// Operations on one key, one after the other.
+fn store(operations: &[(&str, &str)]) -> String {
+    let lines = |(f, value): &(&str, &str)| {
+        let line = |kind, value| {
+            format!("{{:process 0, :type :{kind}, :f :{f}, :key \"a\", :value {value}}}\n")
+        };
+        line("invoke", if *f == "get" { "nil" } else { value }) + &line("ok", value)
+    };
+    operations.iter().map(lines).collect()
+}
+
+#[test]
+fn a_store_with_get_put_and_append_is_a_kv() {
+    let (x, y, xy, empty) = (r#""x""#, r#""y""#, r#""xy""#, r#""""#);
+    let cases: [(&[(&str, &str)], i32); 9] = [
+        (&[("get", empty), ("get", "nil"), ("put", x), ("append", y), ("get", xy)], 0),
+        (&[("put", empty), ("append", y), ("get", y)], 0),
+        (&[("put", x), ("append", y), ("get", x)], 1),
+        (&[("append", x), ("append", y), ("append", y), ("get", xy)], 1),
+        (&[("get", empty), ("get", "nil"), ("put", x), ("get", x)], 0),
+        (&[("put", x), ("get", empty)], 1),
+        (&[("put", empty), ("get", empty), ("put", "nil"), ("get", "nil")], 0),
+        (&[("put", "7"), ("get", "7")], 0),
+        (&[("append", "7"), ("get", "[7]")], 254),
+    ];
+    for (operations, expected) in cases {
+        let (code, said) = checked(&store(operations), "--model kv");
+        assert_eq!(code, expected, "{operations:?}: {said}");
+    }
+}
+
+#[test]
+fn transactions_without_calls_are_never_valid_in_real_time() {
+    let stale = "{:type :ok, :value [[:append :x 1]]}\n{:type :ok, :value [[:r :x []]]}\n";
+    let (code, said) = checked(stale, "--model list-append");
+    assert!(
+        code == 0 && said.contains("only the order within a process") && !said.contains("strict"),
+        "{said}"
+    );
+    let (code, said) = checked(stale, "--model list-append --consistency strict-serializable");
+    assert!(code == 2 && said.contains("needs real time"), "{said}");
+    let (code, said) = checked(stale, "--model append");
+    assert!(code == 254 && said.contains("no real time"), "{said}");
+    let session = "--model list-append --consistency strong-session-serializable";
+    assert_eq!(checked(&stale.replace('{', "{:process 3, "), session).0, 1);
+    let circle =
+        "{:type :ok, :value [[:w :x 1] [:r :y 2]]}\n{:type :ok, :value [[:w :y 2] [:r :x 1]]}";
+    let (code, said) = checked(circle, "--model rw-register");
+    assert!(code == 1 && said.contains("G1c") && !said.contains("0 ns"), "{said}");
+}
+
+#[test]
+fn a_bank_is_named() {
+    let text = "{:process 0, :type :invoke, :f :transfer, :value {:from 1, :to 2, :amount 5}}";
+    let (code, said) = checked(text, "--model register");
+    assert!(code == 254 && said.contains(":1: this is Jepsen's bank workload"), "{said}");
+}
+
+#[test]
+fn the_page_has_other_fields_names_and_moments() {
+    let text = r#"{"process":"setup","type":"info","f":"begin","time":0,"zone":"none"}
+        {"process":"ann","type":"invoke","f":"write","value":1,"time":1,"zone":"west"}
+        {"process":"nemesis","type":"info","f":"n2 is leader","time":2}
+        {"process":"ann","type":"ok","f":"write","value":1,"time":3,"zone":"west","tries":2}"#;
+    let page = tempfile::NamedTempFile::new().unwrap();
+    assert_eq!(checked(text, &format!("--model register --html {}", page.path().display())).0, 0);
+    let html = std::fs::read_to_string(&page).unwrap();
+    for part in [r#""zone\t\"west\"\ntries\t2""#, r#":"ann"}"#, r#""name":"n2 is leader""#] {
+        assert!(html.contains(part), "{part}");
+    }
+}

@@ -6,7 +6,7 @@ use std::io::Write;
 
 use sixbells_checker::Verdict;
 use sixbells_checker::history::follow::Follower;
-use sixbells_checker::history::{Format, History, Operations, Process};
+use sixbells_checker::history::{Format, History, Operations, Outcome, Process, TimeField};
 use sixbells_checker::model::{AppendList, HistoryModel, Keyed, Register};
 
 use crate::verdict;
@@ -366,4 +366,246 @@ fn transactions_of_elle_are_read() {
     assert_eq!(read(json).unwrap().operations[0].f, "txn");
     let error = read("{:process 0, :type :invoke, :value [[1 2]]}").unwrap_err();
     assert_eq!(error, "h:1: the event has no :f");
+}
+
+/// A stale read, in the files of three clients one behind the other. Its six events have these numbers in a field of this name.
+fn numbered(name: &str, numbers: [&str; 6]) -> String {
+    let operations = [(0, "write", 1), (2, "read", 1), (1, "write", 2)];
+    let events =
+        operations.into_iter().flat_map(|operation| [("invoke", operation), ("ok", operation)]);
+    let line = |((kind, (process, f, value)), number)| {
+        format!(
+            r#"{{"process":{process},"type":"{kind}","f":"{f}","value":{value},"{name}":{number}}}"#
+        ) + "\n"
+    };
+    events.zip(numbers).map(line).collect()
+}
+
+/// JSON without lists, as EDN.
+fn as_edn(json: &str) -> String {
+    json.replace("{\"", "{:").replace(",\"", " :").replace("\":", " ").replace("null", "nil")
+}
+
+/// The stale read was called valid: its time had a name that was not known, and the order of the lines counted.
+#[test]
+fn a_number_that_behaves_like_a_time_is_refused_under_any_name() {
+    let times = [
+        ["100", "200", "500", "600", "300", "400"],
+        ["0.1", "0.2", "0.5", "0.6", "0.3", "0.4"],
+        // A coarse clock, on which one operation takes no time.
+        ["10", "10", "50", "51", "30", "31"],
+    ];
+    for (name, times) in ["t", "ms", "epoch"].into_iter().zip(times) {
+        for text in [numbered(name, times), as_edn(&numbered(name, times))] {
+            let error = read(&text).unwrap_err();
+            assert!(error.starts_with(&format!("h:5: no event has a time, but {name}")), "{error}");
+            assert!(error.contains(&format!("`--time-field {name}`")), "{error}");
+            let judged = |field| {
+                let field = TimeField::named(field);
+                let read = Operations::from_bytes_with("h", text.as_bytes(), Format::Auto, &field);
+                verdict(Register::plain(), &read.unwrap().operations)
+            };
+            assert!(matches!(judged(name), Verdict::Invalid { .. }));
+            assert!(matches!(judged("none"), Verdict::Valid { .. }));
+        }
+    }
+}
+
+#[test]
+fn numbers_that_are_no_time_stay_ignored() {
+    for (what, numbers) in [
+        ("the events of a process", ["1", "2", "1", "2", "1", "2"]),
+        ("a thread", ["7", "7", "9", "9", "8", "8"]),
+        ("in the order of the lines", ["10", "20", "30", "40", "50", "60"]),
+        ("falls within a process", ["100", "200", "500", "600", "400", "300"]),
+        ("not in all events", ["100", "200", "500", "600", "300", "null"]),
+    ] {
+        assert_eq!(read(&numbered("n", numbers)).expect(what).others, ["n"]);
+    }
+    // Operations with a number each: of their process, or of all.
+    let with_ids = |events: [(u8, &str, u8); 8]| {
+        let line =
+            |(process, kind, id)| format!("{{:process {process} :type :{kind} :f :x :id {id}}}\n");
+        read(&events.map(line).concat())
+    };
+    let (i, o) = ("invoke", "ok");
+    let own =
+        [(0, i, 1), (0, o, 1), (0, i, 2), (0, o, 2), (1, i, 1), (1, o, 1), (1, i, 2), (1, o, 2)];
+    let all =
+        [(0, i, 1), (1, i, 2), (1, o, 2), (1, i, 3), (0, o, 1), (0, i, 4), (1, o, 3), (0, o, 4)];
+    assert!(with_ids(own).is_ok() && with_ids(all).is_ok());
+}
+
+/// So large a file is read in pieces, and only the last one shows that the number goes back.
+#[test]
+fn a_time_under_another_name_is_found_in_a_large_file() {
+    let line = |number: u64| {
+        let (process, kind) = (number / 20_000, ["invoke", "ok"][usize::from(number % 2 == 1)]);
+        format!(
+            "{{:process {process} :type :{kind} :f :read :value nil :t {}}}\n",
+            number % 20_000 * 7
+        )
+    };
+    let text: String = (0..20_002).map(line).collect();
+    let error = Operations::parse("h", &text, Format::Auto).unwrap_err();
+    assert!(error.to_string().starts_with("h:20001: no event has a time, but t"), "{error}");
+}
+
+#[test]
+fn times_may_be_seconds_and_some_of_them_whole() {
+    let epoch = [
+        "1734900000.1",
+        "1734900001",
+        "1734900003",
+        "1734900003.6",
+        "1734900002.3",
+        "1734900002.4",
+    ];
+    let json = numbered("time", epoch);
+    for text in [as_edn(&json), json] {
+        let read = read(&text).unwrap();
+        let first = &read.operations[0];
+        assert_eq!(first.invoked, 1_734_900_000_100_000_000);
+        assert_eq!(first.returned, Some(1_734_900_001_000_000_000));
+        assert_eq!(read.skipped.unknown_keys, 0);
+        assert!(matches!(register(&text), Verdict::Invalid { .. }));
+    }
+    let whole_first = numbered("time", ["-1", "-0.5", "5", "6", "3", "4.5"]);
+    let read_whole = Operations::parse("h", &whole_first, Format::Auto).unwrap();
+    assert_eq!(read_whole.operations[1].invoked, 4_000_000_000);
+    // Milliseconds did not fit, and all became the same time: every order was possible.
+    let error = read(&numbered("time", ["1734900000100.5"; 6])).unwrap_err();
+    assert!(error.starts_with("h:1: time") && error.contains("too large for seconds"), "{error}");
+}
+
+#[test]
+fn an_error_may_be_any_data() {
+    for error in [r#"{"code":14}"#, r#"["timeout",3]"#, "true"] {
+        let text = format!(
+            r#"{{"process":0,"type":"invoke","f":"write","value":1}}
+               {{"process":0,"type":"info","f":"write","value":1,"error":{error}}}"#
+        );
+        assert_eq!(read(&text).unwrap().operations[0].error(), Some(error));
+    }
+}
+
+/// Reads a text that cannot be followed.
+fn whole(text: &str) -> Result<Operations, String> {
+    Operations::parse("h", text, Format::Auto).map_err(|error| error.to_string())
+}
+
+/// A stale read, in no order.
+const RECORDS: &str = r#"{"client":"r","f":"read","value":1,"call":500,"return":600}
+{"client":"w","f":"write","value":2,"call":300,"return":400}
+{"client":"w","f":"write","value":1,"call":100,"return":200}
+"#;
+
+#[test]
+fn one_record_for_each_operation_is_read_in_every_spelling() {
+    let renamed = |client, call, end| {
+        RECORDS.replace("client", client).replace("call", call).replace("return", end)
+    };
+    for text in [
+        RECORDS.to_owned(),
+        as_edn(RECORDS),
+        renamed("process", "start", "end"),
+        renamed("ClientId", "Call", "Return"),
+        renamed("no client", "start_time", "end_time"),
+        RECORDS.replace("\"f\"", "\"type\""),
+        RECORDS.replace("\"f\"", "\"status\":\"ok\",\"error\":\"\",\"timestamp\":7,\"op\""),
+        RECORDS.replace("read\",\"value", "read\",\"output").replace("value", "input"),
+        RECORDS.replace("00", ".5"),
+        RECORDS.replace('{', "12:00 INFO {"),
+        format!("[{}]", RECORDS.trim_end().replace('\n', ",").replace(',', ",\n")),
+        format!(
+            "{{\"process\":\"nemesis\",\"f\":\"kill\",\"time\":250}}\n{RECORDS}{{\"client\":\"w"
+        ),
+    ] {
+        let judged = |text: &str| verdict(Register::plain(), &whole(text).expect(text).operations);
+        assert!(matches!(judged(&text), Verdict::Invalid { .. }), "{text}");
+        let earlier = text.replace("500", "350").replace("5.5", "3.7");
+        assert!(matches!(judged(&earlier), Verdict::Valid { .. }), "{earlier}");
+    }
+    let keyed = whole(&RECORDS.replace("\"f\"", "\"key\":\"a\",\"f\"")).unwrap();
+    assert!(matches!(verdict(Keyed::kv(), &keyed.operations), Verdict::Invalid { .. }));
+    assert_eq!(keyed.error_at(keyed.operations[0].index, "").line, 3);
+    let followed = Follower::new("h", Format::Auto).push(RECORDS.as_bytes()).unwrap_err();
+    assert!(followed.reason.ends_with("check the complete file"), "{followed}");
+}
+
+#[test]
+fn a_record_without_a_sure_end_may_have_happened_and_its_client_goes_on() {
+    for (end, outcome) in [
+        (r#""return":null"#, Outcome::Info),
+        (r#""return":200,"error":["timeout"]"#, Outcome::Info),
+        (r#""return":200,"type":"info""#, Outcome::Info),
+        (r#""return":200,"type":"fail","error":"refused""#, Outcome::Fail),
+    ] {
+        let read = whole(&RECORDS.replace(r#""return":200"#, end)).unwrap();
+        assert_eq!(read.operations[0].outcome, outcome, "{end}");
+        let is_valid =
+            matches!(verdict(Register::plain(), &read.operations), Verdict::Valid { .. });
+        assert_eq!(is_valid, outcome == Outcome::Info, "{end}");
+        assert_eq!(
+            read.names.get(read.operations[1].process),
+            Some(if is_valid { "w#2" } else { "w" })
+        );
+    }
+}
+
+#[test]
+fn records_that_leave_a_doubt_are_refused() {
+    for (from, to, expected) in [
+        ("return", "took", "h:1: no record says when it returned"),
+        (r#""call":300,"#, "", "h:2: the record has no call"),
+        (r#":400"#, r#":400,"ok":false"#, "h:2: the record says only that ok is false"),
+        (r#":400"#, r#":400,"status":500"#, "h:2: status 500 is none of ok, fail, info"),
+        (r#":400"#, r#":null,"type":"ok""#, "h:2: the record is ok, but does not say when"),
+        (r#"read","value"#, r#"read","got"#, "h:1: the record has no value, but got"),
+        (r#""f""#, r#""what""#, "h:1: the record has no f"),
+        (":400", ":250", "h:2: process w completes before it invoked"),
+        (":300", ":150", "h:2: process w invokes before its previous operation returned"),
+    ] {
+        let error = whole(&RECORDS.replace(from, to)).unwrap_err();
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn transactions_may_lack_calls_or_processes() {
+    let (call, answer) =
+        ("{:type :invoke :value [[:r :x nil]]}\n", "{:type :ok :value [[:r :x [1]]]}\n");
+    let spans = |text: &str| {
+        let operations = whole(text).unwrap().operations.into_iter();
+        operations.map(|o| (o.process, o.invoked, o.returned)).collect::<Vec<_>>()
+    };
+    assert_eq!(spans(&answer.repeat(2)), [(0, 0, Some(0)), (1, 0, Some(0))]);
+    let timed = answer.replace('}', " :process 4 :time 9}");
+    assert_eq!(spans(&timed.repeat(2)), [(4, 0, Some(0)); 2]);
+    assert_eq!(spans(&[call, answer, call, answer].concat()), [(0, 0, Some(1)), (1, 2, Some(3))]);
+    // A history that lost its beginning is none without calls.
+    let error = whole(&[answer, call, answer].concat()).unwrap_err();
+    assert_eq!(error, "h:2: this is a call, but the operation on line 1 has none");
+    let error = whole(&[call, call, answer, answer].concat()).unwrap_err();
+    assert!(error.starts_with("h:2: the event has no process, so each call must"), "{error}");
+}
+
+#[test]
+fn a_format_that_is_not_read_is_named() {
+    let formats: [(&[u8], &str); 7] = [
+        (br#"{"ClientId":3,"Input":{"Op":1},"Call":5,"Output":{},"Return":9}"#, "Porcupine"),
+        (
+            b"[\n{\n\"Input\": {\"Type\": \"range\", \"Range\": {}},\n\"Call\": 5, \"Return\": 9}]",
+            "etcd",
+        ),
+        (br#"{"event":{"Start":"Read"},"client_id":1,"op_id":4}"#, "S2"),
+        (br#"[[{"events":[],"committed":true}]]"#, "dbcop"),
+        (br#"{"params":{},"data":[[]]}"#, "dbcop"),
+        (b"w(1,5,0,0)\nr(1,5,1,1)\n", "IsoVista"),
+        (b"JEPSEN\0\0\0\x01\xff\xfe", "history.edn"),
+    ];
+    for (bytes, name) in formats {
+        let error = Operations::from_bytes("h", bytes, Format::Auto).unwrap_err();
+        assert!(error.reason.starts_with("th") && error.reason.contains(name), "{error}");
+    }
 }

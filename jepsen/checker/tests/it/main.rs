@@ -6,6 +6,7 @@
 //! - `budgets`: what is too hard ends in time, and hides nothing;
 //! - `long`: long histories that once took for ever;
 //! - `files`: history files as people have them;
+//! - `texts`: strings with get, put and append;
 //! - `junit`: what build servers read, read by a parser of XML;
 //! - `stores`: transactions of databases with bugs.
 //!
@@ -27,6 +28,8 @@ mod long;
 mod stores;
 #[cfg(test)]
 mod streams;
+#[cfg(test)]
+mod texts;
 mod words;
 
 use std::time::Duration;

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use super::{BY_LINES, CheckArgs, Shown, Source, culprit, name_processes, tell};
+use super::{BY_LINES, CheckArgs, Shown, Source, culprit, name_processes, tell, unfit};
 use crate::command::judge::Judged;
 use crate::history::Clock;
 use crate::history::each::{Place, Taken, each};
@@ -21,7 +21,7 @@ impl CheckArgs {
         workload: Workload,
     ) -> anyhow::Result<Shown> {
         let began = Instant::now();
-        let level = self.consistency.unwrap_or(Level::STRICT);
+        let mut is_timeless = true;
         let times = self.time_field.clone().unwrap_or_default();
         let place = match source {
             Source::File(path) => Place::File(path),
@@ -30,12 +30,18 @@ impl CheckArgs {
         let begin = || (Transactions::new(workload), [0_usize; 3]);
         let taken = each(place, self.format.into(), &times, begin, |(all, counts), operation| {
             counts[operation.outcome as usize] += 1;
+            is_timeless &= unfit::is_timeless(Clock::Nanoseconds, operation);
             all.push(operation)
         })?;
         let Taken { of: (transactions, [ok, fail, info]), name, clock, skipped, others, names } =
             taken;
+        let is_timeless = is_timeless && clock == Clock::Nanoseconds && ok > 0;
+        let strictest = if is_timeless { unfit::timeless_level() } else { Level::STRICT };
+        let level = self.consistency.unwrap_or(strictest);
         let Judgement { verdict, anomalies, fails, holds, cycles } =
             transactions.judge(level, clock);
+        let verdict = if is_timeless { unfit::timeless_verdict(verdict, level) } else { verdict };
+        let holds = holds.filter(|_| !matches!(verdict, crate::Verdict::Unknown { .. }));
         let told = |level: Option<Level>| level.map(|level| level.name());
         let anomalies: Vec<String> = anomalies.iter().map(ToString::to_string).collect();
         let details = serde_json::json!({
@@ -51,6 +57,7 @@ impl CheckArgs {
         if clock == Clock::Positions {
             notes.push(BY_LINES.to_owned());
         }
+        notes.extend(is_timeless.then(|| unfit::TIMELESS.to_owned()));
         let judged = Judged { checks: vec![check], ..Judged::default() };
         let culprit = culprit(&judged);
         let report = Report { subject: name, checks: judged.checks, notes, ..Report::default() };
@@ -62,7 +69,10 @@ impl CheckArgs {
                 Some(history) => {
                     let (clock, operations) = history.operations()?;
                     let page = Page::of(&report, &history.events, clock, &operations);
-                    (Some(page.html_with(&cycles)), culprit.map_or(0, |index| history.line(index)))
+                    (
+                        Some(page.html_of(&history, &cycles)),
+                        culprit.map_or(0, |index| history.line(index)),
+                    )
                 }
             };
         Ok(Shown { report: Report { took: Some(began.elapsed()), ..report }, page, line })

@@ -78,7 +78,14 @@ impl Fields {
             PROCESS => self.who = Some(process(edn, depth)?),
             F => self.f = text(edn, depth)?,
             VALUE => self.value = edn.form(depth + 1).ok()?,
-            TIME => self.time = number(edn, depth)?,
+            TIME => match edn.natural().map(Value::Int).or_else(|| edn.form(depth + 1).ok())? {
+                Value::Int(time) => self.time = Some(time),
+                Value::Nil => {}
+                seconds @ Value::Float(_) => {
+                    self.unknown.push((Value::Keyword(KEYS[TIME].into()), seconds))
+                }
+                _ => return None,
+            },
             LOG_INDEX => self.log_index = number(edn, depth)?,
             NODE => self.details.node = text(edn, depth)?,
             KEY => self.key = Some(edn.form(depth + 1).ok()?).filter(|key| *key != Value::Nil),
@@ -108,7 +115,7 @@ impl Fields {
         let mut early = time.filter(|time| *time < 0).map(i64::unsigned_abs);
         let mut time = time.map(|time| u64::try_from(time).unwrap_or(0));
         if !self.unknown.is_empty() {
-            let (found, before) = batch.take_others(time, &super::named(self.unknown)).ok()?;
+            let (found, before) = batch.take_others(time, super::named(self.unknown)).ok()?;
             (time, early) = (found, early.or(before));
         }
         let process = batch.process(who);

@@ -32,6 +32,7 @@ use super::edn::{DEPTH_MAX, EdnError, EdnReader};
 use super::found::{self, Found};
 use super::names::Who;
 use super::parallel::Piece;
+use super::time::TIME;
 use super::value::Value;
 use super::{Details, Event, EventType, Process, Skipped, elle};
 
@@ -69,7 +70,7 @@ pub fn write(event: &Event) -> String {
 /// The event of one form; `None` if its process is neither a number nor the nemesis, since only a whole
 /// history can number names. An event without an index gets its position.
 pub fn read(form: Value, position: u64, skipped: &mut Skipped) -> Result<Option<Event>, String> {
-    Ok(find(form)?.alone(position, skipped))
+    find(form)?.alone(position, skipped)
 }
 
 /// Stands for an index or a time that was never set.
@@ -77,24 +78,24 @@ const UNSET: i64 = -1;
 
 /// Reads an event from its form, and words what is wrong with it.
 pub(super) fn find(form: Value) -> Result<Found, String> {
-    let mut fields = match form {
-        Value::Map(fields) => fields,
-        Value::Tagged(_, inner) => return find(*inner),
-        other => return Err(format!("an event is a map, not {}", clip(&other))),
-    };
+    let mut fields = map(form)?;
     let who = match take(&mut fields, "process") {
         Some(Value::Int(id)) => match u64::try_from(id) {
             Ok(id) => Who::number(id),
             Err(_) => return Err(format!("process {id} is negative")),
         },
-        Some(Value::Nil) | None => return Err("the event has no :process".to_owned()),
+        Some(Value::Nil) | None => {
+            return Err(format!("the event has no :process: {}", found::NO_PROCESS));
+        }
         Some(name) => Who::text(&name.to_name()),
     };
     let type_name = take(&mut fields, "type").ok_or("the event has no :type")?;
     let event_type = EventType::from_name(&type_name.to_name())
         .ok_or_else(|| format!(":type {type_name} is none of :invoke, :ok, :fail, :info"))?;
     let index = number(take(&mut fields, "index").filter(known), ":index")?;
-    let (time, early) = time(take(&mut fields, "time"))?;
+    // Seconds stay among the other fields, where `Batch` finds them.
+    let in_seconds = matches!(fields.get(&Value::Keyword(TIME.to_owned())), Some(Value::Float(_)));
+    let (time, early) = if in_seconds { (None, None) } else { time(take(&mut fields, TIME))? };
     let log_index = number(take(&mut fields, "log-index"), ":log-index")?;
     let value = take(&mut fields, "value");
     let f = name(take(&mut fields, "f"))
@@ -119,7 +120,20 @@ pub(super) fn find(form: Value) -> Result<Found, String> {
     Ok(Found { who, event, index, key, early, others })
 }
 
-/// Fields that mean nothing here, by their names.
+/// The fields of a record.
+pub(super) fn fields(form: Value) -> Result<found::Fields, String> {
+    map(form).map(named)
+}
+
+fn map(form: Value) -> Result<BTreeMap<Value, Value>, String> {
+    match form {
+        Value::Map(fields) => Ok(fields),
+        Value::Tagged(_, inner) => map(*inner),
+        other => Err(format!("an event is a map, not {}", clip(&other))),
+    }
+}
+
+/// Fields by their names.
 fn named(fields: impl IntoIterator<Item = (Value, Value)>) -> Vec<(SmolStr, Value)> {
     fields.into_iter().map(|(key, value)| (key.to_name().into(), value)).collect()
 }
@@ -244,7 +258,7 @@ impl<'a> EventReader<'a> {
         let line = self.edn.line();
         let start = self.edn.position();
         batch.forms += 1;
-        if self.fast(line, batch).is_none() {
+        if batch.records.is_some() || self.fast(line, batch).is_none() {
             self.edn.rewind(start);
             let form = match self.edn.form(self.depth) {
                 Err(error)
@@ -260,7 +274,10 @@ impl<'a> EventReader<'a> {
                 }
                 form => form?,
             };
-            let found = find(form).and_then(|found| batch.put(line, found));
+            let found = match batch.records {
+                Some(_) => fields(form).and_then(|fields| batch.put_record(line, fields)),
+                None => find(form).and_then(|found| batch.put(line, found)),
+            };
             found.map_err(|reason| EdnError { line, reason, unfinished: false })?;
         }
         Ok(true)

@@ -19,6 +19,7 @@ use super::{EDN, FLOAT_SURE, one_form};
 use crate::history::batch::Batch;
 use crate::history::found;
 use crate::history::names::Who;
+use crate::history::time::TIME;
 use crate::history::value::{Float, Value};
 use crate::history::{Details, Event, EventType, elle};
 
@@ -40,7 +41,7 @@ pub(super) fn put_down(fields: Fields, line: usize, batch: &mut Batch) -> Option
     let mut early = time.filter(|time| *time < 0).map(i64::unsigned_abs);
     let mut time = time.map(|time| u64::try_from(time).unwrap_or(0));
     if !unknown.is_empty() {
-        let (found, before) = batch.take_others(time, &unknown).ok()?;
+        let (found, before) = batch.take_others(time, unknown).ok()?;
         (time, early) = (found, early.or(before));
     }
     let process = batch.process(who);
@@ -114,7 +115,12 @@ impl<'de> Visitor<'de> for FieldsVisitor {
             fields.seen |= 1 << key;
             match key {
                 0 => fields.index = map.next_value()?,
-                1 => fields.time = map.next_value()?,
+                1 => match map.next_value::<Data>()?.0 {
+                    Value::Int(time) => fields.time = Some(time),
+                    Value::Nil => {}
+                    seconds @ Value::Float(_) => fields.unknown.push((TIME.into(), seconds)),
+                    _ => return Err(amiss()),
+                },
                 2 => fields.who = Some(map.next_value::<Actor>()?.0),
                 3 => fields.event_type = Some(map.next_value::<Type>()?.0),
                 4 => fields.f = map.next_value::<Option<Name>>()?.map(|name| name.0),
@@ -215,6 +221,14 @@ impl Visitor<'_> for ActorVisitor {
     fn visit_str<E: Error>(self, text: &str) -> Result<Actor, E> {
         Ok(Actor(Who::text(text)))
     }
+}
+
+/// The fields of the record that a text begins with, and where it ends; `None` if anything is amiss or rare.
+pub(super) fn record(text: &str) -> Option<(found::Fields, usize)> {
+    let mut objects = serde_json::Deserializer::from_str(text).into_iter();
+    let Data(Value::Map(fields)) = objects.next()?.ok()? else { return None };
+    let fields = fields.into_iter().map(|(name, value)| (name.to_name().into(), value));
+    Some((fields.collect(), objects.byte_offset()))
 }
 
 /// A value, by the rule in the header of [`super`].

@@ -34,6 +34,7 @@ use self::twice::Checked;
 use super::edn::EdnReader;
 use super::found::{self, Found};
 use super::names::Who;
+use super::time::TIME;
 use super::value::{Float, Value};
 use super::{Details, Event, EventType, Process, Skipped, elle};
 
@@ -74,7 +75,7 @@ pub fn write(event: &Event) -> String {
 /// history can number names. An event without an index gets its position.
 pub fn read(line: &str, position: u64, skipped: &mut Skipped) -> Result<Option<Event>, String> {
     let json = serde_json::from_str(line).map_err(|error| words(&error, 1, 0))?;
-    Ok(find(json, line)?.alone(position, skipped))
+    find(json, line)?.alone(position, skipped)
 }
 
 /// An error of JSON, in an object that begins on this line, behind so many columns.
@@ -90,20 +91,16 @@ pub(super) fn words(error: &serde_json::Error, line: usize, columns: usize) -> S
 
 /// Reads an event from its object, and words what is wrong with it. The text is that of the object.
 pub(super) fn find(json: Json, text: &str) -> Result<Found, String> {
-    let Json::Object(mut fields) = json else {
-        return Err("an event is a JSON object".to_owned());
-    };
-    if let Err(error) = serde_json::from_str::<Checked>(text) {
-        let reason = error.to_string();
-        return Err(reason.split(" at line").next().unwrap_or_default().to_owned());
-    }
+    let mut fields = object(json, text)?;
     let who = match fields.remove("process") {
         Some(Json::Number(id)) => match id.as_u64() {
             Some(id) => Who::number(id),
             None => return Err(format!("process {id} is not a whole number")),
         },
         Some(Json::String(name)) => Who::text(&name),
-        Some(Json::Null) | None => return Err("the event has no process".to_owned()),
+        Some(Json::Null) | None => {
+            return Err(format!("the event has no process: {}", found::NO_PROCESS));
+        }
         Some(other) => Who::text(&other.to_string()),
     };
     let type_name = text_field(&mut fields, "type")?.ok_or("the event has no type")?;
@@ -130,7 +127,7 @@ pub(super) fn find(json: Json, text: &str) -> Result<Found, String> {
     let details = Details {
         node: text_field(&mut fields, "node")?,
         request: text_field(&mut fields, "request")?,
-        error: text_field(&mut fields, "error")?,
+        error: error_field(&mut fields),
     };
     let mut key = fields.remove("key").filter(|key| !key.is_null()).map(from_json).transpose()?;
     if holds_large_float(&value) || key.as_ref().is_some_and(holds_large_float) {
@@ -143,6 +140,39 @@ pub(super) fn find(json: Json, text: &str) -> Result<Found, String> {
     let (process, details) = (Process::Nemesis, details.boxed());
     let event = Event { index: 0, time, process, event_type, f, value, log_index, details };
     Ok(Found { who, event, index, key, early, others })
+}
+
+/// The fields of an object in which no name stands twice. The text is that of the object.
+fn object(json: Json, text: &str) -> Result<Map<String, Json>, String> {
+    let Json::Object(fields) = json else {
+        return Err("an event is a JSON object".to_owned());
+    };
+    if let Err(error) = serde_json::from_str::<Checked>(text) {
+        let reason = error.to_string();
+        return Err(reason.split(" at line").next().unwrap_or_default().to_owned());
+    }
+    Ok(fields)
+}
+
+/// The fields of a record, with every digit of its numbers. The text is that of the object.
+fn record(json: Json, text: &str) -> Result<found::Fields, String> {
+    object(json, text)?;
+    let exact: Map<String, Json> =
+        serde_json::from_str(&exact(text)).map_err(|error| error.to_string())?;
+    exact.into_iter().map(|(name, value)| Ok((name.into(), from_json(value)?))).collect()
+}
+
+/// The fields of the objects that a text begins with, as far as they can be read.
+pub(super) fn leading(text: &str) -> impl Iterator<Item = found::Fields> {
+    let mut rest = text.trim_start().trim_start_matches('[');
+    std::iter::from_fn(move || {
+        rest = rest.trim_start().trim_start_matches(',');
+        let mut objects = serde_json::Deserializer::from_str(rest).into_iter();
+        let json = objects.next()?.ok()?;
+        let object;
+        (object, rest) = rest.split_at(objects.byte_offset());
+        record(json, object).ok()
+    })
 }
 
 /// The names that mean nothing here, once the others were taken out.
@@ -188,8 +218,11 @@ fn exact(json: &str) -> String {
     exact
 }
 
-/// The time, and how long it is before the beginning.
+/// The time, and how long it is before the beginning. Seconds stay among the other fields, where `Batch` finds them.
 fn time_field(fields: &mut Map<String, Json>) -> Result<(Option<u64>, Option<u64>), String> {
+    if fields.get(TIME).is_some_and(Json::is_f64) {
+        return Ok((None, None));
+    }
     match fields.get("time").and_then(Json::as_i64).filter(|time| *time < 0) {
         Some(early) => {
             fields.remove("time");
@@ -215,6 +248,15 @@ fn text_field(fields: &mut Map<String, Json>, name: &str) -> Result<Option<SmolS
         Some(Json::String(text)) => Ok(Some(text.into())),
         Some(Json::Number(number)) => Ok(Some(number.to_string().into())),
         Some(other) => Err(format!("{name} {other} is not text")),
+    }
+}
+
+/// An error in words. It may be any data, such as a list or a map with a code.
+fn error_field(fields: &mut Map<String, Json>) -> Option<SmolStr> {
+    match fields.remove("error")? {
+        Json::Null | Json::Bool(false) => None,
+        Json::String(text) => Some(text.into()),
+        other => Some(other.to_string().into()),
     }
 }
 

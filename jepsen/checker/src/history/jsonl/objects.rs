@@ -10,7 +10,7 @@
 use serde_json::Deserializer;
 use serde_json::error::Category;
 
-use super::{fields, find, words};
+use super::{fields, find, record, words};
 use crate::history::batch::{Batch, Fault};
 use crate::history::parallel::Piece;
 
@@ -116,7 +116,15 @@ impl<'a> ObjectReader<'a> {
         }
         let line = self.line();
         batch.forms += 1;
-        if self.lines {
+        if batch.records.is_some()
+            && let Some((fields, end)) = fields::record(rest)
+        {
+            let put = batch.put_record(line, fields);
+            put.map_err(|reason| Amiss { fault: Fault { line, reason }, unfinished: false })?;
+            self.at += end;
+            return Ok(true);
+        }
+        if self.lines && batch.records.is_none() {
             // Most have a line each, whose end is found faster than that of an object.
             let end = memchr::memchr(b'\n', rest.as_bytes()).unwrap_or(rest.len());
             if let Ok(fields) = serde_json::from_str(&rest[..end])
@@ -128,7 +136,8 @@ impl<'a> ObjectReader<'a> {
             self.lines = false;
         }
         let mut objects = Deserializer::from_str(rest).into_iter();
-        if let Some(Ok(fields)) = objects.next()
+        if batch.records.is_none()
+            && let Some(Ok(fields)) = objects.next()
             && fields::put_down(fields, line, batch).is_some()
         {
             self.at += objects.byte_offset();
@@ -155,7 +164,10 @@ impl<'a> ObjectReader<'a> {
             None => return Ok(false),
         };
         let end = objects.byte_offset();
-        let found = find(json, &rest[..end]).and_then(|found| batch.put(line, found));
+        let found = match batch.records {
+            Some(_) => record(json, &rest[..end]).and_then(|fields| batch.put_record(line, fields)),
+            None => find(json, &rest[..end]).and_then(|found| batch.put(line, found)),
+        };
         found.map_err(|reason| fault(reason, false))?;
         self.at += end;
         self.lines = self.text.as_bytes().get(self.at) == Some(&b'\n');

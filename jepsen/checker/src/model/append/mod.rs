@@ -17,6 +17,8 @@
 
 mod chain;
 mod prefixes;
+mod runs;
+mod texts;
 
 use super::{Action, HistoryModel, Model, Read, Words};
 use crate::datum::{Datum, Dictionary};
@@ -25,6 +27,7 @@ use crate::linearizable::{Decision, Object};
 
 pub use prefixes::Prefix;
 use prefixes::Prefixes;
+pub use texts::{Text, TextInput};
 
 /// A read of a longer list is told by its length and its end.
 const SHOWN_MAX: usize = 8;

@@ -1,0 +1,57 @@
+//! Names the formats that are not read, and says what to bring in their place.
+//!
+//! In goes the beginning of a text that was refused, out comes one sentence, or nothing if the format is not known here.
+//!
+//! Invariant: a text that begins with an event or a record has no name here, so a sentence never hides another error.
+
+use serde_json::{Deserializer, Value as Json};
+
+use super::input::InputError;
+use super::records;
+use super::source::BYTE_ORDER_MARK;
+
+const STORE: &str =
+    "this is Jepsen's binary test.jepsen: bring the history.edn that lies beside it";
+const PORCUPINE: &str = "these are Porcupine's operations, whose Input and Output are types of your program: write one record \
+                         for each, with client, f, key, value, call and return";
+const ETCD: &str = "this is the operations.json of etcd's robustness tests, whose requests only etcd's model knows: write one \
+                    record for each get and put, with client, f, key, value, call and return";
+const S2: &str = "this is a history of S2's streams, for which there is no model here: write events with process, type, f and \
+                  value, and check appends and reads with `--model append`";
+const DBCOP: &str = "this is a history of dbcop, with sessions and no times: write each transaction as {\"process\":0,\
+                     \"type\":\"ok\",\"value\":[[\"w\",1,7],[\"r\",2,5]]}, and give `--model rw-register`";
+const ISOVISTA: &str = "this is a history of IsoVista, with sessions and no times: write each transaction as {\"process\":0,\
+                        \"type\":\"ok\",\"value\":[[\"w\",1,7],[\"r\",2,5]]}, and give `--model rw-register`";
+
+/// The error, with the name of the format as its reason if the text has one of these formats.
+pub(super) fn explained(error: InputError, start: &[u8]) -> InputError {
+    match sentence(start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(start).trim_ascii_start()) {
+        Some(sentence) => InputError { line: 1, reason: sentence.to_owned(), ..error },
+        None => error,
+    }
+}
+
+fn sentence(start: &[u8]) -> Option<&'static str> {
+    if start.starts_with(b"JEPSEN") {
+        return Some(STORE);
+    }
+    if let [b'r' | b'w', b'(', b'0'..=b'9', ..] = start {
+        return Some(ISOVISTA);
+    }
+    let first = start.iter().position(|byte| *byte != b'[' && !byte.is_ascii_whitespace())?;
+    let object: Json = Deserializer::from_slice(&start[first..]).into_iter().next()?.ok()?;
+    let fields = object.as_object()?;
+    if fields.keys().any(|name| records::is_function(name)) || fields.contains_key("type") {
+        return None;
+    }
+    let has = |names: &[&str]| names.iter().all(|name| fields.contains_key(*name));
+    if has(&["Input", "Call", "Return"]) {
+        let input = &object["Input"];
+        let is_etcd = input.get("Txn").or(input.get("Range")).and(input.get("Type")).is_some();
+        return Some(if is_etcd { ETCD } else { PORCUPINE });
+    }
+    if has(&["event", "client_id", "op_id"]) {
+        return Some(S2);
+    }
+    (has(&["events", "committed"]) || has(&["params", "data"])).then_some(DBCOP)
+}

@@ -1,0 +1,382 @@
+//! Histories that are not written as a call and an answer of a process.
+//!
+//! ```text
+//! {"client":"w1","f":"read","value":7,"call":1000,"return":4000}      Spans: one record for each operation
+//! {:type :ok, :value [[:append :x 1] [:r :y [1]]]}                    Answers: transactions without their calls
+//! {:type :invoke, :value [[:append :x 1]]}                            Turns: transactions without processes
+//! ```
+//!
+//! The first record of a text says its [`Shape`]. In go the fields of each record, from EDN or JSON. Out come events in a [`Batch`].
+//!
+//! Invariants:
+//! - no order is invented. A record without a client is a process of its own. Answers all have the time 0, so only the order within
+//!   a process counts;
+//! - a record that has no return, or has an error and no outcome, may have happened. Its client goes on as a new process;
+//! - the order of spans in the text does not matter.
+//!
+//! These texts are read in one piece, and cannot be followed: what is in flight has no record yet.
+
+use smol_str::SmolStr;
+
+use super::batch::{Batch, Fault, TimeField};
+use super::edn::EdnReader;
+use super::found::{self, Fields, Found};
+use super::names::Who;
+use super::source::Syntax;
+use super::time::{TIME, Time};
+use super::{Details, Event, EventType, Process, Value, elle, jepsen, jsonl};
+use crate::collection::Map;
+
+/// Names of fields. They are compared without case, `_` and `-`.
+const CLIENTS: [&str; 5] = ["process", "client", "clientid", "worker", "thread"];
+const FUNCTIONS: [&str; 3] = ["f", "op", "operation"];
+const OUTCOMES: [&str; 3] = ["type", "outcome", "status"];
+const OUTPUTS: [&str; 4] = ["output", "result", "return", "ret"];
+
+/// The names of the times of a call and its return.
+const SPANS: [(&str, &str); 9] = [
+    ("call", "return"),
+    ("calltime", "returntime"),
+    ("callns", "returnns"),
+    ("start", "end"),
+    ("starttime", "endtime"),
+    ("startns", "endns"),
+    ("begin", "end"),
+    ("invoke", "complete"),
+    ("invoked", "returned"),
+];
+
+/// How the operations of a text are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shape {
+    /// One record for each, with its times in these two fields.
+    Spans(&'static str, &'static str),
+    /// Transactions, without their calls.
+    Answers,
+    /// Transactions without processes: each call is followed by its answer.
+    Turns,
+}
+
+impl Shape {
+    /// The shape of a text that begins so; `None` for events.
+    pub(super) fn of(start: &str, syntax: Syntax) -> Option<Self> {
+        let telling = |fields: &Fields| {
+            let is_nemesis = get(fields, &CLIENTS).is_some_and(|who| who.to_name() == "nemesis");
+            !is_nemesis && (kind(fields) != Some(EventType::Info) || Self::of_one(fields).is_some())
+        };
+        let first = match syntax {
+            Syntax::Edn => {
+                let mut edn = EdnReader::new(start);
+                edn.enter().ok()?;
+                std::iter::from_fn(|| jepsen::fields(edn.next_form().ok()??.1).ok()).find(telling)
+            }
+            Syntax::Jsonl => jsonl::leading(start).find(telling),
+            Syntax::Log | Syntax::Txt => None,
+        };
+        Self::of_one(&first?)
+    }
+
+    fn of_one(fields: &Fields) -> Option<Self> {
+        let has = |name| get(fields, &[name]).is_some();
+        let value = get(fields, &["value"]);
+        let is_transaction =
+            value.is_some_and(|value| elle::function(EventType::Invoke, value).is_some());
+        let kind = kind(fields);
+        if kind == Some(EventType::Invoke) {
+            return (is_transaction && get(fields, &CLIENTS).is_none()).then_some(Shape::Turns);
+        }
+        let is_number =
+            |name| matches!(get(fields, &[name]), Some(Value::Int(_) | Value::Float(_)));
+        let begun = || SPANS.into_iter().filter(|(call, _)| is_number(call));
+        // The first operation may never have returned.
+        let open = || begun().find(|_| kind.is_none());
+        match begun().find(|(_, end)| has(end)).or_else(open) {
+            Some((call, end)) => Some(Shape::Spans(call, end)),
+            None => (is_transaction && kind.is_some()).then_some(Shape::Answers),
+        }
+    }
+}
+
+/// Whether a field of this name holds the function of a record.
+pub(super) fn is_function(name: &str) -> bool {
+    FUNCTIONS.iter().any(|function| is(name, function))
+}
+
+/// Whether a line of JSON may be a span.
+pub(super) fn may_be_span(line: &[u8]) -> bool {
+    let Ok(line) = std::str::from_utf8(line) else { return false };
+    let shape = jsonl::leading(line).next().and_then(|fields| Shape::of_one(&fields));
+    matches!(shape, Some(Shape::Spans(..)))
+}
+
+/// The records of a text so far.
+#[derive(Debug)]
+pub(super) struct Records {
+    shape: Shape,
+    /// How many operations there were.
+    count: u64,
+    /// The line of the first one.
+    first_line: usize,
+    /// They wait for the end of the text, where they are put in order.
+    spans: Vec<Span>,
+    /// Whether the last turn was a call.
+    is_calling: bool,
+}
+
+/// An operation with both of its ends.
+#[derive(Debug)]
+struct Span {
+    line: usize,
+    /// Its answer, and all else that the record says.
+    answer: Found,
+    input: Value,
+    called: Time,
+    returned: Option<Time>,
+}
+
+impl Records {
+    pub(super) fn new(shape: Shape) -> Self {
+        Self { shape, count: 0, first_line: 0, spans: Vec::new(), is_calling: false }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Takes in the next record.
+    pub(super) fn push(
+        &mut self,
+        line: usize,
+        mut fields: Fields,
+        batch: &mut Batch,
+    ) -> Result<(), String> {
+        let who = take(&mut fields, &CLIENTS).map(|who| Who::text(&who.to_name()));
+        if who == Some(Who::Known(Process::Nemesis)) {
+            return self.push_moment(line, fields, batch);
+        }
+        if self.is_empty() {
+            self.first_line = line;
+        }
+        if self.shape == Shape::Turns {
+            return match who {
+                None => self.push_turn(line, fields, batch),
+                Some(_) => Err("the event has a process, but those before it have none".to_owned()),
+            };
+        }
+        let who = who.unwrap_or(Who::number(self.count));
+        self.count += 1;
+        let (called, returned) = match self.shape {
+            Shape::Spans(call, end) => {
+                let called = time(&mut fields, call)?;
+                (
+                    called.ok_or_else(|| format!("the record has no {call}"))?,
+                    time(&mut fields, end)?,
+                )
+            }
+            Shape::Answers | Shape::Turns => (Time::default(), Some(Time::default())),
+        };
+        let outcome = match outcome(&mut fields)? {
+            Some(EventType::Invoke) => {
+                let first = self.first_line;
+                return Err(format!("this is a call, but the operation on line {first} has none"));
+            }
+            Some(EventType::Ok) if returned.is_none() => {
+                return Err("the record is ok, but does not say when it returned".to_owned());
+            }
+            Some(outcome) => outcome,
+            None if returned.is_none() || get(&fields, &["error"]).is_some_and(is_error) => {
+                EventType::Info
+            }
+            None => EventType::Ok,
+        };
+        if self.shape == Shape::Answers {
+            take(&mut fields, &FUNCTIONS);
+            fields.push(("f".into(), Value::from("txn")));
+        }
+        let (input, output) = (remove(&mut fields, &["input"]), remove(&mut fields, &OUTPUTS));
+        let is_read = get(&fields, &FUNCTIONS).is_some_and(|f| found::is_read(&f.to_name()));
+        let has_value = output.is_some() || input.is_some() && !is_read;
+        let mut answer = found(who, outcome, fields, has_value)?;
+        let Event { f, value, .. } = &mut answer.event;
+        // What a read saw is no argument. A pair or a transaction names keys, which the call needs.
+        let is_result = is_read && f != "txn" && value.as_pair().is_none();
+        let input = input.unwrap_or_else(|| if is_result { Value::Nil } else { value.clone() });
+        if let Some(output) = output.filter(|output| *output != Value::Nil || !is_result) {
+            *value = output;
+        }
+        self.spans.push(Span { line, answer, input, called, returned });
+        Ok(())
+    }
+
+    /// Takes in what the nemesis says, which has no answer.
+    fn push_moment(
+        &mut self,
+        line: usize,
+        mut fields: Fields,
+        batch: &mut Batch,
+    ) -> Result<(), String> {
+        outcome(&mut fields)?;
+        let called = match self.shape {
+            Shape::Spans(call, _) => time(&mut fields, call)?.or(time(&mut fields, TIME)?),
+            Shape::Answers | Shape::Turns => None,
+        };
+        let answer = found(Who::Known(Process::Nemesis), EventType::Info, fields, true)?;
+        if self.shape == Shape::Turns {
+            return batch.put(line, answer);
+        }
+        let called = called.unwrap_or_default();
+        self.spans.push(Span { line, answer, input: Value::Nil, called, returned: None });
+        Ok(())
+    }
+
+    fn push_turn(
+        &mut self,
+        line: usize,
+        mut fields: Fields,
+        batch: &mut Batch,
+    ) -> Result<(), String> {
+        let kind = outcome(&mut fields)?.ok_or("the event has no type")?;
+        let is_call = kind == EventType::Invoke;
+        if std::mem::replace(&mut self.is_calling, is_call) == is_call {
+            return Err(
+                "the event has no process, so each call must be followed by its answer".into()
+            );
+        }
+        self.count += u64::from(is_call);
+        batch.put(line, found(Who::number(self.count - 1), kind, fields, false)?)
+    }
+
+    /// Puts down the spans, by the times of their calls.
+    pub(super) fn finish(mut self, batch: &mut Batch) -> Result<(), Fault> {
+        if let Shape::Spans(_, end) = self.shape
+            && !self.is_empty()
+            && self.spans.iter().all(|span| span.returned.is_none())
+        {
+            let reason = format!("no record says when it returned: call that time {end}");
+            return Err(Fault { line: self.first_line, reason });
+        }
+        // The spans have their times. Other fields that hold one mean nothing.
+        if !self.spans.is_empty() {
+            batch.time_field = TimeField::Nowhere;
+        }
+        self.spans.sort_by_cached_key(|span| {
+            (span.called.rank(), span.returned.map_or(i128::MAX, Time::rank))
+        });
+        let mut crashes = Map::default();
+        self.spans.into_iter().try_for_each(|span| {
+            let line = span.line;
+            span.put(&mut crashes, batch).map_err(|reason| Fault { line, reason })
+        })
+    }
+}
+
+impl Span {
+    /// Puts down its call and its answer. `crashes` counts the operations of each client whose outcome is unknown.
+    fn put(self, crashes: &mut Map<Who, u32>, batch: &mut Batch) -> Result<(), String> {
+        let Self { line, mut answer, input, called, returned } = self;
+        if answer.who != Who::Known(Process::Nemesis) {
+            let crashes = crashes.entry(answer.who.clone()).or_default();
+            if *crashes > 0 {
+                answer.who = Who::Named(format!("{}#{}", answer.who, *crashes + 1).into());
+            }
+            *crashes += u32::from(answer.event.event_type == EventType::Info);
+            let mut event = Event::new(Process::Nemesis, EventType::Invoke, &answer.event.f, input);
+            let early;
+            (event.time, early) = batch.take_time(called);
+            let (who, key) = (answer.who.clone(), answer.key.clone());
+            batch.put(line, Found { who, event, index: None, key, early, others: Vec::new() })?;
+        }
+        (answer.event.time, answer.early) = batch.take_time(returned.unwrap_or(called));
+        batch.put(line, answer)
+    }
+}
+
+/// The event that the remaining fields of a record describe. It has no time.
+fn found(who: Who, kind: EventType, mut fields: Fields, has_value: bool) -> Result<Found, String> {
+    let mut text = |names: &[&str]| take(&mut fields, names).map(|name| name.to_name().into());
+    let (f, node, request): (Option<SmolStr>, _, _) =
+        (text(&FUNCTIONS), text(&["node"]), text(&["request"]));
+    let error = take(&mut fields, &["error"]).filter(is_error).map(|error| error.to_name().into());
+    let log_index = match take(&mut fields, &["logindex"]) {
+        Some(Value::Int(number)) if number >= 0 => Some(number.unsigned_abs()),
+        Some(other) => return Err(format!("log-index {other} is not a whole number")),
+        None => None,
+    };
+    take(&mut fields, &["index"]);
+    let (key, value) = (take(&mut fields, &["key"]), remove(&mut fields, &["value"]));
+    let f = f.or_else(|| elle::function(kind, value.as_ref()?));
+    let f = f.ok_or("the record has no f, which names its operation, such as read or write")?;
+    let value_like = |name: &str| {
+        [EventType::Invoke, kind].into_iter().any(|kind| found::may_be_value(kind, &f, name))
+    };
+    if value.is_none()
+        && !has_value
+        && let Some((name, _)) = fields.iter().find(|(name, _)| value_like(name))
+    {
+        let reason = "which would be skipped. Call it value, or add a value of null";
+        return Err(format!("the record has no value, but {name}, {reason}"));
+    }
+    let details = Details { node, request, error }.boxed();
+    let event = Event::new(Process::Nemesis, kind, &f, value.unwrap_or_default());
+    let event = Event { log_index, details, ..event };
+    Ok(Found { who, event, index: None, key, early: None, others: fields })
+}
+
+/// Takes out what a record says of its outcome.
+fn outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
+    let has_function = get(fields, &FUNCTIONS).is_some();
+    let mut found = None;
+    for name in OUTCOMES {
+        let Some(word) = take(fields, &[name]) else { continue };
+        match EventType::from_name(&word.to_name().to_ascii_lowercase()) {
+            Some(kind) if found.is_none_or(|found| found == kind) => found = Some(kind),
+            Some(_) => return Err(format!("{name} {word} contradicts the type of the record")),
+            None if name == "type" && !has_function => fields.push(("f".into(), word)),
+            None => return Err(format!("{name} {word} is none of ok, fail, info")),
+        }
+    }
+    let has_error = get(fields, &["error"]).is_some_and(is_error);
+    match take(fields, &["ok", "success"]) {
+        Some(ok) if ok != Value::Bool(true) && found.is_none() && !has_error => {
+            let advice = "give it the type fail if it did not happen, or info if that is unknown";
+            Err(format!("the record says only that ok is {ok}: {advice}"))
+        }
+        _ => Ok(found),
+    }
+}
+
+/// Whether the field `error` tells of one. Some programs always write it.
+fn is_error(error: &Value) -> bool {
+    !matches!(error, Value::Nil | Value::Bool(false) | Value::Int(0)) && *error != Value::from("")
+}
+
+fn kind(fields: &Fields) -> Option<EventType> {
+    EventType::from_name(&get(fields, &["type"])?.to_name())
+}
+
+fn time(fields: &mut Fields, name: &str) -> Result<Option<Time>, String> {
+    Time::of(name, &take(fields, &[name]).unwrap_or_default())
+}
+
+fn is(name: &str, wanted: &str) -> bool {
+    let letters = name.bytes().filter(|letter| !matches!(letter, b'_' | b'-'));
+    letters.map(|letter| letter.to_ascii_lowercase()).eq(wanted.bytes())
+}
+
+/// The place of the first of these names that a field has.
+fn place(fields: &Fields, names: &[&str]) -> Option<usize> {
+    names.iter().find_map(|wanted| fields.iter().position(|(name, _)| is(name, wanted)))
+}
+
+fn get<'a>(fields: &'a Fields, names: &[&str]) -> Option<&'a Value> {
+    Some(&fields[place(fields, names)?].1)
+}
+
+fn remove(fields: &mut Fields, names: &[&str]) -> Option<Value> {
+    Some(fields.remove(place(fields, names)?).1)
+}
+
+/// Removes a field, and takes nil for its absence.
+fn take(fields: &mut Fields, names: &[&str]) -> Option<Value> {
+    remove(fields, names).filter(|value| *value != Value::Nil)
+}

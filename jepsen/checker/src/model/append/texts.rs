@@ -1,0 +1,125 @@
+//! A string that is replaced, appended to and read: one key of the store in MIT's course 6.5840 and in Porcupine's examples.
+//!
+//! Operations: `put` (`write`) and `append` with a string, and `get` (`read`). A key that was never written reads as `""` or nil.
+//! [`runs`](super::runs) decides it in about the time it takes to read the history, if each read can be spelled in only one way.
+//!
+//! Invariant: the state is that of an [`AppendList`] of text, so the model must have read all reads before its first step.
+
+use super::{AppendAction, AppendInput, AppendList, Prefix, runs};
+use crate::datum::Datum;
+use crate::history::{Outcome, Value};
+use crate::linearizable::{Decision, Object};
+use crate::model::{Action, HistoryModel, Model, Read, Words};
+
+/// One string.
+#[derive(Clone, Debug)]
+pub struct Text {
+    pub(super) list: AppendList,
+}
+
+/// What a [`Text`] is asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum TextInput {
+    /// What is there?
+    Get,
+    /// Replace it with this string.
+    Put(Datum),
+    /// Add this string at its end.
+    Append(Datum),
+}
+
+impl Text {
+    /// An empty string.
+    pub fn new() -> Self {
+        Self { list: AppendList::text() }
+    }
+
+    fn string(&mut self, action: &Action<'_>) -> Result<Datum, String> {
+        match action.argument()?.untagged() {
+            string @ Value::Text(_) => Ok(self.list.element(string)),
+            other => Err(format!(
+                "in a history with `append`, the values of `kv` are strings, not {other}; for lists use `--model append --keyed`"
+            )),
+        }
+    }
+}
+
+impl Default for Text {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// The call as one of a list. A put is an append to the empty string.
+fn of_list(input: TextInput) -> AppendInput {
+    let action = match input {
+        TextInput::Get => AppendAction::Read,
+        TextInput::Put(string) | TextInput::Append(string) => AppendAction::Append(string),
+    };
+    AppendInput { key: Datum::NIL, action }
+}
+
+impl Model for Text {
+    type Input = TextInput;
+    /// What a read saw.
+    type Output = Prefix;
+    /// The string; nothing if it is no beginning of a string that was read.
+    type State = Option<Prefix>;
+    type Key = ();
+
+    fn name(&self) -> &'static str {
+        "text"
+    }
+
+    fn initial(&self) -> Option<Prefix> {
+        self.list.initial()
+    }
+
+    fn step(
+        &self,
+        state: &Option<Prefix>,
+        input: &TextInput,
+        output: Option<&Prefix>,
+    ) -> Option<Option<Prefix>> {
+        let state = if matches!(input, TextInput::Put(_)) { self.initial() } else { *state };
+        self.list.step(&state, &of_list(*input), output)
+    }
+
+    fn key(&self, _input: &TextInput) {}
+
+    fn read_only(&self, input: &TextInput) -> bool {
+        *input == TextInput::Get
+    }
+
+    fn decide(&self, object: &Object<'_, TextInput, Prefix>) -> Option<Decision> {
+        runs::decide(object, &self.list)
+    }
+
+    fn state_words(&self, state: &Option<Prefix>) -> String {
+        state.map_or_else(|| "a string that no read saw".into(), |seen| self.list.shown_all(seen))
+    }
+
+    fn words(&self, input: &TextInput, output: Option<&Prefix>) -> Words {
+        let TextInput::Put(string) = input else {
+            return self.list.words(&of_list(*input), output);
+        };
+        let string = self.list.shown(*string);
+        Words { verb: format!("put {string}"), noun: format!("put of {string}") }
+    }
+}
+
+impl HistoryModel for Text {
+    fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
+        match action.f {
+            "put" | "write" | "w" => Ok((TextInput::Put(self.string(action)?), None)),
+            "append" => Ok((TextInput::Append(self.string(action)?), None)),
+            "get" | "read" | "r" => {
+                let seen = (action.outcome == Outcome::Ok).then(|| self.list.seen(action.value));
+                Ok((TextInput::Get, seen.transpose()?))
+            }
+            other => {
+                Err(format!("in a history with `append`, `kv` has get and put, not `{other}`"))
+            }
+        }
+    }
+}

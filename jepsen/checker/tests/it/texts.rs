@@ -1,0 +1,118 @@
+//! Strings with get, put and append, against a judge that tries every order.
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use sixbells_checker::history::{Clock, Operation, Value};
+use sixbells_checker::linearizable::{Method, Verdict, check_operations};
+use sixbells_checker::model::Text;
+
+use crate::{budget, histories, operation};
+
+/// What a correct store answers. Each call takes effect at some point within `spread` of its ends.
+fn recorded(
+    rng: &mut SmallRng,
+    count: u64,
+    spread: u64,
+    string: impl Fn(&mut SmallRng, u64) -> String,
+) -> Vec<Operation> {
+    let (mut state, mut all) = (String::new(), Vec::new());
+    for number in 0..count {
+        let (f, written) = (
+            ["get", "get", "append", "append", "put"][rng.random_range(0..5)],
+            string(rng, number),
+        );
+        match f {
+            "put" => state.clone_from(&written),
+            "append" => state += &written,
+            _ => {}
+        }
+        let value = Value::from(if f == "get" { state.clone() } else { written });
+        let (before, after) = (rng.random_range(0..=spread), rng.random_range(0..=spread));
+        let returned = (!rng.random_ratio(1, 12)).then_some(spread + number + after);
+        all.push(operation(number, f, value, spread + number - before, returned));
+    }
+    all.sort_by_key(|operation| operation.invoked);
+    all.iter_mut().enumerate().for_each(|(index, operation)| operation.index = index);
+    all
+}
+
+fn has_order(state: &str, left: &[&Operation]) -> bool {
+    let may_be_next = |at: usize| {
+        let next = left[at];
+        let is_late = left.iter().any(|other| other.returned.is_some_and(|end| end < next.invoked));
+        let string = next.value.to_name();
+        let after = match next.f.as_str() {
+            "put" => string,
+            "append" => format!("{state}{string}"),
+            _ if string == state => string,
+            _ => return false,
+        };
+        !is_late && has_order(&after, &[&left[..at], &left[at + 1..]].concat())
+    };
+    left.iter().all(|operation| operation.returned.is_none()) || (0..left.len()).any(may_be_next)
+}
+
+fn judged(operations: &[Operation]) -> Verdict {
+    check_operations(&mut Text::new(), operations, Clock::Nanoseconds, &[], &mut budget()).unwrap()
+}
+
+#[test]
+fn strings_get_the_verdict_of_a_judge_that_tries_every_order() {
+    let (mut valid, mut refuted) = (0, 0);
+    for seed in 0..histories(4000, 200_000) {
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        // Unique strings; strings that begin with each other; and strings that repeat, or are empty.
+        let string = |rng: &mut SmallRng, number: u64| match seed % 4 {
+            0 | 1 => format!("<{number}>"),
+            2 => (number * 3).to_string(),
+            _ => ["", "a", "b", "ab"][rng.random_range(0..4)].to_owned(),
+        };
+        let (count, spread) = (rng.random_range(2..9), rng.random_range(0..4));
+        let mut all = recorded(rng, count, spread, string);
+        for _ in 0..rng.random_range(0..4) {
+            let mut any = || rng.random_range(0..all.len());
+            let (at, one, other, is_joined) = (any(), any(), any(), any() % 2 == 0);
+            if all[at].f == "get" {
+                let tail = if is_joined { all[other].value.to_name() } else { String::new() };
+                all[at].value = Value::from(all[one].value.to_name() + &tail);
+            }
+        }
+        let expected = has_order("", &all.iter().collect::<Vec<_>>());
+        match judged(&all) {
+            Verdict::Linearizable { .. } => {
+                assert!(expected, "seed {seed}: {all:#?}");
+                valid += 1;
+            }
+            Verdict::Violation { explanation, method } => {
+                assert!(!expected, "seed {seed}: {}: {all:#?}", explanation.sentence);
+                assert!(seed % 4 > 1 || method == Method::Procedure, "seed {seed}: {method:?}");
+                // The operations that are named contradict each other, whatever became of the others.
+                for operation in &mut all {
+                    if !explanation.culprits.contains(&operation.index) {
+                        operation.returned = None;
+                    }
+                }
+                let rest: Vec<_> =
+                    all.iter().filter(|o| o.f != "get" || o.returned.is_some()).collect();
+                assert!(!has_order("", &rest), "seed {seed}: {explanation:?}: {all:#?}");
+                refuted += 1;
+            }
+            Verdict::Unknown { why } => assert!(why.contains("no operation"), "seed {seed}: {why}"),
+        }
+    }
+    assert!(valid > 500 && refuted > 500, "{valid} valid, {refuted} invalid");
+}
+
+/// A search would try the subsets of the appends in flight.
+#[test]
+fn a_hundred_clients_on_one_string_need_no_search() {
+    let rng = &mut SmallRng::seed_from_u64(1);
+    let mut all = recorded(rng, 20_000, 100, |_, number| format!("v{number}"));
+    let Verdict::Linearizable { witness } = judged(&all) else { panic!("it is valid") };
+    assert_eq!(witness.methods().into_keys().collect::<Vec<_>>(), [Method::Procedure]);
+    let is_read = |operation: &&mut Operation| operation.f == "get" && operation.returned.is_some();
+    let mut reads = all.iter_mut().filter(is_read).skip(500);
+    let old = reads.next().unwrap().value.clone();
+    reads.last().unwrap().value = old;
+    assert!(matches!(judged(&all), Verdict::Violation { method: Method::Procedure, .. }));
+}
