@@ -609,3 +609,13 @@ fn a_format_that_is_not_read_is_named() {
         assert!(error.reason.starts_with("th") && error.reason.contains(name), "{error}");
     }
 }
+
+/// A follower forgot half a line that it had left out, if more lines came in the same piece.
+#[test]
+fn half_a_line_in_the_middle_is_counted_by_a_follower_too() {
+    let call = |process| format!("{{\"process\":{process},\"type\":\"invoke\",\"f\":\"read\"}}\n");
+    let text = format!("{}{{\"process\":1,\"ty{}", call(0), call(2));
+    let mut follower = Follower::new("h", Format::Auto);
+    assert_eq!(follower.push(text.as_bytes()).unwrap().len(), 2);
+    assert_eq!(follower.finish().unwrap().1.other_lines, 1);
+}

@@ -82,7 +82,7 @@ impl Fields {
                 Value::Int(time) => self.time = Some(time),
                 Value::Nil => {}
                 seconds @ Value::Float(_) => {
-                    self.unknown.push((Value::Keyword(KEYS[TIME].into()), seconds))
+                    self.unknown.push((Value::Keyword(KEYS[TIME].into()), seconds));
                 }
                 _ => return None,
             },

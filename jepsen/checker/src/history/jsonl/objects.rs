@@ -91,6 +91,7 @@ impl<'a> ObjectReader<'a> {
     ) -> Result<usize, Fault> {
         loop {
             let start = self.at;
+            self.halved = false;
             match self.read_object(None, batch) {
                 Ok(true) => {}
                 // More of it may come.

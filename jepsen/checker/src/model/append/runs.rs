@@ -309,7 +309,16 @@ impl Runs<'_> {
                     > (self.read(other.last).is_some(), other.last)
             };
             let (stale, newer) = if is_later(one, other) { (one, other) } else { (other, one) };
-            let pairs = vec![(newer.first, stale.last), (stale.first, newer.last)];
+            // The calls that begin the runs are easier to follow, where they show as much.
+            let [old, new] = [stale, newer].map(|ends| self.run(ends.last).unwrap_or(ends.last));
+            let precedes = |(one, other): &(u32, u32)| {
+                self.object.calls[*one as usize].precedes(&self.object.calls[*other as usize])
+            };
+            let replaced =
+                Some((new, stale.last)).filter(precedes).unwrap_or((newer.first, stale.last));
+            let began =
+                [(old, new), (old, newer.last), (stale.first, new)].into_iter().find(precedes);
+            let pairs = vec![replaced, began.unwrap_or((stale.first, newer.last))];
             (self.read(stale.last).unwrap_or(stale.last), pairs)
         };
         let mut argument = vec![Piece::Subject(subject)];
