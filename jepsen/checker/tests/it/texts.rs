@@ -59,7 +59,7 @@ fn judged(operations: &[Operation]) -> Verdict {
 #[test]
 fn strings_get_the_verdict_of_a_judge_that_tries_every_order() {
     let (mut valid, mut refuted) = (0, 0);
-    for seed in 0..histories(4000, 200_000) {
+    for seed in 0..histories(10_000, 200_000) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         // Unique strings; strings that begin with each other; and strings that repeat, or are empty.
         let string = |rng: &mut SmallRng, number: u64| match seed % 4 {

@@ -75,8 +75,9 @@ pub(super) fn decide(object: &Calls<'_>, list: &AppendList) -> Option<Decision> 
         }
         (spellings[seen] != Spelling::Many).then_some(())?;
     }
-    let mut runs = Runs { object, list, places: vec![None; object.calls.len()] };
-    for put in writes.leading {
+    let mut runs =
+        Runs { object, list, leading: &writes.leading, places: vec![None; object.calls.len()] };
+    for &put in &writes.leading {
         runs.places[put as usize] =
             Some(Place { run: None, string: Some(Prefix::EMPTY), read: None });
     }
@@ -156,6 +157,8 @@ impl Writes {
 struct Runs<'a> {
     object: &'a Calls<'a>,
     list: &'a AppendList,
+    /// The puts of the empty string. Every contradiction relies on their being first.
+    leading: &'a [u32],
     places: Vec<Option<Place>>,
 }
 
@@ -257,7 +260,7 @@ impl Runs<'_> {
             Piece::Text(_) | Piece::Gap(..) => None,
         });
         let calls = named.flat_map(|call| [Some(call), self.read(call), self.run(call)]);
-        let mut calls: Vec<u32> = calls.flatten().collect();
+        let mut calls: Vec<u32> = calls.flatten().chain(self.leading.iter().copied()).collect();
         calls.sort_unstable();
         calls.dedup();
         Contradiction { calls, argument }
