@@ -110,8 +110,9 @@ fn planted_local_reads_are_found_and_the_operations_are_named() {
     assert_eq!(output.status.code(), Some(1));
     let verdict = last_line(&output);
     // Which contradiction a real run comes to is chance: most are of two operations, told in a sentence;
-    // a compare-and-set in between makes it more, and those are listed.
-    let told = ["but process", "no order of these"].iter().any(|words| verdict.contains(words));
+    // a compare-and-set in between makes it more, and then the states are told, or the operations listed.
+    let told = ["but process", "can only have led to", "no order of these"];
+    let told = told.iter().any(|words| verdict.contains(words));
     assert!(verdict.starts_with("invalid: key ") && told, "{verdict}");
     let words = String::from_utf8_lossy(&output.stdout);
     assert!(words.matches("process ").count() >= 2, "{words}");

@@ -80,7 +80,7 @@ pub struct CheckArgs {
     /// With `--follow`: stop when the file has not grown for this long.
     #[arg(long, value_name = "SECONDS", requires = "follow")]
     idle: Option<u64>,
-    /// Print which algorithm decided, and for how many objects.
+    /// Print which algorithm decided, and the first steps of the order that makes a history linearizable.
     #[arg(long)]
     explain: bool,
     /// Exit with 0 instead of 2 if the verdict is unknown.
@@ -388,7 +388,7 @@ impl CheckArgs {
                 let mut judged = self
                     .decide(history.keyed, *clock, operations, &[])
                     .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
-                judged.checks.iter_mut().for_each(|check| name_processes(check, &history.names));
+                name_all(&mut judged, &history.names);
                 let line = culprit(&judged).map_or(0, |index| history.error_at(index, "").line);
                 let report = self.report(
                     &history.name,
@@ -405,7 +405,7 @@ impl CheckArgs {
                 let mut judged = self
                     .decide(history.keyed, clock, &operations, &history.events)
                     .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
-                judged.checks.iter_mut().for_each(|check| name_processes(check, &history.names));
+                name_all(&mut judged, &history.names);
                 let line = culprit(&judged).map_or(0, |index| history.line(index));
                 let order = judged.order.take();
                 let report = self.report(
@@ -436,6 +436,7 @@ impl CheckArgs {
             faults: &faults::bands(events, clock),
             budget: self.budget(),
             with_order: self.html.is_some(),
+            with_words: self.explain,
         }
         .judge(operations)
     }
@@ -467,6 +468,7 @@ impl CheckArgs {
         }
         if self.explain {
             notes.extend(judged.methods);
+            notes.extend(judged.words);
         }
         Report {
             subject: name.to_owned(),
@@ -476,6 +478,12 @@ impl CheckArgs {
             ..Report::default()
         }
     }
+}
+
+/// Calls processes as the history does, in all that was found.
+fn name_all(judged: &mut Judged, names: &ProcessNames) {
+    judged.checks.iter_mut().for_each(|check| name_processes(check, names));
+    judged.words.iter_mut().for_each(|line| *line = names.in_words(line).into_owned());
 }
 
 /// Calls processes as the history does.

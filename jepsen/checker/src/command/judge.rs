@@ -1,21 +1,29 @@
 //! Finds the model for a name, and judges a history with it.
 //!
 //! The input is operations and the name of a model. The output is the checks of a report, and how they were decided.
-//! For a page, it also has the order that was found, with the state after each step.
+//! For a page and for `--explain`, it also has the order that was found, with the state after each step.
 
 use crate::budget::Budget;
+use crate::call::Call;
 use crate::faults::Band;
 use crate::history::{Clock, Operation, Value};
 use crate::linearizable::{self, Verdict};
 use crate::model::{
-    AnsweringCounter, AppendList, Counter, FencedMutex, HistoryModel, Keyed, Mutex, Queue,
-    Register, Set,
+    AnsweringCounter, AppendList, Calls, Counter, FencedMutex, HistoryModel, Keyed, Model, Mutex,
+    Queue, Register, Set,
 };
+use crate::moment::moment;
 use crate::page::Step;
 use crate::report::Check;
 use crate::transactions::Workload;
 use crate::{OpError, set};
 use clap::ValueEnum;
+
+/// How many steps of an order are put in words.
+const TOLD_MAX: usize = 40;
+
+/// What makes a counter easier to decide.
+const EQUAL_STEPS: &str = "; a counter needs no search if all its adds are equal";
 
 /// A model's name on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -125,6 +133,8 @@ pub(super) struct Judge<'a> {
     pub(super) budget: Budget,
     /// Whether to return the order that was found.
     pub(super) with_order: bool,
+    /// Whether to put its first steps in words.
+    pub(super) with_words: bool,
 }
 
 /// The result.
@@ -135,6 +145,8 @@ pub(super) struct Judged {
     pub(super) methods: Vec<String>,
     /// The steps of the order that was found.
     pub(super) order: Option<Vec<Step>>,
+    /// Its first steps in words, one per line.
+    pub(super) words: Vec<String>,
 }
 
 impl Judge<'_> {
@@ -158,9 +170,23 @@ impl Judge<'_> {
         };
         let kind = self.kind.clone();
         let mut judged = kind.used(Judging { judge: self, operations })?;
+        if kind.name == ModelName::Counter && !kind.answers && has_unequal_adds(operations) {
+            for check in &mut judged.checks {
+                if let crate::Verdict::Unknown { why } = &mut check.verdict {
+                    *why += EQUAL_STEPS;
+                }
+            }
+        }
         judged.checks.splice(0..0, kept);
         Ok(judged)
     }
+}
+
+/// Whether a counter, or one of many, is changed by different amounts.
+fn has_unequal_adds(operations: &[Operation]) -> bool {
+    let adds = operations.iter().filter(|add| !matches!(&*add.f, "read" | "r" | "get"));
+    let mut steps = adds.map(|add| (&add.f, add.input.as_pair().map_or(&add.input, |pair| pair.1)));
+    steps.next().is_some_and(|first| steps.any(|step| step != first))
 }
 
 /// A judge and its operations.
@@ -173,12 +199,21 @@ impl Use for Judging<'_> {
     type Result = Result<Judged, OpError>;
 
     fn with<M: HistoryModel + 'static>(self, mut model: M) -> Self::Result {
-        let Self { judge: Judge { clock, faults, mut budget, with_order, .. }, operations } = self;
+        let Self {
+            judge: Judge { clock, faults, mut budget, with_order, with_words, .. },
+            operations,
+        } = self;
         let verdict =
             linearizable::check_operations(&mut model, operations, clock, faults, &mut budget)?;
         let mut judged = Judged { methods: methods(&verdict), ..Judged::default() };
-        if let (true, Verdict::Linearizable { witness }) = (with_order, &verdict) {
-            judged.order = Some(steps(&mut model, witness, operations)?);
+        if let (true, Verdict::Linearizable { witness }) = (with_order || with_words, &verdict) {
+            let calls = model.calls(operations)?;
+            let steps = || steps(&model, witness, &calls, operations);
+            judged.order = with_order.then(|| steps().map(|(_, step)| step).collect());
+            if with_words {
+                let count = witness.orders.iter().map(|order| order.calls.len()).sum();
+                judged.words = told(&model, steps(), count, clock);
+            }
         }
         let name = format!("linearizable ({})", model.name());
         let details = serde_json::json!({ "methods": judged.methods });
@@ -204,30 +239,46 @@ fn methods(verdict: &Verdict) -> Vec<String> {
     }
 }
 
-/// The steps of the orders that were found, each with the state of the object after it.
-fn steps<M: HistoryModel>(
-    model: &mut M,
-    witness: &linearizable::Witness,
-    operations: &[Operation],
-) -> Result<Vec<Step>, OpError> {
-    let (calls, sources) = model.calls(operations)?;
-    // The call of each operation.
-    let mut places = vec![None; operations.len()];
-    for (call, source) in sources.iter().enumerate() {
-        places[*source] = Some(call);
+/// A call, and what the object is after it.
+type Taken<'a, M> = (&'a Call<<M as Model>::Input, <M as Model>::Output>, Step);
+
+/// The steps of the orders that were found, one object after the other.
+fn steps<'a, M: Model>(
+    model: &'a M,
+    witness: &'a linearizable::Witness,
+    (calls, sources): &'a Calls<M>,
+    operations: &'a [Operation],
+) -> impl Iterator<Item = Taken<'a, M>> {
+    let step = move |state: &mut M::State, source: &u32| {
+        let call = &calls[sources.binary_search(&(*source as usize)).ok()?];
+        *state = model.step(state, &call.input, call.answer())?;
+        let key = model.key_words(&model.key(&call.input));
+        let key = key.map_or(String::new(), |key| format!("key {key}: "));
+        let state = format!("{key}{}", model.state_words(state));
+        Some((call, Step { operation: operations[*source as usize].index, state }))
+    };
+    witness.orders.iter().flat_map(move |order| order.calls.iter().scan(model.initial(), step))
+}
+
+/// The first of so many steps in words.
+fn told<'a, M: Model + 'a>(
+    model: &M,
+    steps: impl Iterator<Item = Taken<'a, M>>,
+    count: usize,
+    clock: Clock,
+) -> Vec<String> {
+    let mut lines = vec!["this order explains every result (after `=>`, the state):".to_owned()];
+    for (number, (call, Step { state, .. })) in (1..=TOLD_MAX).zip(steps) {
+        let from = moment(clock, call.invoked);
+        let times = match call.returned {
+            Some(returned) => format!("{from} to {}", moment(clock, returned)),
+            None => format!("called at {from}, outcome unknown"),
+        };
+        let (process, verb) = (call.process, model.words(&call.input, call.answer()).verb);
+        lines.push(format!("  {number}. process {process} {verb} ({times}) => {state}"));
     }
-    let mut steps = Vec::with_capacity(calls.len());
-    for order in &witness.orders {
-        let mut state = model.initial();
-        for source in order.calls.iter().map(|source| *source as usize) {
-            let Some(call) = places[source].map(|call| &calls[call]) else { continue };
-            let Some(next) = model.step(&state, &call.input, call.answer()) else { break };
-            state = next;
-            let key = model.key_words(&model.key(&call.input));
-            let key = key.map_or(String::new(), |key| format!("key {key}: "));
-            let state = format!("{key}{}", model.state_words(&state));
-            steps.push(Step { operation: operations[source].index, state });
-        }
+    if count > TOLD_MAX {
+        lines.push(format!("  and {} more: --html shows them all", count - TOLD_MAX));
     }
-    Ok(steps)
+    lines
 }

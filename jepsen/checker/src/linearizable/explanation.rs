@@ -5,16 +5,18 @@
 //!
 //! The sentence is picked from the contradictions that people meet: a value that no call wrote, one
 //! that was read before it was written, one that was overwritten, one that was consumed twice, one
-//! that came back. What fits none of them is listed without an argument.
+//! that came back. For any other, and for any model, it names the call at which every order ends, and the
+//! states that were possible there. If those are too much work to find, the calls are only listed.
 //!
 //! Invariants:
 //! - each sentence is by itself a proof: the operations it names cannot be ordered, whatever the
-//!   others did;
+//!   others did. One that names states is true of all calls of the object up to there;
 //! - writers are looked for in the whole object, not in the contradiction, so the claim that a value was never written
 //!   is true of the history.
 
 use std::fmt;
 
+use super::impasse::Impasse;
 use super::machine::number;
 use super::object::Piece;
 use super::record::{Facts, Record};
@@ -28,8 +30,8 @@ use crate::moment::{gap, moment};
 /// How many calls an explanation lists at most.
 const LISTED_MAX: usize = 8;
 
-/// What stands before calls of which it does not matter when they took effect.
-const WHATEVER: &str = ", whatever became of";
+/// How many characters of a state are shown.
+const STATE_MAX: usize = 60;
 
 /// Among how many calls an argument is looked for.
 const ARGUED_MAX: usize = 100;
@@ -67,6 +69,8 @@ pub(super) struct Story<'a> {
     pub(super) core: &'a [u32],
     /// Why they do, if the algorithm that found them gave a reason.
     pub(super) argument: &'a [Piece],
+    /// Looks for the call at which every order ends.
+    pub(super) impasse: &'a dyn Fn() -> Option<Impasse>,
 }
 
 /// A call and its position in the history.
@@ -111,12 +115,17 @@ impl Story<'_> {
         }
         places.sort_unstable();
         let core: Vec<_> = places.iter().map(|(.., at)| self.member(*at)).collect();
-        let Argument { sentence, named } = self.argue(&core);
+        let argued = self.argue(&core);
+        let needs_others = argued.is_none();
+        let Argument { sentence, named } =
+            argued.or_else(|| self.no_place(&core)).unwrap_or_else(|| self.no_order(&core));
         // A long list says less than those that the sentence names.
         let listed = if core.len() <= LISTED_MAX { &core } else { &named };
         let mut operations: Vec<String> = listed.iter().map(|e| self.listed(*e)).collect();
-        if sentence.contains(WHATEVER) {
-            let others = self.others(&core).into_iter().take(LISTED_MAX);
+        if needs_others {
+            // The last ones are the nearest.
+            let mut others = self.others(&core);
+            let others = others.drain(others.len().saturating_sub(LISTED_MAX)..);
             operations.extend(others.map(|other| format!("beside them: {}", self.listed(other))));
         }
         if core.len() > listed.len() {
@@ -126,10 +135,11 @@ impl Story<'_> {
         Explanation { key, sentence, operations, culprits }
     }
 
-    fn argue(&self, all: &[Member]) -> Argument {
+    /// An argument that needs no other calls than those that it names.
+    fn argue(&self, all: &[Member]) -> Option<Argument> {
         if !self.argument.is_empty() {
             let sentence = self.argument.iter().map(|piece| self.said(piece)).collect();
-            return Argument { sentence, named: all.to_vec() };
+            return Some(Argument { sentence, named: all.to_vec() });
         }
         let happened = |entry: &Member| entry.call.returned.is_some();
         // If shrinking ran out of time, there is none left to look at each with each: what went wrong
@@ -142,7 +152,6 @@ impl Story<'_> {
             .or_else(|| observers().find_map(|entry| self.consumed_twice(entry, core)))
             .or_else(|| observers().rev().find_map(|entry| self.replaced(entry, core)))
             .or_else(|| observers().rev().find_map(|entry| self.came_back(entry, core)))
-            .unwrap_or_else(|| self.no_order(all))
     }
 
     fn member(&self, at: u32) -> Member {
@@ -311,12 +320,42 @@ impl Story<'_> {
         Some(Argument { sentence, named })
     }
 
+    /// A call that is possible in none of the states that the others can lead to.
+    fn no_place(&self, core: &[Member]) -> Option<Argument> {
+        let Impasse { call, count, states, had_place } = (self.impasse)()?;
+        let call = self.member(call);
+        // Else the list would show another contradiction than the sentence.
+        let at = core.iter().position(|entry| entry.source == call.source)?;
+        let short = |state: &String| match state.char_indices().nth(STATE_MAX) {
+            Some((end, _)) => format!("{} ..", &state[..end]),
+            None => state.clone(),
+        };
+        let told: Vec<String> = states.iter().map(short).collect();
+        let states = match told.split_last()? {
+            (only, []) => format!("the state {only}"),
+            (last, others) if count == told.len() => {
+                format!("the state {} or {last}", others.join(", "))
+            }
+            _ => format!("{count} states that do not allow that, such as {}", told.join(", ")),
+        };
+        let earlier = match had_place {
+            true => "; in any earlier place, it contradicts another result",
+            false => "",
+        };
+        let claim = self.subject(call);
+        let sentence = format!(
+            "{claim}, but by its end the other operations can only have led to {states}{earlier}"
+        );
+        let named = core[(at + 1).saturating_sub(LISTED_MAX)..=at].to_vec();
+        Some(Argument { sentence, named })
+    }
+
     fn no_order(&self, core: &[Member]) -> Argument {
         let (count, object) = (core.len(), self.record.name());
         let others = match self.others(core).len() {
             0 => String::new(),
-            1 => format!("{WHATEVER} the one beside them"),
-            more => format!("{WHATEVER} the {more} beside them"),
+            1 => ", whatever became of the one beside them".to_owned(),
+            more => format!(", whatever became of the {more} beside them"),
         };
         let claim = format!(
             "no order of these {count} operations explains all their results as a {object}{others}"

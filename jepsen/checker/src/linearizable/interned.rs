@@ -105,6 +105,10 @@ impl<M: Model> States for Interned<'_, M> {
         next.map_or(NOWHERE, |next| self.number(next))
     }
 
+    fn words(&self, state: u32) -> String {
+        self.model.state_words(self.state(state))
+    }
+
     fn bytes(&self) -> usize {
         self.states.bytes() + self.beyond
     }

@@ -12,7 +12,7 @@ use super::object::{NEVER, Piece};
 use super::record::{Facts, Placed, Record, Typed};
 use super::scratch::Scratch;
 use super::touch::Touch;
-use super::{Method, Order, Verdict, Witness, log_order, opaque, register, shrink, ties};
+use super::{Method, Order, Verdict, Witness, impasse, log_order, opaque, register, shrink, ties};
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::model::Model;
@@ -96,7 +96,7 @@ impl Judge<'_> {
                 Some(Decided::Order(order, method)) => {
                     found[object] = Some(self.order(object, order, method));
                 }
-                Some(Decided::Violation(found)) => return self.violation(object, &found),
+                Some(Decided::Violation(found)) => return self.violation(object, &found, budget),
                 None => hard.push((self.grouping.members(object).len() as u64, number(object))),
             }
         }
@@ -108,7 +108,7 @@ impl Judge<'_> {
                 Ok(Decided::Order(order, method)) => {
                     found[object] = Some(self.order(object, order, method));
                 }
-                Ok(Decided::Violation(found)) => return self.violation(object, &found),
+                Ok(Decided::Violation(found)) => return self.violation(object, &found, budget),
                 Err(why) => {
                     undecided.get_or_insert_with(|| self.undecided(object, why));
                 }
@@ -276,10 +276,15 @@ impl Judge<'_> {
         Order { calls, judged: members.len(), method }
     }
 
-    fn violation(&self, object: usize, found: &Violation) -> Verdict {
+    fn violation(&self, object: usize, found: &Violation, budget: &Budget) -> Verdict {
         let Violation { core, argument, method } = found;
         let members = self.grouping.members(object);
-        let story = Story { record: self.record, context: self.context, members, core, argument };
+        let impasse = &|| {
+            let Part { calls, before } = self.part(object);
+            impasse::find(self.record, &calls, &before, &budget.explanation())
+        };
+        let Self { record, context, .. } = *self;
+        let story = Story { record, context, members, core, argument, impasse };
         let key = self.record.key_words(object);
         Verdict::Violation { explanation: story.explain(key), method: *method }
     }

@@ -24,6 +24,9 @@ pub(super) trait States {
     /// The state after a call of a class, or [`NOWHERE`].
     fn step(&mut self, state: u32, class: u32) -> u32;
 
+    /// A state in words.
+    fn words(&self, state: u32) -> String;
+
     /// How much memory they take.
     fn bytes(&self) -> usize;
 

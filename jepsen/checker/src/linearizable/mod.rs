@@ -35,6 +35,7 @@ mod explanation;
 mod footprint;
 mod frontier;
 mod grouping;
+mod impasse;
 mod interned;
 mod judge;
 mod log_order;

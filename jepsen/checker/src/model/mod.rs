@@ -5,7 +5,7 @@
 //! history that the model accepts. [`Spec`] makes a model from a closure.
 //!
 //! The core of a model is [`Model::step`]. These methods make the check faster:
-//! - [`Model::key`] says which object a call touches.
+//! - [`Model::key`] says which object a call touches. For a closure, [`Spec::keyed`] does.
 //! - [`Model::read_only`] says that a call does not change the state.
 //! - [`Model::effect`] says what a call does to a state that is a single value.
 //! - [`Model::decide`] is the model's own procedure.

@@ -20,12 +20,14 @@ use super::Model;
 /// # let _ = counter;
 /// ```
 #[derive(Clone, Debug)]
-pub struct Spec<S, I, O, F> {
+pub struct Spec<S, I, O, F, K = ()> {
     name: &'static str,
     initial: S,
     step: F,
     read_only: fn(&I) -> bool,
     state_bytes: fn(&S) -> usize,
+    key: fn(&I) -> K,
+    is_keyed: bool,
     calls: PhantomData<fn(&I, &O)>,
 }
 
@@ -38,10 +40,32 @@ impl<S, I, O, F: Fn(&S, &I, Option<&O>) -> Option<S>> Spec<S, I, O, F> {
             step,
             read_only: |_| false,
             state_bytes: |_| size_of::<S>(),
+            key: |_| (),
+            is_keyed: false,
             calls: PhantomData,
         }
     }
 
+    /// Says which object a call touches. Each object begins in the initial state, and is checked separately, which is much
+    /// faster than one state for all. A call must not depend on calls with other keys.
+    ///
+    /// ```
+    /// use sixbells_checker::model::Spec;
+    ///
+    /// // A counter for each name. The state is that of one of them.
+    /// let counters = Spec::new(0_u64, |count: &u64, _name: &String, answer: Option<&u64>| {
+    ///     answer.is_none_or(|answer| answer == count).then_some(count + 1)
+    /// })
+    /// .keyed(|name| name.clone());
+    /// # let _ = counters;
+    /// ```
+    pub fn keyed<K>(self, key: fn(&I) -> K) -> Spec<S, I, O, F, K> {
+        let Self { name, initial, step, read_only, state_bytes, calls, .. } = self;
+        Spec { name, initial, step, read_only, state_bytes, key, is_keyed: true, calls }
+    }
+}
+
+impl<S, I, O, F: Fn(&S, &I, Option<&O>) -> Option<S>, K> Spec<S, I, O, F, K> {
     /// Says which calls leave every state as it is. That makes the search faster.
     pub fn reading(self, read_only: fn(&I) -> bool) -> Self {
         Self { read_only, ..self }
@@ -59,8 +83,9 @@ impl<S, I, O, F: Fn(&S, &I, Option<&O>) -> Option<S>> Spec<S, I, O, F> {
     }
 }
 
-impl<S, I, O, F> Model for Spec<S, I, O, F>
+impl<S, I, O, F, K> Model for Spec<S, I, O, F, K>
 where
+    K: Clone + Eq + Hash + Ord + Debug,
     S: Clone + Eq + Hash + Debug,
     I: Clone + Eq + Hash + Debug,
     O: Clone + Eq + Hash + Debug,
@@ -69,7 +94,7 @@ where
     type Input = I;
     type Output = O;
     type State = S;
-    type Key = ();
+    type Key = K;
 
     fn name(&self) -> &str {
         self.name
@@ -83,7 +108,13 @@ where
         (self.step)(state, input, output)
     }
 
-    fn key(&self, _input: &I) {}
+    fn key(&self, input: &I) -> K {
+        (self.key)(input)
+    }
+
+    fn key_words(&self, key: &K) -> Option<String> {
+        self.is_keyed.then(|| format!("{key:?}"))
+    }
 
     fn read_only(&self, input: &I) -> bool {
         (self.read_only)(input)

@@ -6,7 +6,8 @@
 //!
 //! Does not: know what a label means.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 
 /// What an edge says, a bit each.
 pub(super) type Label = u8;
@@ -60,6 +61,26 @@ impl Graph {
     pub(super) fn all(&self) -> impl Iterator<Item = Edge> + '_ {
         let of = |node| self.edges(node, Label::MAX).map(move |(to, label)| (node, to, label));
         (0..self.nodes()).flat_map(of)
+    }
+
+    /// By node: its place in an order that keeps to all edges, and else to the numbers. `None` if there is a cycle.
+    pub(super) fn places(&self) -> Option<Vec<u32>> {
+        let mut before = vec![0_u32; self.nodes() as usize];
+        self.to.iter().for_each(|to| before[*to as usize] += 1);
+        let free = (0..).zip(&before).filter(|(_, before)| **before == 0);
+        let mut ready: BinaryHeap<Reverse<u32>> = free.map(|(node, _)| Reverse(node)).collect();
+        let (mut places, mut next) = (vec![NONE; before.len()], 0);
+        while let Some(Reverse(node)) = ready.pop() {
+            places[node as usize] = next;
+            next += 1;
+            for (to, _) in self.edges(node, Label::MAX) {
+                before[to as usize] -= 1;
+                if before[to as usize] == 0 {
+                    ready.push(Reverse(to));
+                }
+            }
+        }
+        (next == self.nodes()).then_some(places)
     }
 
     /// By node: the number of its component over these edges, or nothing if it is alone in it (Tarjan 1972).
@@ -167,6 +188,11 @@ impl Components {
     /// Whether both are in one.
     pub(super) fn same(&self, one: u32, other: u32) -> bool {
         self.holds(one) && self.of[one as usize] == self.of[other as usize]
+    }
+
+    /// The number of the one that holds a node.
+    pub(super) fn of(&self, node: u32) -> u32 {
+        self.of[node as usize]
     }
 
     /// Whether a node is in one with others.

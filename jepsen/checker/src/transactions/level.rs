@@ -168,6 +168,19 @@ const COMMITTED: &[Fault] = &[
     Fault::LostUpdate,
 ];
 
+/// Repeatable read does not ask that a transaction sees its own writes. Two reads that differ are a cycle there.
+const REPEATABLE: &[Fault] = &[
+    Fault::DuplicateElements,
+    Fault::CyclicVersions,
+    Fault::GarbageRead,
+    Fault::G1a,
+    Fault::G1b,
+    Fault::DirtyUpdate,
+    Fault::IncompatibleOrder,
+    Fault::FutureRead,
+    Fault::LostUpdate,
+];
+
 /// How many of [`COMMITTED`] hold at read committed, with no contradictions within a transaction, and all.
 const PLAIN: usize = 8;
 const ATOMIC: usize = 9;
@@ -190,7 +203,7 @@ pub(super) const LEVELS: &[Level] = &[
     },
     level("parallel-snapshot-isolation", Order::None, Cycle::Single, COMMITTED),
     level("snapshot-isolation", Order::None, Cycle::Nonadjacent, COMMITTED),
-    level("repeatable-read", Order::None, Cycle::G2, COMMITTED),
+    level("repeatable-read", Order::None, Cycle::G2, REPEATABLE),
     level("serializable", Order::None, Cycle::G2, COMMITTED),
     level("strong-session-read-uncommitted", Order::Process, Cycle::G0, UNCOMMITTED),
     level("strong-session-read-committed", Order::Process, Cycle::G1c, COMMITTED.split_at(PLAIN).0),
@@ -200,6 +213,24 @@ pub(super) const LEVELS: &[Level] = &[
     level("strong-read-committed", Order::RealTime, Cycle::G1c, COMMITTED.split_at(PLAIN).0),
     level("strong-snapshot-isolation", Order::RealTime, Cycle::Nonadjacent, COMMITTED),
     level("strict-serializable", Order::RealTime, Cycle::G2, COMMITTED),
+];
+
+/// Other names of these levels, in small letters: Adya's, as Elle uses them, and common ones.
+const OTHER_NAMES: &[(&str, &str)] = &[
+    ("pl-1", "read-uncommitted"),
+    ("pl-2", "read-committed"),
+    ("psi", "parallel-snapshot-isolation"),
+    ("pl-si", "snapshot-isolation"),
+    ("si", "snapshot-isolation"),
+    ("pl-2.99", "repeatable-read"),
+    ("pl-3", "serializable"),
+    ("conflict-serializable", "serializable"),
+    ("strong-session-pl-1", "strong-session-read-uncommitted"),
+    ("strong-session-pl-2", "strong-session-read-committed"),
+    ("strong-pl-1", "strong-read-uncommitted"),
+    ("strong-pl-2", "strong-read-committed"),
+    ("pl-ss", "strict-serializable"),
+    ("strong-serializable", "strict-serializable"),
 ];
 
 /// Those that a report places a history between.
@@ -245,8 +276,11 @@ impl FromStr for Level {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let name = if name == "strong-serializable" { "strict-serializable" } else { name };
-        LEVELS.iter().find(|level| level.name == name).copied().ok_or_else(|| {
+        // As a keyword of Clojure, or as SQL writes it.
+        let plain = name.trim_start_matches(':').to_ascii_lowercase().replace([' ', '_'], "-");
+        let other = OTHER_NAMES.iter().find(|(other, _)| *other == plain);
+        let own = other.map_or(plain.as_str(), |(_, own)| own);
+        LEVELS.iter().find(|level| level.name == own).copied().ok_or_else(|| {
             let known: Vec<&str> = LEVELS.iter().map(|level| level.name).collect();
             format!("`{name}` is not checked; these are: {}", known.join(", "))
         })
@@ -265,5 +299,20 @@ mod tests {
         assert_eq!("strong-serializable".parse(), Ok(Level::STRICT));
         assert!("sequential".parse::<Level>().unwrap_err().contains("not checked"));
         assert!(LADDER.iter().all(|name| name.parse::<Level>().is_ok()));
+    }
+
+    #[test]
+    fn a_level_is_known_by_its_other_names() {
+        let named = |name: &str| name.parse::<Level>().map(|level| level.name());
+        for (other, own) in OTHER_NAMES {
+            assert_eq!(named(other), Ok(*own));
+        }
+        assert_eq!(named("PL-3"), Ok("serializable"));
+        assert_eq!(named(":PL-SI"), Ok("snapshot-isolation"));
+        assert_eq!(named("READ COMMITTED"), Ok("read-committed"));
+        // These are levels of their own.
+        for name in ["PL-2+", "PL-3U", "PL-CS"] {
+            assert!(named(name).unwrap_err().starts_with(&format!("`{name}` is not checked")));
+        }
     }
 }

@@ -24,6 +24,7 @@ pub(super) fn analyse(record: &mut Record) -> (Edges, Vec<bool>, Vec<Edge>) {
     // By key: the transactions whose append no read saw, and those that read the whole list.
     let mut unread: Vec<Vec<u32>> = vec![Vec::new(); record.keys.len()];
     let mut full: Vec<Vec<u32>> = vec![Vec::new(); record.keys.len()];
+    let mut full_again = full.clone();
     for (txn, _, ops) in record.all().filter(|(txn, ..)| happened[*txn as usize]) {
         for op in ops {
             let (key, list) = (op.key as usize, &record.lists[op.key as usize].elements);
@@ -42,13 +43,15 @@ pub(super) fn analyse(record: &mut Record) -> (Edges, Vec<bool>, Vec<Edge>) {
                 }
                 continue;
             }
-            let edges = if op.kind == Kind::Again { &mut again } else { &mut edges };
+            let (edges, full) = match op.kind {
+                Kind::Again => (&mut again, &mut full_again),
+                _ => (&mut edges, &mut full),
+            };
             if let Some(last) = (op.length as usize).checked_sub(1).and_then(writer) {
                 edges.add(last, txn, WR);
             }
             match writer(op.length as usize) {
                 Some(next) => edges.add(txn, next, RW),
-                None if op.kind == Kind::Again => {}
                 None if op.length as usize >= list.len() => full[key].push(txn),
                 None => {}
             }
@@ -66,6 +69,14 @@ pub(super) fn analyse(record: &mut Record) -> (Edges, Vec<bool>, Vec<Edge>) {
         }
         edges.add_all(full, unread, RW);
     }
+    // Both have their helpers in one graph.
+    again.nodes = edges.nodes;
+    full_again
+        .iter()
+        .zip(&unread)
+        .filter(|(_, unread)| !unread.is_empty())
+        .for_each(|(full, unread)| again.add_all(full, unread, RW));
+    edges.nodes = again.nodes;
     (edges, happened, again.edges)
 }
 
@@ -182,7 +193,7 @@ fn faults(record: &mut Record, happened: &[bool]) {
 /// The versions of the lists with several appends that no read saw, and the edges among all that is known of them. The order of
 /// those appends is unknown, and with snapshots none of their transactions may run beside another.
 pub(super) fn versions(record: &Record, happened: &[bool]) -> Option<(Vec<Versions>, Vec<Edge>)> {
-    let first = || Versions { all: vec![Version::default()] };
+    let first = || Versions { all: vec![Version::default()], ordered: 0 };
     let mut versions: Vec<Versions> = record.keys.iter().map(|_| first()).collect();
     // By key and length: which version that is.
     let mut lengths: Map<(u32, u32), usize> = Map::default();
@@ -191,11 +202,10 @@ pub(super) fn versions(record: &Record, happened: &[bool]) -> Option<(Vec<Versio
         let all = &mut versions[key as usize].all;
         lengths.insert((key, 0), 0);
         for (length, element) in (1..).zip(&list.elements) {
-            let Some(writer) =
-                record.writers.get(&(key, *element)).filter(|writer| writer.is_final)
-            else {
-                continue;
-            };
+            // If the last element's transaction appended more, that comes next, though no read saw it.
+            let is_last = length as usize == list.elements.len();
+            let writer = record.writers.get(&(key, *element));
+            let Some(writer) = writer.filter(|writer| writer.is_final || is_last) else { continue };
             if let Some(before) = all.last().and_then(|version| version.writer) {
                 edges.push((before, writer.txn, WW));
             }
@@ -203,24 +213,26 @@ pub(super) fn versions(record: &Record, happened: &[bool]) -> Option<(Vec<Versio
             all.push(Version { writer: Some(writer.txn), readers: Vec::new() });
         }
     }
-    let read: Vec<usize> = versions.iter().map(|versions| versions.all.len()).collect();
+    versions.iter_mut().for_each(|versions| versions.ordered = versions.all.len() - 1);
     for (txn, _, ops) in record.all().filter(|(txn, ..)| happened[*txn as usize]) {
         for op in ops {
-            let all = &mut versions[op.key as usize].all;
+            let Versions { all, ordered } = &mut versions[op.key as usize];
             let place = record.writers.get(&(op.key, op.value)).map(|writer| writer.place);
             if op.kind == Kind::Read {
                 if let Some(version) = lengths.get(&(op.key, op.length)) {
                     all[*version].readers.push(txn);
                 }
             } else if op.kind == Kind::Final && place == Some(NOWHERE) {
-                if let Some(last) = all[read[op.key as usize] - 1].writer {
-                    edges.push((last, txn, WW));
+                match all[*ordered].writer {
+                    Some(last) if last == txn => continue,
+                    Some(last) => edges.push((last, txn, WW)),
+                    None => {}
                 }
                 all.push(Version { writer: Some(txn), readers: Vec::new() });
             }
         }
     }
-    let several = versions.iter().zip(&read).any(|(versions, read)| versions.all.len() > read + 1);
+    let several = versions.iter().any(|versions| versions.all.len() > versions.ordered + 2);
     edges.retain(|(from, to, _)| from != to);
     several.then_some((versions, edges))
 }

@@ -19,6 +19,7 @@ mod edges;
 mod graph;
 mod level;
 mod list;
+mod parallel;
 mod record;
 mod register;
 mod replay;
@@ -36,7 +37,7 @@ use self::graph::{Edge, Graph};
 pub use self::level::{Anomaly, Cycle, Fault, Level, Order};
 use self::level::{LADDER, Rule};
 pub use self::record::Workload;
-use self::record::{Kind, Record, Seen};
+use self::record::{Record, Seen};
 use self::replay::Replay;
 use self::weak::Weak;
 pub use self::words::{ToldCycle, ToldStep};
@@ -174,20 +175,21 @@ impl Known {
 
     fn at(&self, record: &mut Record, level: &Level) -> Finding {
         let before = record.seen.len();
+        // Where a read may contradict its own transaction, it is a read like any other.
+        let with_later = !level.forbids(Fault::Internal);
         let (mut edges, versions) = match &self.edges {
             Some(edges) => {
                 let mut edges = Edges { edges: edges.edges.clone(), nodes: edges.nodes };
-                if !level.forbids(Fault::Internal) {
+                if with_later {
                     edges.edges.extend(&self.again);
                 }
                 (edges, None)
             }
             None if level.cycles <= Cycle::G1c => {
-                let with_later = !level.forbids(Fault::Internal);
                 (register::reads(record, &self.happened, with_later), Some(Vec::new()))
             }
             None => {
-                let (versions, places) = register::versions(record, &self.happened);
+                let (versions, places) = register::versions(record, &self.happened, with_later);
                 let edges =
                     register::edges(record, &self.happened, (&versions, &places), level.order);
                 (edges, Some(versions))
@@ -286,27 +288,19 @@ impl Known {
         }
         edges.add_order(record, &self.happened, level.order);
         match replay::order(versions, count, edges.nodes, &edges.edges, true) {
-            // Weaker than snapshot isolation: what that explains, these do, too.
+            // Weaker than snapshot isolation: what that explains, this does, too.
             Replay::Impossible(..) | Replay::Unsure if level.cycles == Cycle::Single => {
-                match self.orders_are_known(record, versions) {
-                    true => Replay::Explained,
-                    false => Replay::Unsure,
-                }
+                parallel::order(versions, count)
+            }
+            // A read skew that only snapshots bring about is a long fork.
+            Replay::Impossible(cycle, txns, text)
+                if cycle <= Cycle::Single
+                    && parallel::order(versions, count) == Replay::Explained =>
+            {
+                Replay::Impossible(Cycle::Nonadjacent, txns, text)
             }
             order => order,
         }
-    }
-
-    /// Whether each register was written once at most, or each write read what it overwrote.
-    fn orders_are_known(&self, record: &Record, versions: &[register::Versions]) -> bool {
-        let blind = |txn: u32, key: usize| {
-            let ops = record.ops(txn);
-            !ops.iter().any(|op| op.key as usize == key && op.kind == Kind::Read)
-        };
-        versions.iter().enumerate().all(|(key, versions)| {
-            let writers = versions.all.iter().filter_map(|version| version.writer);
-            writers.filter(|writer| blind(*writer, key)).count() <= 1
-        })
     }
 }
 

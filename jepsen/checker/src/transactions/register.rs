@@ -24,6 +24,8 @@ use crate::history::Outcome;
 #[derive(Debug, Default)]
 pub(super) struct Versions {
     pub(super) all: Vec<Version>,
+    /// So many of them are known to follow the first one, as they stand. Only a read of a list shows that.
+    pub(super) ordered: usize,
 }
 
 #[derive(Debug, Default)]
@@ -97,12 +99,13 @@ pub(super) fn faults(record: &mut Record, happened: &[bool]) {
     }
 }
 
-/// The versions of each register.
+/// The versions of each register. `with_later` also counts the reads that contradict their own transaction.
 pub(super) fn versions(
     record: &Record,
     happened: &[bool],
+    with_later: bool,
 ) -> (Vec<Versions>, Map<(u32, Datum), u32>) {
-    let first = || Versions { all: vec![Version::default()] };
+    let first = || Versions { all: vec![Version::default()], ordered: 0 };
     let mut versions: Vec<Versions> = (0..record.keys.len()).map(|_| first()).collect();
     let mut places: Map<(u32, Datum), u32> = Map::default();
     let taken = || record.all().filter(|(txn, ..)| happened[*txn as usize]);
@@ -114,9 +117,13 @@ pub(super) fn versions(
         }
     }
     for (txn, _, ops) in taken() {
-        for op in ops.iter().filter(|op| op.kind == Kind::Read) {
-            if let Some(place) = place_of(&places, op) {
-                versions[op.key as usize].all[place as usize].readers.push(txn);
+        for op in
+            ops.iter().filter(|op| op.kind == Kind::Read || with_later && op.kind == Kind::Again)
+        {
+            let Some(place) = place_of(&places, op) else { continue };
+            let version = &mut versions[op.key as usize].all[place as usize];
+            if op.kind == Kind::Read || version.writer != Some(txn) {
+                version.readers.push(txn);
             }
         }
     }

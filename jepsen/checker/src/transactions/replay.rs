@@ -10,8 +10,7 @@
 //!
 //! Does not: explain.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use super::edges::{ORDER, RW, WW};
@@ -72,23 +71,8 @@ impl Line {
         if self.snapshots { 2 * txn + 1 } else { txn }
     }
 
-    /// Puts all behind those that come before them, and else as they stood.
-    fn arrange(&mut self) {
-        let nodes = 0..self.known[0].nodes();
-        let mut before: Vec<u32> = nodes.map(|node| self.edges_to(node).map(|_| 1).sum()).collect();
-        let free = (0..).zip(&before).filter(|(_, before)| **before == 0);
-        let mut ready: BinaryHeap<Reverse<u32>> = free.map(|(node, _)| Reverse(node)).collect();
-        let mut next = 0;
-        while let Some(Reverse(node)) = ready.pop() {
-            self.place[node as usize] = next;
-            next += 1;
-            for (to, _) in self.out(node) {
-                before[to as usize] -= 1;
-                if before[to as usize] == 0 {
-                    ready.push(Reverse(to));
-                }
-            }
-        }
+    fn txn(&self, node: u32) -> u32 {
+        if self.snapshots { node / 2 } else { node }
     }
 
     /// Whether there is a way from one node to another.
@@ -205,12 +189,11 @@ pub(super) fn order(
         known.iter().map(|(from, to, label)| (place(*from, true), place(*to, false), *label));
     let mut edges: Vec<Edge> = within.chain(known).collect();
     let forward = Graph::new(places, &edges);
+    let Some(place) = forward.places() else { return Replay::Unsure };
     edges.iter_mut().for_each(|(from, to, _)| std::mem::swap(from, to));
     let known = Rc::new([forward, Graph::new(places, &edges)]);
     drop(edges);
-    let (out, into, place) = (Map::default(), Map::default(), vec![0; places]);
-    let mut line = Line { known, out, into, place, snapshots };
-    line.arrange();
+    let line = Line { known, out: Map::default(), into: Map::default(), place, snapshots };
     let mut guesses = GUESSES;
     solve(versions, line, &mut guesses)
 }
@@ -251,27 +234,28 @@ fn solve(versions: &[Versions], mut line: Line, guesses: &mut usize) -> Replay {
     Replay::Unsure
 }
 
-/// Tries both edges.
+/// Tries both edges. What goes wrong with one of them is no fact of the history, so only the transactions of both are told.
 fn guess(versions: &[Versions], line: &Line, choice: Choice, guesses: &mut usize) -> Replay {
-    let mut worst = Replay::Impossible(Cycle::G0, Vec::new(), "");
+    let (mut worst, mut blamed, mut is_sure) = (Cycle::G0, BTreeSet::new(), true);
     for (from, to, label) in choice {
         let Some(left) = guesses.checked_sub(1) else { return Replay::Unsure };
         *guesses = left;
         let mut next = line.clone();
         next.add(from, to, label);
-        worst = match (solve(versions, next, guesses), worst) {
-            (Replay::Explained, _) => return Replay::Explained,
-            (one @ Replay::Impossible(..), other @ Replay::Impossible(..)) => {
-                let grade = |replay: &Replay| match replay {
-                    Replay::Impossible(cycle, ..) => Some(*cycle),
-                    _ => None,
-                };
-                if grade(&one) >= grade(&other) { one } else { other }
+        match solve(versions, next, guesses) {
+            Replay::Explained => return Replay::Explained,
+            Replay::Impossible(cycle, txns, _) => {
+                worst = worst.max(cycle);
+                blamed.extend(txns.into_iter().chain([line.txn(from), line.txn(to)]));
             }
-            _ => Replay::Unsure,
-        };
+            Replay::Unsure => is_sure = false,
+        }
     }
-    worst
+    let text = "in whichever order the writes came, one of these read what it cannot have seen";
+    match is_sure {
+        true => Replay::Impossible(worst, blamed.into_iter().collect(), text),
+        false => Replay::Unsure,
+    }
 }
 
 /// The versions of a register as they stand, in pairs of neighbours.
@@ -316,12 +300,17 @@ fn impossible(line: &Line, choice: &Choice) -> Replay {
             _ => Cycle::G2,
         }
     };
-    let txn = |node: u32| if line.snapshots { node / 2 } else { node };
+    let txn = |node: u32| line.txn(node);
     let [(one, next, label), (_, writer, _)] = *choice;
     let (txns, text) = match label {
         WW => (
             vec![txn(one), txn(next)],
             "{0} and {1} wrote to the same key, and neither can have ended before the other began",
+        ),
+        // The first state has no writer, so there was no second edge.
+        _ if choice[0] == choice[1] => (
+            vec![txn(one), txn(next)],
+            "{0} found nothing in a key that {1} wrote to, but the other reads and writes put that write before that read",
         ),
         _ => (
             vec![txn(one), txn(next), txn(writer)],

@@ -461,6 +461,185 @@ fn weak_levels_keep_to_their_definitions() {
     assert!(only.is_some() || counts.iter().flatten().all(|count| *count > 50), "{counts:?}");
 }
 
+/// Whether the transactions have an order in which each sees some of those before it: all that wrote to a key that it writes to,
+/// and all that those saw. `done` has each transaction so far with those that it saw, a bit each.
+fn has_parallel_snapshots(left: &[Made], done: &[(Made, u32)], workload: Workload) -> bool {
+    if left.iter().all(|made| made.outcome != Outcome::Ok) {
+        return true;
+    }
+    let writes = |made: &Made, key: usize| {
+        made.ops.iter().any(|(k, did)| *k == key && matches!(did, Did::Write(_)))
+    };
+    left.iter().enumerate().filter(|(_, made)| made.outcome != Outcome::Fail).any(|(at, next)| {
+        let mut rest = left.to_vec();
+        rest.remove(at);
+        (0..1_u32 << done.len()).any(|sees| {
+            let mut state: [Vec<i64>; KEYS] = Default::default();
+            for (bit, (other, saw)) in done.iter().enumerate() {
+                if sees >> bit & 1 == 0 {
+                    if (0..KEYS).any(|key| writes(other, key) && writes(next, key)) {
+                        return false;
+                    }
+                } else if saw & !sees != 0 {
+                    return false;
+                } else {
+                    step(&Made { outcome: Outcome::Info, ..other.clone() }, &mut state, workload);
+                }
+            }
+            let done = [done, &[(next.clone(), sees)]].concat();
+            step(next, &mut state, workload) && has_parallel_snapshots(&rest, &done, workload)
+        })
+    })
+}
+
+/// Transactions of a store in which each sees some of those before it, and all that those saw. With `conflicts`, it also sees
+/// those that wrote to its keys: that is parallel snapshot isolation. It sees all but the last few.
+fn forked(rng: &mut SmallRng, workload: Workload, count: usize, conflicts: bool) -> Vec<Made> {
+    const RECENT: usize = 6;
+    let (mut all, mut saw): (Vec<Made>, Vec<BTreeSet<usize>>) = (Vec::new(), Vec::new());
+    let mut value = 0;
+    for at in 0..count {
+        let op = |_| {
+            value += 1;
+            let did = if rng.random_bool(0.4) { Did::Write(value) } else { Did::Read(Vec::new()) };
+            (rng.random_range(0..KEYS), did)
+        };
+        let mut ops: Vec<(usize, Did)> = (0..2 + at % 2).map(op).collect();
+        let written = |ops: &[(usize, Did)]| -> BTreeSet<usize> {
+            ops.iter().filter(|(_, did)| matches!(did, Did::Write(_))).map(|op| op.0).collect()
+        };
+        let mut sees: BTreeSet<usize> = (0..at.saturating_sub(RECENT)).collect();
+        for other in at.saturating_sub(RECENT)..at {
+            let clash = !written(&ops).is_disjoint(&written(&all[other].ops));
+            if clash && (conflicts || rng.random_bool(0.7)) || rng.random_bool(0.3) {
+                sees.extend(saw[other].iter().chain([&other]));
+            }
+        }
+        let mut state: [Vec<i64>; KEYS] = Default::default();
+        for other in &sees {
+            step(&Made { outcome: Outcome::Info, ..all[*other].clone() }, &mut state, workload);
+        }
+        for (key, did) in &mut ops {
+            match did {
+                Did::Read(seen) => seen.clone_from(&state[*key]),
+                Did::Write(value) if workload == Workload::ListAppend => state[*key].push(*value),
+                Did::Write(value) => state[*key] = vec![*value],
+            }
+        }
+        // The times say little of the order.
+        let invoked = 10 * at as u64 + rng.random_range(0..40);
+        let (process, returned) = (at as u64, invoked + rng.random_range(1..40));
+        all.push(Made { process, invoked, returned, outcome: Outcome::Ok, ops });
+        saw.push(sees);
+    }
+    all
+}
+
+/// Parallel snapshot isolation held wherever the order of the writes was known, though that order closed a cycle.
+#[test]
+fn parallel_snapshot_isolation_keeps_to_its_definition() {
+    let only = std::env::var("SIXBELLS_SEED").ok().map(|seed| seed.parse().unwrap());
+    let seeds = only.map_or(0..crate::long::histories(6_000, 200_000), |seed: u64| seed..seed + 1);
+    // Invalid, valid, and valid only with a long fork.
+    let mut counts = [0; 3];
+    for seed in seeds {
+        println!("replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib parallel_snap");
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        let workload = if seed % 2 == 0 { Workload::ListAppend } else { Workload::RwRegister };
+        let all = match seed % 6 {
+            0 | 1 => made(rng, workload),
+            _ => forked(rng, workload, 3 + usize::try_from(seed / 6 % 3).unwrap(), false),
+        };
+        if all.iter().all(|made| made.outcome != Outcome::Ok) {
+            continue;
+        }
+        let text = text(&all, workload);
+        let exists = has_parallel_snapshots(&all, &[], workload);
+        let found = judged(&text, workload, "parallel-snapshot-isolation".parse().unwrap());
+        let expected = if exists { "valid" } else { "invalid" };
+        assert_eq!(found.verdict.word(), expected, "{found:?}\n{text}");
+        let found = judged(&text, workload, "snapshot-isolation".parse().unwrap());
+        let has_fork = exists && found.verdict.word() == "invalid";
+        if has_fork {
+            assert_eq!(
+                found.anomalies,
+                [Anomaly::Cycle(Cycle::Nonadjacent, Order::None)],
+                "{text}"
+            );
+        }
+        counts[usize::from(exists) + usize::from(has_fork)] += 1;
+    }
+    assert!(only.is_some() || counts.iter().all(|count| *count > 5), "{counts:?}");
+}
+
+/// Blind writes and long forks together were unknown.
+#[test]
+fn an_order_is_found_for_a_store_with_long_forks() {
+    let mut forks = 0;
+    for seed in 0..40 {
+        let workload = if seed % 2 == 0 { Workload::ListAppend } else { Workload::RwRegister };
+        let text = text(&forked(&mut SmallRng::seed_from_u64(seed), workload, 150, true), workload);
+        let found = judged(&text, workload, "parallel-snapshot-isolation".parse().unwrap());
+        assert_eq!(found.verdict.word(), "valid", "seed {seed}: {found:?}");
+        let found = judged(&text, workload, "snapshot-isolation".parse().unwrap());
+        forks += u32::from(found.verdict.word() == "invalid");
+    }
+    assert!(forks > 10, "{forks}");
+}
+
+/// The lines that explain why transactions beside each other do not keep a level.
+fn told(lines: &str, workload: Workload, level: &str) -> String {
+    match judged(&beside(lines), workload, level.parse().unwrap()).verdict {
+        Verdict::Invalid { explanation } => explanation.operations.join("\n"),
+        other => panic!("{level}: {other:?}\n{lines}"),
+    }
+}
+
+/// The second append comes behind the first, which found the list empty. So it has to see all of that transaction.
+#[test]
+fn a_blind_write_sees_what_it_overwrites() {
+    for (workload, lines) in [
+        (Workload::ListAppend, "[:append 0 1] [:r 1 []] [:append 1 1]\n[:append 1 2] [:r 0 []]"),
+        (Workload::RwRegister, "[:w 0 1] [:r 1 nil] [:w 1 1]\n[:w 1 2] [:r 0 nil]"),
+    ] {
+        let said = told(lines, workload, "parallel-snapshot-isolation");
+        assert!(said.contains("missed a write that it had to see"), "{said}");
+        assert!(said.contains("process 0's") && said.contains("process 1's"), "{said}");
+    }
+}
+
+/// A read of nothing was said to have seen a write, and a read was said to come before the write that it saw.
+#[test]
+fn an_explanation_says_what_a_read_saw() {
+    let lines = "[:r 1 []] [:append 0 1]\n[:append 1 1] [:r 0 []] [:append 0 3]";
+    let said = told(lines, Workload::ListAppend, "snapshot-isolation");
+    assert!(said.contains("found nothing in a key") && !said.contains("whose write"), "{said}");
+    let said = told("[:r 1 5] [:r 2 nil]\n[:w 1 5] [:w 2 6]", Workload::RwRegister, "serializable");
+    assert!(said.contains("T1 read nil of key 2, and T2 wrote 6 after that"), "{said}");
+}
+
+/// Repeatable read forbade all that serializability does.
+#[test]
+fn repeatable_read_lets_a_transaction_miss_its_own_write_but_not_read_two_versions() {
+    use Workload::{ListAppend, RwRegister};
+    let level: Level = "repeatable-read".parse().unwrap();
+    for (workload, lines) in
+        [(ListAppend, "[:append 1 1] [:r 1 []]"), (RwRegister, "[:w 1 1] [:r 1 nil]")]
+    {
+        assert_eq!(judged(&beside(lines), workload, level).verdict.word(), "valid", "{lines}");
+        assert!(told(lines, workload, "serializable").starts_with("internal"), "{lines}");
+    }
+    for (workload, lines) in [
+        (ListAppend, "[:r 1 []] [:r 1 [1]]\n[:append 1 1]"),
+        (ListAppend, "[:append 1 1] [:r 1 []] [:r 2 [1]]\n[:append 1 2] [:append 2 1]"),
+        (RwRegister, "[:r 1 nil] [:r 1 1]\n[:w 1 1]"),
+        (RwRegister, "[:r 1 1] [:r 1 nil]\n[:w 1 1]"),
+    ] {
+        let found = judged(&beside(lines), workload, level);
+        assert_eq!(found.anomalies, [Anomaly::Cycle(Cycle::Single, Order::None)], "{lines}");
+    }
+}
+
 /// No false alarm, and nothing missed, on many small histories.
 #[test]
 fn an_order_exists_exactly_where_the_verdict_is_valid() {

@@ -12,10 +12,11 @@ use super::level::{Anomaly, Level};
 use super::record::{Kind, NEVER, Op, Record, Workload};
 use super::{Finding, explanation};
 use crate::Explanation;
+use crate::datum::Datum;
 use crate::history::{Clock, Outcome};
 use crate::moment::moment;
 
-/// How many operations of a transaction are told.
+/// How many operations of a transaction are told, and how many transactions that no order fits.
 const TOLD_MAX: usize = 8;
 
 /// A cycle in words: each transaction came before the next one, and the last one before the first.
@@ -114,9 +115,12 @@ pub(super) fn explain(
     }
     if let Some((txns, text)) = &finding.unfit {
         lines.push(filled(record, clock, text, txns));
-        lines.extend(txns.iter().map(|txn| {
+        lines.extend(txns.iter().take(TOLD_MAX).map(|txn| {
             format!("  {}: {}", subject(record, clock, *txn), operations(record, *txn))
         }));
+        if txns.len() > TOLD_MAX {
+            lines.push(format!("  and {} more", txns.len() - TOLD_MAX));
+        }
     }
     explanation(sentence, lines, culprits)
 }
@@ -216,7 +220,12 @@ fn why(
         return format!("{by}{one} had ended at {ended}, and {other} began at {began}");
     }
     let lists = record.workload == Workload::ListAppend;
-    let found = shared().find_map(|(a, b)| {
+    // Of registers, the order of two versions is plain if the first is nil, or if the writer of the second read it.
+    let is_plain = |a: &Op| {
+        let overwrote = |b: &Op| b.kind == Kind::Read && (b.key, b.value) == (a.key, a.value);
+        lists || a.value == Datum::NIL || second.iter().any(overwrote)
+    };
+    let found = shared().filter(|(a, _)| is_plain(a)).chain(shared()).find_map(|(a, b)| {
         let key = record.key_words(a.key);
         let [seen, written] = [a, b].map(|op| record.value(op.value));
         match label {
@@ -231,7 +240,7 @@ fn why(
                 let list = operation(record, a).replacen("read ", "", 1);
                 Some(format!("{one} saw {list}, without {other}'s {written}"))
             }
-            RW if !a.kind.writes() && b.kind == Kind::Final && !lists => {
+            RW if !a.kind.writes() && b.kind == Kind::Final && !lists && a.value != b.value => {
                 Some(format!("{one} read {seen} of {key}, and {other} wrote {written} after that"))
             }
             WW if a.kind.writes() && b.kind.writes() && lists && place(a) < place(b) => {

@@ -138,8 +138,60 @@ fn an_explanation_speaks_of_the_object_and_names_all_that_matters() {
     assert!(ghost.contains("found 9 (20 ns to 30 ns), but no process had added it"), "{ghost}");
     let sum =
         told("sum.edn", "counter", &[["add", "2", "2"], ["add", "3", "3"], ["read", "nil", "3"]]);
-    assert!(sum.contains("whatever became of the one beside them"), "{sum}");
+    let sentence = "process 2 read 3 (40 ns to 50 ns), but by its end the other operations can only have led to the state 5\n";
+    assert!(sum.ends_with(sentence), "{sum}");
     assert!(sum.contains("beside them: process 1 added 3"), "{sum}");
+}
+
+/// An answer with a key and without a value was taken for a sum, and then all other answers were sums, too.
+#[test]
+fn a_counter_with_keys_may_repeat_what_it_added_or_leave_it_out() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("h.edn");
+    let code = |answers: [&str; 3]| {
+        let add = |(at, answer): (u64, &str)| {
+            line(at * 20, 0, "invoke", "add", "[7 2]") + &line(at * 20 + 10, 0, "ok", "add", answer)
+        };
+        fs::write(&path, (0..).zip(answers).map(add).collect::<String>()).unwrap();
+        check(&path, "--model counter --keyed").status.code()
+    };
+    assert_eq!(code(["[7 2]", "[7 2]", "[7 nil]"]), Some(0));
+    assert_eq!(code(["[7 2]", "[7 nil]", "[7 6]"]), Some(0), "sums");
+    assert_eq!(code(["[7 2]", "[7 nil]", "[7 4]"]), Some(1), "an add was lost");
+}
+
+#[test]
+fn a_counter_that_is_too_hard_is_told_to_take_equal_steps() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("h.edn");
+    let add = |at: u64| {
+        let step = at.to_string();
+        line(at * 20, 0, "invoke", "add", &step) + &line(at * 20 + 10, 0, "ok", "add", &step)
+    };
+    fs::write(&path, (1..50).map(add).collect::<String>()).unwrap();
+    let said = words(&check(&path, "--model counter --memory 0"));
+    assert!(said.ends_with("no search if all its adds are equal\n"), "{said}");
+}
+
+/// The order is not that of the calls: the read began first.
+#[test]
+fn a_valid_verdict_is_explained_by_its_order() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("h.edn");
+    let first = line(1, 1, "invoke", "read", "nil").replace(":process 1", ":process :reader")
+        + &line(2, 0, "invoke", "write", "7")
+        + &line(3, 1, "ok", "read", "7").replace(":process 1", ":process :reader");
+    fs::write(&path, first).unwrap();
+    let said = words(&check(&path, "--model register --explain"));
+    let order = "    1. process 0 wrote 7 (called at 2 ns, outcome unknown) => 7\n    \
+                 2. process reader read 7 (1 ns to 3 ns) => 7\n";
+    assert!(said.contains(order), "{said}");
+    assert!(!words(&check(&path, "--model register")).contains("=>"));
+    let long: String = (1..=50).map(|at| write_and_read(at * 10, at, &at.to_string())).collect();
+    fs::write(&path, long).unwrap();
+    let said = words(&check(&path, "--model register --explain"));
+    assert!(said.contains("=> 20\n    and 60 more: --html shows them all\n"), "{said}");
+    assert!(said.lines().last().unwrap().starts_with("valid: "), "{said}");
 }
 
 /// The page of a valid history lists the order that was found, with the state after each step.

@@ -216,7 +216,7 @@ fn no_explanation_forgets_the_other_writers_of_a_value() {
         let Verdict::Invalid { explanation } = verdict(Register::with_cas(), &operations) else {
             panic!("unseen: {operations:?}");
         };
-        assert!(explanation.sentence.starts_with("no order of these"), "{explanation}");
+        assert!(explanation.sentence.contains("can only have led to the state"), "{explanation}");
     }
 }
 

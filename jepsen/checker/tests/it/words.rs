@@ -1,12 +1,16 @@
 //! That a contradiction is put in words, and not only listed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use sixbells_checker::budget::Budget;
+use sixbells_checker::call::Call;
 use sixbells_checker::generate::Shape;
 use sixbells_checker::history::pairing::pair_owned;
-use sixbells_checker::linearizable::{Verdict, check_operations};
-use sixbells_checker::model::Register;
+use sixbells_checker::linearizable::{Verdict, check, check_operations};
+use sixbells_checker::model::{Register, Spec};
 
 /// A stale read among unique values, with and without compare-and-sets and crashed calls.
 #[test]
@@ -37,4 +41,105 @@ fn a_stale_read_of_a_unique_value_is_always_argued() {
         }
     }
     assert!(violations > 100, "only {violations} are violations");
+}
+
+/// What is added, and the sum that is answered. An add of 0 is a read.
+type Add = Call<u64, u64>;
+
+fn add(process: u64, input: u64, output: u64, invoked: u64, returned: Option<u64>) -> Add {
+    Call { process, input, output: Some(output), invoked, returned, log_index: None }
+}
+
+fn sum(sum: &u64, step: &u64, answer: Option<&u64>) -> Option<u64> {
+    answer.is_none_or(|answer| *answer == sum + step).then_some(sum + step)
+}
+
+fn budget() -> Budget {
+    Budget::new(Duration::from_secs(60), 64 << 20)
+}
+
+#[test]
+fn a_call_that_had_a_place_is_told_that_another_result_rules_it_out() {
+    let calls = [add(0, 1, 1, 1, Some(4)), add(1, 1, 1, 1, Some(5))];
+    let verdict = check(&calls, &Spec::new(0, sum), &mut budget()).to_string();
+    let sentence = "not linearizable: process 1 did 1 -> 1 (1 ns to 5 ns), but by its end the other operations can only have \
+                    led to the state 1; in any earlier place, it contradicts another result\n";
+    assert!(verdict.starts_with(sentence), "{verdict}");
+}
+
+/// The sums after all orders of these calls that have each call that is `due`.
+fn sums(left: &[Add], so_far: u64, due: &dyn Fn(&Add) -> bool, found: &mut BTreeSet<u64>) {
+    if !left.iter().any(due) {
+        found.insert(so_far);
+    }
+    for (at, next) in left.iter().enumerate() {
+        let waits = left.iter().any(|other| other.returned.is_some_and(|end| end < next.invoked));
+        if let (false, Some(after)) = (waits, sum(&so_far, &next.input, next.answer())) {
+            sums(&[&left[..at], &left[at + 1..]].concat(), after, due, found);
+        }
+    }
+}
+
+/// A contradiction that a search found was only a list. The states in its sentence are those of a walk over all orders.
+#[test]
+fn a_search_names_the_states_that_were_possible() {
+    let (mut violations, mut told) = (0, 0);
+    for seed in 0..2_000 {
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        let mut total = 0;
+        let call = |at: u64| {
+            let step = rng.random_range(0..3);
+            total += step;
+            let answer = if rng.random_bool(0.2) { rng.random_range(0..6) } else { total };
+            // No two times are equal.
+            let end = 10 * (at + rng.random_range(0..4)) + at + 1;
+            add(at, step, answer, 10 * at, rng.random_bool(0.85).then_some(end))
+        };
+        let calls: Vec<Add> = (0..6).map(call).collect();
+        let model = Spec::new(0, sum).reading(|step| *step == 0);
+        let Verdict::Violation { explanation, .. } = check(&calls, &model, &mut budget()) else {
+            continue;
+        };
+        violations += 1;
+        let Some((claim, states)) = explanation.sentence.split_once("led to the state ") else {
+            continue;
+        };
+        told += 1;
+        let named = |call: &&Add| claim.starts_with(&format!("process {} ", call.process));
+        let last = calls.iter().find(named).unwrap();
+        let end = last.returned.unwrap();
+        let others = calls.iter().filter(|call| *call != last && call.invoked < end);
+        let mut possible = BTreeSet::new();
+        let due = |call: &Add| call.returned.is_some_and(|returned| returned < end);
+        sums(&others.cloned().collect::<Vec<_>>(), 0, &due, &mut possible);
+        let states = states.split(';').next().unwrap().split([' ', ',']);
+        let states: BTreeSet<u64> = states.filter_map(|state| state.parse().ok()).collect();
+        assert_eq!(states, possible, "seed {seed}: {explanation}\n{calls:?}");
+    }
+    assert!(violations > 500 && told * 10 > violations * 8, "{told} of {violations}");
+}
+
+/// A closure had one state for all keys. Here each of 30 counters begins at 0, and all calls are in flight at once.
+#[test]
+fn a_closure_checks_each_key_by_itself_and_names_the_guilty_one() {
+    let model = Spec::new(0, |count: &u64, (_, step): &(u64, u64), answer: Option<&u64>| {
+        sum(count, step, answer)
+    });
+    let model = model.keyed(|(key, _)| *key).reading(|(_, step)| *step == 0);
+    let call = |key: u64, step: u64, answer: u64| {
+        let (input, output) = ((key, step), Some(answer));
+        Call {
+            process: 10 * key + step,
+            input,
+            output,
+            invoked: 0,
+            returned: Some(9),
+            log_index: None,
+        }
+    };
+    let mut calls: Vec<_> = (0..30).flat_map(|key| [call(key, 1, 3), call(key, 2, 2)]).collect();
+    assert_eq!(check(&calls, &model, &mut budget()).unwrap().orders.len(), 30);
+    calls.push(call(17, 0, 1));
+    let verdict = check(&calls, &model, &mut budget()).to_string();
+    assert!(verdict.starts_with("not linearizable: key 17: "), "{verdict}");
 }

@@ -18,10 +18,14 @@ impl AnsweringCounter {
         Self
     }
 
-    /// Whether an operation was answered with something else than it added.
+    /// Whether an operation was answered with something else than it added. Its values may be `[key value]`.
     pub fn is_answer(operation: &Operation) -> bool {
         let Operation { f, input, value, outcome, .. } = operation;
         let changes = !matches!(&**f, "read" | "r" | "get");
+        let (input, value) = match (input.as_pair(), value.as_pair()) {
+            (Some((_, input)), Some((_, value))) => (input, value),
+            _ => (input, value),
+        };
         let repeated = value.untagged() == input.untagged();
         changes && *outcome == Outcome::Ok && *value != Value::Nil && !repeated
     }
