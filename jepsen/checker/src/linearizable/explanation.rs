@@ -14,6 +14,7 @@
 //! - writers are looked for in the whole object, not in the contradiction, so the claim that a value was never written
 //!   is true of the history.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use super::impasse::Impasse;
@@ -365,15 +366,16 @@ impl Story<'_> {
             Some(last) => format!("{claim}; the last of them: {}", self.subject(last)),
             None => claim,
         };
-        Argument { sentence, named: core.iter().take(LISTED_MAX).copied().collect() }
+        Argument { sentence, named: core[core.len().saturating_sub(LISTED_MAX)..].to_vec() }
     }
 
     /// The calls that changed the object by then, and that are not needed for the contradiction: it stands whenever they
     /// took effect, and if they never did.
     fn others(&self, core: &[Member]) -> Vec<Member> {
         let end = core.iter().filter_map(|entry| entry.call.returned).max().unwrap_or(u64::MAX);
+        let needed: BTreeSet<u32> = core.iter().map(|entry| entry.source).collect();
         let is_other = |entry: &Member| {
-            let in_core = core.iter().any(|one| one.source == entry.source);
+            let in_core = needed.contains(&entry.source);
             !in_core && !self.record.reads(entry.source) && entry.call.invoked <= end
         };
         self.members().filter(is_other).collect()
