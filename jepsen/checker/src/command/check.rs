@@ -19,8 +19,8 @@ use crate::budget::Budget;
 use crate::faults;
 use crate::history::edn::EdnReader;
 use crate::history::{
-    Clock, Event, Format, History, InputError, Operation, Operations, ProcessNames, Skipped,
-    SmolStr, TimeField, Value,
+    Clock, Event, Format, History, InputError, Operation, Operations, Outcome, ProcessNames,
+    Skipped, SmolStr, TimeField, Value,
 };
 use crate::junit::{self, Undecided};
 use crate::page::Page;
@@ -64,8 +64,8 @@ pub struct CheckArgs {
     /// Format of the files.
     #[arg(long, value_enum, default_value = "auto")]
     format: FormatName,
-    /// The field that holds the times, if it is not `time`: nanoseconds, or seconds with a fraction. With `none`, the order of the
-    /// lines counts.
+    /// The field that holds the times, if it is not `time`: nanoseconds, seconds with a fraction, or dates. `meta.ts` is a field
+    /// within a field; `start,end` are those of calls and of answers. With `none`, the order of the lines counts.
     #[arg(long, value_name = "NAME|none", value_parser = |name: &str| Ok::<_, String>(TimeField::named(name)))]
     time_field: Option<TimeField>,
     /// Time limit for each file. When it is reached, the verdict is unknown.
@@ -463,6 +463,7 @@ impl CheckArgs {
         judged: Judged,
     ) -> Report {
         let mut notes = tell(skipped, others);
+        notes.extend(reads_left_out(operations));
         if clock == Clock::Positions && !operations.is_empty() {
             notes.push(BY_LINES.to_owned());
         }
@@ -531,6 +532,17 @@ const UNKNOWN_FIELDS: &str = "unknown fields";
 
 /// How many of them are named.
 const NAMED_MAX: usize = 8;
+
+/// Says how many reads have an error in place of an outcome. An error such as "not found" may have been their result.
+fn reads_left_out(operations: &[Operation]) -> Option<String> {
+    let unknown = operations.iter().filter(|operation| operation.outcome == Outcome::Info);
+    let reads = unknown.filter(|operation| matches!(&*operation.f, "read" | "r" | "get"));
+    let mut errors = reads.filter_map(Operation::error);
+    let first = errors.next()?;
+    let count = 1 + errors.count();
+    let reads = if count == 1 { "read for its" } else { "reads for their" };
+    Some(format!("left out {count} {reads} error, the first: {:?}", format!("{first:.80}")))
+}
 
 /// Says what the reader skipped.
 fn tell(skipped: &Skipped, others: &[SmolStr]) -> Vec<String> {

@@ -18,7 +18,7 @@ use std::mem::take;
 use smol_str::SmolStr;
 
 use super::event::{Event, Process};
-use super::found::{Fields, Found, may_be_time};
+use super::found::{Fields, Found, at_path, may_be_time};
 use super::names::{ProcessNames, Who};
 use super::records::Records;
 use super::skipped::Skipped;
@@ -78,7 +78,8 @@ pub enum TimeField {
     Unsaid,
     /// None, whatever the fields are called: without `time`, the order of the lines counts.
     Nowhere,
-    /// This one: nanoseconds, or seconds with a fraction.
+    /// This one: nanoseconds, seconds with a fraction, or a date. `meta.ts` is a field within a field. Of `start,end`, the
+    /// last one that an event has counts.
     Named(SmolStr),
 }
 
@@ -108,15 +109,18 @@ impl Batch {
         time: Option<u64>,
         mut others: Fields,
     ) -> Result<(Option<u64>, Option<u64>), String> {
-        let named = |wanted: &str| others.iter().position(|(name, _)| name == wanted);
+        let named = |path| Some((path, at_path(&others, path)?));
         let chosen = match &self.time_field {
-            TimeField::Named(name) => named(name),
+            TimeField::Named(paths) => named(paths.as_str()).or_else(|| {
+                paths.rsplit(',').filter_map(named).find(|(_, value)| **value != Value::Nil)
+            }),
             TimeField::Unsaid | TimeField::Nowhere => None,
         };
         let mut found = (time, None);
-        if let Some(at) = chosen.or_else(|| named(TIME).filter(|_| time.is_none())) {
-            let (name, value) = others.remove(at);
-            found = Time::of(&name, &value)?.map_or((None, None), |time| self.take_time(time));
+        if let Some((path, value)) = chosen.or_else(|| named(TIME).filter(|_| time.is_none())) {
+            let time = Time::of(path, value)?;
+            others.retain(|(name, _)| name != path);
+            found = time.map_or((None, None), |time| self.take_time(time));
         } else if self.time_field == TimeField::Unsaid
             && time.is_none()
             && let Some((name, _)) = others.iter().find(|(name, _)| may_be_time(name))

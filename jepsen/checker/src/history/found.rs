@@ -75,6 +75,32 @@ pub(super) fn is_read(f: &str) -> bool {
     READS.contains(&f)
 }
 
+/// The value of a field. `meta.ts` is `ts` in the map `meta`, unless a field has that whole name.
+pub(super) fn at_path<'a>(fields: &'a [(SmolStr, Value)], path: &str) -> Option<&'a Value> {
+    let field = |wanted: &str| Some(&fields.iter().find(|(name, _)| name == wanted)?.1);
+    field(path).or_else(|| {
+        let mut names = path.split('.');
+        let outer = field(names.next()?)?;
+        names.try_fold(outer, |value, wanted| {
+            let Value::Map(entries) = value.untagged() else { return None };
+            Some(entries.iter().find(|(name, _)| name.to_name() == wanted)?.1)
+        })
+    })
+}
+
+/// Refuses an event without a type that looks like a whole operation. These are the names of its numbers.
+pub(super) fn refuse_span(numbers: impl Iterator<Item = String>) -> Result<(), String> {
+    const KNOWN: [&str; 7] = ["process", "client", "index", "log-index", "key", "value", "node"];
+    let unknown: Vec<String> = numbers.filter(|name| !KNOWN.contains(&name.as_str())).collect();
+    if unknown.len() < 2 {
+        return Ok(());
+    }
+    Err(format!(
+        "the event has no type. If it is a whole operation, name its two times call and return: it has {}",
+        unknown.join(", ")
+    ))
+}
+
 /// Whether a field may hold the time of an event. It may also be that of a commit, or come from several clocks.
 pub(super) fn may_be_time(name: &str) -> bool {
     const NAMES: [&str; 6] = ["ts", "at", "when", "nanos", "ns", "date"];
@@ -105,7 +131,7 @@ const READS: [&str; 13] = [
     "drain",
 ];
 
-fn means_value(name: &str) -> bool {
+pub(super) fn means_value(name: &str) -> bool {
     const NAMES: [&str; 13] = [
         "input",
         "output",

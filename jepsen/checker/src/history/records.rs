@@ -12,6 +12,7 @@
 //! - no order is invented. A record without a client is a process of its own. Answers all have the time 0, so only the order within
 //!   a process counts;
 //! - a record that has no return, or has an error and no outcome, may have happened. Its client goes on as a new process;
+//! - a field that may decide the outcome or the result is read or refused, not skipped;
 //! - the order of spans in the text does not matter.
 //!
 //! These texts are read in one piece, and cannot be followed: what is in flight has no record yet.
@@ -23,7 +24,7 @@ use super::edn::EdnReader;
 use super::found::{self, Fields, Found};
 use super::names::Who;
 use super::source::Syntax;
-use super::time::{TIME, Time};
+use super::time::{TIME, Time, amount};
 use super::{Details, Event, EventType, Process, Value, elle, jepsen, jsonl};
 use crate::collection::Map;
 
@@ -32,15 +33,39 @@ const CLIENTS: [&str; 5] = ["process", "client", "clientid", "worker", "thread"]
 const FUNCTIONS: [&str; 3] = ["f", "op", "operation"];
 const OUTCOMES: [&str; 3] = ["type", "outcome", "status"];
 const OUTPUTS: [&str; 4] = ["output", "result", "return", "ret"];
+const ERRORS: [&str; 5] = ["error", "err", "exception", "errormessage", "errmsg"];
+const TIMEOUTS: [&str; 2] = ["timeout", "timedout"];
+
+/// Fields that may hold what a read saw, or something else.
+const REPLIES: [&str; 9] =
+    ["response", "resp", "res", "reply", "answer", "got", "observed", "seen", "out"];
+
+/// Flags, each with the value that puts the operation in doubt.
+const DOUBTS: [(&str, bool); 8] = [
+    ("swapped", false),
+    ("applied", false),
+    ("succeeded", false),
+    ("committed", false),
+    ("acked", false),
+    ("acknowledged", false),
+    ("failed", true),
+    ("aborted", true),
+];
+
+/// The functions that a counter may answer with its sum.
+const CHANGES: [&str; 5] = ["add", "increment", "inc", "decrement", "dec"];
 
 /// The names of the times of a call and its return.
-const SPANS: [(&str, &str); 9] = [
+const SPANS: [(&str, &str); 12] = [
     ("call", "return"),
     ("calltime", "returntime"),
     ("callns", "returnns"),
     ("start", "end"),
     ("starttime", "endtime"),
     ("startns", "endns"),
+    ("startus", "endus"),
+    ("startms", "endms"),
+    ("t0", "t1"),
     ("begin", "end"),
     ("invoke", "complete"),
     ("invoked", "returned"),
@@ -85,8 +110,7 @@ impl Shape {
         if kind == Some(EventType::Invoke) {
             return (is_transaction && get(fields, &CLIENTS).is_none()).then_some(Shape::Turns);
         }
-        let is_number =
-            |name| matches!(get(fields, &[name]), Some(Value::Int(_) | Value::Float(_)));
+        let is_number = |name| get(fields, &[name]).and_then(amount).is_some();
         let begun = || SPANS.into_iter().filter(|(call, _)| is_number(call));
         // The first operation may never have returned.
         let open = || begun().find(|_| kind.is_none());
@@ -121,6 +145,8 @@ pub(super) struct Records {
     spans: Vec<Span>,
     /// Whether the last turn was a call.
     is_calling: bool,
+    /// Whether a change of a counter had a result.
+    has_sums: bool,
 }
 
 /// An operation with both of its ends.
@@ -130,13 +156,22 @@ struct Span {
     /// Its answer, and all else that the record says.
     answer: Found,
     input: Value,
+    /// Whether it changes a counter, and its answer only repeats by how much.
+    lacks_sum: bool,
     called: Time,
     returned: Option<Time>,
 }
 
 impl Records {
     pub(super) fn new(shape: Shape) -> Self {
-        Self { shape, count: 0, first_line: 0, spans: Vec::new(), is_calling: false }
+        Self {
+            shape,
+            count: 0,
+            first_line: 0,
+            spans: Vec::new(),
+            is_calling: false,
+            has_sums: false,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -168,13 +203,12 @@ impl Records {
         let (called, returned) = match self.shape {
             Shape::Spans(call, end) => {
                 let called = time(&mut fields, call)?;
-                (
-                    called.ok_or_else(|| format!("the record has no {call}"))?,
-                    time(&mut fields, end)?,
-                )
+                let called = called.ok_or_else(|| format!("the record has no {call}"))?;
+                (called, returned(&mut fields, end)?)
             }
             Shape::Answers | Shape::Turns => (Time::default(), Some(Time::default())),
         };
+        gather_error(&mut fields);
         let outcome = match outcome(&mut fields)? {
             Some(EventType::Invoke) => {
                 let first = self.first_line;
@@ -195,6 +229,12 @@ impl Records {
         }
         let (input, output) = (remove(&mut fields, &["input"]), remove(&mut fields, &OUTPUTS));
         let is_read = get(&fields, &FUNCTIONS).is_some_and(|f| found::is_read(&f.to_name()));
+        let is_change = get(&fields, &FUNCTIONS).is_some_and(|f| CHANGES.contains(&&*f.to_name()));
+        let lacks_sum = is_change && input.is_none() && output.is_none();
+        self.has_sums |= is_change && !lacks_sum;
+        if is_read && outcome == EventType::Ok {
+            refuse_other_result(&fields, output.as_ref())?;
+        }
         let has_value = output.is_some() || input.is_some() && !is_read;
         let mut answer = found(who, outcome, fields, has_value)?;
         let Event { f, value, .. } = &mut answer.event;
@@ -204,7 +244,7 @@ impl Records {
         if let Some(output) = output.filter(|output| *output != Value::Nil || !is_result) {
             *value = output;
         }
-        self.spans.push(Span { line, answer, input, called, returned });
+        self.spans.push(Span { line, answer, input, lacks_sum, called, returned });
         Ok(())
     }
 
@@ -225,7 +265,8 @@ impl Records {
             return batch.put(line, answer);
         }
         let called = called.unwrap_or_default();
-        self.spans.push(Span { line, answer, input: Value::Nil, called, returned: None });
+        let (input, lacks_sum) = (Value::Nil, false);
+        self.spans.push(Span { line, answer, input, lacks_sum, called, returned: None });
         Ok(())
     }
 
@@ -248,16 +289,22 @@ impl Records {
 
     /// Puts down the spans, by the times of their calls.
     pub(super) fn finish(mut self, batch: &mut Batch) -> Result<(), Fault> {
-        if let Shape::Spans(_, end) = self.shape
+        if let Shape::Spans(call, end) = self.shape
             && !self.is_empty()
             && self.spans.iter().all(|span| span.returned.is_none())
         {
-            let reason = format!("no record says when it returned: call that time {end}");
+            let reason = format!(
+                "no record says when it returned: write that time as {end}. If you have a duration, add it to {call}"
+            );
             return Err(Fault { line: self.first_line, reason });
         }
         // The spans have their times. Other fields that hold one mean nothing.
         if !self.spans.is_empty() {
             batch.time_field = TimeField::Nowhere;
+        }
+        // Among sums, what was added would be taken for one.
+        for span in self.spans.iter_mut().filter(|span| self.has_sums && span.lacks_sum) {
+            span.answer.event.value = Value::Nil;
         }
         self.spans.sort_by_cached_key(|span| {
             (span.called.rank(), span.returned.map_or(i128::MAX, Time::rank))
@@ -273,7 +320,7 @@ impl Records {
 impl Span {
     /// Puts down its call and its answer. `crashes` counts the operations of each client whose outcome is unknown.
     fn put(self, crashes: &mut Map<Who, u32>, batch: &mut Batch) -> Result<(), String> {
-        let Self { line, mut answer, input, called, returned } = self;
+        let Self { line, mut answer, input, called, returned, .. } = self;
         if answer.who != Who::Known(Process::Nemesis) {
             let crashes = crashes.entry(answer.who.clone()).or_default();
             if *crashes > 0 {
@@ -336,18 +383,78 @@ fn outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
         }
     }
     let has_error = get(fields, &["error"]).is_some_and(is_error);
+    let advice = "give it the type fail if it did not happen, or info if that is unknown";
+    let doubts = |(name, flag): &(&str, bool)| get(fields, &[name]) == Some(&Value::Bool(*flag));
+    if found.map_or(!has_error, |found| found == EventType::Ok)
+        && let Some((name, flag)) = DOUBTS.into_iter().find(doubts)
+    {
+        return Err(format!("the record says that {name} is {flag}: {advice}"));
+    }
     match take(fields, &["ok", "success"]) {
         Some(ok) if ok != Value::Bool(true) && found.is_none() && !has_error => {
-            let advice = "give it the type fail if it did not happen, or info if that is unknown";
             Err(format!("the record says only that ok is {ok}: {advice}"))
         }
         _ => Ok(found),
     }
 }
 
+/// Takes out the time of the return, whose field has this name.
+fn returned(fields: &mut Fields, end: &str) -> Result<Option<Time>, String> {
+    let returned = time(fields, end)?;
+    let is_end = |(name, value): &&(SmolStr, Value)| {
+        SPANS.iter().any(|(_, end)| is(name, end)) && amount(value).is_some()
+    };
+    if returned.is_none()
+        && let Some((name, _)) = fields.iter().find(is_end)
+    {
+        let advice = format!("if that is when it returned, call it {end} in all records");
+        return Err(format!("the record has no {end}, but {name}: {advice}"));
+    }
+    Ok(returned)
+}
+
+/// Puts what a record says of an error, under any name, into the field `error`.
+fn gather_error(fields: &mut Fields) {
+    let errors = ERRORS.map(|name| remove(fields, &[name]).filter(is_error));
+    // A number there is a setting.
+    let timeout =
+        TIMEOUTS.into_iter().find(|name| get(fields, &[name]) == Some(&Value::Bool(true)));
+    let timeout = timeout.and_then(|name| remove(fields, &[name])).map(|_| Value::from("timeout"));
+    let error = errors.into_iter().flatten().next().or(timeout);
+    fields.extend(error.map(|error| ("error".into(), error)));
+}
+
+/// Refuses a read that may have seen nil, or something else.
+fn refuse_other_result(fields: &Fields, output: Option<&Value>) -> Result<(), String> {
+    let is_reply = |(name, value): &&(SmolStr, Value)| {
+        let is_named = found::means_value(name) || REPLIES.iter().any(|reply| is(name, reply));
+        is_named && *value != Value::Nil
+    };
+    match (get(fields, &["value"]).unwrap_or(&Value::Nil), output) {
+        (Value::Nil, None | Some(Value::Nil)) => match fields.iter().find(is_reply) {
+            Some((name, _)) => Err(format!(
+                "the record has no value, but {name}, which would be skipped. Call it value if the read saw that, or leave it out"
+            )),
+            None => Ok(()),
+        },
+        // A pair may be the argument, with a key.
+        (value, Some(Value::Nil)) if value.as_pair().is_none() => Err(format!(
+            "the read has the value {value} and a result of null: keep only the field that has what it saw"
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Whether the field `error` tells of one. Some programs always write it.
 fn is_error(error: &Value) -> bool {
-    !matches!(error, Value::Nil | Value::Bool(false) | Value::Int(0)) && *error != Value::from("")
+    match error {
+        Value::Nil | Value::Bool(false) | Value::Int(0) => false,
+        // So Go prints an error that is none.
+        Value::Text(text) => !text.is_empty() && text != "<nil>",
+        // Go writes most errors as `{}`.
+        Value::Map(_) => true,
+        other => other.items().is_none_or(|items| !items.is_empty()),
+    }
 }
 
 fn kind(fields: &Fields) -> Option<EventType> {

@@ -69,6 +69,7 @@ impl Seam {
         self.join_keys(batch)?;
         self.join_units(batch)?;
         self.join_times(batch)?;
+        Self::refuse_untimed(batch, &speakers)?;
         self.look_for_times(batch, &speakers);
         if !speakers.is_empty() {
             batch.skipped.other_processes += speakers.len() as u64;
@@ -83,6 +84,29 @@ impl Seam {
     /// At the end of the text: refuses a history whose time may stand in a field that was skipped.
     pub(super) fn end(&self) -> Result<(), Fault> {
         self.rising.end()
+    }
+
+    /// Where the user has named the field of the time, each event of a client needs a time.
+    fn refuse_untimed(batch: &Batch, speakers: &[usize]) -> Result<(), Fault> {
+        let TimeField::Named(name) = &batch.time_field else { return Ok(()) };
+        let untimed = batch.events.iter().enumerate().find(|(position, event)| {
+            let is_client = event.process != Process::Nemesis;
+            is_client && event.time.is_none() && speakers.binary_search(position).is_err()
+        });
+        let Some((position, event)) = untimed else { return Ok(()) };
+        let others = fields_at(&batch.fields, position).iter().map(|(name, _)| name.as_str());
+        let others = match others.collect::<Vec<_>>().join(", ") {
+            none if none.is_empty() => none,
+            names => format!(" (it has {names})"),
+        };
+        let advice = match event.event_type {
+            EventType::Invoke => "name the field that has its time",
+            _ => "if answers have a field of their own, name both, as in `--time-field start,end`",
+        };
+        let reason = format!(
+            "the event has no time in {name}{others}: {advice}, or say `--time-field none` if the order of the lines counts"
+        );
+        Err(Fault { line: batch.lines.line(position), reason })
     }
 
     fn look_for_times(&mut self, batch: &Batch, speakers: &[usize]) {

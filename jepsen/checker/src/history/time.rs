@@ -1,4 +1,5 @@
-//! Times as other programs write them: whole nanoseconds, or seconds with a fraction.
+//! Times as other programs write them: whole nanoseconds, seconds with a fraction, such a number as a string, or a date as in
+//! RFC 3339.
 //!
 //! Owns [`Time`], one time as it stood in a text. Many programs write 12.0 as 12, so whole numbers are seconds too if a time of
 //! the same history has a fraction. [`Seam`](super::seam::Seam) applies that, because it sees all of them.
@@ -18,6 +19,9 @@ const SECONDS_MAX: f64 = 9e9;
 
 /// From so many seconds on, as by the wall clock, the digits of a float below a microsecond are noise.
 const COARSE: f64 = 1e9;
+
+/// The number of 1 January 1970, if 1 March of the year 0 is day 1.
+const DAYS_TO_1970: i64 = 719_469;
 
 /// A time of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,6 +44,13 @@ impl Time {
             Value::Float(_) => Err(format!(
                 "{name} {value} is too large for seconds: write seconds, or whole numbers without a point"
             )),
+            Value::Text(text) => match (number(text), date(text)) {
+                (Some(number), _) => Self::of(name, &number),
+                (None, Some(number)) => Ok(Some(Self { number, has_fraction: true })),
+                (None, None) => Err(format!(
+                    "{name} {value} is no number, and no date such as 2026-01-31T10:00:00.5Z"
+                )),
+            },
             other => Err(format!("{name} {other} is no number")),
         }
     }
@@ -58,9 +69,80 @@ impl Time {
     }
 }
 
+/// The number in a value that may be a time, however large it is. A date gives nanoseconds.
+pub(super) fn amount(value: &Value) -> Option<f64> {
+    match value.untagged() {
+        Value::Int(number) => Some(*number as f64),
+        Value::Float(Float(number)) => Some(*number),
+        Value::Text(text) => amount(&number(text).or_else(|| date(text).map(Value::Int))?),
+        _ => None,
+    }
+}
+
+fn number(text: &str) -> Option<Value> {
+    let is_plain = text.bytes().all(|letter| letter.is_ascii_digit() || b"-.".contains(&letter));
+    let float = || text.parse().ok().map(|number| Value::Float(Float(number)));
+    is_plain.then(|| text.parse().ok().map(Value::Int).or_else(float))?
+}
+
+/// The nanoseconds of `2026-01-31T10:00:00.5+01:00` since 1970. The day, the fraction and the zone may be missing.
+fn date(text: &str) -> Option<i64> {
+    let (day, rest) = text.split_once(['T', ' ']).unwrap_or(("1970-01-01", text));
+    let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-']).unwrap_or(rest.len()));
+    let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
+    let [year, month, day] = parts(day, '-', [9999, 12, 31])?;
+    let [hour, minute, second] = parts(clock, ':', [23, 59, 60])?;
+    let ahead = match zone {
+        "" | "Z" => 0,
+        _ => {
+            let [both] = parts(&zone[1..].replace(':', ""), ':', [2359])?;
+            let minutes = if zone.len() == 3 { both * 60 } else { both / 100 * 60 + both % 100 };
+            if zone.starts_with('-') { -minutes } else { minutes }
+        }
+    };
+    let [nanoseconds] = parts(&format!("{fraction:0<9.9}"), '.', [999_999_999])?;
+    // In a year that begins in March, the leap day is the last one.
+    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
+    let leap_days = year / 4 - year / 100 + year / 400;
+    let days = 365 * year + leap_days + (153 * month + 2) / 5 + day - DAYS_TO_1970;
+    let seconds = ((days * 24 + hour) * 60 + minute - ahead) * 60 + second;
+    seconds.checked_mul(SECOND.cast_signed())?.checked_add(nanoseconds)
+}
+
+/// Exactly so many numbers, each from 0 to its limit.
+fn parts<const N: usize>(text: &str, between: char, limits: [i64; N]) -> Option<[i64; N]> {
+    let (mut parts, mut numbers) = (text.split(between), limits);
+    for number in &mut numbers {
+        *number = parts.next()?.parse().ok().filter(|part| (0..=*number).contains(part))?;
+    }
+    parts.next().is_none().then_some(numbers)
+}
+
 #[expect(clippy::cast_possible_truncation, reason = "there are fewer seconds than SECONDS_MAX")]
 fn nanoseconds(seconds: f64) -> i64 {
     let step = if seconds.abs() < COARSE { 1.0 } else { 1e3 };
     let fraction = (seconds.fract() * 1e9 / step).round() * step;
     seconds.trunc() as i64 * SECOND.cast_signed() + fraction as i64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::date;
+
+    #[test]
+    fn a_date_counts_from_1970_in_any_zone() {
+        assert_eq!(date("1970-01-01T00:00:01.5Z"), Some(1_500_000_000));
+        assert_eq!(date("00:00:01.0000000019"), Some(1_000_000_001));
+        for text in [
+            "2024-03-01T00:00:00Z",
+            "2024-02-29 18:30:00-05:30",
+            "2024-03-01T01:00:00,0+0100",
+            "2024-03-01T02:00:00+02",
+        ] {
+            assert_eq!(date(text), Some(1_709_251_200_000_000_000), "{text}");
+        }
+        for text in ["", "soon", "2024-03-01", "25:00:00", "10:00:00+é", "9999-01-01T00:00:00Z"] {
+            assert_eq!(date(text), None, "{text}");
+        }
+    }
 }

@@ -332,10 +332,12 @@ impl Story<'_> {
             None => state.clone(),
         };
         let told: Vec<String> = states.iter().map(short).collect();
+        // A model may describe a state, as in "a string that no read saw".
+        let noun = if told.first()?.starts_with("a ") { "" } else { "the state " };
         let states = match told.split_last()? {
-            (only, []) => format!("the state {only}"),
+            (only, []) => format!("{noun}{only}"),
             (last, others) if count == told.len() => {
-                format!("the state {} or {last}", others.join(", "))
+                format!("{noun}{} or {last}", others.join(", "))
             }
             _ => format!("{count} states that do not allow that, such as {}", told.join(", ")),
         };

@@ -153,7 +153,12 @@ impl HistoryModel for Register {
                     "`append` has it for lists, and `kv` for strings, both without --follow";
                 return Err(format!("a register has no operation `append`; the model {others}"));
             }
-            other => return Err(format!("the model `{}` has no operation `{other}`", self.name())),
+            // Several models are made of registers, so none is named.
+            other => {
+                let cas = if self.cas { ", cas" } else { "" };
+                let known = format!("read or get, write or put{cas}");
+                return Err(format!("the model has no operation `{other}`: it has {known}"));
+            }
         };
         Ok((input, None))
     }

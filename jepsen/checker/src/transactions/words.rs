@@ -153,11 +153,19 @@ fn subject(record: &Record, clock: Clock, txn: u32) -> String {
     let interval = match (txn.outcome, txn.returned) {
         // The history has no times.
         (_, 0) => return format!("process {}'s transaction", txn.process),
+        (Outcome::Fail, _) if is_timeless(record, clock) => "failed".to_owned(),
+        (_, NEVER) if is_timeless(record, clock) => "outcome unknown".to_owned(),
         (Outcome::Fail, _) => format!("called at {from}, failed"),
         (_, NEVER) => format!("called at {from}, outcome unknown"),
         (_, returned) => format!("{from} to {}", moment(clock, returned)),
     };
     format!("process {}'s transaction ({interval})", txn.process)
+}
+
+/// Whether the history has no calls. Its reader gives every transaction the time 0.
+fn is_timeless(record: &Record, clock: Clock) -> bool {
+    clock == Clock::Nanoseconds
+        && record.txns.iter().all(|txn| txn.invoked == 0 && matches!(txn.returned, 0 | NEVER))
 }
 
 fn operations(record: &Record, txn: u32) -> String {
@@ -217,6 +225,9 @@ fn why(
                 .map(|time| moment(clock, time));
         let same = record.txns[from as usize].process == record.txns[to as usize].process;
         let by = if same { "in one process, " } else { "" };
+        if is_timeless(record, clock) {
+            return format!("{by}{one} had ended before {other} began");
+        }
         return format!("{by}{one} had ended at {ended}, and {other} began at {began}");
     }
     let lists = record.workload == Workload::ListAppend;
@@ -246,11 +257,11 @@ fn why(
             WW if a.kind.writes() && b.kind.writes() && lists && place(a) < place(b) => {
                 let reader = record.lists[a.key as usize].reader;
                 let reader = record.txns.get(reader as usize).map_or(String::new(), |reader| {
-                    format!(
-                        ", as process {} read it at {}",
-                        reader.process,
-                        moment(clock, reader.returned)
-                    )
+                    let at = match is_timeless(record, clock) {
+                        true => String::new(),
+                        false => format!(" at {}", moment(clock, reader.returned)),
+                    };
+                    format!(", as process {} read it{at}", reader.process)
                 });
                 Some(format!("{other}'s {written} stands behind {one}'s {seen} in {key}{reader}"))
             }

@@ -174,6 +174,45 @@ fn transactions_without_calls_are_never_valid_in_real_time() {
     assert!(code == 1 && said.contains("G1c") && !said.contains("0 ns"), "{said}");
 }
 
+/// Records, one after the other.
+fn records(fields: &[&str]) -> String {
+    let line = |(at, fields)| format!("{{{fields} :call {} :return {}}}\n", 2 * at, 2 * at + 1);
+    fields.iter().enumerate().map(line).collect()
+}
+
+/// What it added was taken for the sum, and a right counter was invalid.
+#[test]
+fn an_add_without_a_result_has_no_sum() {
+    let (first, bare) = (":f :add :value 1 :result 1", ":f :add :value 1");
+    for (last, code) in [(":f :add :value 1 :result 3", 0), (":f :add :value 1 :result 2", 1)] {
+        assert_eq!(checked(&records(&[first, bare, last]), "--model counter").0, code);
+    }
+}
+
+#[test]
+fn reads_that_are_left_out_for_an_error_are_counted() {
+    let text = records(&[":f :write :value 1", ":f :read :error :absent", ":f :read :err :late"]);
+    let (_, said) = checked(&text, "--model register");
+    assert!(said.contains("left out 2 reads for their error, the first: \"absent\""), "{said}");
+}
+
+#[test]
+fn words_invent_no_time_and_name_no_other_model() {
+    let session = "--model list-append --consistency strong-session-serializable";
+    for (kind, seen) in [("ok", "[]"), ("fail", "[1]")] {
+        let text = format!(
+            "{{:process 0 :type :{kind} :value [[:append :x 1]]}}\n{{:process 0 :type :ok :value [[:r :x {seen}]]}}"
+        );
+        let (code, said) = checked(&text, session);
+        assert!(code == 1 && !said.contains("0 ns"), "{said}");
+    }
+    let x = r#""x""#;
+    let (_, said) = checked(&store(&[("append", x), ("append", x), ("get", x)]), "--model kv");
+    assert!(said.contains("led to a string that no read saw"), "{said}");
+    let (_, said) = checked(&store(&[("Put", x)]), "--model kv");
+    assert!(said.contains("no operation `Put`") && !said.contains("register"), "{said}");
+}
+
 #[test]
 fn a_bank_is_named() {
     let text = "{:process 0, :type :invoke, :f :transfer, :value {:from 1, :to 2, :amount 5}}";

@@ -411,6 +411,57 @@ fn a_number_that_behaves_like_a_time_is_refused_under_any_name() {
     }
 }
 
+/// The stale read was called valid: its time was a string, stood in a map, or had one name in calls and another in answers.
+#[test]
+fn a_time_in_any_form_is_refused_with_advice_that_works() {
+    let forms = [
+        ("w", r#""w":"NOW""#, r#""w":"NOW""#),
+        ("w", r#""w":"2026-01-01T10:00:NOWZ""#, r#""w":"2026-01-01T11:00:NOW+01:00""#),
+        ("meta.ts", r#""meta":{"ts":NOW}"#, r#""meta":{"ts":NOW}"#),
+        ("sent,back", r#""sent":NOW"#, r#""back":NOW"#),
+        ("start,end", r#""start":NOW,"end":null"#, r#""start":CALL,"end":NOW"#),
+    ];
+    for (name, call, answer) in forms {
+        let mut text = numbered("n", ["0"; 6]);
+        for now in [10, 50, 30] {
+            for (form, time) in [(call, now), (answer, now + 5)] {
+                let field =
+                    form.replace("NOW", &time.to_string()).replace("CALL", &now.to_string());
+                text = text.replacen(r#""n":0"#, &field, 1);
+            }
+        }
+        let error = read(&text).unwrap_err();
+        assert!(error.contains(&format!("`--time-field {name}`")), "{error}");
+        let field = TimeField::named(name);
+        let read = Operations::from_bytes_with("h", text.as_bytes(), Format::Auto, &field).unwrap();
+        assert!(matches!(verdict(Register::plain(), &read.operations), Verdict::Invalid { .. }));
+    }
+}
+
+#[test]
+fn a_count_in_calls_and_a_latency_in_answers_are_no_time() {
+    for calls in [["1", "1", "1"], ["1", "2", "3"]] {
+        let text = numbered("n", [calls[0], "900", calls[1], "700", calls[2], "800"]);
+        let text = ["900", "700", "800"].iter().fold(text, |text, latency| {
+            text.replace(&format!("n\":{latency}"), &format!("took\":{latency}"))
+        });
+        assert_eq!(read(&text).unwrap().others, ["n", "took"]);
+    }
+}
+
+/// A misspelt name turned the search for a time off, and the stale read was called valid.
+#[test]
+fn a_time_field_that_the_events_lack_is_refused() {
+    let text = numbered("ms", ["10", "20", "50", "60", "30", "40"]);
+    let field = TimeField::named("typo");
+    let error =
+        Operations::from_bytes_with("h", text.as_bytes(), Format::Auto, &field).unwrap_err();
+    assert!(
+        error.to_string().starts_with("h:1: the event has no time in typo (it has ms)"),
+        "{error}"
+    );
+}
+
 #[test]
 fn numbers_that_are_no_time_stay_ignored() {
     for (what, numbers) in [
@@ -509,6 +560,8 @@ fn one_record_for_each_operation_is_read_in_every_spelling() {
         RECORDS.to_owned(),
         as_edn(RECORDS),
         renamed("process", "start", "end"),
+        renamed("client", "t0", "t1"),
+        renamed("client", "start_ms", "end_ms"),
         renamed("ClientId", "Call", "Return"),
         renamed("no client", "start_time", "end_time"),
         RECORDS.replace("\"f\"", "\"type\""),
@@ -538,6 +591,11 @@ fn a_record_without_a_sure_end_may_have_happened_and_its_client_goes_on() {
     for (end, outcome) in [
         (r#""return":null"#, Outcome::Info),
         (r#""return":200,"error":["timeout"]"#, Outcome::Info),
+        (r#""return":200,"error":null,"err":"timeout""#, Outcome::Info),
+        (r#""return":200,"exception":{}"#, Outcome::Info),
+        (r#""return":200,"timeout":true"#, Outcome::Info),
+        (r#""return":200,"timeout":500,"error":[],"err":"<nil>""#, Outcome::Ok),
+        (r#""return":200,"type":"fail","swapped":false"#, Outcome::Fail),
         (r#""return":200,"type":"info""#, Outcome::Info),
         (r#""return":200,"type":"fail","error":"refused""#, Outcome::Fail),
     ] {
@@ -559,6 +617,11 @@ fn records_that_leave_a_doubt_are_refused() {
         ("return", "took", "h:1: no record says when it returned"),
         (r#""call":300,"#, "", "h:2: the record has no call"),
         (r#":400"#, r#":400,"ok":false"#, "h:2: the record says only that ok is false"),
+        (r#":400"#, r#":400,"swapped":false"#, "h:2: the record says that swapped is false"),
+        (r#"return":400"#, r#"end_time":400"#, "h:2: the record has no return, but end_time"),
+        (r#":600"#, r#":600,"result":null"#, "h:1: the read has the value 1 and a result of null"),
+        (r#"d","value":"#, r#"d","value":null,"response":"#, "h:1: the record has no value, but"),
+        ("call", "from", "h:1: the event has no type. If it is a whole operation"),
         (r#":400"#, r#":400,"status":500"#, "h:2: status 500 is none of ok, fail, info"),
         (r#":400"#, r#":null,"type":"ok""#, "h:2: the record is ok, but does not say when"),
         (r#"read","value"#, r#"read","got"#, "h:1: the record has no value, but got"),

@@ -79,6 +79,11 @@ const UNSET: i64 = -1;
 /// Reads an event from its form, and words what is wrong with it.
 pub(super) fn find(form: Value) -> Result<Found, String> {
     let mut fields = map(form)?;
+    if !fields.keys().any(|name| name.to_name() == "type") {
+        let numbers =
+            fields.iter().filter(|(_, value)| matches!(value, Value::Int(_) | Value::Float(_)));
+        found::refuse_span(numbers.map(|(name, _)| name.to_name()))?;
+    }
     let who = match take(&mut fields, "process") {
         Some(Value::Int(id)) => match u64::try_from(id) {
             Ok(id) => Who::number(id),

@@ -92,6 +92,10 @@ pub(super) fn words(error: &serde_json::Error, line: usize, columns: usize) -> S
 /// Reads an event from its object, and words what is wrong with it. The text is that of the object.
 pub(super) fn find(json: Json, text: &str) -> Result<Found, String> {
     let mut fields = object(json, text)?;
+    if !fields.contains_key("type") {
+        let numbers = fields.iter().filter(|(_, value)| value.is_number());
+        found::refuse_span(numbers.map(|(name, _)| name.clone()))?;
+    }
     let who = match fields.remove("process") {
         Some(Json::Number(id)) => match id.as_u64() {
             Some(id) => Who::number(id),
