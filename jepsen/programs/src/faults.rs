@@ -63,8 +63,8 @@ pub(crate) struct Faults {
 
 impl Faults {
     pub(crate) fn new(rng: SmallRng, kinds: Vec<Fault>, interval: u64) -> Self {
-        // The first fault comes at once. But a node that is killed then has nothing to lose.
-        let next = if kinds.contains(&Fault::Kill) { interval / 2 } else { 0 };
+        // The first fault comes at once. But a node that is killed then has nothing to lose, so a kill is not the first of several.
+        let next = if kinds.iter().all(|kind| *kind == Fault::Kill) { interval / 2 } else { 0 };
         Self { rng, kinds, left: Vec::new(), interval, next, broken: None }
     }
 
@@ -85,6 +85,9 @@ impl Faults {
         if self.left.is_empty() {
             self.left.clone_from(&self.kinds);
             self.left.shuffle(&mut self.rng);
+            if self.next == self.interval {
+                self.left.sort_by_key(|kind| *kind != Fault::Kill);
+            }
         }
         let fault = self.left.pop()?;
         let all: Vec<u64> = (0..nodes as u64).collect();
@@ -126,18 +129,23 @@ mod tests {
     /// Maelstrom's documented commands run for 10 s, and had no partition.
     #[test]
     fn a_partition_begins_at_once() {
-        let mut faults = Faults::new(SmallRng::seed_from_u64(1), vec![Fault::Partition], 10);
-        assert!(matches!(faults.due(0, 5), Some(Step::Cut(..))));
+        let first = |seed, kinds| Faults::new(SmallRng::seed_from_u64(seed), kinds, 10).due(0, 5);
+        for seed in 0..8 {
+            assert!(matches!(
+                first(seed, vec![Fault::Partition, Fault::Kill]),
+                Some(Step::Cut(..))
+            ));
+        }
+        assert_eq!(first(1, vec![Fault::Kill]), None);
     }
 
     #[test]
     fn what_breaks_is_healed_before_the_next_fault() {
         let kinds = vec![Fault::Partition, Fault::Kill, Fault::Pause];
         let mut faults = Faults::new(SmallRng::seed_from_u64(1), kinds, 10);
-        assert_eq!(faults.due(4, 5), None);
         let mut broken = BTreeSet::new();
         for round in 1..20 {
-            let step = faults.due(round * 10 - 5, 5).unwrap();
+            let step = faults.due(round * 10 - 10, 5).unwrap();
             assert_eq!(matches!(step, Step::Heal(_)), round % 2 == 0, "{step:?}");
             broken.insert(matches!(step, Step::Kill(_)));
         }

@@ -11,19 +11,23 @@ use std::sync::{Mutex, PoisonError};
 
 /// Children come first, for some services leave the group that they were started in.
 const SCRIPT: &str = r#"
+ids=
 end() {
   for child in $(cat /proc/"$1"/task/*/children); do end "$child"; done
   kill -s KILL "$1"
 }
 while read -r verb id; do
-  if [ "$verb" = keep ]; then ids="$ids $id "; else ids="${ids%% $id *}${ids#* $id }"; fi
+  case $verb$ids in
+    keep*) ids="$ids $id " ;;
+    *" $id "*) ids="${ids%% $id *}${ids#* $id }" ;;
+  esac
 done
 for id in $ids; do end "$id"; kill -s KILL -- "-$id"; done
 "#;
 
 static SHELL: Mutex<Option<Child>> = Mutex::new(None);
 
-/// A node that ends with the tester, until this is dropped. It leads a process group.
+/// A program that ends with the tester, until this is dropped. So does the process group that it leads.
 #[derive(Debug)]
 pub(crate) struct Kept(u32);
 
@@ -56,4 +60,28 @@ fn start() -> io::Result<Child> {
     shell.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     // A signal to the tester's group must not reach it.
     shell.process_group(0).spawn()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The shell took its list from the environment, and killed a process that was no node.
+    #[test]
+    fn only_what_is_kept_is_killed() {
+        let sleeper = || Command::new("sleep").arg("90").process_group(0).spawn().unwrap();
+        let (mut kept, mut forgotten, mut stranger) = (sleeper(), sleeper(), sleeper());
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", SCRIPT]).env("ids", stranger.id().to_string());
+        let mut shell = shell.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let (one, other, unknown) = (kept.id(), forgotten.id(), stranger.id());
+        let said = format!("keep {other}\nkeep {one}\nforget {unknown}\nforget {other}\n");
+        shell.stdin.take().unwrap().write_all(said.as_bytes()).unwrap();
+        shell.wait().unwrap();
+        assert!(!kept.wait().unwrap().success());
+        for lives in [&mut forgotten, &mut stranger] {
+            assert!(lives.try_wait().unwrap().is_none());
+            lives.kill().and_then(|()| lives.wait()).unwrap();
+        }
+    }
 }

@@ -37,7 +37,7 @@ use self::clients::Client;
 use self::results::Sent;
 pub(crate) use self::results::{explain_unknown, leave, missing, replay};
 use self::start::Awaited;
-use crate::faults::Faults;
+use crate::faults::{Fault, Faults};
 use crate::generator::rng;
 use crate::message::Message;
 use crate::network::Network;
@@ -102,6 +102,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if options.simulated_time && !cfg!(target_os = "linux") {
         let reason = "--simulated-time needs Linux, which tells when a program is idle";
         return Err(BadArguments(reason.to_owned()).into());
+    }
+    if options.node_count == 1 && options.nemesis.contains(&Fault::Partition) {
+        return Err(BadArguments("a partition needs two nodes or more".to_owned()).into());
     }
     let seed = options.seed.unwrap_or_else(seed_of_the_clock);
     let replay = replay(options, seed);

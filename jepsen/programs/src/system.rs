@@ -25,7 +25,7 @@ mod process;
 mod request;
 mod words;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +37,9 @@ use rand::RngExt;
 use serde_json::json;
 use sixbells_checker::Verdict;
 use sixbells_checker::command::BadArguments;
-use sixbells_checker::history::{Clock, Completion, Recorder, Value, pairing};
+use sixbells_checker::history::{
+    Clock, Completion, Event, EventType, Outcome, Recorder, Value, pairing,
+};
 use sixbells_checker::report::{Check, Exit, Report};
 use sixbells_checker::stats::Stats;
 use sixbells_checker::terminal::Ink;
@@ -57,8 +59,9 @@ use crate::time::{nanoseconds, seconds};
 /// How long a service may take to begin, and to serve again after the last fault.
 const READY_MAX: Duration = Duration::from_secs(60);
 
-/// How many last requests for one key may fail.
+/// How many last requests for one key may fail at one node, and the pause after each.
 const FAILURES_MAX: usize = 3;
+const AGAIN: Duration = Duration::from_millis(100);
 
 /// A service that runs.
 struct System<'a> {
@@ -110,9 +113,10 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     let ended = system.test(options, seed, clients, &recorder, &interrupted);
     let (bytes, connections) = (system.links.held_back(), system.links.held_connections());
     drop(system);
-    if let Err(error) = ended {
+    let unread = ended.unwrap_or_else(|error| {
         report.failures.push(format!("{error:#}"));
-    }
+        None
+    });
     let events = recorder.events();
     let (clock, operations) = pairing::pair(&events).unwrap_or((Clock::Nanoseconds, Vec::new()));
     report.stats = Stats::of(&operations, clock);
@@ -121,6 +125,13 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         let reason = "no read ever found a value, though writes succeeded: do `path` and `value` name the right place?";
         report.failures.push(reason.to_owned());
     }
+    let outcomes = || operations.iter().filter(|cas| cas.f == "cas").map(|cas| cas.outcome);
+    if outcomes().count() > 10 && outcomes().all(|outcome| outcome == Outcome::Ok) {
+        report.notes.push(
+            "no cas was refused: does the file say how a refusal looks, with `has` or `status`?"
+                .to_owned(),
+        );
+    }
     let check = |name: &str, verdict| Check { name: name.to_owned(), verdict, details: json!({}) };
     let name = format!("linearizable ({})", offer.model.name());
     report.checks.push(check(&name, offer.judge(operations, clock)));
@@ -128,6 +139,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         report.checks.push(check("stats", verdict));
     }
     crate::run::explain_unknown(&mut report, &events);
+    report.checks.extend(unread.map(|why| check("last reads", Verdict::Unknown { why })));
     report.gaps.extend(crate::run::missing(&events, &options.nemesis));
     if options.nemesis.contains(&Fault::Partition) && report.gaps.is_empty() {
         let note = format!("partitions held back {bytes} bytes and {connections} new connections");
@@ -160,7 +172,7 @@ impl<'a> System<'a> {
         Ok(Self { file, nodes, links, words, leader: 0 })
     }
 
-    /// Starts the nodes, and breaks them under load.
+    /// Starts the nodes, and breaks them under load. Returns why the end of a key is not known, if it is not.
     fn test(
         &mut self,
         options: &Options,
@@ -168,7 +180,7 @@ impl<'a> System<'a> {
         clients: usize,
         recorder: &Arc<Recorder>,
         interrupted: &AtomicBool,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<String>> {
         for place in 0..self.nodes.len() {
             self.nodes[place].start()?;
             self.links.know(self.nodes.iter().map(Process::id).collect());
@@ -206,8 +218,7 @@ impl<'a> System<'a> {
             ended
         })?;
         self.wait_until_ready(interrupted)?;
-        self.last_reads(clients, recorder);
-        Ok(())
+        Ok(self.last_reads(clients, recorder))
     }
 
     /// Breaks and heals until the time is over.
@@ -320,11 +331,16 @@ impl<'a> System<'a> {
         Ok(())
     }
 
-    /// Reads each key once more, through each node that clients ask. A queue is read until it is empty.
-    fn last_reads(&self, clients: usize, recorder: &Arc<Recorder>) {
+    /// Reads each key once more, through each node that clients ask. A queue is read until it is empty. Names a key that was changed,
+    /// and that no node could read: it may be lost.
+    fn last_reads(&self, clients: usize, recorder: &Arc<Recorder>) -> Option<String> {
         let events = recorder.events();
-        let keys: BTreeSet<i64> =
-            events.iter().filter_map(|event| number(event.value.as_pair()?.0)).collect();
+        let key = |event: &Event| number(event.value.as_pair()?.0);
+        let keys: BTreeSet<i64> = events.iter().filter_map(key).collect();
+        let changes =
+            events.iter().filter(|event| event.event_type == EventType::Ok && event.f != "read");
+        let mut unread: BTreeMap<i64, String> =
+            changes.filter_map(key).map(|key| (key, String::new())).collect();
         for (number, node) in (clients as u64..).zip(self.file.asked()) {
             let words = &self.words[node];
             let (mut client, mut worker) =
@@ -336,9 +352,17 @@ impl<'a> System<'a> {
                     worker.invoke(asked.f, asked.value());
                     let ended = client.ask(&asked);
                     let goes_on = match &ended {
-                        Completion::Ok(told) => asked.f == "dequeue" && *told != asked.value(),
-                        _ => {
+                        Completion::Ok(told) if asked.f == "dequeue" && *told != asked.value() => {
+                            true
+                        }
+                        Completion::Ok(_) => {
+                            unread.remove(key);
+                            false
+                        }
+                        Completion::Fail(error) | Completion::Info(error) => {
+                            unread.entry(*key).and_modify(|last| last.clone_from(error));
                             failures += 1;
+                            sleep(AGAIN);
                             failures < FAILURES_MAX
                         }
                     };
@@ -349,6 +373,8 @@ impl<'a> System<'a> {
                 }
             }
         }
+        let (key, error) = unread.pop_first()?;
+        Some(format!("key {key} could not be read at the end, so it may be lost: {error}"))
     }
 }
 

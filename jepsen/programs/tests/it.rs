@@ -245,6 +245,19 @@ fn each_model_is_valid_and_finds_what_a_kill_loses() {
     }
 }
 
+/// The file took "nothing there" for an error. So the loss of all data was called valid.
+#[test]
+fn a_key_that_cannot_be_read_at_the_end_is_no_proof() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = file_of(folder.path(), "register", &REGISTER);
+    fs::write(&file, format!("status.404 = 'not-done'\n{}", fs::read_to_string(&file).unwrap()))
+        .unwrap();
+    // The node is killed after a second, and comes back when the load is over.
+    let (code, said) =
+        ended(&service(folder.path(), &file, "--time-limit 2 --nemesis kill --nemesis-interval 2"));
+    assert!(code == Some(2) && said.contains("may be lost: status 404"), "{said}");
+}
+
 #[test]
 fn a_mistake_in_the_file_is_told_with_its_reason() {
     let folder = tempfile::tempdir().unwrap();

@@ -28,6 +28,9 @@ use crate::workload::History;
 /// How many messages are kept for the page.
 const MESSAGES_MAX: usize = 2_000;
 
+/// So many requests of one kind may all fail by chance.
+const FEW: usize = 10;
+
 /// How many lines of a log are told.
 const LAST_WORDS: usize = 8;
 
@@ -198,9 +201,18 @@ pub(crate) fn explain_unknown(report: &mut Report, events: &[Event]) {
     let Some((f, error)) = others.find_map(|event| Some((&event.f, event.error()?))) else {
         return;
     };
+    let tries = events
+        .iter()
+        .filter(|event| event.f == *f && event.event_type == EventType::Invoke)
+        .count();
+    let few = if tries < FEW {
+        format!(" (it was tried {tries} times: test for longer)")
+    } else {
+        String::new()
+    };
     for check in &mut report.checks {
         if let Verdict::Unknown { why } = &mut check.verdict {
-            *why = format!("{why}; the first {f} ended with: {error}");
+            *why = format!("{why}{few}; the first {f} ended with: {error}");
         }
     }
 }

@@ -89,7 +89,10 @@ impl Test<'_> {
         for awaited in self.awaited.values_mut().filter(|awaited| awaited.until <= now) {
             let node = &self.nodes[awaited.place];
             if !node.has_written() && !awaited.is_prolonged {
-                eprintln!("{} has written nothing yet; it has {START_MAX} s in all", node.name);
+                eprintln!(
+                    "{} has written nothing yet: is each line flushed? It has {START_MAX} s in all",
+                    node.name
+                );
                 awaited.until += seconds(START_MAX - ANSWER_MAX);
                 awaited.is_prolonged = true;
             }

@@ -27,6 +27,7 @@ use super::request::{Answer, Request, value};
 use super::words::Words;
 use super::{number, process};
 use crate::generator::Invocation;
+use crate::keeper::Kept;
 
 /// How long a program of the user may take to begin.
 const START_MS: u64 = 20_000;
@@ -43,10 +44,12 @@ struct Program {
     child: Child,
     stdin: ChildStdin,
     stdout: ChildStdout,
+    kept: Option<Kept>,
 }
 
 impl Drop for Program {
     fn drop(&mut self) {
+        self.kept = None;
         // A client that has ended needs no signal.
         let _ended = self.child.kill().and_then(|()| self.child.wait());
     }
@@ -160,7 +163,7 @@ impl<'a> Client<'a> {
             let Ok((Some(stdin), Some(stdout), child)) = parts else {
                 return Completion::Fail(format!("`{}` cannot be started", command.join(" ")));
             };
-            let mut program = Program { child, stdin, stdout };
+            let mut program = Program { kept: Some(Kept::of(&child)), child, stdin, stdout };
             // It may take longer to begin than to answer.
             if let Some(Err(said)) = program.ask(&json!({ "f": "ready" }), START_MS) {
                 return Completion::Fail(no_answer(&said));
@@ -217,7 +220,7 @@ fn no_answer(said: &str) -> String {
 /// Two lines are no answer to one request.
 fn completion(line: &[u8]) -> Option<Completion> {
     let told: Json = serde_json::from_slice(line).ok()?;
-    let error = || told["error"].as_str().unwrap_or("the client names no `error`").to_owned();
+    let error = || told["error"].as_str().map_or_else(|| told.to_string(), str::to_owned);
     match told["type"].as_str()? {
         "ok" => Some(Completion::Ok(value(&told["value"], false))),
         "fail" => Some(Completion::Fail(error())),

@@ -122,7 +122,10 @@ impl File {
     fn check_requests(&self) -> Result<(), String> {
         let (needed, optional) = self.model.requests();
         if self.ready.is_none() || needed.iter().any(|f| self.request(f).is_none()) {
-            return Err(format!("it needs [ready], [{}], or a `client`", needed.join("] and [")));
+            return Err(format!(
+                "it needs [ready], [{}], or a `client`, or another `model`",
+                needed.join("] and [")
+            ));
         }
         for (f, request) in self.requests() {
             if !needed.contains(&f) && !optional.contains(&f) {
@@ -134,6 +137,14 @@ impl File {
                 return Err(format!(
                     "[{f}] needs `value`: where the value stands in the answer, such as \"/value\", or \"\" for all of it"
                 ));
+            }
+            let says = |word: &str| {
+                request.body.iter().chain([&request.path]).any(|text| text.contains(word))
+            };
+            let writes =
+                matches!(f, "write" | "enqueue") || (f == "add" && self.model == Model::Set);
+            if writes && !["{value}", "{value64}", "{to}", "{to64}"].into_iter().any(says) {
+                return Err(format!("[{f}] needs {{value}} in its `path` or its `body`"));
             }
             let is_status =
                 |status: &&String| status.parse().is_ok_and(|n: u16| (100..600).contains(&n));
@@ -301,6 +312,9 @@ mod tests {
         let head = "ports = ['p']\nstart = ['x']\nmodel = 'counter'\nready.path = '/'\n";
         let said = |rest: &str| read(&format!("{head}{rest}")).unwrap_err();
         assert!(said("").contains("[add]"));
+        let set = format!("{head}add.path = '/'\nread = {{ path = '/', value = '' }}")
+            .replace("counter", "set");
+        assert!(read(&set).unwrap_err().contains("[add] needs {value}"));
         assert!(said("add.path = '/'").contains("[read], or `value` in [add]"));
         assert!(said("add = { path = '/', value = '' }\ncas.path = '/'").contains("[cas] is not"));
         assert!(

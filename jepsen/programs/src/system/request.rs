@@ -42,7 +42,7 @@ pub(super) type Statuses = BTreeMap<String, Meaning>;
 pub(super) enum Meaning {
     /// The key has no value, or the queue is empty.
     Nothing,
-    /// A compare-and-set has found another value.
+    /// A compare-and-set has found another value. That is judged as any request without an effect.
     Refused,
     /// The request had no effect.
     NotDone,
@@ -83,11 +83,12 @@ impl Request {
     pub(super) fn ended(&self, f: &str, answer: &Answer, definite: &[String]) -> Completion {
         let looks = matches!(f, "read" | "dequeue");
         let usual = match answer.status {
-            204 | 404 if looks => Some(Meaning::Nothing),
+            204 if looks => Some(Meaning::Nothing),
             _ if answer.is_success() => None,
             _ if definite.iter().any(|definite| has(&answer.text, definite)) => {
                 Some(Meaning::NotDone)
             }
+            404 if looks => Some(Meaning::Nothing),
             _ => Some(Meaning::Unknown),
         };
         match (self.status.get(&answer.status.to_string()).copied().or(usual), self.lacks(answer)) {
@@ -145,7 +146,7 @@ fn has(answer: &str, wanted: &str) -> bool {
     let fields =
         serde_json::from_str(&format!("{{{wanted}}}")).or_else(|_| serde_json::from_str(wanted));
     match (fields, serde_json::from_str(answer)) {
-        (Ok(fields), Ok(answer)) if !wanted.is_empty() => has_fields(&answer, &fields),
+        (Ok(fields), Ok(answer)) if !Map::is_empty(&fields) => has_fields(&answer, &fields),
         _ => answer.contains(wanted),
     }
 }
@@ -178,6 +179,7 @@ mod tests {
     fn a_read_that_finds_nothing_says_so() {
         assert_eq!(ended("", "read", 404, "no such key"), Completion::Ok(Value::Nil));
         assert!(matches!(ended("status.404 = 'not-done'", "read", 404, ""), Completion::Fail(_)));
+        assert!(matches!(ended("", "read", 404, r#"{"code":3}"#), Completion::Fail(_)));
         assert!(matches!(ended("", "write", 404, ""), Completion::Info(_)));
     }
 
@@ -195,6 +197,7 @@ mod tests {
     fn fields_are_compared_and_not_their_texts() {
         let cas = |text| ended(r#"has = '"ok":true'"#, "cas", 200, text);
         assert_eq!(cas(r#"{"result": {"ok": true}}"#), Completion::Ok(Value::Nil));
+        assert!(matches!(ended("has = '{}'", "cas", 200, r#"{"error":1}"#), Completion::Fail(_)));
         assert!(matches!(cas(r#"{"ok": false}"#), Completion::Fail(_)));
     }
 

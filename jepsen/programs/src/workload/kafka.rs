@@ -5,7 +5,7 @@
 //! Invariants
 //! - An offset has one message, and a message one offset.
 //! - A poll has every message between the first offset that it asked for and the last one that it got. Offsets may have gaps.
-//! - In the end, every client can read every message that any poll has got. The newest ones may stay unseen, as Maelstrom allows.
+//! - In the end, every client can read every message that a poll has got before. The newest ones may stay unseen, as Maelstrom allows.
 //! - A committed offset does not go back, unless an older commit may still arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -311,14 +311,23 @@ impl Workload for Logs {
         let seen = self.seen(self.polls.len());
         let is_unseen = |(key, at): &&(String, u64)| seen.get(key) < Some(at);
         let unseen = self.acknowledged.iter().filter(is_unseen).count();
+        let count = |key: &String| self.acknowledged.iter().filter(|(of, _)| of == key).count();
+        let never_shown = keys()
+            .find(|key| !seen.contains_key(key) && count(key) > usize::from(!seen.is_empty()));
         let verdict = match wrong {
             Some(sentence) => invalid(sentence, []),
             None if !self.polls.iter().any(|poll| poll.is_last) => {
                 Verdict::Unknown { why: "no last poll succeeded".to_owned() }
             }
-            None if seen.is_empty() => {
-                Verdict::Unknown { why: "no poll got any message".to_owned() }
-            }
+            None if let Some(key) = never_shown => Verdict::Unknown {
+                why: format!("no poll got any of the acknowledged messages of {key}"),
+            },
+            None if unseen > KEYS && unseen * 2 > self.acknowledged.len() => Verdict::Unknown {
+                why: format!(
+                    "no poll got {unseen} of the {} acknowledged messages",
+                    self.acknowledged.len()
+                ),
+            },
             None => Verdict::Valid { operations: history.operations.len(), partitions: KEYS },
         };
         let details = json!({ "acknowledged": self.acknowledged.len(), "unseen": unseen, "polls": self.polls.len() });
