@@ -55,6 +55,9 @@ const DOUBTS: [(&str, bool); 8] = [
 /// The functions that a counter may answer with its sum.
 const CHANGES: [&str; 5] = ["add", "increment", "inc", "decrement", "dec"];
 
+/// The functions whose result can only say whether they worked.
+const ORDERS: [&str; 7] = ["write", "put", "append", "cas", "enqueue", "acquire", "release"];
+
 /// The names of the times of a call and its return.
 const SPANS: [(&str, &str); 12] = [
     ("call", "return"),
@@ -87,7 +90,9 @@ impl Shape {
     pub(super) fn of(start: &str, syntax: Syntax) -> Option<Self> {
         let telling = |fields: &Fields| {
             let is_nemesis = get(fields, &CLIENTS).is_some_and(|who| who.to_name() == "nemesis");
-            !is_nemesis && (kind(fields) != Some(EventType::Info) || Self::of_one(fields).is_some())
+            // A note among events may have a start and an end, too.
+            let is_span = || Self::of_one(fields).is_some() && get(fields, &[TIME]).is_none();
+            !is_nemesis && (kind(fields) != Some(EventType::Info) || is_span())
         };
         let first = match syntax {
             Syntax::Edn => {
@@ -228,6 +233,7 @@ impl Records {
             fields.push(("f".into(), Value::from("txn")));
         }
         let (input, output) = (remove(&mut fields, &["input"]), remove(&mut fields, &OUTPUTS));
+        let (outcome, output) = acknowledged(&fields, outcome, output)?;
         let is_read = get(&fields, &FUNCTIONS).is_some_and(|f| found::is_read(&f.to_name()));
         let is_change = get(&fields, &FUNCTIONS).is_some_and(|f| CHANGES.contains(&&*f.to_name()));
         let lacks_sum = is_change && input.is_none() && output.is_none();
@@ -424,6 +430,32 @@ fn gather_error(fields: &mut Fields) {
     fields.extend(error.map(|error| ("error".into(), error)));
 }
 
+/// Takes a result such as `"ok"` or `false` for the outcome that it tells.
+fn acknowledged(
+    fields: &Fields,
+    outcome: EventType,
+    output: Option<Value>,
+) -> Result<(EventType, Option<Value>), String> {
+    let f = get(fields, &FUNCTIONS).map(Value::to_name).unwrap_or_default();
+    // A register may hold such a word, and the result may repeat it.
+    if !ORDERS.contains(&&*f)
+        || outcome != EventType::Ok
+        || get(fields, &["value"]) == output.as_ref()
+    {
+        return Ok((outcome, output));
+    }
+    match &output {
+        Some(Value::Bool(false)) if f == "cas" || f == "acquire" => Ok((EventType::Fail, None)),
+        Some(Value::Bool(false)) => Err(format!(
+            "the result of this {f} is false: give it the type fail if it did not happen, or info if that is unknown"
+        )),
+        Some(word) if *word == Value::Bool(true) || is(&word.to_name(), "ok") => {
+            Ok((outcome, None))
+        }
+        _ => Ok((outcome, output)),
+    }
+}
+
 /// Refuses a read that may have seen nil, or something else.
 fn refuse_other_result(fields: &Fields, output: Option<&Value>) -> Result<(), String> {
     let is_reply = |(name, value): &&(SmolStr, Value)| {
@@ -441,6 +473,13 @@ fn refuse_other_result(fields: &Fields, output: Option<&Value>) -> Result<(), St
         (value, Some(Value::Nil)) if value.as_pair().is_none() => Err(format!(
             "the read has the value {value} and a result of null: keep only the field that has what it saw"
         )),
+        (value, Some(result))
+            if *value != Value::Nil && value.items().is_none() && value != result =>
+        {
+            Err(format!(
+                "the read has the value {value} and the result {result}: keep only the field that has what it saw"
+            ))
+        }
         _ => Ok(()),
     }
 }
@@ -449,8 +488,10 @@ fn refuse_other_result(fields: &Fields, output: Option<&Value>) -> Result<(), St
 fn is_error(error: &Value) -> bool {
     match error {
         Value::Nil | Value::Bool(false) | Value::Int(0) => false,
-        // So Go prints an error that is none.
-        Value::Text(text) => !text.is_empty() && text != "<nil>",
+        // So programs print an error that is none.
+        Value::Text(text) => {
+            !["", "<nil>", "nil", "null", "none", "ok"].iter().any(|none| is(text, none))
+        }
         // Go writes most errors as `{}`.
         Value::Map(_) => true,
         other => other.items().is_none_or(|items| !items.is_empty()),

@@ -596,6 +596,7 @@ fn a_record_without_a_sure_end_may_have_happened_and_its_client_goes_on() {
         (r#""return":200,"timeout":true"#, Outcome::Info),
         (r#""return":200,"timeout":500,"error":[],"err":"<nil>""#, Outcome::Ok),
         (r#""return":200,"type":"fail","swapped":false"#, Outcome::Fail),
+        (r#""return":200,"error":"None","result":"OK""#, Outcome::Ok),
         (r#""return":200,"type":"info""#, Outcome::Info),
         (r#""return":200,"type":"fail","error":"refused""#, Outcome::Fail),
     ] {
@@ -621,6 +622,8 @@ fn records_that_leave_a_doubt_are_refused() {
         (r#"return":400"#, r#"end_time":400"#, "h:2: the record has no return, but end_time"),
         (r#":600"#, r#":600,"result":null"#, "h:1: the read has the value 1 and a result of null"),
         (r#"d","value":"#, r#"d","value":null,"response":"#, "h:1: the record has no value, but"),
+        (r#":600"#, r#":600,"result":"ok""#, "h:1: the read has the value 1 and the result"),
+        (r#":200"#, r#":200,"result":false"#, "h:3: the result of this write is false"),
         ("call", "from", "h:1: the event has no type. If it is a whole operation"),
         (r#":400"#, r#":400,"status":500"#, "h:2: status 500 is none of ok, fail, info"),
         (r#":400"#, r#":null,"type":"ok""#, "h:2: the record is ok, but does not say when"),
@@ -632,6 +635,23 @@ fn records_that_leave_a_doubt_are_refused() {
         let error = whole(&RECORDS.replace(from, to)).unwrap_err();
         assert!(error.starts_with(expected), "{error}");
     }
+}
+
+/// The second one counted as a holder of the lock.
+#[test]
+fn a_result_of_false_says_that_a_lock_was_not_acquired() {
+    let records = r#"{"client":1,"f":"acquire","result":true,"start":1,"end":2}
+{"client":2,"f":"acquire","result":false,"start":3,"end":4}"#;
+    let outcomes = whole(records).unwrap().operations.into_iter().map(|acquire| acquire.outcome);
+    assert_eq!(outcomes.collect::<Vec<_>>(), [Outcome::Ok, Outcome::Fail]);
+}
+
+#[test]
+fn a_note_with_a_start_and_an_end_does_not_make_records_of_events() {
+    let events = r#"{"time":0,"type":"info","process":"setup","f":"boot","start":5,"end":9}
+{"time":1,"process":0,"type":"invoke","f":"write","value":1}
+{"time":2,"process":0,"type":"ok","f":"write","value":1}"#;
+    assert_eq!(whole(events).unwrap().operations.len(), 1);
 }
 
 #[test]
