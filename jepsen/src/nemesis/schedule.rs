@@ -359,9 +359,9 @@ async fn install(
         Action::Restart(nodes, kills) => {
             each(nodes, async |node| {
                 if *kills {
-                    target.kill(node).await?
+                    target.kill(node).await?;
                 } else {
-                    target.shut_down(node).await?
+                    target.shut_down(node).await?;
                 }
                 target.start(node).await
             })
