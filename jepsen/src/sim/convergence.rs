@@ -8,7 +8,7 @@
 //!
 //! Does not: wait.
 
-use sixbells::StateMachine;
+use sixbells::{StateMachine, Status};
 
 use super::{Replica, cluster::Cluster};
 use crate::digest::digest;
@@ -41,7 +41,11 @@ pub(super) async fn reached<S: StateMachine>(
 pub(super) async fn replicas<S: StateMachine>(cluster: &Cluster<S>) -> Option<Vec<Replica>> {
     let mut replicas = Vec::new();
     for node in cluster.voters() {
-        let applied = cluster.status(node)?.applied;
+        let Status { applied, last_log_index, .. } = cluster.status(node)?;
+        // A removed member may still lead, and have acknowledged what no voter has applied yet.
+        if applied.map(|applied| applied.index) < last_log_index {
+            return None;
+        }
         let (position, chain, machine) = cluster.summary(node).await?;
         // What an earlier client has given up may still arrive.
         if cluster.status(node)?.applied != applied {

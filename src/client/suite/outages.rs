@@ -46,7 +46,10 @@ async fn a_silent_first_node_fails_nobody() {
 #[tokio::test(start_paused = true)]
 async fn slow_nodes_do_not_get_the_requests_of_each_other_for_free() {
     let net = Net::new(|sent| if sent.n % 2 == 0 { Fate::Hang } else { Fate::Serve });
-    let client = net.client();
+    // Without pauses the load is highest, and each run is the same.
+    let none = Duration::from_nanos(1);
+    let config = ClientConfig { backoff_base: none, backoff_cap: none, ..ClientConfig::default() };
+    let client = net.client_with(config);
     let told = join_all((0..50).map(async |n| {
         let mut attempts = 0;
         for _ in 0..20 {
@@ -57,9 +60,13 @@ async fn slow_nodes_do_not_get_the_requests_of_each_other_for_free() {
         attempts
     }));
     let requests: f64 = told.await.into_iter().map(f64::from).sum();
-    let (attempts, seconds) = (net.sent().len() as f64, net.elapsed().as_secs_f64());
+    let (reads, questions): (Vec<_>, Vec<_>) =
+        net.sent().into_iter().partition(|sent| sent.kind == Kind::Read);
+    let (attempts, seconds) = (reads.len() as f64, net.elapsed().as_secs_f64());
     let bound = requests * 1.2 + seconds * 10.0 + 100.0;
     assert!(attempts <= bound, "{attempts} attempts of {requests} requests, bound {bound}");
+    // A question how a slow node is serves all requests that wait for it. Each of three nodes gets two a second.
+    assert!(questions.len() as f64 <= seconds * 6.0, "{} in {seconds} s", questions.len());
 }
 
 /// All nodes were down, and so every breaker is open. When a node comes back, it is found.
