@@ -129,20 +129,20 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Change {
-    /// Add a node. Start it first, on an empty directory and without `peers`.
+    /// Add a node. Start it first, on an empty directory: in strong mode without `peers`, in eventual mode with all members in `peers`.
     Add {
-        /// Its id. It must never have been used before.
+        /// Its id. In strong mode, it must never have been used before.
         id: u64,
         /// Where the members reach it.
         #[arg(value_name = "HOST:PORT")]
         addr: String,
     },
-    /// Remove a member for good. Its id cannot be used again.
+    /// Remove a member for good. In strong mode, its id cannot be used again. In eventual mode, shut it down first.
     Remove {
         /// Its id.
         id: u64,
     },
-    /// Replace a member whose disk is lost. Start the new node first, on an empty directory and without `peers`.
+    /// Replace a member whose disk is lost. Start the new node first, as for `add`.
     Replace {
         /// The id of the lost member.
         lost: u64,
@@ -309,22 +309,38 @@ fn secret(cli: &Cli, rights: Option<&str>) -> anyhow::Result<()> {
     Ok(writeln!(std::io::stdout(), "{credential}")?)
 }
 
+/// What to add if a member is removed in eventual mode, and no other one has seen it hand over.
+async fn last_writes(cluster: &AdminClient, id: u64) -> String {
+    // If it cannot be asked, the order fails and says why.
+    let replicas = cluster.why().await.map(|why| why.replicas).unwrap_or_default();
+    let is_member = replicas.iter().any(|replica| replica.members.contains_key(&id));
+    match is_member && !replicas.iter().any(|replica| replica.left.contains(&id)) {
+        true => format!(
+            "\nwarning: no member has seen node {id} hand over, so its last writes may be lost. If its disk can be read, start it once. \
+             Then `sixbells unreplicated --data-dir DIR` lists them."
+        ),
+        false => String::new(),
+    }
+}
+
 /// Has the leader change the members. Returns what is so now.
 async fn carry_out(cluster: &AdminClient, change: &Change) -> anyhow::Result<String> {
     Ok(match change {
         Change::Add { id, addr } => {
-            eprintln!("asking the leader; the new node first receives the whole state");
+            eprintln!("the new node first receives the whole state");
             cluster.add(*id, addr).await?;
             format!("node {id} is a member")
         }
         Change::Remove { id } => {
+            let warning = last_writes(cluster, *id).await;
             cluster.remove_member(*id).await?;
-            format!("node {id} is not a member")
+            format!("node {id} is not a member{warning}")
         }
         Change::Replace { lost, id, addr } => {
-            eprintln!("asking the leader; the new node first receives the whole state");
+            eprintln!("the new node first receives the whole state");
+            let warning = last_writes(cluster, *lost).await;
             cluster.replace(*lost, *id, addr).await?;
-            format!("node {id} is a member in place of node {lost}")
+            format!("node {id} is a member in place of node {lost}{warning}")
         }
         Change::Recover { lost } => {
             cluster.recover(lost.iter().copied()).await?;

@@ -18,7 +18,7 @@ fn ctrl_c_says_that_the_order_may_be_carried_out() {
     let mut said = BufReader::new(child.stderr.take().unwrap());
     let mut text = String::new();
     said.read_line(&mut text).unwrap();
-    assert!(text.contains("asking the leader"), "{text}");
+    assert!(text.contains("receives the whole state"), "{text}");
     let told = Command::new("kill").args(["-INT", &child.id().to_string()]).status().unwrap();
     assert!(told.success());
     said.read_to_string(&mut text).unwrap();

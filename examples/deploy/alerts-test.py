@@ -19,6 +19,10 @@ import urllib.request
 GROWS = "0+600x60"
 LATENCY = r'(_bucket\{.*le="(10|\+Inf)"|\{.*quantile="0.99")'
 
+# A node in eventual mode has these, and a node in strong mode only names them.
+TENTATIVE = 'sixbells_eventual_tentative_operations{instance="1"}'
+PROMISE_AGE = 'sixbells_eventual_promise_age_seconds{instance="1", peer="2"}'
+
 # What each fault does to the series that match, from minute to minute.
 FAULTS = {
     "SixbellsNoLeader": {"sixbells_raft_has_leader": "0x60"},
@@ -35,6 +39,9 @@ FAULTS = {
     "SixbellsMemberNotReady": {r'sixbells_ready\{.*instance="2"': "0x60"},
     "SixbellsMemberBehind": {r'sixbells_raft_replication_lag_entries\{.*peer="2"': "20000x60"},
     "SixbellsElections": {"sixbells_raft_term": "1+1x60"},
+    "SixbellsNothingBecomesFinal": {TENTATIVE: "7x60", PROMISE_AGE: "0+60x60"},
+    "SixbellsTooMuchIsTentative": {TENTATIVE: "90000x60"},
+    "SixbellsBranchNotReady": {"sixbells_ready": "0x60", PROMISE_AGE: "0x60"},
     "SixbellsSlowDisk": {"sixbells_log_sync_seconds" + LATENCY: GROWS},
     "SixbellsVerySlowDisk": {"sixbells_log_sync_seconds" + LATENCY: GROWS},
     "SixbellsSlowWrites": {"sixbells_raft_commit_duration_seconds" + LATENCY: GROWS},
@@ -125,6 +132,8 @@ def scrapes(program, dir):
             stranger.recv(1)
         refused = 'sixbells_connections_refused_total{reason="unproven"}'
         until("a caller was refused", lambda: refused in get(f"http://{admin[0]}/metrics"))
+        for name in (TENTATIVE, PROMISE_AGE):
+            assert f"# TYPE {name.split('{')[0]} gauge" in get(f"http://{admin[0]}/metrics"), f"no node names {name}"
         # The gauges of a recorder are a second old.
         until("the recorder knows that all is well", lambda: all("\nsixbells_ready 1" in get(f"http://{each}/metrics") for each in http))
         return {
@@ -147,7 +156,7 @@ def with_fault(served, known, fault):
             assert any(each.startswith(name) for each in known), f"no node serves {name}"
             found[f'{name}{{instance="1"{", " + labels if labels else ""}}}'] = "0x60"
     for pattern, values in fault.items():
-        matching = [name for name in found if re.match(pattern, name)]
+        matching = [pattern] if pattern in (TENTATIVE, PROMISE_AGE) else [name for name in found if re.match(pattern, name)]
         assert matching, f"no node serves {pattern}"
         found |= dict.fromkeys(matching, values)
     return found

@@ -147,6 +147,36 @@ groups:
           description: '{{ $labels.job }} held {{ $value }} elections in 15 minutes. Writes wait during each.'
           runbook: docs/runbook.md#election-storm
 
+      # Eventual mode. Every node accepts writes, so the trouble is that nothing becomes final.
+
+      - alert: SixbellsNothingBecomesFinal
+        expr: sixbells_eventual_promise_age_seconds > 300 and on (job, instance) sixbells_eventual_tentative_operations > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Answers do not become final, because a member is not heard.
+          description: '{{ $labels.instance }} has waited for member {{ $labels.peer }} for {{ $value | humanizeDuration }}.'
+          runbook: docs/runbook.md#member-down
+
+      - alert: SixbellsTooMuchIsTentative
+        # At 100,000, the node refuses writes.
+        expr: sixbells_eventual_tentative_operations > 80000
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A node will soon refuse writes, because too much is not final.
+          description: '{{ $labels.instance }} has {{ $value }} operations that are not final. Bring back the member that it waits for, or remove it.'
+          runbook: docs/runbook.md#member-down
+
+      - alert: SixbellsBranchNotReady
+        expr: sixbells_ready == 0 and on (job, instance) sixbells_eventual_promise_age_seconds
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: A node accepts no writes.
+          description: '{{ $labels.instance }} has not been ready for 10 minutes. Its `/readyz` says why.'
+          runbook: docs/runbook.md#node-stopped
+
       # Something is slow.
 
       - alert: SixbellsSlowDisk

@@ -126,6 +126,8 @@ pub struct Config {
 
     /// The most bytes that are kept for [`log_keep_entries`](Self::log_keep_entries). Default 256 MiB, some ten
     /// seconds of the heaviest load.
+    ///
+    /// In eventual mode, the most that is kept after a [`recover`](crate::EventualNode::recover): a million small commands.
     pub log_keep_bytes: u64,
 
     /// The most entries in one batch to a follower. Default 4,096.
@@ -146,7 +148,8 @@ pub struct Config {
     /// How often the members compare hashes of their states, in log entries. Default 10,000. 0 turns it off.
     ///
     /// A member that disagrees with most others stops. This finds an `apply` that is not deterministic. In eventual
-    /// mode, this counts final operations, and a node that finds a difference stops.
+    /// mode, this counts final operations, and a node that finds a difference stops. There a node also hashes its state when it
+    /// shuts down, and does not start with a program that replays its log to another state.
     ///
     /// Equal states must be serialized alike, so do not use a `HashMap` in the state. Members whose states have other types, as during an
     /// upgrade, are not compared.
@@ -163,9 +166,9 @@ pub struct Config {
     /// small commands, 100,000 operations take about 150 MB of memory, including 16 MiB of recent log entries.
     pub tentative_operations_max: usize,
 
-    /// Eventual mode: how far this node's timestamps may be ahead of most other clocks. Default 500 ms.
+    /// Eventual mode: how far this node's timestamps may be from most other clocks, ahead or behind. Default 500 ms.
     ///
-    /// If its clock is further ahead, the node goes by the other clocks. A slow network or a pause is not mistaken for a wrong
+    /// If its clock is further off, the node goes by the other clocks. A slow network or a pause is not mistaken for a wrong
     /// clock.
     pub clock_ahead_max: Duration,
 }

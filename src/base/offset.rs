@@ -23,19 +23,22 @@ pub(crate) struct Offset {
     error_ms: i64,
     /// When that was, on this clock.
     at_ms: i64,
+    /// When the other clock was last read. A vaguer reading only confirms the estimate.
+    read_ms: i64,
 }
 
 impl Offset {
     /// Of a clock that showed `theirs_ms` at some time between these two of the own one. `None` if that went back meanwhile.
     pub(crate) fn measured(theirs_ms: u64, asked_ms: u64, answered_ms: u64) -> Option<Self> {
         let trip_ms = answered_ms.checked_sub(asked_ms)?.cast_signed();
+        let read_ms = answered_ms.cast_signed();
         if planted(Bug::DelayForClock) {
             let ahead_ms = theirs_ms.cast_signed() - answered_ms.cast_signed();
-            return Some(Self { ahead_ms, error_ms: 0, at_ms: answered_ms.cast_signed() });
+            return Some(Self { ahead_ms, error_ms: 0, at_ms: read_ms, read_ms });
         }
         let at_ms = asked_ms.cast_signed() + trip_ms / 2;
         let ahead_ms = theirs_ms.cast_signed().saturating_sub(at_ms);
-        Some(Self { ahead_ms, error_ms: trip_ms - trip_ms / 2, at_ms })
+        Some(Self { ahead_ms, error_ms: trip_ms - trip_ms / 2, at_ms, read_ms })
     }
 
     /// Which of the two to go by: the more exact one, or the newer if they contradict each other.
@@ -43,7 +46,7 @@ impl Offset {
         let error_ms = self.error_at(newer.at_ms);
         let apart_ms = self.ahead_ms.saturating_sub(newer.ahead_ms).saturating_abs();
         match apart_ms <= error_ms + newer.error_ms && error_ms < newer.error_ms {
-            true => self,
+            true => Self { read_ms: newer.read_ms, ..self },
             false => newer,
         }
     }
@@ -59,10 +62,16 @@ impl Offset {
         self.ahead_ms.signum() * sure.max(0)
     }
 
+    /// How long ago the other clock was read.
+    pub(crate) fn age_ms(&self, wall_ms: u64) -> i64 {
+        wall_ms.cast_signed().saturating_sub(self.read_ms)
+    }
+
     /// This clock was set forward by so much, or back.
     pub(crate) fn own_was_set(&mut self, by_ms: i64) {
         self.ahead_ms -= by_ms;
         self.at_ms += by_ms;
+        self.read_ms += by_ms;
     }
 
     fn error_at(&self, wall_ms: i64) -> i64 {

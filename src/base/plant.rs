@@ -72,6 +72,16 @@ pub enum Bug {
     LateApplied,
     /// In eventual mode, a node that is shut down does not wait until another one has its operations.
     LeavesAtOnce,
+    /// In eventual mode, each copy of a command that was sent twice has a letter.
+    LetterTwice,
+    /// In eventual mode, a majority that ran all the time stops for a node that went on alone.
+    MajorityYields,
+    /// In eventual mode, no member revokes the answers of a removed one.
+    NoHeir,
+    /// In eventual mode, a node stamps by its own clock, however far that is behind most others.
+    SlowClockTrusted,
+    /// In eventual mode, the members never agree on how far a wrong date has moved the stamps.
+    StampsStayAhead,
     /// A leader that restarts goes on in its old term: openraft's default.
     LeaderRestore,
     /// A leader answers reads for as long as it believes in its lease, and does not ask a majority.

@@ -101,6 +101,9 @@ const TOKEN: [u8; 8] = *b"token\xff\xff\xff";
 /// Begins one that knows how old keys are. Then comes one of the above, or none.
 const AGES: [u8; 8] = *b"aged!\xff\xff\xff";
 
+/// Begins one whose stamps are ahead of the clocks. Then comes one of the above, or none.
+const LEAD: [u8; 8] = *b"lead!\xff\xff\xff";
+
 /// A machine with its sessions.
 #[derive(Debug)]
 pub(crate) struct Applier {
@@ -119,6 +122,8 @@ pub(crate) struct Applier {
     /// Only where places may change until the order is final: the release that computed what came before the members agreed on
     /// one. See `eventual::members::version`.
     began: Option<u32>,
+    /// Only there, too: how far stamps are ahead of the clocks. See `eventual::replica::time`.
+    lead_ms: u64,
     trailer: Trailer,
 }
 
@@ -141,6 +146,7 @@ impl Applier {
             duplicates: 0,
             repeated,
             began: None,
+            lead_ms: 0,
             trailer: Trailer::default(),
         }
     }
@@ -257,6 +263,15 @@ impl Applier {
                         self.token = fencing::next(self.token, term, now);
                         return Ok(Outcome::Opened(self.token));
                     }
+                    Origin::Lead { ms } => {
+                        // Several members may have proposed one.
+                        if ms > self.lead_ms {
+                            self.lead_ms = ms;
+                            // The numbers of places may have reached their end, and go back.
+                            self.sessions = std::mem::take(&mut self.sessions).ranked();
+                        }
+                        return Ok(Outcome::Nothing);
+                    }
                     Origin::Session { .. } | Origin::Once { .. } => {}
                 }
                 let place = match accepted {
@@ -274,6 +289,11 @@ impl Applier {
                 Ok(Outcome::Response(response))
             }
         }
+    }
+
+    /// How far stamps are ahead of the clocks.
+    pub(crate) fn lead_ms(&self) -> u64 {
+        self.lead_ms
     }
 
     /// The release of the program.
@@ -352,6 +372,7 @@ impl Applier {
             duplicates: self.duplicates,
             repeated: Vec::new(),
             began: self.began,
+            lead_ms: self.lead_ms,
             trailer: self.trailer.clone(),
         }
     }
@@ -422,7 +443,7 @@ impl Applier {
         let release = self.release();
         let version = self.version.map(|version| ClusterVersion { release, ..version });
         let sessions = self.sessions.ranked();
-        Self { version, sessions, began: None, ..self }
+        Self { version, sessions, began: None, lead_ms: 0, ..self }
     }
 
     /// The other way round, in an encoding that a new cluster uses.
@@ -461,6 +482,9 @@ impl Applier {
 
     /// Writes what comes before the machine in a saved state.
     pub(crate) fn save_head(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        if self.lead_ms != 0 {
+            codec::write(&(LEAD, self.lead_ms), out)?;
+        }
         if self.ages.is_known() {
             codec::write(&(AGES, &self.ages), out)?;
         }
@@ -546,7 +570,7 @@ impl Applier {
 
     /// Replaces the state with one that [`Applier::save`] wrote. On error the state is unchanged.
     pub(crate) fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
-        let Head { ages, token, time, version, sessions } = load_head(input)?;
+        let Head { lead_ms, ages, token, time, version, sessions } = load_head(input)?;
         self.runs(version.unwrap_or(ClusterVersion::FIRST))?;
         if time.is_none() && version.is_none() && sessions.len() + sessions.keys() == 0 {
             // Nothing was applied yet, and no encoding was agreed on. The first state stands there in bincode, which types that have
@@ -559,7 +583,7 @@ impl Applier {
         let machine = self.machine.read(encoding, input)?;
         self.trailer = self.trailer.read(&*machine, encoding, input)?;
         self.machine = machine;
-        (self.ages, self.token, self.time) = (ages, token, time);
+        (self.lead_ms, self.ages, self.token, self.time) = (lead_ms, ages, token, time);
         (self.version, self.sessions) = (version, sessions.counted());
         Ok(())
     }
@@ -576,6 +600,7 @@ impl Applier {
 
 /// What comes before the machine.
 struct Head {
+    lead_ms: u64,
     ages: Ages,
     token: u64,
     time: Option<Time>,
@@ -585,6 +610,10 @@ struct Head {
 
 fn load_head(input: &mut dyn io::Read) -> io::Result<Head> {
     let (mut ages, mut token, mut first) = (Ages::default(), 0, codec::read(input)?);
+    let mut lead_ms = 0;
+    if first == LEAD {
+        (lead_ms, first) = (codec::read(input)?, codec::read(input)?);
+    }
     if first == AGES {
         (ages, first) = (codec::read(input)?, codec::read(input)?);
     }
@@ -596,10 +625,10 @@ fn load_head(input: &mut dyn io::Read) -> io::Result<Head> {
         VERSION => (None, Some(codec::read(input)?)),
         first => {
             let sessions = codec::read(&mut io::Read::chain(&first[..], input))?;
-            return Ok(Head { ages, token, time: None, version: None, sessions });
+            return Ok(Head { lead_ms, ages, token, time: None, version: None, sessions });
         }
     };
-    Ok(Head { ages, token, time, version, sessions: codec::read(input)? })
+    Ok(Head { lead_ms, ages, token, time, version, sessions: codec::read(input)? })
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ impl From<&Batch> for Content {
 fn of(proposal: &Proposal) -> Content {
     match proposal.origin() {
         Origin::Open { .. } => Content::Open,
-        Origin::Agree(_) => Content::Agreement,
+        Origin::Agree(_) | Origin::Lead { .. } => Content::Agreement,
         Origin::Begin { .. } => Content::Begin,
         Origin::Session { .. } | Origin::Once { .. } => {
             Content::Command { request: proposal.request() }

@@ -11,6 +11,7 @@
 //!   once     a = keys kept              b = key bytes        c = keep     key    command
 //!   agree    a = encoding               b = release          -            -      -
 //!   begin    a = term                   -                    -            -      -
+//!   lead     a = milliseconds           -                    -            -      -
 //! ```
 //! `keep` says how long keys are kept at least, see `ages`. It is 0 as long as members may be there that do not know it.
 //! If the highest bit of the kind is set, the client that sent the command is named: length u8, and the name.
@@ -42,6 +43,7 @@ const ONCE: u8 = 2;
 const AGREE: u8 = 4;
 /// 5 is a batch with a time.
 const BEGIN: u8 = 6;
+const LEAD: u8 = 7;
 /// Set in a kind whose client is named. Only a cluster with certificates knows names, and all its members read this.
 const NAMED: u8 = 0x80;
 
@@ -59,6 +61,8 @@ pub(crate) enum Origin<'a> {
     Agree(ClusterVersion),
     /// Not a command: the work of the leader of this term begins. The answer is its token.
     Begin { term: u64 },
+    /// Not a command: from here on, the stamps of eventual mode are so far ahead of the clocks.
+    Lead { ms: u64 },
 }
 
 /// A well-formed proposal. Clones share the bytes.
@@ -87,6 +91,7 @@ impl Proposal {
                 (AGREE, encoding, release, 0, &[])
             }
             Origin::Begin { term } => (BEGIN, term, 0, 0, &[]),
+            Origin::Lead { ms } => (LEAD, ms, 0, 0, &[]),
         };
         // A name that is too long is refused where the client connects.
         let named = client.and_then(|name| Some((u8::try_from(name.len()).ok()?, name)));
@@ -127,7 +132,7 @@ impl Proposal {
             return Err(malformed("shorter than its header"));
         }
         match kind(bytes) {
-            OPEN | SESSION | BEGIN => {}
+            OPEN | SESSION | BEGIN | LEAD => {}
             ONCE if word(bytes, 1) > Config::KEY_BYTES_MAX as u64 => {
                 return Err(malformed("key too long"));
             }
@@ -169,7 +174,10 @@ impl Proposal {
         let origin = match self.origin() {
             Origin::Open { .. } => Origin::Open { sessions_max },
             Origin::Once { key, .. } => Origin::Once { key, keys_max },
-            Origin::Session { .. } | Origin::Agree(_) | Origin::Begin { .. } => return self,
+            Origin::Session { .. }
+            | Origin::Agree(_)
+            | Origin::Begin { .. }
+            | Origin::Lead { .. } => return self,
         };
         if origin == self.origin() && self.keep().is_none() {
             return self;
@@ -199,6 +207,7 @@ impl Proposal {
                 floor: word(&self.0, 2),
             },
             BEGIN => Origin::Begin { term: word(&self.0, 0) },
+            LEAD => Origin::Lead { ms: word(&self.0, 0) },
             AGREE => Origin::Agree(version(&self.0).expect("invariant: it was checked")),
             _ => Origin::Once {
                 key: &self.0[HEADER_BYTES..HEADER_BYTES + key_bytes(&self.0)],
@@ -283,6 +292,7 @@ mod tests {
         for origin in [
             Origin::Agree(ClusterVersion { encoding: Encoding::MessagePack, release: 7 }),
             Origin::Begin { term: 4 },
+            Origin::Lead { ms: 5 },
             Origin::Open { sessions_max: 9 },
             Origin::Session { session: 1, sequence: 2, floor: 3 },
             Origin::Once { key: b"order-17", keys_max: 5 },
@@ -352,7 +362,7 @@ mod tests {
             assert!(Proposal::from_bytes(good[..cut].to_vec().into()).is_err(), "cut at {cut}");
         }
         let mut kind = good.clone();
-        kind[1] = 7;
+        kind[1] = 8;
         assert!(Proposal::from_bytes(kind.into()).is_err());
         let mut hostile_key = good.clone();
         hostile_key[26..34].copy_from_slice(&u64::MAX.to_le_bytes());

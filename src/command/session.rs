@@ -134,7 +134,9 @@ impl Sessions {
     /// Whether the command at log position `at` is to be applied.
     pub(crate) fn check(&mut self, at: u64, origin: Origin<'_>) -> Verdict {
         match origin {
-            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } => Verdict::Apply,
+            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } | Origin::Lead { .. } => {
+                Verdict::Apply
+            }
             Origin::Session { session: id, sequence, floor } => {
                 let Some(session) = self.open.get_mut(&id) else {
                     return match planted(Bug::ExpiredSessionApplies) {
@@ -162,7 +164,8 @@ impl Sessions {
         young: Option<Young>,
     ) {
         match origin {
-            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } => {}
+            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } | Origin::Lead { .. } => {
+            }
             Origin::Session { session, sequence, .. } => {
                 if let Some(session) = self.open.get_mut(&session)
                     && sequence >= session.floor

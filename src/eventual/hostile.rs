@@ -10,7 +10,7 @@ use super::{
         receipt::{Ask, ReceiptId, Told},
         token::Token,
     },
-    sync::exchange::News,
+    sync::news::{Beside, News},
 };
 use crate::{
     base::error::Error,
@@ -20,6 +20,7 @@ use crate::{
 
 pub(crate) const MESSAGES: &[Coded] = &[
     Coded::of::<News>(),
+    Coded::of::<(News, Beside)>(),
     Coded::of::<Greeting>(),
     Coded::of::<Ask>(),
     Coded::of::<Entry>(),

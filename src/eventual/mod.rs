@@ -52,7 +52,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use self::{
     health::{vitals, wall::Wall},
-    log::OperationLog,
+    log::{Hashed, OperationLog},
     members::list::{Known, Members},
     replica::{
         Fault, Limits, Replica,
@@ -65,7 +65,7 @@ use crate::{
     base::{
         config::Config,
         error::{Error, StartError},
-        fact::{Explained, Fact},
+        fact::{Explained, Fact, words::DIVERGED},
         runtime::Runtime,
     },
     command::proposal::Proposal,
@@ -118,6 +118,8 @@ pub(crate) struct Eventual<R: Runtime> {
     changing: tokio::sync::Mutex<()>,
     /// Held while this node votes on a motion.
     voting: tokio::sync::Mutex<()>,
+    /// Held while operations of others are taken up.
+    merging: Arc<tokio::sync::Mutex<()>>,
     /// Backups that are being fetched.
     outgoing: Outgoing,
     /// Held while the state is written for a backup: all use one temporary file.
@@ -165,7 +167,7 @@ impl<R: Runtime> Eventual<R> {
             state_hash_entries: config.state_hash_entries,
         };
         let drawn = R::random_below(u64::MAX >> 1);
-        let (log, found) = OperationLog::open(log, identity.node, drawn, machine.release)
+        let (log, mut found) = OperationLog::open(log, identity.node, drawn, machine.release)
             .map_err(|e| StartError::io("read the log of operations", e))?;
         let me = (identity.node, identity.disk);
         let members = match found.kept.members.clone() {
@@ -199,7 +201,12 @@ impl<R: Runtime> Eventual<R> {
         let own = machine.release;
         let last = if known.is_some() || is_new { own } else { own.saturating_sub(RELEASES_TRIED) };
         let (mut began, mut rewritten) = (known.unwrap_or(own), None);
-        let replica = loop {
+        let types = (machine.program)().fingerprints.1;
+        let is_alike = |hashed: &Hashed| hashed.types == types && config.state_hash_entries > 0;
+        let was_hashed = found.kept.hashed;
+        found.kept.hashed = was_hashed.filter(is_alike);
+        let mut replayed = None;
+        let mut replica = loop {
             let initial = initial(began).map_err(|e| StartError::io("load snapshot", e))?;
             match Replica::open(me, &ids, limits, initial, found.clone()) {
                 Ok(replica) => break replica,
@@ -207,13 +214,33 @@ impl<R: Runtime> Eventual<R> {
                     rewritten.get_or_insert(fault);
                     began -= 1;
                 }
+                // A state whose hash differs at each replay proves nothing: it may have a `HashSet`.
+                Err(Fault::Changed { hash, .. }) if replayed != Some(hash) => {
+                    if replayed.replace(hash).is_some() {
+                        tracing::warn!("two replays lead to different states; {DIVERGED}");
+                        found.kept.hashed = None;
+                    }
+                }
                 Err(fault) => {
                     let fault = std::io::Error::other(rewritten.unwrap_or(fault));
                     return Err(StartError::io("replay operations", fault));
                 }
             }
         };
+        if was_hashed != found.kept.hashed {
+            // It was of another program.
+            log.keep(log::Entry::Hashed(Hashed { count: 0, hash: 0, types }), Box::new(drop));
+        }
         drop(found);
+        log.starts_with(replica.have());
+        let wall = Wall::new();
+        if replica.check_clock(wall.now_ms()) {
+            tracing::warn!(
+                node = identity.node,
+                "the clock is behind this node's last operation, or more than a year ahead of it; time goes on from that operation \
+                 until another member answers"
+            );
+        }
         if replica.version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
             starting.check(&*disk, None)?;
         }
@@ -232,10 +259,11 @@ impl<R: Runtime> Eventual<R> {
             raised: Notify::new(),
             promised: Notify::new(),
             settled: Notify::new(),
-            wall: Wall::new(),
+            wall,
             known: Mutex::new(Known::of(members)),
             changing: tokio::sync::Mutex::new(()),
             voting: tokio::sync::Mutex::new(()),
+            merging: Arc::default(),
             outgoing: Outgoing::default(),
             exporting: Arc::default(),
             replica: Mutex::new(replica),
@@ -289,6 +317,7 @@ impl<R: Runtime> Eventual<R> {
         self.tell_others();
         self.promised.notify_one();
         self.settled.notify_waiters();
+        self.arrived.notify_waiters();
         self.raised.notify_waiters();
     }
 
@@ -301,7 +330,8 @@ impl<R: Runtime> Eventual<R> {
 
     /// Stops everything and lets go of the disk.
     pub(crate) async fn stop(&self) {
-        self.hand_over().await;
+        self.take_leave().await;
+        self.hash_at_the_end().await;
         self.close();
         self.outgoing.close().await;
         self.inbox.close().await;

@@ -15,7 +15,7 @@
 //!   frontier that it does not know of.
 //!
 //! What it takes for a proposal to be accepted is in [`accept`], and for an operation to become final in [`finality`].
-//! The other members, and whether they can be reached, are in [`others`].
+//! The other members, and whether they can be reached, are in [`others`]. The time that stamps follow is in [`time`].
 //!
 //! Does not: decide who is a member, or drop what it cannot order. A stamp from a clock far ahead is taken like any other.
 
@@ -35,8 +35,9 @@ pub(super) mod stamp;
 #[cfg(test)]
 mod suite;
 pub(super) mod tail;
+mod time;
 
-pub(crate) use self::others::Met;
+pub(crate) use self::others::{Met, Outside};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -45,9 +46,15 @@ use self::{
     opinions::{Opinions, said},
     peer::Peer,
     stamp::{Clock, Stamp},
-    tail::{Base, State, Tail, TailError},
+    tail::{Base, State, Tail, TailError, merge::Merge},
+    time::Growth,
 };
-use super::log::{Finality, Found, Operation, answer::Answer, give_back};
+use super::log::{
+    Finality, Found, Operation,
+    answer::{Answer, Answers, Given},
+    give_back,
+    letters::Verdicts,
+};
 use crate::{
     base::{
         codec::CodecError,
@@ -69,9 +76,6 @@ pub(super) fn low_ceiling() -> Error {
     Error::Overloaded("the clock's ceiling is not durable yet".into())
 }
 
-/// After how many calls without an answer a node that ends waits for a member no longer.
-const GIVEN_UP: u32 = 3;
-
 /// Why a replica has to stop.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Fault {
@@ -88,6 +92,13 @@ pub(crate) enum Fault {
          Keep the old behaviour behind `at.release()`, and raise `RELEASE` above {release}; see docs/upgrades.md"
     )]
     Rewritten { author: Author, sequence: u64, release: u32 },
+    /// `apply` has changed, though no answer shows it.
+    #[error(
+        "this program makes another state of the first {count} operations than the one that was final. If `apply` has changed, keep \
+         the old behaviour behind `at.release()`, and raise `RELEASE` above {release}; see docs/upgrades.md. To accept the new state, \
+         start every member once with `Config::state_hash_entries` set to 0"
+    )]
+    Changed { count: u64, hash: u64, release: u32 },
 }
 
 /// What is said of a machine that is not deterministic.
@@ -120,6 +131,8 @@ pub(crate) struct Replica {
     have: Vector,
     /// The operations that may still be asked for, in order of arrival.
     arrivals: VecDeque<Operation>,
+    /// What their authors answered, as far as that is known here.
+    answers: Answers,
     /// How many arrived before those, and what they were.
     forgotten: u64,
     forgotten_have: Vector,
@@ -128,6 +141,7 @@ pub(crate) struct Replica {
     durable_have: Vector,
     /// Whether this node ends, and accepts nothing any more.
     leaving: bool,
+    outside: Option<Outside>,
     finality: Finality,
     opinions: Opinions,
     /// The last name of this node that its disk knows; 0 if that is new.
@@ -139,6 +153,9 @@ pub(crate) struct Replica {
     measured: u64,
     /// The value of `measured` when this clock was set forward. `None` unless the replica has yet to follow such a jump.
     measured_before: Option<u64>,
+    /// What is added to a doubted clock until another member's was read.
+    doubt_ms: i64,
+    growth: Growth,
 }
 
 impl Replica {
@@ -153,7 +170,7 @@ impl Replica {
         (initial, base): (State, Base),
         found: Found,
     ) -> Result<Self, Fault> {
-        let Found { incarnation, before, kept, operations, told, revoked } = found;
+        let Found { incarnation, before, kept, operations, mut told, revoked } = found;
         let is_known = kept.began.is_some();
         let (finality, release) = (kept.finality, initial.applier.program());
         let me = Author { node, incarnation };
@@ -168,9 +185,11 @@ impl Replica {
             durable_have: base.covered.clone(),
             tail: Tail::new(initial, base, Hashes::every(limits.state_hash_entries)),
             arrivals: VecDeque::new(),
+            answers: Answers::new(),
             forgotten: 0,
             durable: 0,
             leaving: false,
+            outside: kept.left_out.is_some().then_some(Outside::LeftOut),
             finality: Finality::default(),
             opinions: Opinions::default(),
             before,
@@ -178,6 +197,8 @@ impl Replica {
             peers: others.map(|member| (*member, Peer::default())).collect(),
             measured: 0,
             measured_before: None,
+            doubt_ms: 0,
+            growth: Growth::default(),
         };
         let last = operations.last().map(|last| (last.author, last.sequence));
         // What the snapshot has and the log still has, too, can be sent on. Others that lack it need no snapshot, which would not
@@ -194,9 +215,9 @@ impl Replica {
             }
         }
         let places: Vec<_> = operations.iter().map(|o| (o.stamp, o.author, o.sequence)).collect();
-        replica.take_up(operations, true)?;
+        replica.take_up(operations, true, None)?;
         for (stamp, author, sequence) in places {
-            if let Some(given) = told.get(&(author, sequence))
+            if let Some(given) = told.remove(&(author, sequence))
                 && !planted(Bug::AnswersForgotten)
             {
                 let now = replica.tail.outcome(stamp, author);
@@ -213,15 +234,13 @@ impl Replica {
                             && given.answer.is_part_of(now)
                     }
                 };
-                let answer = now.filter(is_same).map(Answer::of);
-                replica.tail.was_told(
-                    stamp,
-                    author,
-                    answer.unwrap_or_else(|| given.answer.clone()),
-                );
+                let same = now.filter(is_same).map(Answer::of);
+                let same = same.map(|answer| Given { answer, release: Some(release) });
+                replica.answers.insert((author, sequence), same.unwrap_or(given));
             }
         }
-        if let Some((author, sequence)) = replica.tail.rewritten(finality.upto, &revoked) {
+        let rewritten = replica.tail.rewritten((node, finality.upto), &replica.answers, &revoked);
+        if let Some((author, sequence)) = rewritten {
             let release = replica.tail.current().applier.release();
             return Err(Fault::Rewritten { author, sequence, release });
         }
@@ -229,22 +248,64 @@ impl Replica {
         {
             return Err(Fault::Missing { author, sequence });
         }
+        if let Some(hashed) = kept.hashed
+            && let Some(state) = replica.tail.replayed(hashed.count, finality.upto)?
+            && let Ok(hash) = state.applier.hash()
+            && hash != hashed.hash
+        {
+            let release = state.applier.release();
+            return Err(Fault::Changed { count: hashed.count, hash, release });
+        }
         replica.synced(replica.arrived());
         replica.finalize(finality)?;
         Ok(replica)
     }
 
-    /// Takes operations of others up, in their order, up to the first that something is missing
-    /// before. Returns those that are new, to be appended to the log.
+    /// [`take_merged`](Self::take_merged), where nothing was prepared.
+    #[cfg(test)]
     pub(crate) fn take(&mut self, operations: Vec<Operation>) -> Result<Vec<Operation>, Fault> {
+        self.take_merged(operations, None)
+    }
+
+    /// Takes operations of others up, in their order, up to the first that something is missing
+    /// before. Returns those that are new, to be appended to the log. `merged` has the work of [`merge`](Self::merge).
+    pub(crate) fn take_merged(
+        &mut self,
+        operations: Vec<Operation>,
+        merged: Option<Merge>,
+    ) -> Result<Vec<Operation>, Fault> {
         let before = self.arrivals.len();
-        self.take_up(operations, false)?;
+        self.take_up(operations, false, merged)?;
         self.count_promises();
         Ok(self.arrivals.range(before..).cloned().collect())
     }
 
+    /// The work that these operations cause, to be done on another thread. `None` if fewer than `least` commands have to be applied.
+    pub(crate) fn merge(&mut self, operations: &[Operation], least: u64) -> Option<Merge> {
+        if self.tail.len() + (operations.len() as u64) < least {
+            return None;
+        }
+        let (mut have, mut fresh) = (self.have.clone(), Vec::new());
+        for operation in operations {
+            let held = have.entry(operation.author).or_default();
+            if operation.sequence == *held + 1 {
+                *held += 1;
+                fresh.push(operation);
+            }
+        }
+        let merge = self.tail.merge(&fresh, least)?;
+        // What is accepted meanwhile comes behind them.
+        fresh.iter().for_each(|operation| self.clock.observe(operation.stamp));
+        Some(merge)
+    }
+
     /// `opening`: these are from the log, and some may be in the snapshot.
-    fn take_up(&mut self, operations: Vec<Operation>, opening: bool) -> Result<(), Fault> {
+    fn take_up(
+        &mut self,
+        operations: Vec<Operation>,
+        opening: bool,
+        merged: Option<Merge>,
+    ) -> Result<(), Fault> {
         let mut fresh = Vec::new();
         for operation in operations {
             let held = self.have.get(&operation.author).copied().unwrap_or(0);
@@ -262,7 +323,7 @@ impl Replica {
             self.note(operation.clone());
             fresh.push((operation, proposal));
         }
-        Ok(self.tail.insert(fresh)?)
+        Ok(self.tail.insert_merged(fresh, merged)?)
     }
 
     fn note(&mut self, operation: Operation) {
@@ -311,6 +372,7 @@ impl Replica {
         {
             if let Some(Operation { author, sequence, .. }) = self.arrivals.pop_front() {
                 self.forgotten_have.insert(author, sequence);
+                self.answers.remove(&(author, sequence));
             }
             self.forgotten += 1;
         }
@@ -356,7 +418,7 @@ impl Replica {
         if self.leaving || self.unheard().or(self.untried()).is_some() {
             return None;
         }
-        let reading = self.clock.reading(self.fair_ms(wall_ms));
+        let reading = self.clock.reading(self.stamp_ms(wall_ms));
         let at = |ms| Stamp::at(reading.wall_ms() + ms);
         // It was raised while the date was wrong, and the next start would begin there.
         let too_high = self.clock.ceiling() > at(2 * ahead_ms);
@@ -435,7 +497,7 @@ impl Replica {
                 break;
             }
             if !held {
-                bytes += operation.payload.len() + size_of::<Operation>();
+                bytes += operation.bytes_told(&self.answers);
                 lacking.push(operation.clone());
             }
             at += 1;
@@ -451,8 +513,24 @@ impl Replica {
         let (stamp, author) = (operation.stamp, operation.author);
         let outcome = self.tail.outcome(stamp, author).cloned().unwrap_or(Outcome::Nothing);
         let answer = Answer::of(&outcome);
-        self.tail.was_told(stamp, author, answer.clone());
+        let release = Some(self.tail.current().applier.program());
+        self.was_told(operation, Given { answer: answer.clone(), release });
         (outcome, answer)
+    }
+
+    /// The author of an operation gave this answer.
+    pub(crate) fn was_told(&mut self, operation: &Operation, given: Given) {
+        self.answers.insert((operation.author, operation.sequence), given);
+    }
+
+    /// What the author of an operation answered, if that is known here.
+    pub(crate) fn told(&self, operation: &Operation) -> Option<&Given> {
+        self.answers.get(&(operation.author, operation.sequence))
+    }
+
+    /// What becomes of the answers up to `upto` that are not final yet.
+    pub(crate) fn verdicts(&self, upto: Stamp) -> Verdicts {
+        self.tail.verdicts(upto, &self.answers)
     }
 
     /// What the members have agreed on, as far as this replica knows.

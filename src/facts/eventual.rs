@@ -73,6 +73,9 @@ pub struct EventualStatus {
     /// What has stopped the replica. Older builds name none.
     #[serde(default)]
     pub fault_fact: Option<Fact>,
+    /// The members that handed everything over to this node when they last shut down.
+    #[serde(default)]
+    pub left: Vec<u64>,
 }
 
 /// A member that others wait for.

@@ -77,6 +77,7 @@ impl At {
     ///
     /// In strong mode it never goes back, and the dates of most members have reached it. So one wrong clock does no harm. It stands at
     /// 1970 until every member runs a release of sixbells that knows time. In eventual mode it is when the command was accepted.
+    /// There it goes back once a wrong date has been corrected.
     pub fn time(&self) -> Time {
         self.time
     }

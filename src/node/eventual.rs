@@ -47,6 +47,7 @@ pub(crate) type RunningEventual = Running<dyn EventualControl, ()>;
 pub(crate) trait EventualControl: Control + SessionEngine + Receipts {
     fn read_stable(&self, query: &dyn Payload) -> Result<Bytes, Error>;
     fn status(&self) -> EventualStatus;
+    fn hand_over(&self, time: Duration) -> BoxFuture<'_, bool>;
     fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
@@ -57,6 +58,10 @@ impl<R: Runtime> EventualControl for Eventual<R> {
 
     fn status(&self) -> EventualStatus {
         self.status()
+    }
+
+    fn hand_over(&self, time: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(self.hand_over(time))
     }
 
     fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()> {
@@ -174,13 +179,16 @@ impl<S: StateMachine> EventualNode<S> {
     /// Waits until the answer to a write is final, as [`Receipt::settled`] does. For a receipt that you kept over a restart.
     ///
     /// # Errors
-    /// As [`Receipt::settled`]. [`Error::Unavailable`] if another node gave the receipt.
+    /// As [`Receipt::settled`]. [`Error::Unavailable`] if another member gave the receipt. Once that one is removed, this node can tell.
     pub async fn settled(&self, receipt: ReceiptId) -> Result<Settled<S::Response>, Error> {
         Receipt::<S>::settle(&*self.running.control, receipt).await
     }
 
     /// All answers of this node that were revoked, to any client. It begins after the number given; 0 begins with the
     /// first.
+    ///
+    /// Once a member is removed, one other member has its revoked answers too: those that no caller has dealt with. A call of
+    /// [`RevokedAnswers::next`] says that the caller has dealt with the one before.
     pub fn revoked_answers(&self, after: u64) -> RevokedAnswers<S> {
         RevokedAnswers::new(self.running.control.clone(), None, after)
     }
@@ -246,7 +254,7 @@ impl<S: StateMachine> EventualNode<S> {
     /// Goes on without a member that will not return, so that operations become final again. Ask one node; the others hear
     /// of it. If there is no such member, nothing happens.
     ///
-    /// **Writes that only this member had are lost.** If it comes back, it stops and says that it was removed. Then
+    /// **Writes that only this member had are lost.** The nodes log a warning unless it has [handed over](Self::hand_over). If it comes back, it stops and says that it was removed. Then
     /// [`unreplicated_writes`](crate::unreplicated_writes) lists them.
     ///
     /// # Errors
@@ -259,7 +267,8 @@ impl<S: StateMachine> EventualNode<S> {
 
     /// Goes on without members that are **lost for good**, although those that are left are too few to [`remove`](Self::remove) them.
     ///
-    /// Say this to one node. If the lost members live after all, and have removed this one, this one stops when it hears of them.
+    /// Say this to one node. If the lost members are a majority and have run all the time, they go on: this node hands its writes
+    /// to them and stops. Members that are started again later stop instead.
     ///
     /// # Errors
     /// [`Error::Refused`] if one of them still runs.
@@ -273,7 +282,19 @@ impl<S: StateMachine> EventualNode<S> {
         self.running.control.stopped().await
     }
 
+    /// Accepts no more writes, and waits up to `time` until the other members have everything. Returns whether they have.
+    /// A member that is closing too does not count.
+    ///
+    /// Call it before you shut a member down for good. After `false`, call it again, or keep the data directory: if the member is
+    /// removed now, its last writes are lost. The node accepts writes again only after a restart.
+    #[must_use = "after `false`, only this node has its last writes"]
+    pub async fn hand_over(&self, time: Duration) -> bool {
+        self.running.control.hand_over(time).await
+    }
+
     /// Stops the node, and frees the port and the data directory. Remaining handles return [`Error::Stopped`].
+    ///
+    /// First it tries to [`hand_over`](Self::hand_over), for up to [`Config::request_timeout`](crate::Config::request_timeout).
     pub async fn shutdown(&self) {
         self.running.shut_down(self.running.control.clone().shutdown()).await;
     }

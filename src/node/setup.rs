@@ -462,10 +462,12 @@ impl Setup {
         });
         let eventual = opened.await.map_err(|e| StartError::io("recover", e))??;
         if let Err(error) = transport.listen(Arc::new(eventual::Server(eventual.clone()))).await {
+            eventual.close();
             eventual.stop().await;
             return Err(error);
         }
         if let Err(copy) = eventual.check_name(&own).await {
+            eventual.close();
             eventual.stop().await;
             return Err(copy);
         }

@@ -100,7 +100,9 @@ impl Admission {
         let proposal = proposal.limited(self.sessions_max, self.keys_max);
         match proposal.origin() {
             Origin::Open { .. } => {}
-            Origin::Agree(_) => return Err(Error::invalid("only members propose a version")),
+            Origin::Agree(_) | Origin::Lead { .. } => {
+                return Err(Error::invalid("only members propose a version"));
+            }
             Origin::Begin { .. } => {
                 return Err(Error::invalid("only members begin a leader's work"));
             }

@@ -15,7 +15,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Disk, backup::PLACED, contents::comes_first, whole};
-use crate::base::error::StartError;
+use crate::base::{error::StartError, mode::Mode};
 
 const FILE: &str = "identity";
 
@@ -66,6 +66,14 @@ impl Identity {
             Some(found) if (&found.cluster, found.node) != (&wanted.cluster, wanted.node) => {
                 Err(wrong(disk, found.to_string(), wanted.to_string()))
             }
+            Some(found) if found.mode() != wanted.mode() => Err(wrong(
+                disk,
+                format!("a node in {} mode", found.mode()),
+                format!(
+                    "started in {} mode. To change the mode, begin a new cluster with a backup",
+                    wanted.mode()
+                ),
+            )),
             Some(found) if found.engine != wanted.engine => Err(wrong(
                 disk,
                 format!("a node that uses the {} log engine", found.engine),
@@ -73,6 +81,10 @@ impl Identity {
             )),
             found => Ok(found),
         }
+    }
+
+    fn mode(&self) -> Mode {
+        if self.engine.starts_with("eventual-") { Mode::Eventual } else { Mode::Strong }
     }
 
     /// The directory's identity, whichever node it names.

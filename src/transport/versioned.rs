@@ -107,6 +107,7 @@ gained! {
         7 warnings = Vec::new();
         8 warning_facts = Vec::new();
         8 fault_fact = None;
+        11 left = Vec::new();
     }
 }
 

@@ -183,6 +183,7 @@ fn eventual_status() {
         outdated: Some("o".into()),
         warnings: vec!["w".into()],
         warning_facts: vec![Fact::Full],
+        left: vec![21],
         fault_fact: Some(Fact::DiskFull),
     };
     let first = (
@@ -201,6 +202,7 @@ fn eventual_status() {
             row(6, said, unsaid),
             row(7, vec!["w"], vec![]),
             row(8, (vec!["full"], Some("disk-full")), (vec![], None)),
+            row(11, vec![21_u64], vec![]),
         ],
     );
 }

@@ -155,19 +155,13 @@ fn clocks_apart(replicas: &[EventualStatus]) -> Vec<Finding> {
     let apart =
         replicas.iter().filter(|replica| replica.clock_ahead_ms.saturating_abs() > APART_MS);
     let findings = apart.map(|replica| {
-        let (side, effect) = match replica.clock_ahead_ms > 0 {
-            true => (
-                "ahead of",
-                "beyond `Config::clock_ahead_max`, it dates its writes by the other clocks",
-            ),
-            false => ("behind", "its writes may be ordered before earlier ones of the others"),
-        };
+        let side = if replica.clock_ahead_ms > 0 { "ahead of" } else { "behind" };
         finding(
             Cause::ClocksApart,
             format!("The clock of node {} is {side} most others.", replica.id),
             vec![
                 format!("by {} ms, at least", replica.clock_ahead_ms.unsigned_abs()),
-                effect.into(),
+                "beyond `Config::clock_ahead_max`, it dates its writes by the other clocks".into(),
             ],
             "See that its machine sets its clock, with chrony or another NTP client.",
         )

@@ -356,7 +356,7 @@ async fn a_data_directory_belongs_to_one_mode() {
     let started = Node::<Ledger>::builder(1).peers([(1, "a:1")]).start_on(environment);
     let refused = started.await.unwrap_err();
     assert!(matches!(refused, StartError::WrongIdentity { .. }), "{refused}");
-    assert!(refused.to_string().contains("eventual-sled"), "{refused}");
+    assert!(refused.to_string().contains("a node in eventual mode"), "{refused}");
 }
 
 /// On the real disk and network, with both log engines.
@@ -378,7 +378,8 @@ async fn a_real_trio_agrees_and_comes_back() {
         }
         let config = Config::default();
         let (network, remains) = (MemoryNetwork::default(), BTreeMap::new());
-        let mut trio = Trio { record: Record::default(), network, remains, nodes, config };
+        let mut trio =
+            Trio { record: Record::default(), network, remains, nodes, config, is_paused: false };
         for id in IDS {
             trio.pay(id, 10).await.unwrap();
         }

@@ -18,6 +18,7 @@ mod diagnoses;
 mod duties;
 mod encodings;
 mod eventual;
+mod eventual_branches;
 mod eventual_client;
 mod eventual_mistakes;
 mod eventual_operators;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 use sixbells::{
     Client, ClientConfig, Config, Environment, Error, EventualNode, Node, StateMachine,
-    runtime::{AsyncRuntime, OptionalSend, Runtime, TokioRuntime},
+    runtime::{AsyncRuntime, Instant, OptionalSend, Runtime, TokioRuntime},
     transport::memory::MemoryNetwork,
 };
 
@@ -58,21 +58,31 @@ pub(crate) struct Trio {
     pub(crate) config: Config,
     /// What the nodes sent.
     pub(crate) record: Record,
+    /// Whether the test has paused time. The dates of the nodes then follow that time.
+    pub(crate) is_paused: bool,
 }
 
 impl Trio {
     fn empty(config: Config) -> Self {
         let (network, nodes) = (MemoryNetwork::default(), BTreeMap::new());
         let remains = IDS.iter().map(|id| (*id, Remains::default())).collect();
-        Self { network, remains, nodes, config, record: Record::default() }
+        Self { network, remains, nodes, config, record: Record::default(), is_paused: false }
     }
 
     pub(crate) async fn start(config: Config) -> Self {
-        let mut trio = Self::empty(config);
+        Self::empty(config).start_all().await
+    }
+
+    /// For a test that has paused time.
+    pub(crate) async fn start_paused() -> Self {
+        Self { is_paused: true, ..Self::empty(Config::default()) }.start_all().await
+    }
+
+    async fn start_all(mut self) -> Self {
         for id in IDS {
-            trio.start_node(id).await;
+            self.start_node(id).await;
         }
-        trio.acquainted().await
+        self.acquainted().await
     }
 
     /// Starts three nodes. The clock of node 2 is 5 s behind, which the configuration tolerates.
@@ -96,7 +106,10 @@ impl Trio {
     }
 
     pub(crate) async fn start_node(&mut self, id: u64) {
-        self.start_node_on::<TokioRuntime>(id).await;
+        match self.is_paused {
+            true => self.start_node_on::<Late>(id).await,
+            false => self.start_node_on::<TokioRuntime>(id).await,
+        }
     }
 
     async fn start_node_on<R: Runtime>(&mut self, id: u64) {
@@ -169,7 +182,7 @@ impl Trio {
     }
 }
 
-/// Tokio with a wall clock that is 5 s behind: more than any pause in these tests.
+/// Tokio with a wall clock that is 5 s behind: more than any pause in these tests. It goes on as tokio's time does.
 #[derive(Debug)]
 struct Late;
 
@@ -192,6 +205,9 @@ impl Runtime for Late {
     }
 
     fn wall() -> Duration {
-        TokioRuntime::wall().saturating_sub(Duration::from_secs(5))
+        type Now = <TokioRuntime as AsyncRuntime>::Instant;
+        thread_local!(static BEGAN: (Now, Duration) = (Now::now(), TokioRuntime::wall()));
+        let (began, date) = BEGAN.with(|began| *began);
+        (date + (Now::now() - began)).saturating_sub(Duration::from_secs(5))
     }
 }

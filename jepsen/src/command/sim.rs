@@ -11,6 +11,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::report::Exit;
@@ -176,9 +177,13 @@ fn writer(path: &Path) -> anyhow::Result<Box<dyn FnMut(String)>> {
 fn many(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<Exit> {
     let began = Instant::now();
     let shown = io::stderr().is_terminal();
+    let said_s = AtomicU64::new(0);
     let progress = |done: u64| {
-        if shown && (done.is_multiple_of(50) || done == count) {
-            eprint!("\r{done} of {count} seeds, {:.0} a minute ", rate(done, began.elapsed()));
+        let (took, pause_s) = (began.elapsed(), if shown { 1 } else { 30 });
+        let now_s = took.as_secs() / pause_s;
+        if said_s.fetch_max(now_s, Ordering::Relaxed) < now_s {
+            let line = format!("{done} of {count} seeds, {:.0} a minute", rate(done, took));
+            if shown { eprint!("\r{line} ") } else { eprintln!("{line}") }
         }
     };
     let jobs = args.jobs.unwrap_or_else(seeds::cores);

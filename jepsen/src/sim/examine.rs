@@ -20,12 +20,15 @@ const LEAD_MS: u64 = 10_000;
 impl<S: StateMachine> Cluster<S> {
     /// Whether no fault of this run changes a clock.
     pub(super) fn clocks_are_right(&self) -> bool {
-        self.clocks_run_right() && !self.faults().any(|kind| kind == Kind::WrongDate)
+        self.clocks_run_right()
+            && !self.faults().any(|kind| matches!(kind, Kind::WrongDate | Kind::WrongStart))
     }
 
     /// Looks at all nodes once.
     pub(super) fn examine(&self) {
-        let now = u64::try_from((EPOCH + world::now()).as_millis()).unwrap_or(u64::MAX);
+        let now =
+            u64::try_from((EPOCH + world::calendar(world::HARNESS) + world::now()).as_millis())
+                .unwrap_or(u64::MAX);
         for node in self.wanted().into_iter().filter(|node| !world::is_paused(*node)) {
             let Some(status) = self.eventual_status(node) else { continue };
             let ahead = status.clock_ahead_ms;

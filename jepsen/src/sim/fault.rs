@@ -148,6 +148,12 @@ pub enum Fault {
     },
     /// The library often takes its rare branches: those whose bits are set here. It needs the cargo feature `plant`.
     RareBranches(u64),
+    /// A node is cut off while both sides write. When its line returns, it is shut down and removed.
+    Close(Whom),
+    /// A node's date is behind while it is cut off. Then it starts alone with a date that is ahead by so much.
+    WrongStart(Whom, Duration),
+    /// A node is cut off and told to go on alone, although the others run.
+    Overruled(Whom),
 }
 
 macro_rules! kinds {
@@ -182,7 +188,7 @@ kinds! {
     Restart "restart", RollingRestart "rolling-restart", Upgrade "upgrade", Backup "backup", Recover "recover",
     WrongDate "wrong-date", OlderDisk "older-disk", CopiedDisk "copied-disk", ReturningDisk "returning-disk",
     RemoveBoth "remove-both", Refusal "refusal", MoveAll "move-all", MoveMost "move-most", Schism "schism", FreshStart "fresh-start",
-    Order "orders", RareBranches "rare-branches",
+    Order "orders", RareBranches "rare-branches", Close "close", WrongStart "wrong-start", Overruled "overruled",
 }
 
 impl Kind {
@@ -205,11 +211,25 @@ impl Kind {
     pub const ENDINGS: &[Kind] = &[Kind::MoveAll, Kind::MoveMost, Kind::Schism, Kind::FreshStart];
 
     /// What means something in eventual mode alone.
-    pub const EVENTUAL: &[Kind] =
-        &[Kind::OlderDisk, Kind::CopiedDisk, Kind::ReturningDisk, Kind::RemoveBoth];
+    pub const EVENTUAL: &[Kind] = &[
+        Kind::OlderDisk,
+        Kind::CopiedDisk,
+        Kind::ReturningDisk,
+        Kind::RemoveBoth,
+        Kind::Close,
+        Kind::WrongStart,
+        Kind::Overruled,
+    ];
 
     /// What eventual mode has had only since it can be done there. It is drawn after all others.
-    pub const EVENTUAL_LATER: &[Kind] = &[Kind::RemoveBoth, Kind::Backup, Kind::Upgrade];
+    pub const EVENTUAL_LATER: &[Kind] = &[
+        Kind::RemoveBoth,
+        Kind::Backup,
+        Kind::Upgrade,
+        Kind::WrongStart,
+        Kind::Close,
+        Kind::Overruled,
+    ];
 
     /// What means something in strong mode alone.
     pub const STRONG: &[Kind] = &[
@@ -273,6 +293,12 @@ impl Kind {
             Kind::Upgrade => Fault::Upgrade,
             Kind::Backup => Fault::Backup(whom),
             Kind::RemoveBoth => Fault::RemoveBoth(whom),
+            Kind::Close => Fault::Close(whom),
+            Kind::WrongStart => {
+                let seconds = [60, 86_400, 300 * 86_400, 80 * 365 * 86_400];
+                Fault::WrongStart(whom, Duration::from_secs(*seconds.choose(rng).unwrap_or(&60)))
+            }
+            Kind::Overruled => Fault::Overruled(whom),
             Kind::Recover => Fault::Recover,
             Kind::WrongDate => {
                 Fault::WrongDate(whom, Duration::from_secs(rng.random_range(1..7_200)))
@@ -341,6 +367,9 @@ impl Fault {
             Fault::Upgrade => Kind::Upgrade,
             Fault::Backup(_) => Kind::Backup,
             Fault::RemoveBoth(_) => Kind::RemoveBoth,
+            Fault::Close(_) => Kind::Close,
+            Fault::WrongStart(..) => Kind::WrongStart,
+            Fault::Overruled(_) => Kind::Overruled,
             Fault::Recover => Kind::Recover,
             Fault::WrongDate(..) => Kind::WrongDate,
             Fault::OlderDisk(_) => Kind::OlderDisk,

@@ -178,6 +178,9 @@ async fn carry_out<S: StateMachine>(
         | Fault::OlderDisk(_)
         | Fault::CopiedDisk(_)
         | Fault::RemoveBoth(_)
+        | Fault::Close(_)
+        | Fault::WrongStart(..)
+        | Fault::Overruled(_)
         | Fault::ReturningDisk(_) => match operate(cluster, fault).await {
             Attempt::Done => {}
             Attempt::Pointless | Attempt::Failed => return None,

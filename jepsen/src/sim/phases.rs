@@ -18,8 +18,9 @@ use super::{
     backups::Taken,
     bug::Bug,
     clients::{Caller, Clients},
+    closing::{self, Letters},
     cluster::{Beginning, Cluster},
-    convergence, disks,
+    convergence, dates, disks,
     duties::Duties,
     fault::{Fault, Kind},
     followers,
@@ -260,8 +261,21 @@ async fn rest<S: StateMachine>(
         serve_at(suite, clients, &[node]).await?;
     }
     eventually(agree, async || convergence::reached(cluster).await).await?;
+    let mut letters = Letters::default();
     for fault in &plan.calm {
+        // A disk may be gone afterwards, and its letters with it.
+        let keeps_letters = matches!(fault, Fault::Close(_) | Fault::Overruled(_));
+        if !keeps_letters {
+            letters.collect(cluster, &cluster.wanted()).await;
+        }
         let done = match fault {
+            Fault::Close(whom) => {
+                closing::close(cluster, suite, clients, *whom, &mut letters).await
+            }
+            Fault::Overruled(whom) => closing::overrule(cluster, suite, clients, *whom).await,
+            Fault::WrongStart(whom, ahead) => {
+                dates::mistake(cluster, suite, clients, *whom, *ahead).await
+            }
             Fault::RemoveBoth(whom) => sides::remove_both(cluster, *whom).await,
             Fault::Backup(_) => {
                 let write = async || {
@@ -275,13 +289,12 @@ async fn rest<S: StateMachine>(
         done.map_err(|why| format!("{why}: {fault:?}"))?;
     }
     let (order, replicas) = eventually(agree, async || convergence::reached(cluster).await).await?;
-    let mut revoked = BTreeSet::new();
-    for node in cluster.wanted() {
-        let asked = cluster.ask_any(node, |running| async move { running.revoked().await });
-        revoked.extend(asked.await.unwrap_or_default());
-    }
-    let swapped = plan.calm.iter().any(|fault| Kind::EVENTUAL.contains(&fault.kind()));
-    let revoked = (!swapped).then_some(revoked);
+    // An heir lists its letters once all members have called.
+    SimRuntime::sleep(Duration::from_secs(1)).await;
+    letters.collect(cluster, &cluster.wanted()).await;
+    // What a node answers alone on an older disk may be revoked without a letter.
+    let swapped = plan.calm.iter().any(|fault| fault.kind() == Kind::OlderDisk);
+    let revoked = if swapped { None } else { Some(letters.each_once()?) };
     Ok(Rest { replicas, order, revoked, converged, applies, ..Rest::default() })
 }
 

@@ -173,7 +173,9 @@ impl Frame {
     /// The kinds that may happen while clients work.
     pub(super) fn kinds_of_steps(&self) -> Vec<Kind> {
         let needs_calm = |kind: &Kind| {
-            self.mode == Mode::Eventual && [Kind::RemoveBoth, Kind::Backup].contains(kind)
+            self.mode == Mode::Eventual
+                && Kind::EVENTUAL_LATER.contains(kind)
+                && *kind != Kind::Upgrade
         };
         let kinds = self.faults.iter().copied();
         kinds.filter(|kind| !is_last(*kind) && *kind != Kind::Order && !needs_calm(kind)).collect()
@@ -287,6 +289,14 @@ impl Plan {
             }
         }
         self.steps.sort_by_key(|step| step.at);
+        // A fault that cannot fire here would count as a gap.
+        let (nodes, are_clocks_right) = (self.nodes, self.clocks_run_right());
+        self.calm.retain(|fault| match fault.kind() {
+            Kind::OlderDisk | Kind::CopiedDisk | Kind::ReturningDisk => nodes >= 2,
+            Kind::RemoveBoth | Kind::Close => nodes >= 3,
+            Kind::WrongStart | Kind::Overruled => nodes >= 3 && are_clocks_right,
+            _ => true,
+        });
         if self.may_have_orders(frame) {
             self.calm.extend(draw_night(rng));
         }

@@ -8,7 +8,6 @@
 //! Does not: start a node again, or judge it.
 
 use std::{
-    collections::BTreeSet,
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -132,16 +131,16 @@ impl<S: StateMachine> Running<S> {
         }
     }
 
-    /// The commands whose answers it has revoked, in eventual mode.
-    pub(super) async fn revoked(&self) -> BTreeSet<u64> {
-        let mut revoked = BTreeSet::new();
+    /// Its letters in eventual mode: the number of each, and that of its command.
+    pub(super) async fn revoked(&self) -> Vec<(u64, u64)> {
+        let mut revoked = Vec::new();
         if let Running::Eventual(node) = self {
             let mut answers = node.revoked_answers(0);
             // It waits for more.
             while let Ok(Ok(next)) =
                 SimRuntime::timeout(Duration::from_millis(50), answers.next()).await
             {
-                revoked.insert(next.command.number);
+                revoked.push((next.number, next.command.number));
             }
         }
         revoked
@@ -168,6 +167,14 @@ impl<S: StateMachine> Running<S> {
         match self {
             Running::Strong(node) => Some(node),
             Running::Eventual(_) => None,
+        }
+    }
+
+    /// The node, if it is in eventual mode.
+    pub(super) fn eventual(self) -> Option<Arc<EventualNode<Subject<S>>>> {
+        match self {
+            Running::Strong(_) => None,
+            Running::Eventual(node) => Some(node),
         }
     }
 

@@ -324,6 +324,6 @@ impl Runtime for SimRuntime {
     }
 
     fn wall() -> Duration {
-        EPOCH + world::clock(world::here()).local(world::now()) + world::date(world::here())
+        EPOCH + world::clock(world::here()).local(world::now()) + world::calendar(world::here())
     }
 }

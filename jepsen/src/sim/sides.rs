@@ -33,10 +33,7 @@ pub(super) async fn remove_both<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     whom: Whom,
 ) -> Result<(), String> {
-    let whom = if whom == Whom::Leader { Whom::Follower(0) } else { whom };
-    let nodes = cluster.wanted();
-    let Some(node) = target(cluster, whom).filter(|_| nodes.len() >= 3) else { return Ok(()) };
-    let Some(other) = nodes.into_iter().find(|other| *other != node) else { return Ok(()) };
+    let Some((node, other)) = one_and_other(cluster, whom) else { return Ok(()) };
     let cut = alone(cluster, node);
     // It is not the smaller side that goes on.
     match removed(cluster, node, other).await? {
@@ -52,6 +49,17 @@ pub(super) async fn remove_both<S: StateMachine>(
     cluster.network.mend(&cut);
     let stopped = async || (!cluster.is_up(node)).then_some(());
     eventually("a node was removed, and runs", stopped).await?;
+    add_again(cluster, node, other).await?;
+    world::reach("fault: remove-both");
+    at_rest(cluster).await
+}
+
+/// Has the `other` node add a removed one, which starts on an empty disk.
+pub(super) async fn add_again<S: StateMachine>(
+    cluster: &Arc<Cluster<S>>,
+    node: Host,
+    other: Host,
+) -> Result<(), String> {
     let address = cluster.address_of(node);
     let add = async || {
         let address = address.clone();
@@ -66,12 +74,22 @@ pub(super) async fn remove_both<S: StateMachine>(
     eventually("a node was not added again", add).await?;
     restart_on(cluster, node, cluster.new_disk(node)).await;
     *cluster.lost() = None;
-    world::reach("fault: remove-both");
-    at_rest(cluster).await
+    Ok(())
+}
+
+/// A node that a fault hits, and one of the others. `None` if there are fewer than three.
+pub(super) fn one_and_other<S: StateMachine>(
+    cluster: &Cluster<S>,
+    whom: Whom,
+) -> Option<(Host, Host)> {
+    let whom = if whom == Whom::Leader { Whom::Follower(0) } else { whom };
+    let nodes = cluster.wanted();
+    let node = target(cluster, whom).filter(|_| nodes.len() >= 3)?;
+    Some((node, nodes.into_iter().find(|other| *other != node)?))
 }
 
 /// What came of an order to remove a member. Until it is noticed that the member is away, it is refused.
-async fn removed<S: StateMachine>(
+pub(super) async fn removed<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     at: Host,
     lost: Host,

@@ -30,6 +30,7 @@ impl Witness for InWorld {
 
     fn placed(position: u64, at: &At) {
         let (node, at) = (world::here(), *at);
+        world::applies_at(std::time::Duration::from_millis(at.time().as_millis()));
         world::observe(&Observation::Placed { node, position, at });
     }
 

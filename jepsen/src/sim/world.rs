@@ -60,6 +60,10 @@ pub struct World {
     clocks: BTreeMap<Host, Clock>,
     /// How far the date on a host is ahead of its clock.
     dates: BTreeMap<Host, Duration>,
+    /// How far the date on a host is behind.
+    lags: BTreeMap<Host, Duration>,
+    /// The time of the command that each host has applied last.
+    times: BTreeMap<Host, Duration>,
     alive: BTreeSet<Host>,
     /// To be killed once the task that runs now has returned.
     doomed: Vec<Host>,
@@ -122,6 +126,8 @@ impl World {
             tasks: Tasks::default(),
             clocks: BTreeMap::new(),
             dates: BTreeMap::new(),
+            lags: BTreeMap::new(),
+            times: BTreeMap::new(),
             alive: BTreeSet::from([HARNESS]),
             doomed: Vec::new(),
             disk_busy_until: BTreeMap::new(),
@@ -395,6 +401,31 @@ pub fn set_date(host: Host, ahead: Duration) {
 /// How far the date on a host is ahead of its clock.
 pub fn date(host: Host) -> Duration {
     with(|world| world.dates.get(&host).copied()).flatten().unwrap_or_default()
+}
+
+/// From now on the date on a host is so far behind.
+pub(super) fn set_lag(host: Host, behind: Duration) {
+    with(|world| world.lags.insert(host, behind));
+}
+
+/// What is added to a host's clock. In eventual mode the run takes place in 2026: there a node knows that it cannot be 1970.
+pub(super) fn calendar(host: Host) -> Duration {
+    const YEARS: Duration = Duration::from_secs(56 * 365 * 86_400);
+    let years = |world: &mut World| match world.settings.mode {
+        Mode::Strong => Duration::ZERO,
+        Mode::Eventual => YEARS.saturating_sub(world.lags.get(&host).copied().unwrap_or_default()),
+    };
+    with(years).unwrap_or_default() + date(host)
+}
+
+/// This host applies a command that has this time.
+pub(super) fn applies_at(time: Duration) {
+    with(|world| world.times.insert(world.here, time));
+}
+
+/// The time of the command that a host has applied last.
+pub(super) fn last_time(host: Host) -> Duration {
+    with(|world| world.times.get(&host).copied()).flatten().unwrap_or_default()
 }
 
 /// Until when a host's disk is stalled.

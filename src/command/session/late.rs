@@ -42,7 +42,10 @@ impl Sessions {
                         next != sequence && next >= floor
                     }
                     Origin::Session { .. } | Origin::Once { .. } => true,
-                    Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } => false,
+                    Origin::Open { .. }
+                    | Origin::Agree(_)
+                    | Origin::Begin { .. }
+                    | Origin::Lead { .. } => false,
                 }) && (!goes_on
                     || self.is_new_in_its_place((session, sequence), order, place, before))
             }
@@ -53,10 +56,15 @@ impl Sessions {
                         Origin::Once { key: other, .. } => {
                             other != key && !(is_full(keys_max) && is_retry(other))
                         }
-                        Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } => false,
+                        Origin::Open { .. }
+                        | Origin::Agree(_)
+                        | Origin::Begin { .. }
+                        | Origin::Lead { .. } => false,
                     })
             }
-            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } => false,
+            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } | Origin::Lead { .. } => {
+                false
+            }
         }
     }
 

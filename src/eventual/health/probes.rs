@@ -36,6 +36,12 @@ impl<R: Runtime> Eventual<R> {
         let EventualStatus { waits_for, outdated, waits, tentative, .. } = self.status();
         let new =
             waits_for.map(|node| format!("it accepts nothing until it hears from node {node}"));
+        let (outside, is_leaving) = {
+            let replica = self.replica();
+            (replica.outside(), replica.is_leaving())
+        };
+        let new =
+            new.or(outside).or(is_leaving.then(|| "it hands over, and accepts nothing".into()));
         let waits = waits.map(|Waits { node, ms }| {
             format!(
                 "{tentative} operations wait for node {node}, which was not heard of for {} s",

@@ -5,13 +5,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
-    base::{config::Config, fact::Explained, runtime::Runtime},
-    eventual::{
-        Eventual,
-        log::{OperationLog, revoked::Revocations},
-        members::list::Members,
-        replica::Replica,
+    base::{
+        config::Config,
+        fact::{Explained, Fact},
+        runtime::Runtime,
     },
+    eventual::{Eventual, log::OperationLog, members::list::Members, replica::Replica},
     facts::eventual::{EventualStatus, Waits},
     storage::Identity,
 };
@@ -37,7 +36,10 @@ impl EventualStatus {
             revised: tail.work.revised,
             rollbacks: tail.work.rollbacks,
             applies: tail.work.applies,
-            heard: replica.promises().map(|(node, stamp)| (node, stamp.wall_ms())).collect(),
+            heard: replica
+                .promises()
+                .map(|(node, stamp)| (node, stamp.wall_ms().saturating_sub(replica.lead_ms())))
+                .collect(),
             clock_ahead_ms: replica.ahead_ms(wall_ms),
             waits_for: replica.unheard(),
             fault: fault.map(ToString::to_string),
@@ -52,6 +54,7 @@ impl EventualStatus {
             outdated: replica.outdated().map(|error| error.to_string()),
             warnings: Vec::new(),
             warning_facts: Vec::new(),
+            left: replica.left(),
         }
     }
 
@@ -65,7 +68,7 @@ impl EventualStatus {
     ) -> Self {
         let (warnings, warning_facts) =
             warnings.map(|warning| (warning.text, warning.fact)).unzip();
-        let revoked = log.map_or(0, |log| log.revocations(Revocations::len) as u64);
+        let revoked = log.map_or(0, |log| log.answers(|own, _| own.len()) as u64);
         let tentative_max = config.tentative_operations_max as u64;
         let number = log.map_or(0, OperationLog::cluster);
         let members = members.nodes.clone();
@@ -95,7 +98,9 @@ impl<R: Runtime> Eventual<R> {
                 self.fault.get(),
             )
         };
-        let warnings = self.vitals.warnings().chain(self.transport.warnings_explained());
+        let outside = self.replica().outside().map(|why| Fact::Removed.because(why));
+        let warnings =
+            self.vitals.warnings().chain(self.transport.warnings_explained()).chain(outside);
         status.with(&self.config, &self.known().members, self.log().as_deref(), warnings)
     }
 }

@@ -46,7 +46,8 @@ impl<R: Runtime> Wall<R> {
         i64::try_from(R::wall().as_millis()).unwrap_or(i64::MAX >> 16)
     }
 
-    fn age_ms(&self) -> i64 {
+    /// For how long this node has run.
+    pub(in crate::eventual) fn age_ms(&self) -> i64 {
         let age = R::Instant::now().saturating_duration_since(self.born);
         i64::try_from(age.as_millis()).unwrap_or(i64::MAX >> 16)
     }

@@ -1,13 +1,15 @@
-//! What this node answered to an operation, as it remembers that until the order is final.
+//! What a node answered to an operation, as the members remember that until the order is final.
 //!
 //! Owns [`Answer`], which the log keeps whole if it is short, so that another release of the service can compare it with its
 //! own.
 //!
 //! Does not: decide whether an answer was revoked; the tail does.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::{base::payload, command::applier::Outcome};
+use crate::{base::payload, command::applier::Outcome, facts::eventual::Author};
 
 /// A longer one is kept as its digest.
 const WHOLE_BYTES_MAX: usize = 256;
@@ -26,6 +28,11 @@ impl Answer {
             true => Self::Whole(outcome.clone()),
             false => Self::Digest(outcome.digest()),
         }
+    }
+
+    /// How many bytes of the response it has.
+    pub(crate) fn len(&self) -> usize {
+        if let Self::Whole(outcome) = self { outcome.len() } else { 0 }
     }
 
     /// Whether this is what was answered.
@@ -48,8 +55,23 @@ impl Answer {
 }
 
 /// An answer in the log, and the release of the program that gave it, if the log says that.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Given {
     pub(crate) answer: Answer,
     pub(crate) release: Option<u32>,
+}
+
+/// By the author and the sequence of the operation.
+pub(crate) type Answers = BTreeMap<(Author, u64), Given>;
+
+impl Given {
+    /// Whether the answer says what a program of this `release` has computed. Either release may have more fields.
+    pub(crate) fn stands(&self, outcome: &Outcome, release: u32) -> bool {
+        match &self.answer {
+            Answer::Whole(told) if self.release != Some(release) => {
+                self.answer.is_part_of(outcome) || Answer::Whole(outcome.clone()).is_part_of(told)
+            }
+            answer => answer.is(outcome),
+        }
+    }
 }

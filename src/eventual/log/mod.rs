@@ -18,6 +18,9 @@
 //! Does not: order operations, or interpret what they say.
 
 pub(super) mod answer;
+mod answers;
+pub(super) mod letters;
+mod reading;
 pub(crate) mod revoked;
 pub(super) mod unreplicated;
 
@@ -31,7 +34,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use self::{
-    answer::{Answer, Given},
+    answer::{Answer, Answers, Given},
+    letters::{Estate, Letters, Untrue},
     revoked::{Revocations, Revoked},
 };
 use super::{
@@ -39,11 +43,7 @@ use super::{
     replica::stamp::Stamp,
 };
 use crate::{
-    base::{
-        codec,
-        ids::LogId,
-        plant::{Bug, planted},
-    },
+    base::{codec, ids::LogId},
     command::applier::Outcome,
     facts::eventual::{Author, Vector},
     storage::{Done, LogStore, Record},
@@ -60,6 +60,15 @@ pub(crate) struct Operation {
     pub(crate) stamp: Stamp,
     /// What it says: the bytes of a proposal.
     pub(crate) payload: Bytes,
+}
+
+impl Operation {
+    /// What it takes in a message, with its answer.
+    pub(crate) fn bytes_told(&self, answers: &Answers) -> usize {
+        let answer =
+            answers.get(&(self.author, self.sequence)).map_or(0, |given| given.answer.len());
+        self.payload.len() + size_of::<Self>() + answer
+    }
 }
 
 /// What became final, and with which members. It is durable before a reader sees a final state.
@@ -104,12 +113,34 @@ pub(super) enum Entry {
     /// The number of the cluster.
     Cluster(u64),
     Voted(Voted),
-    /// The members have gone on without this node, and hold this.
+    /// The members have gone on without this node, and hold this. Nothing, if it is a member after all.
     LeftOut {
         held: Vector,
     },
     /// Revoked answers have higher numbers from now on.
     NumbersFrom(u64),
+    /// An operation of another node, with its answer. This and what follows are in no logs of `0d115aa` or before.
+    Heard(Operation, Given),
+    Untrue(Untrue),
+    Estate(Estate),
+    Hashed(Hashed),
+    Lead(Lead),
+}
+
+/// The hash of the final state after so many operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Hashed {
+    pub(crate) count: u64,
+    pub(crate) hash: u64,
+    /// The fingerprint of the state's types.
+    pub(crate) types: u64,
+}
+
+/// From a stamp on, stamps are so far ahead of the clocks. It dates the writes of a node that does not run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lead {
+    pub(crate) from: Stamp,
+    pub(crate) ms: u64,
 }
 
 /// Things of which the last one counts. They outlive a purge.
@@ -129,6 +160,8 @@ pub(crate) struct Kept {
     pub(crate) left_out: Option<Vector>,
     /// The least number of the next revoked answer, if an older copy of a disk goes on.
     pub(crate) numbers_from: u64,
+    pub(crate) hashed: Option<Hashed>,
+    pub(crate) lead: Option<Lead>,
 }
 
 impl Kept {
@@ -140,9 +173,16 @@ impl Kept {
             Entry::Began(release) => self.began = Some(*release),
             Entry::Cluster(number) => self.cluster = *number,
             Entry::Voted(voted) => self.voted = Some(voted.clone()),
-            Entry::LeftOut { held } => self.left_out = Some(held.clone()),
+            Entry::LeftOut { held } => {
+                self.left_out = Some(held.clone()).filter(|held| !held.is_empty());
+            }
             Entry::NumbersFrom(from) => self.numbers_from = *from,
+            Entry::Hashed(hashed) => self.hashed = Some(*hashed),
+            Entry::Lead(lead) => self.lead = Some(*lead),
             Entry::Start { .. }
+            | Entry::Heard(..)
+            | Entry::Untrue(_)
+            | Entry::Estate(_)
             | Entry::Operation(_)
             | Entry::Remembers { .. }
             | Entry::Told { .. }
@@ -153,8 +193,18 @@ impl Kept {
 
     /// As entries, to be written again.
     fn entries(&self) -> Vec<Entry> {
-        let Self { finality, ceiling, members, began, cluster, voted, left_out, numbers_from } =
-            self.clone();
+        let Self {
+            finality,
+            ceiling,
+            members,
+            began,
+            cluster,
+            voted,
+            left_out,
+            numbers_from,
+            hashed,
+            lead,
+        } = self.clone();
         let always = [Entry::Ceiling(ceiling), Entry::Finality(finality)].into_iter();
         always
             .chain(members.map(Entry::Members))
@@ -163,14 +213,16 @@ impl Kept {
             .chain(voted.map(Entry::Voted))
             .chain(left_out.map(|held| Entry::LeftOut { held }))
             .chain((numbers_from != 0).then_some(Entry::NumbersFrom(numbers_from)))
+            .chain(hashed.map(Entry::Hashed))
+            .chain(lead.map(Entry::Lead))
             .collect()
     }
 }
 
 impl Entry {
-    fn operation(&self) -> Option<(Author, u64)> {
+    fn operation(&self) -> Option<&Operation> {
         match self {
-            Entry::Operation(Operation { author, sequence, .. }) => Some((*author, *sequence)),
+            Entry::Operation(operation) | Entry::Heard(operation, _) => Some(operation),
             _ => None,
         }
     }
@@ -185,9 +237,9 @@ pub(crate) struct Found {
     pub(crate) kept: Kept,
     /// In order of arrival.
     pub(crate) operations: Vec<Operation>,
-    /// What this node answered to operations that it accepted,
-    pub(crate) told: BTreeMap<(Author, u64), Given>,
-    /// and what became of those whose answers were revoked.
+    /// What this node and others answered,
+    pub(crate) told: Answers,
+    /// and what became of this node's answers that were revoked.
     pub(crate) revoked: BTreeMap<(Author, u64), Outcome>,
 }
 
@@ -208,35 +260,37 @@ struct Held {
     next: u64,
     kept: Kept,
     revocations: Revocations,
+    letters: Letters,
+    /// Whether a build that hears the answers of others has written this log.
+    hears: bool,
     /// Which incarnations have written down what they answered: from this one on.
     remembers: Option<u64>,
-    /// Each entry, and the operation in it if it is one.
+    /// The entries that are operations, and the last of each run of others.
     entries: VecDeque<(LogId, Option<(Author, u64)>)>,
+    /// Index of the first entry.
+    first: u64,
+    /// What the operations take, of those that came since the last purge.
+    bytes: u64,
 }
 
-/// A new incarnation is higher than the last by less than this. Two copies of one disk go on under the same name once in
-/// so many times.
-const STEP: u64 = 1 << 32;
+impl Held {
+    fn note(&mut self, id: LogId, entry: &Entry) {
+        let operation = entry.operation();
+        match operation {
+            Some(operation) => self.bytes += operation.payload.len() as u64 + OPERATION_BYTES,
+            None => drop(self.entries.pop_back_if(|(_, operation)| operation.is_none())),
+        }
+        self.entries.push_back((id, operation.map(|it| (it.author, it.sequence))));
+    }
+}
+
+/// What an operation takes beside its proposal, with its answer.
+const OPERATION_BYTES: u64 = 256;
 
 /// How many entries are worth a purge.
 const PURGED_MIN: usize = 256;
 
-/// How much is read at once.
-pub(super) const READ_BYTES: u64 = 16 << 20;
-
 impl Found {
-    /// This was answered to the operations of an author from one on.
-    fn note(
-        &mut self,
-        (author, first): (Author, u64),
-        answers: impl Iterator<Item = Answer>,
-        release: Option<u32>,
-    ) {
-        let told = (first..).zip(answers);
-        let told = told.map(|(sequence, answer)| ((author, sequence), Given { answer, release }));
-        self.told.extend(told);
-    }
-
     /// Whether there was never anything on this disk.
     pub(crate) fn is_new(&self) -> bool {
         let Kept { began, cluster, .. } = self.kept;
@@ -256,58 +310,7 @@ impl OperationLog {
         drawn: u64,
         release: u32,
     ) -> io::Result<(Self, Found)> {
-        let end = store.state().last.map_or(0, |last| last.index + 1);
-        let mut found = Found { incarnation: drawn, ..Found::default() };
-        let revocations = Revocations::beginning_at(drawn);
-        let mut held = Held { next: end, revocations, ..Held::default() };
-        let mut next = store.state().purged.map_or(0, |purged| purged.index + 1);
-        while next < end {
-            let records = store.read(next..end, READ_BYTES)?;
-            let Some(last) = records.last() else {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, format!("no entry {next}")));
-            };
-            next = last.id.index + 1;
-            for record in records {
-                let entry: Entry = codec::decode_tagged(&record.payload)?;
-                held.entries.push_back((record.id, entry.operation()));
-                found.kept.take(&entry);
-                if let Entry::Start { incarnation } = entry {
-                    found.before = incarnation;
-                }
-                match entry {
-                    Entry::Start { incarnation } if planted(Bug::CountedIncarnation) => {
-                        found.incarnation = incarnation + 1;
-                    }
-                    Entry::Start { incarnation } => {
-                        found.incarnation = incarnation + 1 + drawn % STEP;
-                    }
-                    Entry::Remembers { since } => held.remembers = Some(since),
-                    Entry::Revoked(revoked) => {
-                        let operation = (revoked.author, revoked.sequence);
-                        found.revoked.insert(operation, revoked.outcome.clone());
-                        held.revocations.add(revoked);
-                    }
-                    Entry::Told { first, digests } => {
-                        let author = Author { node, incarnation: record.id.term };
-                        let answers = digests.into_iter().map(Answer::Digest);
-                        found.note((author, first), answers, None);
-                    }
-                    Entry::Answered { release, first, answers } => {
-                        let author = Author { node, incarnation: record.id.term };
-                        found.note((author, first), answers.into_iter(), Some(release));
-                    }
-                    Entry::Operation(operation) => found.operations.push(operation),
-                    Entry::Ceiling(_)
-                    | Entry::Finality(_)
-                    | Entry::Members(_)
-                    | Entry::Began(_)
-                    | Entry::Cluster(_)
-                    | Entry::Voted(_)
-                    | Entry::LeftOut { .. } => {}
-                    Entry::NumbersFrom(from) => held.revocations.goes_on_from(from),
-                }
-            }
-        }
+        let (mut held, found) = reading::read(&*store, node, drawn)?;
         let incarnation = found.incarnation;
         held.kept = found.kept.clone();
         let me = Author { node, incarnation };
@@ -327,6 +330,37 @@ impl OperationLog {
             entries.push(Entry::Answered { release: self.release, first, answers: told });
         }
         self.push(&entries, done);
+    }
+
+    /// Appends operations that another member has sent, with the answers that came beside them.
+    pub(crate) fn append_heard(&self, heard: Vec<(Operation, Option<Given>)>, done: Done) {
+        let entries = heard.into_iter().map(|(operation, given)| match given {
+            Some(given) => Entry::Heard(operation, given),
+            None => Entry::Operation(operation),
+        });
+        self.push(&entries.collect::<Vec<_>>(), done);
+    }
+
+    /// Reads all that is in the log now. It blocks.
+    pub(crate) fn read(&self) -> io::Result<Found> {
+        reading::read(&*self.store, self.me.node, 0).map(|(_, found)| found)
+    }
+
+    /// What the operations take that came since the last purge.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.held().bytes
+    }
+
+    /// The last hash of the final state that was written down.
+    pub(crate) fn hashed(&self) -> Option<Hashed> {
+        self.held().kept.hashed
+    }
+
+    /// Writes the lead down, if it has grown.
+    pub(crate) fn keep_lead(&self, lead: Lead) {
+        if lead.ms > 0 && self.held().kept.lead.is_none_or(|kept| kept.ms < lead.ms) {
+            self.keep(Entry::Lead(lead), Box::new(drop));
+        }
     }
 
     /// Saves a higher ceiling.
@@ -366,23 +400,6 @@ impl OperationLog {
         self.keep(Entry::NumbersFrom(from), Box::new(drop));
     }
 
-    /// Saves what became final, and which answers were revoked by that.
-    pub(crate) fn save_finality(&self, finality: Finality, revoked: Vec<Revoked>, done: Done) {
-        let mut held = self.held();
-        held.kept.finality = finality.clone();
-        let revoked = held.revocations.number(revoked);
-        revoked.iter().for_each(|revoked| held.revocations.add(revoked.clone()));
-        drop(held);
-        // In this order: once an operation is final, the replica does not compare its answers again.
-        let entries = revoked.into_iter().map(Entry::Revoked).chain([Entry::Finality(finality)]);
-        self.push(&entries.collect::<Vec<_>>(), done);
-    }
-
-    /// Looks at the answers that were revoked.
-    pub(crate) fn revocations<T>(&self, look: impl FnOnce(&Revocations) -> T) -> T {
-        look(&self.held().revocations)
-    }
-
     /// Operations of this node came from outside, so there were answers that are not written down here.
     pub(crate) fn lacks_answers(&self) {
         let since = self.me.incarnation;
@@ -404,7 +421,7 @@ impl OperationLog {
         for entry in entries {
             let id = LogId { term: self.me.incarnation, index: held.next };
             held.next += 1;
-            held.entries.push_back((id, entry.operation()));
+            held.note(id, entry);
             records.push(Record { id, payload: codec::encode_tagged(entry).into() });
         }
         drop(held);
@@ -421,23 +438,30 @@ impl OperationLog {
             })
         };
         let count = held.entries.iter().take_while(|(_, operation)| gone(operation)).count();
+        let Some(&(upto, _)) = count.checked_sub(1).and_then(|last| held.entries.get(last)) else {
+            return;
+        };
         // What stays is written again.
-        if count < PURGED_MIN.max(4 * held.revocations.len()) {
+        let stay = held.revocations.len() + held.letters.all().len();
+        let entries = usize::try_from(upto.index + 1 - held.first).unwrap_or(usize::MAX);
+        let operations = held.entries.range(..count).filter(|(_, it)| it.is_some()).count();
+        if entries < PURGED_MIN || (entries < 4 * stay && 2 * operations < stay) {
             return;
         }
-        let upto = held.entries.drain(..count).next_back();
+        held.entries.drain(..count);
+        (held.first, held.bytes) = (upto.index + 1, 0);
         give_back(&mut held.entries);
         let incarnation = self.me.incarnation;
         let since = held.remembers.unwrap_or(incarnation);
         let revoked = held.revocations.all().cloned().map(Entry::Revoked);
-        let last = [Entry::Start { incarnation }, Entry::Remembers { since }];
+        let revoked = revoked.chain(held.letters.all().cloned().map(Entry::Untrue));
+        let estate = Entry::Estate(held.letters.estate.clone());
+        let last = [Entry::Start { incarnation }, Entry::Remembers { since }, estate];
         // These may be among what is removed.
         let kept: Vec<Entry> = last.into_iter().chain(held.kept.entries()).chain(revoked).collect();
         drop(held);
         self.push(&kept, Box::new(drop));
-        if let Some((upto, _)) = upto {
-            self.store.purge(upto, Box::new(drop));
-        }
+        self.store.purge(upto, Box::new(drop));
     }
 
     fn held(&self) -> MutexGuard<'_, Held> {
@@ -515,7 +539,9 @@ mod tests {
             command: Bytes::new(),
             outcome: Outcome::Expired,
         };
-        log.save_finality(finality.clone(), vec![revoked], Box::new(drop));
+        let untrue = vec![Untrue { revoked, name: Bytes::new(), is_repeat: false }];
+        let verdicts = letters::Verdicts { untrue, unknown: Vector::new() };
+        log.save_finality(finality.clone(), verdicts, Box::new(drop));
         log.keep(Entry::Began(3), Box::new(drop));
         log.keep(Entry::Cluster(9), Box::new(drop));
         log.append((1..=305).map(operation).collect(), Vec::new(), Box::new(drop));
@@ -524,7 +550,8 @@ mod tests {
         let kept =
             Kept { ceiling: Stamp(50), finality, began: Some(3), cluster: 9, ..Kept::default() };
         assert_eq!((found.incarnation > 7, found.kept), (true, kept));
-        assert!(log.revocations(|all| all.of(operation(1).author, 1).is_some()));
+        let author = operation(1).author;
+        assert!(log.answers(|own, all| own.of(author, 1).and(all.of(author, 1)).is_some()));
         assert_eq!(found.operations, [operation(304), operation(305)]);
     }
 }

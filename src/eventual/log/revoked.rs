@@ -1,4 +1,4 @@
-//! Answers of this node that turned out untrue.
+//! The letters of this node: answers that turned out untrue, its own and those of members whose heir it is.
 //!
 //! Owns [`Revoked`], one such answer, and [`Revocations`], the newest of them.
 //!
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::{command::applier::Outcome, eventual::replica::stamp::Stamp, facts::eventual::Author};
 
 /// How many are remembered: as many as can be tentative by default, for one partition may revoke them all.
-const KEPT: usize = 100_000;
+pub(super) const KEPT: usize = 100_000;
 
 /// How many bytes of them are told at once, if it is more than one.
 const TOLD_BYTES: usize = 1 << 20;
@@ -45,6 +45,8 @@ pub(crate) struct Revocations {
     from: u64,
     by_number: BTreeMap<u64, Revoked>,
     numbers: BTreeMap<(Author, u64), u64>,
+    /// The highest number that a caller has asked behind.
+    dealt: u64,
 }
 
 /// A random number that a disk begins at, or an older copy goes on at. All fit a number of JavaScript's.
@@ -102,8 +104,8 @@ impl Revocations {
         self.by_number.values()
     }
 
-    /// Those with a higher number, or the first of them. `Err` if the next one is not known here. 0 is before all of them.
-    pub(crate) fn after(&self, number: u64) -> Result<Vec<Revoked>, String> {
+    /// Those with a higher number, or the first of them: `max` at most. `Err` if the next one is not known here. 0 is before all of them.
+    pub(crate) fn after(&self, number: u64, max: usize) -> Result<Vec<Revoked>, String> {
         let ends = [self.by_number.first_key_value(), self.by_number.last_key_value()];
         let [first, last] = ends.map(|end| end.map_or(0, |(number, _)| *number));
         let begins = number == 0 && !self.is_full();
@@ -126,7 +128,16 @@ impl Revocations {
             before == 0 || bytes <= TOLD_BYTES
         };
         let next = self.by_number.range(number + 1..).map(|(_, revoked)| revoked);
-        Ok(next.take_while(fits).cloned().collect())
+        Ok(next.take(max).take_while(fits).cloned().collect())
+    }
+
+    /// A caller asks behind this number, so it has dealt with the letters up to there. Returns those of which that is news.
+    pub(super) fn deal(&mut self, number: u64) -> Vec<(Author, u64)> {
+        if number <= self.dealt || !self.by_number.contains_key(&number) {
+            return Vec::new();
+        }
+        let from = std::mem::replace(&mut self.dealt, number) + 1;
+        self.by_number.range(from..=number).map(|(_, it)| (it.author, it.sequence)).collect()
     }
 
     /// What became of an operation, if its answer was revoked.
@@ -134,11 +145,11 @@ impl Revocations {
         self.by_number.get(self.numbers.get(&(author, sequence))?)
     }
 
-    /// Whether an answer from that time may have been revoked, and the record of that dropped since.
-    pub(crate) fn forgotten(&self, stamp: Stamp) -> bool {
-        // They are numbered in their order.
-        let first = self.by_number.first_key_value();
-        self.is_full() && first.is_some_and(|(_, first)| stamp <= first.stamp)
+    /// Whether an answer of that node from that time may have been revoked, and the record of that dropped since.
+    pub(crate) fn forgotten(&self, node: u64, stamp: Stamp) -> bool {
+        // Those of one node are numbered in their order.
+        let first = || self.all().find(|revoked| revoked.author.node == node);
+        self.is_full() && first().is_none_or(|first| stamp <= first.stamp)
     }
 
     /// Whether some may have been forgotten.
@@ -165,18 +176,18 @@ mod tests {
             all.add(numbered[0].clone());
             assert!(all.number(vec![revoked(sequence)]).is_empty(), "it has a number already");
         }
-        assert!(all.after(3).unwrap_err().contains("only 6 to"));
-        assert!(all.after(0).unwrap_err().contains("ask from 5 on"));
+        assert!(all.after(3, usize::MAX).unwrap_err().contains("only 6 to"));
+        assert!(all.after(0, usize::MAX).unwrap_err().contains("ask from 5 on"));
         assert_eq!(
-            all.after(5).unwrap().iter().map(|r| r.number).take(2).collect::<Vec<_>>(),
+            all.after(5, usize::MAX).unwrap().iter().map(|r| r.number).take(2).collect::<Vec<_>>(),
             [6, 7]
         );
-        assert!(all.after(5).unwrap().len() < KEPT, "all would not fit a message");
-        assert_eq!(all.after(KEPT as u64 + 5), Ok(Vec::new()));
-        assert!(all.after(KEPT as u64 + 6).is_err(), "it was given by another disk");
+        assert!(all.after(5, usize::MAX).unwrap().len() < KEPT, "all would not fit a message");
+        assert_eq!(all.after(KEPT as u64 + 5, usize::MAX), Ok(Vec::new()));
+        assert!(all.after(KEPT as u64 + 6, usize::MAX).is_err(), "it was given by another disk");
         let of = |sequence| all.of(revoked(1).author, sequence).map(|revoked| revoked.number);
         assert_eq!((of(5), of(6)), (None, Some(6)));
-        assert_eq!((all.forgotten(Stamp(5)), all.forgotten(Stamp(7))), (true, false));
+        assert_eq!((all.forgotten(1, Stamp(5)), all.forgotten(1, Stamp(7))), (true, false));
     }
 
     /// A service had dealt with five answers when its node got a new disk. Its numbers began at 1 again, and the first five were
@@ -192,15 +203,15 @@ mod tests {
         let told: Vec<u64> = (1..=5).map(|sequence| next(&mut old, sequence)).collect();
         assert_eq!(told[4], told[0] + 4);
         let mut new = Revocations::beginning_at(8_000);
-        assert_eq!(new.after(0), Ok(Vec::new()));
-        assert!(new.after(told[4]).unwrap_err().contains("ask from 0"));
+        assert_eq!(new.after(0, usize::MAX), Ok(Vec::new()));
+        assert!(new.after(told[4], usize::MAX).unwrap_err().contains("ask from 0"));
         next(&mut new, 1);
-        assert!(new.after(told[4]).is_err() && new.after(57).is_err());
-        assert_eq!(new.after(0).unwrap().len(), 1);
+        assert!(new.after(told[4], usize::MAX).is_err() && new.after(57, usize::MAX).is_err());
+        assert_eq!(new.after(0, usize::MAX).unwrap().len(), 1);
 
         // Of the same disk, an older copy was put back.
         old.skip(9);
         assert!(next(&mut old, 6) > told[4] + 1_000);
-        assert_eq!(old.after(told[4]).unwrap().len(), 1);
+        assert_eq!(old.after(told[4], usize::MAX).unwrap().len(), 1);
     }
 }

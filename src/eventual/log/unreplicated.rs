@@ -7,15 +7,14 @@
 //!
 //! Does not: ask the others. A removed node that is started once hears what they hold, writes that down, and stops.
 
-use std::{collections::BTreeMap, fmt, path::Path, sync::Arc};
+use std::{fmt, path::Path};
 
 use bytes::Bytes;
 use serde::{Serialize, Serializer, ser::SerializeStruct};
 
-use super::{Entry, Kept, Operation, READ_BYTES, answer::Answer};
+use super::{Found, Operation, answer::Answer, reading};
 use crate::{
     base::{
-        codec,
         error::{Error, StartError},
         payload,
         time::Time,
@@ -24,7 +23,6 @@ use crate::{
         applier::Outcome,
         proposal::{Origin, Proposal},
     },
-    facts::eventual::Author,
     machine::StateMachine,
     storage::{Identity, LogEngine, LogStore, OsDisk, open_log},
 };
@@ -155,32 +153,12 @@ pub fn unreplicated_writes(
         }
     };
     let log = open_log(engine, dir)?;
-    let found = read(&log, identity.node);
+    let found = read(&*log, identity.node);
     found.map_err(|error| StartError::io(format!("read the log in {}", dir.display()), error))
 }
 
-fn read(log: &Arc<dyn LogStore>, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>> {
-    let (mut kept, mut here, mut answers) = (Kept::default(), Vec::new(), BTreeMap::new());
-    let state = log.state();
-    let mut next = state.purged.map_or(0, |purged| purged.index + 1);
-    let end = state.last.map_or(0, |last| last.index + 1);
-    while next < end {
-        let records = log.read(next..end, READ_BYTES)?;
-        let Some(last) = records.last() else { break };
-        next = last.id.index + 1;
-        for record in records {
-            let entry: Entry = codec::decode_tagged(&record.payload)?;
-            kept.take(&entry);
-            match entry {
-                Entry::Operation(operation) => here.push(operation),
-                Entry::Answered { first, answers: given, .. } => {
-                    let author = Author { node, incarnation: record.id.term };
-                    answers.extend((first..).zip(given).map(|(n, answer)| ((author, n), answer)));
-                }
-                _ => {}
-            }
-        }
-    }
+fn read(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>> {
+    let (_, Found { kept, operations: here, mut told, .. }) = reading::read(log, node, 0)?;
     let is_elsewhere = |operation: &Operation| match &kept.left_out {
         Some(held) => held.get(&operation.author).is_some_and(|upto| operation.sequence <= *upto),
         // What is final is everywhere, and what another one accepted is there.
@@ -191,12 +169,13 @@ fn read(log: &Arc<dyn LogStore>, node: u64) -> std::io::Result<Vec<UnreplicatedW
         let Operation { author, sequence, stamp, payload } = operation;
         let proposal = Proposal::from_bytes(payload).ok()?;
         let is_command = matches!(proposal.origin(), Origin::Session { .. } | Origin::Once { .. });
-        let response = match answers.remove(&(author, sequence)) {
+        let response = match told.remove(&(author, sequence)).map(|given| given.answer) {
             Some(Answer::Whole(Outcome::Response(response))) => Some(response),
             _ => None,
         };
+        let lead_ms = kept.lead.filter(|lead| lead.from <= stamp).map_or(0, |lead| lead.ms);
         is_command.then(|| UnreplicatedWrite {
-            accepted: Time::from_millis(stamp.wall_ms()),
+            accepted: Time::from_millis(stamp.wall_ms().saturating_sub(lead_ms)),
             client: proposal.client().map(str::to_owned),
             command: Bytes::copy_from_slice(proposal.command()),
             response,

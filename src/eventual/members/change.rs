@@ -7,14 +7,15 @@
 //! - Promises count only between nodes with the same list. So nothing becomes final that a member has a say in.
 //! - The members of a list vote on the next one, see [`ballot`](super::ballot). So of two sides of a partition, one at most goes on
 //!   without the other. The other one accepts writes, and makes nothing final.
-//! - `recover` needs no vote. If the others live after all, a list that was voted for wins. A node that is not in that list stops,
-//!   and says why.
+//! - `recover` needs no vote. If the others live after all, [`rivals`](super::rivals) decides who goes on. A node that is not in
+//!   the list that wins stops, and says why.
 //!
 //! Does not: take over what a removed node alone had accepted. Shut it down first if it runs: it hands that over.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use tokio::sync::Notify;
@@ -29,7 +30,6 @@ use crate::{
     },
     eventual::{
         Eventual,
-        log::Entry,
         sync::{exchange::log_failed, trouble::CERTAIN},
     },
     transport::{
@@ -141,7 +141,8 @@ impl<R: Runtime> Eventual<R> {
             ?lost,
             "goes on without members that are lost for good"
         );
-        self.go_by(members.after_all(R::random_below(u64::MAX), lost)).await
+        let date_ms = self.wall.now_ms();
+        self.go_by(members.after_all(R::random_below(u64::MAX), date_ms, lost)).await
     }
 
     fn may_remove(&self, node: u64) -> Result<(), Error> {
@@ -176,7 +177,7 @@ impl<R: Runtime> Eventual<R> {
             let members = self.known().members.clone();
             let Some(wanted) = change(&members) else { return Ok(()) };
             // The vote may decide on another proposer's list. Then this change comes after it.
-            match self.decide(&members, wanted, round).await? {
+            match self.decide(&members, wanted, round, &BTreeSet::new()).await? {
                 Decided::On(next) => self.go_by(next).await?,
                 Decided::Outbid(higher) if R::Instant::now() < deadline => {
                     round = higher + 1;
@@ -192,6 +193,10 @@ impl<R: Runtime> Eventual<R> {
 
     /// Goes by this list from now on, if it replaces the one that is known here.
     pub(in crate::eventual) async fn adopt(self: &Arc<Self>, next: Members) -> Result<(), Error> {
+        // Before the lock, too: a member that holds its own may be waiting for this answer.
+        if !next.replaces(&self.known().members) {
+            return Ok(());
+        }
         let _alone = self.changing.lock().await;
         if !next.replaces(&self.known().members) {
             return Ok(());
@@ -199,16 +204,34 @@ impl<R: Runtime> Eventual<R> {
         self.go_by(next).await
     }
 
+    /// For how long this node has known of a list without it.
+    pub(super) fn left_out_for(&self) -> Duration {
+        let now = R::Instant::now();
+        now - *self.known().left_out.get_or_insert(now)
+    }
+
     async fn go_by(self: &Arc<Self>, next: Members) -> Result<(), Error> {
-        let me = self.identity.node;
+        let (me, is_new) = (self.identity.node, self.with(|replica| Ok(replica.is_new()))?);
+        let next = if is_new { next } else { self.contest(next).await? };
+        let before = {
+            let known = &mut *self.known();
+            let is_overruled = next.nodes.contains_key(&me) && known.members.is_overruled_by(&next);
+            if is_overruled && !is_new && !std::mem::replace(&mut known.gives_way, true) {
+                runtime::spawn::<R>(self.clone().give_way(next.clone()));
+            }
+            if known.gives_way {
+                return Err(Error::Unavailable(format!(
+                    "node {me} hands its writes over, and stops"
+                )));
+            }
+            known.members.ids()
+        };
         if !next.nodes.contains_key(&me) {
-            if self.with(|replica| Ok(replica.is_new()))? {
+            if is_new {
                 return Err(Error::Unavailable(format!("node {me} is not a member yet; add it")));
             }
             // Another member may know a list that wins over this one.
-            if *self.known().left_out.get_or_insert_with(R::Instant::now) + CERTAIN
-                > R::Instant::now()
-            {
+            if self.left_out_for() < CERTAIN {
                 return Err(Error::Unavailable(format!("node {me} asks whether it was removed")));
             }
             let reason = format!(
@@ -218,13 +241,23 @@ impl<R: Runtime> Eventual<R> {
             self.fail(Fact::Removed.because(&reason));
             return Err(Error::Stopped(reason));
         }
-        let saved = self.save(|log, done| log.keep(Entry::Members(next.clone()), done)).await;
+        let (have, left) = self.with(|replica| Ok((replica.have().clone(), replica.left())))?;
+        // The `peers` of a new node say nothing about who has left.
+        let before = if is_new { next.ids() } else { before };
+        let saved = self.save(|log, done| log.save_members(&before, &next, &have, done)).await;
         if let Err(error) = saved {
             let reason = log_failed(&error);
             self.fail(reason.clone());
             return Err(Error::Unknown(reason.text));
         }
         tracing::info!(node = me, members = ?next.nodes, "the members have changed");
+        for gone in before.difference(&next.ids()).filter(|gone| !left.contains(gone)) {
+            tracing::warn!(
+                node = me,
+                "node {gone} is removed, and did not hand over to this node when it ended: its last writes may be lost. If its disk can \
+                 be read, start it once, and `sixbells unreplicated` lists them"
+            );
+        }
         self.with(|replica| {
             replica.set_members(&next.ids());
             Ok(())

@@ -7,6 +7,7 @@ pub(super) mod ballot;
 pub(crate) mod change;
 mod leaving;
 pub(super) mod list;
+mod rivals;
 pub(super) mod standing;
 mod version;
 mod voting;

@@ -40,7 +40,7 @@ use crate::{
 
 /// How often a node calls its own address, and how long it waits there.
 const PAUSE: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_millis(500);
+pub(super) const PATIENCE: Duration = Duration::from_millis(500);
 
 /// What a calling node says of itself.
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,13 +56,13 @@ pub(in crate::eventual) struct Greeting {
 pub(crate) struct Acquaintance {
     author: Author,
     disk: u64,
-    members: Members,
+    pub(super) members: Members,
     /// Whether the others have gone on without the caller's disk.
-    retired: bool,
+    pub(super) retired: bool,
     /// What the caller's node promised before, as far as it was heard here. Its disk may be an older copy.
     promised: Stamp,
     /// What its clock shows. The caller promises nothing by its own clock before it has compared them.
-    wall_ms: u64,
+    pub(super) wall_ms: u64,
     /// The release of its program. `None` if its build does not say one.
     pub(crate) release: Option<u32>,
     /// The release that computed what came before the members agreed on one, where that is known.
@@ -73,6 +73,10 @@ pub(crate) struct Acquaintance {
     pub(crate) claims: Vec<(Author, u64)>,
     /// What it holds.
     pub(crate) have: Vector,
+    /// The newest format that it reads.
+    pub(crate) reads: u16,
+    /// For how long its process has run.
+    pub(crate) runs_ms: u64,
 }
 
 versioned::gained! {
@@ -82,6 +86,8 @@ versioned::gained! {
         6 cluster = 0;
         6 claims = Vec::new();
         6 have = Vector::new();
+        11 reads = 0;
+        11 runs_ms = 0;
     }
 }
 
@@ -123,6 +129,8 @@ impl<R: Runtime> Eventual<R> {
                 cluster: log.cluster(),
                 claims: replica.claims_of(node),
                 have: replica.have().clone(),
+                reads: codec::NEWEST,
+                runs_ms: self.wall.age_ms().unsigned_abs(),
                 author: replica.author(),
                 disk: self.identity.disk,
                 members,
@@ -139,7 +147,11 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// `None` if the other one runs an earlier release.
-    async fn greet(&self, peer: &Peer, patience: Duration) -> Result<Option<Acquaintance>, Error> {
+    pub(super) async fn greet(
+        &self,
+        peer: &Peer,
+        patience: Duration,
+    ) -> Result<Option<Acquaintance>, Error> {
         let (node, disk) = (self.identity.node, self.identity.disk);
         let members = self.known().members.clone();
         let greeting = Greeting { mode: Mode::Eventual, node, disk, members };
@@ -176,10 +188,15 @@ impl<R: Runtime> Eventual<R> {
             numbered: there.release.map(|_| there.cluster != 0),
             claims: there.claims,
             have: there.have,
+            reads: there.reads,
         };
         // First, for the others may have gone on without this node: what they hold is remembered then.
         self.with(|replica| Ok(replica.meet(node, met)))??;
-        if there.retired {
+        // A node that has gone on alone does not decide that: its list may lose.
+        let own = self.known().members.clone();
+        let may_lose =
+            own.replaces(&there.members) || there.members.gave_up(self.identity.node, &own);
+        if there.retired && !may_lose {
             let reason = format!(
                 "the members have gone on without this data directory, because node {} was removed or had another one since: start it \
                  on an empty directory, and if it was removed, add it again; {}",
@@ -304,7 +321,10 @@ impl<R: Runtime> Eventual<R> {
     /// Says how much is lost if the disk is an older copy, and gives no number of its answers again. Every member was called.
     pub(in crate::eventual) fn look_for_older_copy(&self) {
         let Ok(Some(lost)) = self.with(|replica| Ok(replica.lost_by_older_copy())) else { return };
+        // Under the lock: the log has one writer at a time.
+        let replica = self.replica();
         self.log().iter().for_each(|log| log.is_older_copy(R::random_below(u64::MAX >> 1)));
+        drop(replica);
         tracing::warn!(
             node = self.identity.node,
             lost,

@@ -33,12 +33,13 @@ use crate::{
 const PATIENCE: Duration = Duration::from_millis(1_000);
 
 impl<R: Runtime> Eventual<R> {
-    /// Has the members decide on what comes after their list.
+    /// Has the members decide on what comes after their list. The `rivals` have left it, and are not asked.
     pub(in crate::eventual) async fn decide(
         &self,
         members: &Members,
         wanted: Members,
         round: u64,
+        rivals: &BTreeSet<u64>,
     ) -> Result<Decided, Error> {
         let all = members.ids();
         let mut motion = Motion {
@@ -51,7 +52,7 @@ impl<R: Runtime> Eventual<R> {
         // What one of them has accepted may have been decided on.
         let mut next = wanted;
         for _ in 0..2 {
-            let votes = self.collect(&motion).await;
+            let votes = self.collect(&motion, rivals).await;
             let (mut agreed, mut before, mut missing) = (BTreeSet::new(), Vec::new(), Vec::new());
             for (node, vote) in votes {
                 match vote {
@@ -92,9 +93,14 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// The votes of all members.
-    async fn collect(&self, motion: &Motion) -> Vec<(u64, Result<Vote, Error>)> {
+    async fn collect(
+        &self,
+        motion: &Motion,
+        rivals: &BTreeSet<u64>,
+    ) -> Vec<(u64, Result<Vote, Error>)> {
         let body = Bytes::from(codec::encode(motion));
-        let votes = motion.after.nodes.iter().map(async |(node, addr)| {
+        let voters = motion.after.nodes.iter().filter(|(node, _)| !rivals.contains(node));
+        let votes = voters.map(async |(node, addr)| {
             if *node == self.identity.node {
                 return (*node, self.vote(motion).await);
             }

@@ -11,7 +11,6 @@ use crate::{
     base::{
         error::{Error, overloaded},
         fact::Fact,
-        plant::{Bug, planted},
     },
     command::proposal::{Origin, Proposal},
     eventual::log::Operation,
@@ -38,9 +37,9 @@ impl Replica {
         wall_ms: u64,
     ) -> Result<Vec<Result<Operation, Error>>, Fault> {
         let mut fresh = Vec::with_capacity(proposals.len());
-        let fair_ms = self.fair_ms(wall_ms);
+        let stamp_ms = self.stamp_ms(wall_ms);
         let answers = proposals.into_iter().map(|proposal| {
-            let stamp = self.stamp(fresh.len(), fair_ms)?;
+            let stamp = self.stamp(fresh.len(), stamp_ms)?;
             let sequence = self.have.get(&self.me).copied().unwrap_or(0) + 1;
             let payload = proposal.bytes().clone();
             let operation = Operation { author: self.me, sequence, stamp, payload };
@@ -54,9 +53,9 @@ impl Replica {
     }
 
     /// For an operation that comes after so many that the tail does not have yet.
-    fn stamp(&mut self, fresh: usize, fair_ms: u64) -> Result<Stamp, Error> {
+    fn stamp(&mut self, fresh: usize, stamp_ms: u64) -> Result<Stamp, Error> {
         self.may_accept(fresh)?;
-        self.clock.next(fair_ms).ok_or_else(low_ceiling)
+        self.clock.next(stamp_ms).ok_or_else(low_ceiling)
     }
 
     /// What has to come before the next stamp is given, if that may be soon.
@@ -70,13 +69,16 @@ impl Replica {
         let untried = self.untried().map(|node| {
             Error::Unavailable(format!("this node has just started, and calls node {node} first"))
         });
-        let reading = self.clock.reading(self.fair_ms(wall_ms));
+        let reading = self.clock.reading(self.stamp_ms(wall_ms));
         unheard.or(untried).or_else(|| (reading >= self.clock.ceiling()).then(low_ceiling))
     }
 
     fn may_accept(&self, fresh: usize) -> Result<(), Error> {
         if let Some(outdated) = self.outdated() {
             return Err(outdated);
+        }
+        if let Some(why) = self.outside() {
+            return Err(Error::Unavailable(why));
         }
         if self.leaving {
             return Err(Error::Unavailable("the node is shutting down".into()));
@@ -134,9 +136,11 @@ impl Replica {
             Origin::Session { session, .. } => {
                 self.tail.current().applier.sessions().knows(session)
             }
-            Origin::Open { .. } | Origin::Once { .. } | Origin::Agree(_) | Origin::Begin { .. } => {
-                true
-            }
+            Origin::Open { .. }
+            | Origin::Once { .. }
+            | Origin::Agree(_)
+            | Origin::Begin { .. }
+            | Origin::Lead { .. } => true,
         }
     }
 
@@ -148,26 +152,8 @@ impl Replica {
         self.peers.iter().find(|(_, peer)| unheard(peer)).map(|(node, _)| *node)
     }
 
-    /// The time by which stamps are given: this clock's, but not much ahead of most members'.
-    pub(super) fn fair_ms(&self, wall_ms: u64) -> u64 {
-        if planted(Bug::ClockTrusted) {
-            return wall_ms;
-        }
-        let over_ms = self.ahead_ms(wall_ms).saturating_sub(self.limits.ahead_max_ms);
-        wall_ms.saturating_sub(u64::try_from(over_ms).unwrap_or(0))
-    }
-
     /// A member that was not called yet since this node started.
     pub(crate) fn untried(&self) -> Option<u64> {
         self.peers.iter().find(|(_, peer)| peer.failures.is_none()).map(|(node, _)| *node)
-    }
-
-    /// How far this clock is ahead of most others', at least.
-    pub(crate) fn ahead_ms(&self, wall_ms: u64) -> i64 {
-        let clocks = self.peers.values().filter_map(|peer| peer.clock.as_ref());
-        let offsets = clocks.map(|clock| clock.surely_ahead_ms(wall_ms));
-        let mut offsets: Vec<i64> = offsets.chain([0]).collect();
-        offsets.sort_unstable();
-        -offsets[(offsets.len() - 1) / 2]
     }
 }

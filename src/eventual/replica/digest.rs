@@ -44,3 +44,11 @@ pub(in crate::eventual) fn holds(vector: &Vector, author: Author, sequence: u64)
 pub(in crate::eventual) fn covers(more: &Vector, less: &Vector) -> bool {
     less.iter().all(|(author, sequence)| holds(more, *author, *sequence))
 }
+
+/// Raises a vector, so that it holds these operations too.
+pub(in crate::eventual) fn raise(vector: &mut Vector, to: impl IntoIterator<Item = (Author, u64)>) {
+    for (author, sequence) in to {
+        let held = vector.entry(author).or_default();
+        *held = (*held).max(sequence);
+    }
+}

@@ -71,8 +71,7 @@ impl Replica {
         if self.untried().is_some() {
             return;
         }
-        let fair_ms = self.fair_ms(wall_ms);
-        self.clock.promise(fair_ms);
+        self.clock.promise(self.stamp_ms(wall_ms));
     }
 
     /// What each other member promised, as far as it counts.

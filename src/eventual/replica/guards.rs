@@ -508,6 +508,7 @@ fn an_older_copy_says_how_much_it_has_lost() {
         author: Author { node: 2, incarnation: 1 },
         disk: 2,
         release: Some(0),
+        reads: 0,
         numbered: Some(true),
         claims,
         have,
@@ -528,6 +529,7 @@ fn a_disk_that_was_replaced_does_not_replace_its_successor() {
         author: Author { node: 2, incarnation: disk },
         disk,
         release: Some(0),
+        reads: 0,
         numbered: Some(true),
         claims: Vec::new(),
         have: [].into(),
@@ -546,4 +548,55 @@ fn a_disk_that_was_replaced_does_not_replace_its_successor() {
     assert!(one.meet(2, met(21)).is_err());
     go_on(&mut one, 30);
     assert!(!one.is_retired(22));
+}
+
+/// After a night apart, a branch stood still for 2.3 s.
+#[test]
+fn a_long_replay_is_done_aside_while_commands_are_accepted() {
+    let [mut here, mut there] = replicas(1_000);
+    let mut late = Vec::new();
+    for ms in 0..200_u64 {
+        // The keys of the two differ.
+        let key = (1_000 + ms).to_le_bytes();
+        let origin = Origin::Once { key: &key, keys_max: 1_000 };
+        let proposal = Proposal::new(1, origin, &codec::encode(&1_u64));
+        late.push(there.accept(proposal, NOW + ms).unwrap().unwrap());
+        accept(&mut here, NOW + ms).unwrap();
+    }
+    assert!(here.merge(&late, 401).is_none(), "it is short");
+    let merged = here.merge(&late, 400).unwrap().run();
+    accept(&mut here, NOW).unwrap();
+    let before = here.tail().work;
+    here.take_merged(late, merged).unwrap();
+    assert_eq!(here.tail().work.applies - before.applies, 401, "400 aside, and one here");
+    let sum = here.tail().current().applier.query(&codec::encode(&())).unwrap();
+    assert_eq!(codec::decode::<u64>(&sum).unwrap(), 401);
+}
+
+/// An operation was final, for the other member had promised to send no earlier one. But that member did not have it.
+#[test]
+fn what_is_final_is_not_handed_over_yet() {
+    let [mut here, mut there] = replicas(100);
+    let operation = accept(&mut here, NOW).unwrap();
+    here.promise(NOW + 9);
+    hear(&mut here, there.digest(NOW + 9));
+    assert!(here.tail().len() == 0 && !here.is_handed_over());
+    there.take(vec![operation]).unwrap();
+    there.synced(1);
+    hear(&mut here, there.digest(NOW + 9));
+    assert!(here.is_handed_over());
+}
+
+/// A copy of a node ran for a moment, and promised more than the node itself. Its next writes came too late, and were lost.
+#[test]
+fn the_promise_of_a_process_that_may_be_a_copy_does_not_count() {
+    let [mut here, there] = replicas(100);
+    let (claims, have) = Default::default();
+    let author = there.author();
+    let met = super::Met { author, disk: 2, release: None, numbered: None, claims, have, reads: 0 };
+    here.meet(2, met).unwrap();
+    let mut copy = fresh(Author { node: 2, incarnation: 9 }, 2, 100);
+    copy.raise(Stamp::at(2 * NOW));
+    here.hear_call(copy.digest(NOW + 900), false).unwrap();
+    assert!(here.promised_by(2) < Stamp::at(NOW + 1));
 }

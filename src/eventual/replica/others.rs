@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    GIVEN_UP, Replica,
+    Fault, Replica,
     digest::{Digest, covers, holds},
     peer::{Peer, Promises},
     stamp::Stamp,
@@ -40,13 +40,47 @@ pub(crate) struct Met {
     /// What it has heard of the one that greets: how many operations that had accepted.
     pub(crate) claims: Vec<(Author, u64)>,
     pub(crate) have: Vector,
+    /// The newest format that it reads. 0 if its build does not say that.
+    pub(crate) reads: u16,
+}
+
+/// Why a node accepts nothing, although its own list has it as a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outside {
+    /// It has stopped before, because the others had gone on without it.
+    LeftOut,
+    /// Another member has gone on alone, and it depends on silent members which side wins.
+    Contested,
 }
 
 impl Replica {
+    /// This node accepts nothing from now on: its writes would probably be lost.
+    pub(crate) fn is_outside(&mut self, why: Outside) {
+        self.outside = Some(why);
+    }
+
+    /// Why this node accepts nothing, if it may be no member.
+    pub(crate) fn outside(&self) -> Option<String> {
+        let why = match self.outside? {
+            Outside::LeftOut => {
+                "the members have gone on without this data directory; add the node again, and start it on an empty one"
+            }
+            Outside::Contested => {
+                "another member has gone on alone, and too few members answer to overrule it; if they are lost, restart this node"
+            }
+        };
+        Some(format!("node {} accepts no writes: {why}", self.me.node))
+    }
+
+    /// A member with the same list has answered. Returns whether this node had been left out.
+    pub(crate) fn is_inside(&mut self) -> bool {
+        self.outside.take_if(|outside| *outside == Outside::LeftOut).is_some()
+    }
+
     /// A member said at its address who it is. One on a retired disk is not a member any more, and will hear so itself: if it
     /// were taken for one, the disk after it would be retired next.
     pub(crate) fn meet(&mut self, node: u64, met: Met) -> Result<(), Error> {
-        let Met { author, disk, release, numbered, claims, have } = met;
+        let Met { author, disk, release, numbered, claims, have, reads } = met;
         if self.is_retired(disk) && !planted(Bug::RetiredReturns) {
             return Err(Error::Unavailable(format!(
                 "node {node} runs on a data directory that the members have gone on without"
@@ -59,7 +93,7 @@ impl Replica {
         if let Some(peer) = self.peers.get_mut(&node) {
             (peer.met, peer.disk) = (author, disk);
             (peer.release, peer.numbered) = (release, numbered);
-            peer.held = have;
+            (peer.held, peer.reads) = (have, reads);
         }
         Ok(())
     }
@@ -176,30 +210,85 @@ impl Replica {
         for node in members.iter().filter(|node| **node != self.me.node) {
             self.peers.entry(*node).or_insert_with(Peer::newcomer);
         }
+        self.outside.take_if(|outside| *outside == Outside::Contested);
+        if self.peers.is_empty() {
+            // No other clock will ever be read.
+            self.doubt_ms = 0;
+        }
     }
 
     /// Accepts nothing from now on. Returns the last ceiling of the clock, if it was not told before.
     pub(crate) fn leave(&mut self) -> Option<Stamp> {
+        // Its program may have dealt with more letters since the last farewell.
+        self.peers.values_mut().for_each(|peer| peer.is_bidden_farewell = false);
         if std::mem::replace(&mut self.leaving, true) {
             return None;
-        }
-        for peer in self.peers.values_mut().filter(|peer| peer.failures.is_some()) {
-            // One more message may be lost.
-            peer.failures = Some(0);
         }
         (self.clock.ceiling() > Stamp(0)).then(|| self.clock.lower(Stamp(0)))
     }
 
-    /// Whether another member has everything that is here.
-    pub(crate) fn is_handed_over(&self) -> bool {
-        let other = self.peers.values().any(|peer| covers(&peer.have, &self.have));
-        other || self.peers.is_empty() || self.have.is_empty()
+    /// Whether this node accepts nothing any more.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.leaving
     }
 
-    /// Whether no other member answers.
-    pub(crate) fn is_alone(&self) -> bool {
-        let gone = |peer: &Peer| peer.failures.is_none_or(|failures| failures >= GIVEN_UP);
-        self.peers.values().all(gone)
+    /// Whether the other members have everything that is here. That an operation is final does not show it: they have only promised
+    /// to send no earlier one.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.is_held_by(|_| true)
+    }
+
+    /// As [`is_handed_over`](Self::is_handed_over), but a member that ends does not count: it may be removed, too.
+    pub(crate) fn may_be_removed(&self) -> bool {
+        self.is_held_by(|peer| !peer.leaves)
+    }
+
+    fn is_held_by(&self, counts: impl Fn(&Peer) -> bool) -> bool {
+        let is_held = |(author, sequence): (&Author, &u64)| {
+            self.peers.values().any(|peer| counts(peer) && holds(&peer.have, *author, *sequence))
+        };
+        self.peers.is_empty() || self.have.iter().all(is_held)
+    }
+
+    /// A member has answered a call which said that this node ends.
+    pub(crate) fn bid_farewell(&mut self, node: u64) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.is_bidden_farewell = covers(&peer.have, &self.have);
+        }
+    }
+
+    /// Whether each member that answers has everything, and knows that this node ends.
+    pub(crate) fn has_bidden_farewell(&self) -> bool {
+        self.peers.values().all(|peer| peer.is_bidden_farewell || peer.failures != Some(0))
+    }
+
+    /// A member has called with this digest, and its operations were taken up. `leaves` is whether it says that it ends.
+    pub(crate) fn hear_call(&mut self, mut digest: Digest, leaves: bool) -> Result<(), Fault> {
+        let node = digest.node;
+        if self.is_stranger(node, digest.own.0) {
+            // It may be a copy. The process at the member's address would not keep its promise.
+            digest.promise = Stamp(0);
+        }
+        if let Some(peer) = self.peers.get_mut(&node) {
+            (peer.has_called, peer.leaves) = (true, leaves);
+            peer.has_left = leaves && digest.covered_by(&self.have);
+        }
+        self.hear(digest)
+    }
+
+    /// The members that handed everything over to this node when they ended.
+    pub(crate) fn left(&self) -> Vec<u64> {
+        self.peers.iter().filter(|(_, peer)| peer.has_left).map(|(node, _)| *node).collect()
+    }
+
+    /// Whether every member has called since the members last changed, and all that it had by then is here.
+    pub(crate) fn has_heard_all(&self) -> bool {
+        self.peers.values().all(|peer| peer.has_called && peer.promise > Stamp(0))
+    }
+
+    /// Whether a member reads this format.
+    pub(crate) fn reads(&self, node: u64, format: u16) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.reads >= format)
     }
 
     /// Takes note of a clock that was read between two moments of the own one.

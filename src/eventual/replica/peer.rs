@@ -60,6 +60,16 @@ pub(in crate::eventual) struct Peer {
     pub(in crate::eventual) failures: Option<u32>,
     /// Whether everything came here that it had when it was heard of.
     pub(in crate::eventual) heard: bool,
+    /// The newest format that it reads. 0 if it has said none.
+    pub(in crate::eventual) reads: u16,
+    /// Whether it has called since the members last changed.
+    pub(in crate::eventual) has_called: bool,
+    /// Whether its last call said that it ends,
+    pub(in crate::eventual) leaves: bool,
+    /// and all that it had is here.
+    pub(in crate::eventual) has_left: bool,
+    /// Whether it has all that is here, and has heard that this node ends.
+    pub(in crate::eventual) is_bidden_farewell: bool,
 }
 
 impl Peer {
@@ -113,7 +123,7 @@ impl Peer {
 
     /// What it promised does not count any more.
     pub(in crate::eventual) fn forget_promises(&mut self) {
-        self.promise = Stamp(0);
+        (self.promise, self.has_called) = (Stamp(0), false);
         self.waited_for.clear();
     }
 

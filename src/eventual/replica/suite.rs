@@ -10,7 +10,7 @@ use super::{
     Limits, Replica,
     digest::Digest,
     stamp::Stamp,
-    tail::{Base, State},
+    tail::{Base, State, merge::Merge},
 };
 use crate::{
     base::{codec, payload::Encoding},
@@ -219,7 +219,14 @@ impl World {
         };
         let wall = self.wall(to);
         let node = self.nodes.get_mut(&to).unwrap();
-        node.disk.unsynced.extend(node.replica.take(operations).unwrap());
+        // Half of the replays are done aside, while the replica goes on.
+        let merge = node.replica.merge(&operations, 1).filter(|_| self.rng.random_bool(0.5));
+        let merged = merge.and_then(Merge::run);
+        if merged.is_some() && self.rng.random_bool(0.5) {
+            self.sync(to);
+        }
+        let node = self.nodes.get_mut(&to).unwrap();
+        node.disk.unsynced.extend(node.replica.take_merged(operations, merged).unwrap());
         node.replica.measure(from, digest.wall_ms, wall, wall);
         node.replica.hear(digest).unwrap();
         hash(&mut node.replica);

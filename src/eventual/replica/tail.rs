@@ -21,7 +21,12 @@
 //!   states and answers are then as after a replay.
 //! - An operation that this program cannot read stays in its place, and nothing behind it is applied or becomes final here.
 //!
+//! Whether the answers to the operations stand is in [`told`]. A long replay on another thread is in [`merge`].
+//!
 //! Does not: know who is to be waited for, or keep anything on disk.
+
+pub(in crate::eventual) mod merge;
+mod told;
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +34,6 @@ use std::{
     sync::Arc,
 };
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::stamp::Stamp;
@@ -41,11 +45,11 @@ use crate::{
     },
     command::{
         applier::{Applier, Outcome},
-        proposal::{Origin, Proposal},
+        proposal::Proposal,
         session::session_of,
         state_hash::Hashes,
     },
-    eventual::log::{Operation, answer::Answer, revoked::Revoked},
+    eventual::log::Operation,
     facts::eventual::{Author, Vector},
 };
 
@@ -63,6 +67,9 @@ const PAIRS_MAX: usize = 1 << 14;
 /// How often the machine may say in a row that operations do not commute, before it is asked only now and then.
 const ASKED: u32 = 16;
 
+/// The numbers of places end with the stamps of the year 2109, which a lead may reach. From this one on, they count operations.
+const COUNTED: u64 = u64::MAX - (1 << 48);
+
 /// Why the tail cannot go on. The replica has to stop.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TailError {
@@ -79,8 +86,14 @@ struct Entry {
     sequence: u64,
     proposal: Proposal,
     outcome: Option<Outcome>,
-    /// What this node answered, if it did.
-    told: Option<Answer>,
+    /// Whether the outcome is that of an earlier copy of the command.
+    is_retry: bool,
+}
+
+impl Entry {
+    fn new(sequence: u64, proposal: Proposal) -> Self {
+        Self { sequence, proposal, outcome: None, is_retry: false }
+    }
 }
 
 /// A state, and how many operations led to it.
@@ -96,7 +109,7 @@ impl State {
         place: Place,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
-        let (at, accepted) = (number_of(place), Time::from_millis(place.0.wall_ms()));
+        let (at, accepted) = self.dated(place);
         let session = session_of(proposal);
         let outcome = self.applier.apply_opening(at, session, Some(accepted), proposal)?;
         self.count += 1;
@@ -105,22 +118,27 @@ impl State {
 
     /// As [`apply`](Self::apply), but for an operation that came late and may be applied alone.
     fn apply_late(&mut self, place: Place, proposal: &Proposal) -> Result<Outcome, CodecError> {
-        let accepted = Time::from_millis(place.0.wall_ms());
-        let outcome = self.applier.apply_late(number_of(place), accepted, proposal)?;
+        let (at, accepted) = self.dated(place);
+        let outcome = self.applier.apply_late(at, accepted, proposal)?;
         self.count += 1;
         Ok(outcome)
+    }
+
+    /// A number for a place, the same whatever comes to lie before it, and its time. Two places of one time may have the same
+    /// number, and operations there are never applied in another order.
+    fn dated(&self, (stamp, author): Place) -> (u64, Time) {
+        const NODES: u64 = 64;
+        let lead_ms = self.applier.lead_ms();
+        let number = match stamp.0.min(u64::MAX / NODES) * NODES + author.node % NODES {
+            number if number >= COUNTED && lead_ms > 0 => COUNTED + self.count,
+            number => number,
+        };
+        (number, Time::from_millis(stamp.wall_ms().saturating_sub(lead_ms)))
     }
 
     pub(crate) fn capture(&self) -> Self {
         Self { applier: self.applier.capture(), count: self.count }
     }
-}
-
-/// A number for a place, the same whatever comes to lie before it. Two places of one time may have the same, and operations there
-/// are never applied in another order.
-fn number_of((stamp, author): Place) -> u64 {
-    const NODES: u64 = 64;
-    stamp.0.min(u64::MAX / NODES) * NODES + author.node % NODES
 }
 
 /// Which operations made a final state.
@@ -203,6 +221,15 @@ impl Tail {
 
     /// Takes operations up and brings the state to what it is with them.
     pub(crate) fn insert(&mut self, batch: Vec<(Operation, Proposal)>) -> Result<(), TailError> {
+        self.insert_merged(batch, None)
+    }
+
+    /// As [`insert`](Self::insert). It takes over the work in `merged`, if that is still of use.
+    pub(crate) fn insert_merged(
+        &mut self,
+        batch: Vec<(Operation, Proposal)>,
+        merged: Option<merge::Merge>,
+    ) -> Result<(), TailError> {
         let last = self.entries.last_key_value().map(|(place, _)| *place);
         let mut fresh = Vec::with_capacity(batch.len());
         for (Operation { author, sequence, stamp, .. }, proposal) in batch {
@@ -210,7 +237,7 @@ impl Tail {
             if self.is_final(stamp, author) {
                 return Err(TailError::TooLate { author, stamp });
             }
-            self.entries.insert(place, Entry { sequence, proposal, outcome: None, told: None });
+            self.entries.insert(place, Entry::new(sequence, proposal));
             fresh.push(place);
         }
         fresh.sort_unstable();
@@ -218,6 +245,9 @@ impl Tail {
         if let Some((unread, _)) = &self.unread {
             // Nothing behind it is applied.
             return if *unread < first { Ok(()) } else { self.apply_again(first) };
+        }
+        if let Some(end) = merged.and_then(|merged| self.take_over(merged, first)) {
+            return self.replay(Some(end));
         }
         let late = fresh.partition_point(|place| Some(*place) < last);
         if late == 0 || planted(Bug::LateApplied) || self.apply_alone(&fresh[..late]) {
@@ -240,22 +270,19 @@ impl Tail {
             return false;
         }
         let Some(&first) = late.first() else { return false };
-        let (from, before) = match self.kept.range(..first).next_back() {
-            Some((place, state)) => (Some(*place), state),
-            None => (self.base.frontier, &self.folded),
-        };
+        let (from, before) = self.before(first);
         let mut order = Vec::new();
         for (place, entry) in self.entries.range((from.map_or(Unbounded, Excluded), Unbounded)) {
             let is_late = late.binary_search(place).is_ok();
             if is_late || entry.outcome.is_some() {
-                order.push((number_of(*place), &entry.proposal, is_late));
+                order.push((self.current.dated(*place).0, &entry.proposal, is_late));
             }
             if late.len().saturating_mul(order.len()) > PAIRS_MAX {
                 return false;
             }
         }
         // The state tells them by their numbers.
-        if order.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+        if order.windows(2).any(|pair| pair[0].0 == pair[1].0 || pair[1].0 >= COUNTED) {
             return false;
         }
         let order: Vec<_> = order.into_iter().map(|(_, one, late)| (one, late)).collect();
@@ -266,11 +293,13 @@ impl Tail {
         self.refused = 0;
         for place in late {
             let Some(entry) = self.entries.get_mut(place) else { return false };
+            let retries = self.current.applier.duplicates();
             // What fails here is applied again, and fails there.
             let Ok(outcome) = self.current.apply_late(*place, &entry.proposal) else {
                 return false;
             };
             entry.outcome = Some(outcome);
+            entry.is_retry = self.current.applier.duplicates() > retries;
             self.work.applies += 1;
             for (_, kept) in self.kept.range_mut((Excluded(*place), Unbounded)) {
                 if kept.apply_late(*place, &entry.proposal).is_err() {
@@ -280,6 +309,30 @@ impl Tail {
             }
         }
         true
+    }
+
+    /// The newest state before a place, and behind which place that is.
+    fn before(&self, place: Place) -> (Option<Place>, &State) {
+        match self.kept.range(..place).next_back() {
+            Some((place, state)) => (Some(*place), state),
+            None => (self.base.frontier, &self.folded),
+        }
+    }
+
+    /// The state after so many operations, if the last of them is in the tail and stamped up to `upto`.
+    pub(crate) fn replayed(&self, count: u64, upto: Stamp) -> Result<Option<State>, TailError> {
+        let nth = count.checked_sub(self.folded.count + 1).and_then(|n| usize::try_from(n).ok());
+        let last = nth.and_then(|nth| self.entries.keys().nth(nth));
+        let Some(&last) = last.filter(|last| last.0 <= upto && self.unread.is_none()) else {
+            return Ok(None);
+        };
+        let (from, before) = self.before(last);
+        let mut state = before.capture();
+        for (place, entry) in self.entries.range((from.map_or(Unbounded, Excluded), Included(last)))
+        {
+            state.apply(*place, &entry.proposal)?;
+        }
+        Ok(Some(state))
     }
 
     /// Goes back to the newest state before a place; says behind which place that is.
@@ -304,6 +357,7 @@ impl Tail {
         let mut kept = false;
         self.unread = None;
         for (place, entry) in self.entries.range_mut((behind, Unbounded)) {
+            let retries = self.current.applier.duplicates();
             let outcome = match self.current.apply(*place, &entry.proposal) {
                 Ok(outcome) => outcome,
                 Err(error) => {
@@ -316,6 +370,7 @@ impl Tail {
                 self.work.revised += 1;
             }
             entry.outcome = Some(outcome);
+            entry.is_retry = self.current.applier.duplicates() > retries;
             if self.current.count - kept_at >= spacing(end - self.current.count) {
                 self.kept.insert(*place, self.current.capture());
                 kept_at = self.current.count;
@@ -421,62 +476,6 @@ impl Tail {
     /// What became of an operation, as far as it is known by now; nothing once it is final, or soon after.
     pub(crate) fn outcome(&self, stamp: Stamp, author: Author) -> Option<&Outcome> {
         self.entries.get(&(stamp, author)).and_then(|entry| entry.outcome.as_ref())
-    }
-
-    /// This was answered.
-    pub(crate) fn was_told(&mut self, stamp: Stamp, author: Author, answer: Answer) {
-        if let Some(entry) = self.entries.get_mut(&(stamp, author)) {
-            entry.told = Some(answer);
-        }
-    }
-
-    /// The first operation up to `upto` that this program answers otherwise than it was final before. `revoked` has the final
-    /// answers that were not those that were told. Whether a session had expired is not asked of the program.
-    pub(crate) fn rewritten(
-        &self,
-        upto: Stamp,
-        revoked: &BTreeMap<(Author, u64), Outcome>,
-    ) -> Option<(Author, u64)> {
-        let mut entries = self.entries.iter().take_while(|(place, _)| place.0 <= upto);
-        let differs = |(place, entry): &(&Place, &Entry)| {
-            let Some(now @ Outcome::Response(_)) = &entry.outcome else { return false };
-            match (revoked.get(&(place.1, entry.sequence)), &entry.told) {
-                (Some(before @ Outcome::Response(_)), _) => {
-                    !Answer::Whole(before.clone()).is_part_of(now)
-                }
-                (None, Some(told @ (Answer::Whole(Outcome::Response(_)) | Answer::Digest(_)))) => {
-                    !told.is_part_of(now)
-                }
-                _ => false,
-            }
-        };
-        entries.find(differs).map(|(place, entry)| (place.1, entry.sequence))
-    }
-
-    /// The operations up to `upto` that are not final yet, and whose answers are revoked when they are.
-    pub(crate) fn revoked(&self, upto: Stamp) -> Vec<Revoked> {
-        let from = self.frontier.map_or(Unbounded, Excluded);
-        let entries =
-            self.entries.range((from, Unbounded)).take_while(|(place, _)| place.0 <= upto);
-        let revoked = entries.filter_map(|((stamp, author), entry)| {
-            let outcome = entry.outcome.as_ref()?;
-            if let (Outcome::Expired, Origin::Session { session, .. }) =
-                (outcome, entry.proposal.origin())
-                && self.current.applier.sessions().knows(session)
-            {
-                // A copy of a command that its client repeated elsewhere. It had its answer from there.
-                return None;
-            }
-            (!entry.told.as_ref()?.is(outcome)).then(|| Revoked {
-                number: 0,
-                author: *author,
-                sequence: entry.sequence,
-                stamp: *stamp,
-                command: Bytes::copy_from_slice(entry.proposal.command()),
-                outcome: outcome.clone(),
-            })
-        });
-        revoked.collect()
     }
 
     /// Why the current state lacks operations that are there: this program cannot read one of them.

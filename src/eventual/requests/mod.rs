@@ -4,7 +4,7 @@
 
 mod batching;
 mod engine;
-mod propose;
+pub(super) mod propose;
 pub(crate) mod receipt;
 pub(super) mod serve;
 pub(crate) mod session;

@@ -12,7 +12,7 @@
 //!
 //! Does not: number commands, or try again.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tokio::sync::oneshot;
 
@@ -20,13 +20,17 @@ use super::{receipt::ReceiptId, token::Token};
 use crate::{
     base::{
         error::Error,
+        ids::request_id,
         plant::{Bug, planted},
         runtime::Runtime,
     },
-    command::{applier::Outcome, proposal::Proposal},
+    command::{
+        applier::Outcome,
+        proposal::{Origin, Proposal},
+    },
     eventual::{
         Eventual,
-        log::{Operation, answer::Answer},
+        log::Lead,
         replica::{Fault, Replica, low_ceiling},
         sync::exchange::log_failed,
     },
@@ -108,6 +112,7 @@ impl<R: Runtime> Eventual<R> {
         proposals: Vec<Result<Proposal, Error>>,
     ) -> Result<(Vec<Fate>, Synced), Fault> {
         let wall_ms = self.wall.now_ms();
+        self.follow_the_clocks(replica, wall_ms)?;
         let all_wait = replica.awaits(wall_ms);
         let mut fresh = Vec::with_capacity(proposals.len());
         let sort = |proposal: Result<Proposal, Error>| match proposal {
@@ -137,10 +142,38 @@ impl<R: Runtime> Eventual<R> {
         };
         let fates = fates.into_iter().map(|fate| fate.unwrap_or_else(&mut next)).collect();
         let (durable, synced) = oneshot::channel();
-        if !operations.is_empty() {
-            self.append(replica, operations, told, durable);
+        if let Some(log) = self.log().filter(|_| !operations.is_empty()) {
+            log.append(operations, told, self.once_durable(replica, durable));
         }
         Ok((fates, synced))
+    }
+
+    /// Proposes a lead, if a wrong date has moved the stamps far ahead. So the next command has the right time.
+    pub(in crate::eventual) fn follow_the_clocks(
+        &self,
+        replica: &mut Replica,
+        wall_ms: u64,
+    ) -> Result<(), Fault> {
+        let wanted = replica.lead_wanted(wall_ms);
+        let Some(log) = (wanted.is_some() || replica.lead_ms() > 0).then(|| self.log()).flatten()
+        else {
+            return Ok(());
+        };
+        if let Some(ms) = wanted.filter(|_| replica.awaits(wall_ms).is_none()) {
+            let proposal = Proposal::new(request_id::<R>(), Origin::Lead { ms }, &[]);
+            // If it is refused, so is the next command.
+            if let Some(Ok(operation)) = replica.accept_all(vec![proposal], wall_ms)?.pop() {
+                tracing::warn!(
+                    node = self.identity.node,
+                    lead = ?Duration::from_millis(ms),
+                    "a wrong date has moved the stamps ahead; from now on, the members subtract that from the time of each command"
+                );
+                let told = vec![replica.answer(&operation).1];
+                log.append(vec![operation], told, self.once_durable(replica, oneshot::channel().0));
+            }
+        }
+        log.keep_lead(Lead { from: replica.last_stamp(), ms: replica.lead_ms() });
+        Ok(())
     }
 
     /// Waits until the log says that it has synced. If it could not, the replica stops.
@@ -155,25 +188,20 @@ impl<R: Runtime> Eventual<R> {
         }
     }
 
-    /// Hands operations to the log, with what was answered if they were accepted here. Under the replica's lock, so that they
-    /// come in order.
-    pub(in crate::eventual) fn append(
+    /// What the log calls once all is durable that has arrived by now. Operations go to the log under the replica's lock, so that
+    /// they come in order.
+    pub(in crate::eventual) fn once_durable(
         &self,
         replica: &Replica,
-        operations: Vec<Operation>,
-        told: Vec<Answer>,
         durable: oneshot::Sender<std::io::Result<()>>,
-    ) {
+    ) -> Done {
         let (arrived, count) = (replica.arrived(), self.durable.clone());
-        let done: Done = Box::new(move |result| {
+        Box::new(move |result| {
             if result.is_ok() {
                 count.fetch_max(arrived, Ordering::Release);
             }
             // The caller may have stopped waiting.
             let _ = durable.send(result);
-        });
-        if let Some(log) = self.log() {
-            log.append(operations, told, done);
-        }
+        })
     }
 }

@@ -6,7 +6,8 @@
 //! In: writes. Out: a receipt for each that asks for one. It tells the final answer once the order is final.
 //!
 //! Invariants
-//! - The node that accepted a write knows what it answered, also after a restart. So it alone is asked.
+//! - The node that accepted a write knows what it answered, also after a restart. So it alone is asked while it is a member.
+//!   Once it is removed, any member tells what it has heard.
 //! - "Final" is said only if the answer is as it was told. If the node can no longer tell, that is an error.
 //!
 //! Does not: compare answers. The replica does, when an operation becomes final.
@@ -55,7 +56,7 @@ impl ReceiptId {
         Self { author: *author, sequence: *sequence, stamp: *stamp }
     }
 
-    /// The node that accepted the write. It knows what became of it.
+    /// The node that accepted the write. It knows what became of it. Once it is removed, the other members do.
     pub fn node(&self) -> u64 {
         self.author.node
     }
@@ -181,7 +182,7 @@ impl<S: StateMachine> fmt::Debug for RevokedAnswer<S> {
     }
 }
 
-/// All answers that a node revokes, one after the other.
+/// All answers that a node revokes, one after the other: its own, and those of removed members whose heir it is.
 pub struct RevokedAnswers<S> {
     engine: Arc<dyn Receipts>,
     addr: Option<String>,
@@ -250,31 +251,60 @@ impl<R: Runtime> Eventual<R> {
     /// What became of an answer, once that is final.
     fn looked_up(&self, id: ReceiptId) -> Result<Option<Told>, Error> {
         let node = self.identity.node;
-        if id.node() != node {
-            return Err(Error::Unavailable(format!("node {} has to be asked", id.node())));
-        }
-        let refused = |why| Err(Error::refused(Fact::NoLongerKept, format!("node {node} {why}")));
-        let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
-        let known =
-            self.with(|replica| Ok(replica.has_settled(id.author, id.sequence, id.stamp)))?;
-        let Some(is_final) = known.filter(|_| log.remembers(id.author)) else {
-            return refused("does not know what it answered: its disk was lost");
+        let (of, is_own) = (id.node(), id.node() == node);
+        let (is_member, is_removed) = {
+            let members = &self.known().members;
+            (members.nodes.contains_key(&of), members.removed.contains_key(&of))
         };
-        if !is_final {
-            return Ok(None);
+        let elsewhere = || Err(Error::Unavailable(format!("node {of} has to be asked")));
+        if !is_own && is_member {
+            return elsewhere();
         }
-        log.revocations(|all| match all.of(id.author, id.sequence) {
+        let refused =
+            |why: &str| Err(Error::refused(Fact::NoLongerKept, format!("node {node} {why}")));
+        let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let (is_final, has_heard_all) = self.with(|replica| {
+            Ok((replica.has_settled(id.author, id.sequence, id.stamp), replica.has_heard_all()))
+        })?;
+        match is_final {
+            _ if is_own && (is_final.is_none() || !log.remembers(id.author)) => {
+                return refused("does not know what it answered: its disk was lost");
+            }
+            // It may be a member that this node has not heard of yet.
+            None if !is_removed => return elsewhere(),
+            None if has_heard_all => {
+                return refused(&format!(
+                    "does not have this write: node {of} was removed before another member had it"
+                ));
+            }
+            None | Some(false) => return Ok(None),
+            Some(true) => {}
+        }
+        let ReceiptId { author, sequence, stamp } = id;
+        log.answers(|own, all| match own.of(author, sequence).or(all.of(author, sequence)) {
             Some(revoked) => Ok(Some(Some(revoked.outcome.clone()))),
-            None if all.forgotten(id.stamp) => refused("has revoked too many answers since"),
+            None if !is_own && all.is_unknown(author, sequence) => {
+                // Another member may have heard it.
+                Err(Error::Unavailable(format!(
+                    "node {node} does not know what node {of} answered"
+                )))
+            }
+            None if is_own && (own.forgotten(node, stamp) || all.is_unknown(author, sequence)) => {
+                refused("has revoked too many answers since")
+            }
             None => Ok(Some(None)),
         })
     }
 
-    fn revoked_after(&self, after: u64) -> Result<Option<Vec<Revoked>>, Error> {
-        self.works()?;
+    fn revoked_after(&self, after: u64, max: usize) -> Result<Option<Vec<Revoked>>, Error> {
         let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
-        match log.revocations(|all| all.after(after)) {
-            Ok(revoked) => Ok(Some(revoked).filter(|revoked| !revoked.is_empty())),
+        let is_leaving = self.with(|replica| {
+            log.deal(after);
+            Ok(replica.is_leaving())
+        })?;
+        match log.answers(|own, _| own.after(after, max)) {
+            // The others have heard which letters were dealt with. If this node is removed, its heir has the rest.
+            Ok(revoked) => Ok(Some(revoked).filter(|revoked| !revoked.is_empty() && !is_leaving)),
             Err(why) => Err(Error::refused(
                 Fact::NoLongerKept,
                 format!("node {} {why}", self.identity.node),
@@ -299,7 +329,7 @@ impl<R: Runtime> Eventual<R> {
                 rpc::reply(id, &told.map_err(elsewhere))
             }
             Ask::Revoked { after } => {
-                let revoked = self.look(until, || self.revoked_after(after)).await;
+                let revoked = self.look(until, || self.revoked_after(after, usize::MAX)).await;
                 rpc::reply(id, &revoked.map(Option::unwrap_or_default).map_err(elsewhere))
             }
         }
@@ -332,7 +362,8 @@ impl<R: Runtime> Receipts for Eventual<R> {
         after: u64,
     ) -> BoxFuture<'a, Result<Vec<Revoked>, Error>> {
         Box::pin(async move {
-            let revoked = self.look(None, || self.revoked_after(after)).await?;
+            // One at a time, so that the node knows which of them were dealt with.
+            let revoked = self.look(None, || self.revoked_after(after, 1)).await?;
             Ok(revoked.unwrap_or_default())
         })
     }

@@ -162,10 +162,7 @@ impl<R: Runtime> Eventual<R> {
                 (_, Ok(order)) => rpc::reply(id, &self.order(order).await.map_err(elsewhere)),
                 _ => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
             },
-            Kind::Sync => {
-                let taken = async { self.take(decode(&body)?).await };
-                rpc::reply(id, &taken.await)
-            }
+            Kind::Sync => rpc::reply(id, &self.take(id, &body).await),
             _ => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
         }
     }

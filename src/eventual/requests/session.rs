@@ -110,7 +110,11 @@ impl<R: Runtime> Eventual<R> {
     /// What this node lacks of the token.
     pub(in crate::eventual) fn missing(&self, replica: &Replica, token: &Token) -> Option<String> {
         let ahead_max = self.config.clock_ahead_max.as_millis();
-        token.missing(replica, self.wall.now_ms(), u64::try_from(ahead_max).unwrap_or(u64::MAX))
+        token.missing(
+            replica,
+            replica.stamp_ms(self.wall.now_ms()),
+            u64::try_from(ahead_max).unwrap_or(u64::MAX),
+        )
     }
 
     /// Waits until this node has everything in the token.
@@ -157,7 +161,12 @@ impl<R: Runtime> Eventual<R> {
             match replica.all_durable() {
                 true => drop(durable.send(Ok(()))),
                 // An empty append is a barrier. It is done when everything before it is done.
-                false => self.append(replica, Vec::new(), Vec::new(), durable),
+                false => {
+                    let done = self.once_durable(replica, durable);
+                    if let Some(log) = self.log() {
+                        log.append(Vec::new(), Vec::new(), done);
+                    }
+                }
             }
             Ok(super::engine::answer(replica.tail().current(), query))
         })??;

@@ -24,6 +24,7 @@ use crate::{
     },
     eventual::{
         Eventual,
+        log::OperationLog,
         replica::tail::{Base, State},
     },
     serve::snapshot_transfer::{Sender, SnapshotReply, Transfer, Undelivered},
@@ -64,13 +65,20 @@ impl<R: Runtime> Eventual<R> {
             *tried = state.count;
             self.take_snapshot(snapshots, state, base).await?;
         }
+        if let Some(hashed) = self.with(|replica| Ok(replica.tail().hashes().newest()))? {
+            self.keep_hash(hashed);
+        }
         let Some(file) = self.snapshot() else { return Ok(()) };
+        let may_lose = self.known().members.may_be_overruled(self.wall.now_ms());
         let base: Base = codec::decode(&file.meta.membership)
             .map_err(|e| Error::Stopped(format!("own snapshot: {e}")))?;
         let forget_some = || {
             self.with(|replica| {
                 let (forgotten, more) = replica.forget(&base.covered, FORGOTTEN_AT_ONCE);
-                if let Some(log) = self.log() {
+                // If the lost members live after all, they need the commands, or the customers have to be told.
+                let keeps =
+                    |log: &OperationLog| may_lose && log.bytes() < self.config.log_keep_bytes;
+                if let Some(log) = self.log().filter(|log| !keeps(log)) {
                     log.purge(&forgotten);
                 }
                 Ok(more)
@@ -157,8 +165,13 @@ impl<R: Runtime> Eventual<R> {
             self.keep(file);
             snapshots.tidy::<R>();
             // Some of what it holds may have been answered here.
-            self.log().iter().for_each(|log| log.lacks_answers());
-            self.with(|replica| replica.install(state, base))?;
+            self.with(|replica| {
+                if let Some(log) = self.log() {
+                    log.lacks_answers();
+                    log.cannot_tell(&base.covered);
+                }
+                replica.install(state, base)
+            })?;
         }
         Ok(SnapshotReply::Done(()))
     }

@@ -5,23 +5,21 @@
 //! without that, it speaks every [`Config::heartbeat`](crate::Config::heartbeat), for promises make
 //! operations final, also while no client writes.
 //!
-//! Invariants
-//! - One message to a peer at a time, of a bounded size: a peer that is slow or away does not hold up the others.
-//! - What was taken up from a message is durable before it is answered.
+//! Invariant: one message to a peer at a time, of a bounded size. So a peer that is slow or away does not hold up the others.
 //!
 //! Does not: relay at once what it did not accept itself. The peer most likely hears it from its
 //! author, and if not, at the next turn.
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::trouble::{CERTAIN, Trouble};
+use super::{
+    news::{Beside, News, READS_BESIDE},
+    trouble::{CERTAIN, Trouble},
+};
 use crate::{
     base::{
-        codec,
         error::Error,
         fact::{Explained, Fact},
         rare::{self, Branch, rare},
@@ -29,20 +27,14 @@ use crate::{
     },
     eventual::{
         Eventual,
-        log::{Operation, OperationLog},
+        log::{Entry, Operation, OperationLog},
         members::list::Contact,
         replica::{digest::Digest, stamp::Stamp},
     },
+    facts::eventual::Vector,
     storage::Done,
-    transport::{Kind, Lane, Message, Peer, rpc},
+    transport::{Lane, Message, Peer, rpc},
 };
-
-/// What one replica tells another.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::eventual) struct News {
-    pub(in crate::eventual) digest: Digest,
-    pub(in crate::eventual) operations: Vec<Operation>,
-}
 
 /// How far the clock's ceiling is written ahead.
 const CEILING_AHEAD_MS: u64 = 1_000;
@@ -124,16 +116,21 @@ impl<R: Runtime> Eventual<R> {
         let bytes_max = usize::try_from(self.config.append_bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if rare(Branch::SmallBatch) { 1 } else { bytes_max };
         let asked_ms = self.wall.now_ms();
-        let news = self.with(|replica| {
+        let (news, beside, leaves) = self.with(|replica| {
             let operations = match there {
                 true => replica.lacking(node, bytes_max),
                 false => Vec::new(),
             };
-            Ok(News { digest: replica.digest(self.wall.now_ms()), operations })
+            let leaves = replica.is_leaving();
+            let beside = replica.reads(node, READS_BESIDE).then(|| {
+                let told = |o: &Operation| replica.told(o).cloned();
+                let dealt = self.log().map(|log| log.dealt()).unwrap_or_default();
+                Beside { answers: operations.iter().map(told).collect(), dealt, leaves }
+            });
+            Ok((News { digest: replica.digest(self.wall.now_ms()), operations }, beside, leaves))
         })?;
         let told = !news.operations.is_empty();
-        let body = Bytes::from(codec::encode(&news));
-        let request = Message { kind: Kind::Sync, request: 0, body };
+        let request = news.message(beside.as_ref());
         if rare(Branch::NewsWait) {
             rare::pause::<R>().await;
         }
@@ -150,6 +147,14 @@ impl<R: Runtime> Eventual<R> {
             }
             replica.measure(node, digest.wall_ms, asked_ms, answered_ms);
             replica.hear_answer(digest)?;
+            if replica.is_inside()
+                && let Some(log) = self.log()
+            {
+                log.keep(Entry::LeftOut { held: Vector::new() }, Box::new(drop));
+            }
+            if leaves {
+                replica.bid_farewell(node);
+            }
             Ok(Ok(told && !replica.lacking(node, 1).is_empty()))
         })?;
         self.promised.notify_one();
@@ -167,36 +172,6 @@ impl<R: Runtime> Eventual<R> {
         reply.map_err(|error| Error::of(Error::Unavailable, error.explained()))
     }
 
-    /// Takes up what another replica tells; answers with this one's digest, once all is durable.
-    pub(in crate::eventual) async fn take(&self, news: News) -> Result<Digest, Error> {
-        let (durable, taken) = oneshot::channel();
-        self.with(|replica| {
-            if replica.is_unmet() {
-                let why = "this node is new, and asks the others first";
-                return Ok(Err(Error::Unavailable(why.into())));
-            }
-            let listens = replica.same_members(&news.digest);
-            if let Err(refused) =
-                listens.and_then(|()| replica.may_tell(&news.digest, &news.operations))
-            {
-                return Ok(Err(refused));
-            }
-            let fresh = replica.take(news.operations)?;
-            if let Some(log) = self.log()
-                && fresh.iter().any(|operation| operation.author.node == self.identity.node)
-            {
-                log.lacks_answers();
-            }
-            replica.hear(news.digest)?;
-            self.append(replica, fresh, Vec::new(), durable);
-            Ok(Ok(()))
-        })??;
-        self.promised.notify_one();
-        self.arrived.notify_waiters();
-        self.synced(taken).await?;
-        self.with(|replica| Ok(replica.digest(self.wall.now_ms())))
-    }
-
     /// Keeps the ceiling of the clock ahead of it.
     async fn wind(self: Arc<Self>) {
         let mut astray = false;
@@ -205,17 +180,20 @@ impl<R: Runtime> Eventual<R> {
                 if let Some(by_ms) = replica.is_to_follow(self.wall.was_set()) {
                     self.wall.follow(by_ms);
                     replica.clock_was_set(by_ms);
+                    replica.check_clock(self.wall.now_ms());
                 }
                 let now_ms = self.wall.now_ms();
-                let lead = Duration::from_millis(replica.last_stamp().wall_ms().saturating_sub(now_ms));
+                self.follow_the_clocks(replica, now_ms)?;
+                let lead = replica.last_stamp().wall_ms().saturating_sub(replica.stamp_ms(now_ms));
+                let lead = Duration::from_millis(lead);
                 // Restarts after crashes add a second each.
                 let far = lead > self.config.clock_ahead_max + 3 * CERTAIN;
                 if far && !astray {
                     tracing::warn!(
                         node = self.identity.node,
                         ?lead,
-                        "an operation has a stamp that is far ahead, because a clock was wrong; until then, operations \
-                         are ordered as they come"
+                        "an operation has a stamp that is far ahead, because a clock was wrong; operations are ordered as \
+                         they come, until most members' clocks have been compared"
                     );
                 }
                 astray = far;

@@ -6,10 +6,12 @@
 
 use std::sync::Arc;
 
+use tokio::sync::oneshot;
+
 use super::exchange::log_failed;
 use crate::{
     base::{
-        metric,
+        error::Error,
         plant::{Bug, planted},
         runtime::Runtime,
     },
@@ -22,21 +24,29 @@ impl<R: Runtime> Eventual<R> {
         let wanted = || {
             self.with(|replica| {
                 let wanted = replica.finality_wanted();
-                Ok(wanted.map(|wanted| (replica.tail().revoked(wanted.upto), wanted)))
+                Ok(wanted.map(|wanted| (replica.verdicts(wanted.upto), wanted)))
             })
         };
+        let mut had_heard_all = false;
         while let Ok(wanted) = wanted() {
             if self.compare_states().await.is_err() {
                 return;
             }
-            let Some((revoked, finality)) = wanted else {
+            // A receipt of a removed member waits for that.
+            let has_heard_all = self.replica().has_heard_all();
+            if !std::mem::replace(&mut had_heard_all, has_heard_all) && has_heard_all {
+                self.settled.notify_waiters();
+            }
+            if self.inherit().await.is_err() {
+                return;
+            }
+            let Some((verdicts, finality)) = wanted else {
                 self.promised.notified().await;
                 continue;
             };
-            metric::REVOKED.add(revoked.len() as u64);
             if !planted(Bug::FinalityForgotten)
                 && let Err(error) =
-                    self.save(|log, done| log.save_finality(finality.clone(), revoked, done)).await
+                    self.save(|log, done| log.save_finality(finality.clone(), verdicts, done)).await
             {
                 return self.fail(log_failed(&error));
             }
@@ -46,5 +56,27 @@ impl<R: Runtime> Eventual<R> {
             // Each record is a sync, for which the next write would wait.
             R::sleep(self.config.heartbeat).await;
         }
+    }
+
+    /// Takes over the letters of removed members, once the others have said which of them were dealt with.
+    async fn inherit(&self) -> Result<(), Error> {
+        let mut synced = None;
+        self.with(|replica| {
+            if let Some(log) =
+                self.log().filter(|_| replica.has_heard_all() && !replica.is_leaving())
+            {
+                log.inherit(|| {
+                    let (durable, written) = oneshot::channel();
+                    synced = Some(written);
+                    self.once_durable(replica, durable)
+                });
+            }
+            Ok(())
+        })?;
+        if let Some(synced) = synced {
+            self.synced(synced).await?;
+            self.settled.notify_waiters();
+        }
+        Ok(())
     }
 }

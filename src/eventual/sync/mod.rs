@@ -3,4 +3,6 @@
 pub(super) mod agreement;
 pub(super) mod exchange;
 mod finality;
+mod hashed;
+pub(super) mod news;
 pub(super) mod trouble;

@@ -326,6 +326,16 @@ bugs! { EVENTUAL Eventual:
         "a retry, here or at another node, is applied again";
     "one-sided-list" Bug::Library(Lib::OneSidedList), 10, &[3, 5], &[Kind::RemoveBoth], busy,
         "one side of a partition removes members that the other side needs";
+    "no-heir" Bug::Library(Lib::NoHeir), 40, &[3], &[Kind::Close, Kind::Partition], busy,
+        "the customers of a closed branch get no letter";
+    "letter-twice" Bug::Library(Lib::LetterTwice), 100, &[3], &[Kind::Partition, Kind::Loss, Kind::Resets], busy,
+        "a command that was sent twice gets two letters";
+    "slow-clock-trusted" Bug::Library(Lib::SlowClockTrusted), 10, &[3], &[Kind::WrongStart], busy,
+        "a node whose clock is behind wins every conflict";
+    "stamps-stay-ahead" Bug::Library(Lib::StampsStayAhead), 20, &[3], &[Kind::WrongStart], busy,
+        "one start with a wrong date spoils the time of all later commands";
+    "majority-yields" Bug::Library(Lib::MajorityYields), 10, &[3], &[Kind::Overruled], busy,
+        "one node goes on alone, and the majority that ran all the time stops";
     "strange-replica" Bug::NondeterministicApply, 10, &[3], &[Kind::Partition], busy,
         "one replica applies a command otherwise";
     "false-commuting" Bug::FalseCommuting, 10, &[3], &[Kind::Partition], busy,

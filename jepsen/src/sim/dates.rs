@@ -1,0 +1,88 @@
+//! Wrong dates at a branch that is cut off, in eventual mode.
+//!
+//! In: a cluster at rest. Out: what was not as `docs/eventual.md` promises:
+//! - a clock that is behind does not put a later write before an earlier one;
+//! - after a start with a date that is ahead, commands have the right time again.
+//!
+//! Does not: run where clocks run at a wrong rate. There the members know no right time.
+
+use std::{sync::Arc, time::Duration};
+
+use sixbells::{StateMachine, runtime::AsyncRuntime};
+
+use super::{
+    Host, SimRuntime,
+    clients::Clients,
+    cluster::Cluster,
+    disks::{alone, at_rest},
+    fault::Whom,
+    liveness::serve_at,
+    runtime::EPOCH,
+    sides::one_and_other,
+    world,
+};
+use crate::suite::Suite;
+
+/// Stamps that are ahead by less than ten seconds are left alone.
+const WRONG_MAX: Duration = Duration::from_secs(12);
+
+/// Carries it out.
+///
+/// # Errors
+/// What a node should not have done, or did not do in time.
+pub(super) async fn mistake<S: StateMachine>(
+    cluster: &Arc<Cluster<S>>,
+    suite: &Suite<S>,
+    clients: &mut Clients<S>,
+    whom: Whom,
+    ahead: Duration,
+) -> Result<(), String> {
+    let nodes = one_and_other(cluster, whom).filter(|_| cluster.clocks_run_right());
+    let Some((node, other)) = nodes else { return Ok(()) };
+    world::set_lag(node, Duration::from_secs(3_600));
+    SimRuntime::sleep(WRONG_MAX).await;
+    let cut = alone(cluster, node);
+    SimRuntime::sleep(Duration::from_secs(2)).await;
+    let earlier = write(cluster, suite, clients, other).await?;
+    SimRuntime::sleep(Duration::from_secs(3)).await;
+    let later = write(cluster, suite, clients, node).await?;
+    world::set_lag(node, Duration::ZERO);
+
+    for date in [ahead, Duration::ZERO] {
+        cluster.kill(node, world::now() + Duration::from_secs(1));
+        world::set_date(node, date);
+        cluster.start(node).await;
+        serve_at(suite, clients, &[node]).await?;
+    }
+    cluster.network.mend(&cut);
+    at_rest(cluster).await?;
+    let order = cluster.order(other).await.unwrap_or_default();
+    let place = |number| order.iter().position(|it| *it == number);
+    if place(later) < place(earlier) {
+        return Err(format!("the clock of node {node} is behind, and its later write came first"));
+    }
+    // A member does not propose a second lead at once.
+    SimRuntime::sleep(Duration::from_secs(5)).await;
+    write(cluster, suite, clients, other).await?;
+    let now = EPOCH + world::calendar(world::HARNESS) + world::now();
+    let wrong = now.abs_diff(world::last_time(other));
+    if wrong > WRONG_MAX {
+        return Err(format!(
+            "all clocks are right again, and a command's time is wrong by {wrong:?}"
+        ));
+    }
+    world::reach("fault: wrong-start");
+    at_rest(cluster).await
+}
+
+/// Writes at a node, and returns the number of the command that is last there.
+async fn write<S: StateMachine>(
+    cluster: &Cluster<S>,
+    suite: &Suite<S>,
+    clients: &mut Clients<S>,
+    node: Host,
+) -> Result<u64, String> {
+    serve_at(suite, clients, &[node]).await?;
+    let order = cluster.order(node).await.unwrap_or_default();
+    order.last().copied().ok_or_else(|| format!("node {node} does not say what it holds"))
+}

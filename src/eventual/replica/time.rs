@@ -1,0 +1,123 @@
+//! The time that stamps follow.
+//!
+//! Owns three corrections of this node's clock. They apply when a command is accepted, and never later.
+//! - A clock that is far from most others, ahead or behind, goes by those.
+//! - A node that has read no other clock since its start doubts its own, if that has gone back or has leapt by a year. Its time
+//!   then goes on from its last stamp.
+//! - Stamps cannot go back. If a wrong date has moved them far ahead, a member proposes the *lead*: how far. From that place in
+//!   the order on, stamps follow the clocks plus the lead, and [`At::time`](crate::At::time) is the stamp minus the lead.
+//!
+//! Invariants
+//! - The lead only grows, and ever more rarely. So clocks that stay wrong do not use the stamps up.
+//! - A member proposes a lead only while most members' clocks agree with its time, and every member can read the proposal.
+//!
+//! Does not: read a clock.
+
+use super::{Replica, peer::Peer};
+use crate::base::plant::{Bug, planted};
+
+/// Stamps that are ahead by less are left alone: each restart after a crash adds a second.
+const FAR_MS: i64 = 10_000;
+
+/// A node that is alone does not believe that it was off for longer.
+const LEAP_MS: i64 = 365 * 86_400_000;
+
+/// 2020. A clock without a battery shows an earlier date.
+const EARLIEST_MS: u64 = 1_577_836_800_000;
+
+/// A member's clock vouches for this one if it was read so recently, and differs by no more.
+const RECENT_MS: i64 = 2_000;
+
+/// A larger lead would leave too few stamps. It is 2,200 years.
+const LEAD_MAX_MS: u64 = 1 << 46;
+
+/// The first format of members that read a lead.
+const READS_LEAD: u16 = 11;
+
+/// How the lead has grown since this node started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Growth {
+    lead_ms: u64,
+    times: u32,
+    last_ms: u64,
+}
+
+impl Replica {
+    /// How far stamps are ahead of the clocks, as the members have agreed.
+    pub(crate) fn lead_ms(&self) -> u64 {
+        self.tail.current().applier.lead_ms()
+    }
+
+    /// The time by which stamps are given.
+    pub(crate) fn stamp_ms(&self, wall_ms: u64) -> u64 {
+        self.fair_ms(wall_ms).saturating_add(self.lead_ms())
+    }
+
+    /// The date, as well as this node knows it.
+    pub(crate) fn fair_ms(&self, wall_ms: u64) -> u64 {
+        if self.peers.values().all(|peer| peer.clock.is_none()) {
+            return wall_ms.saturating_add_signed(self.doubt_ms);
+        }
+        let (ahead_ms, max_ms) = (self.ahead_ms(wall_ms), self.limits.ahead_max_ms);
+        let trusted = planted(if ahead_ms > 0 { Bug::ClockTrusted } else { Bug::SlowClockTrusted });
+        match trusted {
+            true => wall_ms,
+            false => wall_ms.saturating_add_signed(ahead_ms.clamp(-max_ms, max_ms) - ahead_ms),
+        }
+    }
+
+    /// How far this clock is ahead of most others', at least.
+    pub(crate) fn ahead_ms(&self, wall_ms: u64) -> i64 {
+        let clocks = self.peers.values().filter_map(|peer| peer.clock.as_ref());
+        let offsets = clocks.map(|clock| clock.surely_ahead_ms(wall_ms));
+        let mut offsets: Vec<i64> = offsets.chain([0]).collect();
+        offsets.sort_unstable();
+        -offsets[(offsets.len() - 1) / 2]
+    }
+
+    /// Compares the clock with the last stamp, after a start or after the clock was set. Returns whether the clock is doubted.
+    pub(crate) fn check_clock(&mut self, wall_ms: u64) -> bool {
+        let last_ms = self.clock.last().wall_ms().saturating_sub(self.lead_ms());
+        let passed_ms = wall_ms.cast_signed() - last_ms.cast_signed();
+        let is_odd = !(-FAR_MS..LEAP_MS).contains(&passed_ms);
+        let is_doubted = is_odd && last_ms >= EARLIEST_MS && !self.peers.is_empty();
+        self.doubt_ms = if is_doubted { -passed_ms } else { 0 };
+        is_doubted
+    }
+
+    /// The lead that this member should propose before it accepts a command.
+    pub(crate) fn lead_wanted(&mut self, wall_ms: u64) -> Option<u64> {
+        let (fair_ms, lead_ms) = (self.fair_ms(wall_ms), self.lead_ms());
+        let growth = &mut self.growth;
+        if lead_ms > growth.lead_ms {
+            *growth = Growth { lead_ms, times: growth.times + 1, last_ms: wall_ms };
+        }
+        let wanted_ms = self.clock.last().wall_ms().saturating_sub(fair_ms);
+        let far_ms = self.limits.ahead_max_ms.saturating_add(FAR_MS).unsigned_abs();
+        if wanted_ms.saturating_sub(lead_ms) <= far_ms || planted(Bug::StampsStayAhead) {
+            return None;
+        }
+        let rests = wall_ms.abs_diff(growth.last_ms) < 250 << growth.times.min(32);
+        let may = !rests
+            && fair_ms >= EARLIEST_MS
+            && wanted_ms <= LEAD_MAX_MS
+            && self.version().is_some()
+            && self.peers.values().all(|peer| peer.reads >= READS_LEAD);
+        (may && self.most_agree(fair_ms, wall_ms)).then_some(wanted_ms)
+    }
+
+    /// Whether more than half of all members' clocks show this date now.
+    fn most_agree(&self, date_ms: u64, wall_ms: u64) -> bool {
+        let shown = |peer: &Peer| {
+            let clock = peer.clock.filter(|clock| clock.age_ms(wall_ms) <= RECENT_MS)?;
+            Some(wall_ms.saturating_add_signed(clock.surely_ahead_ms(wall_ms)))
+        };
+        let near_ms = self.limits.ahead_max_ms.saturating_add(RECENT_MS).unsigned_abs();
+        let clocks = self.peers.values().filter_map(shown).chain([wall_ms]);
+        2 * clocks.filter(|shown| shown.abs_diff(date_ms) <= near_ms).count() > self.peers.len() + 1
+    }
+}
+
+#[cfg(test)]
+#[path = "time_test.rs"]
+mod tests;
