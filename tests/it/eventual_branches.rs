@@ -272,10 +272,12 @@ impl<const FEE: u64> StateMachine for Shop<FEE> {
     }
 }
 
-/// A state that is written in another order by each process.
 #[expect(clippy::disallowed_types, reason = "this is the mistake")]
+type Unordered = std::collections::HashSet<u64>;
+
+/// A state that is written in another order by each process.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Guests(std::collections::HashSet<u64>);
+struct Guests(Unordered);
 
 impl StateMachine for Guests {
     type Command = ();
