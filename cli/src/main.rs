@@ -280,6 +280,9 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
                 format!("{lines}{} writes are in this directory alone\n", writes.len())
             };
             cli.print(&writes, text)?;
+            eprintln!(
+                "after a `recover`, the list is complete only if this node has since reached the members that go on"
+            );
         }
         #[cfg(feature = "tls")]
         Command::Secret { rights } => secret(cli, rights.as_deref())?,
@@ -319,6 +322,7 @@ async fn last_writes(cluster: &AdminClient, id: u64) -> String {
             "\nwarning: no member has seen node {id} hand over, so its last writes may be lost. If its disk can be read, start it once. \
              Then `sixbells unreplicated --data-dir DIR` lists them."
         ),
+        false if is_member => "\nIt handed over when it last shut down. If it has run since then while it was cut off, those writes are lost.".into(),
         false => String::new(),
     }
 }
@@ -327,7 +331,7 @@ async fn last_writes(cluster: &AdminClient, id: u64) -> String {
 async fn carry_out(cluster: &AdminClient, change: &Change) -> anyhow::Result<String> {
     Ok(match change {
         Change::Add { id, addr } => {
-            eprintln!("the new node first receives the whole state");
+            eprintln!("this may take a while: a new node first receives the whole state");
             cluster.add(*id, addr).await?;
             format!("node {id} is a member")
         }
@@ -337,7 +341,7 @@ async fn carry_out(cluster: &AdminClient, change: &Change) -> anyhow::Result<Str
             format!("node {id} is not a member{warning}")
         }
         Change::Replace { lost, id, addr } => {
-            eprintln!("the new node first receives the whole state");
+            eprintln!("this may take a while: a new node first receives the whole state");
             let warning = last_writes(cluster, *lost).await;
             cluster.replace(*lost, *id, addr).await?;
             format!("node {id} is a member in place of node {lost}{warning}")

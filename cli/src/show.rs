@@ -70,6 +70,7 @@ fn replicas(why: &Why) -> String {
             (Some(_), ..) => "stopped",
             (_, Some(_), _) => "needs its upgrade",
             (_, _, Some(_)) => "is new",
+            _ if !replica.accepts_writes() => "refuses writes",
             _ => "accepts",
         };
         let waits =

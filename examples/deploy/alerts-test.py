@@ -8,13 +8,13 @@ Without a fault, none may.
 import json
 import os
 import re
-import secrets
 import socket
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.request
+
+from nodes import get, running, until
 
 GROWS = "0+600x60"
 LATENCY = r'(_bucket\{.*le="(10|\+Inf)"|\{.*quantile="0.99")'
@@ -22,6 +22,8 @@ LATENCY = r'(_bucket\{.*le="(10|\+Inf)"|\{.*quantile="0.99")'
 # A node in eventual mode has these, and a node in strong mode only names them.
 TENTATIVE = 'sixbells_eventual_tentative_operations{instance="1"}'
 PROMISE_AGE = 'sixbells_eventual_promise_age_seconds{instance="1", peer="2"}'
+# A node with certificates has this, and a node with a secret only names it.
+EXPIRY = 'sixbells_certificate_expiry_time_seconds{instance="1"}'
 
 # What each fault does to the series that match, from minute to minute.
 FAULTS = {
@@ -51,6 +53,7 @@ FAULTS = {
     "SixbellsNoSnapshot": {"sixbells_raft_applied_index": "900000x60"},
     "SixbellsWarnings": {"sixbells_warnings": "1x60"},
     "SixbellsCallersRefused": {r'sixbells_connections_refused_total\{.*reason="unproven"': GROWS},
+    "SixbellsCertificateExpires": {EXPIRY: "7200x60"},
 }
 # Recorders have these only once something has happened. Nodes always name them.
 LATER = {
@@ -60,31 +63,6 @@ LATER = {
     "sixbells_client_retries_total": "",
     "sixbells_connections_refused_total": 'reason="unproven"',
 }
-
-
-def get(url, data=None):
-    with urllib.request.urlopen(url, data=data, timeout=10) as answer:
-        return answer.read().decode()
-
-
-def until(what, holds, seconds=60):
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        try:
-            if holds():
-                return
-        except OSError:
-            pass
-        time.sleep(0.1)
-    sys.exit(f"not within {seconds} s: {what}")
-
-
-def ports(count):
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    found = [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
-    for each in sockets:
-        each.close()
-    return found
 
 
 def series(text, instance):
@@ -99,25 +77,8 @@ def series(text, instance):
 
 def scrapes(program, dir):
     """What all nodes serve: at `ADMIN`, and at `HTTP` with the service's recorder."""
-    listen, admin, http = ports(3), ports(3), ports(3)
-    secret = os.path.join(dir, "secret")
-    with open(os.open(secret, os.O_CREAT | os.O_WRONLY, 0o600), "w") as file:
-        file.write(secrets.token_hex(32))
-    nodes = []
-    try:
-        for at in range(3):
-            settings = {
-                "NODE": str(at + 1),
-                "PEERS": ",".join(f"{id}={addr}" for id, addr in enumerate(listen, 1)),
-                "DATA_DIR": os.path.join(dir, str(at + 1)),
-                "LISTEN": listen[at],
-                "ADMIN": admin[at],
-                "HTTP": http[at],
-                "SECRET": secret,
-                "SIXBELLS_LOG": "warn,openraft=off",
-            }
-            nodes.append(subprocess.Popen([program], env=os.environ | settings, stdout=sys.stderr))
-        until("all nodes are ready", lambda: all(get(f"http://{each}/readyz") for each in admin))
+    with running(program, dir) as cluster:
+        listen, admin, http = cluster.listen, cluster.admin, cluster.http
         assert get(f"http://{http[0]}/pay/ada/5", data=b"") == "5\n"
         # The page goes on where it was, also at another node.
         with urllib.request.urlopen(f"http://{http[1]}/changes", timeout=10) as page:
@@ -132,7 +93,7 @@ def scrapes(program, dir):
             stranger.recv(1)
         refused = 'sixbells_connections_refused_total{reason="unproven"}'
         until("a caller was refused", lambda: refused in get(f"http://{admin[0]}/metrics"))
-        for name in (TENTATIVE, PROMISE_AGE):
+        for name in (TENTATIVE, PROMISE_AGE, EXPIRY):
             assert f"# TYPE {name.split('{')[0]} gauge" in get(f"http://{admin[0]}/metrics"), f"no node names {name}"
         # The gauges of a recorder are a second old.
         until("the recorder knows that all is well", lambda: all("\nsixbells_ready 1" in get(f"http://{each}/metrics") for each in http))
@@ -140,11 +101,6 @@ def scrapes(program, dir):
             what: {name: value for at in range(3) for name, value in series(get(f"http://{addrs[at]}/metrics"), at + 1).items()}
             for what, addrs in {"the node": admin, "the service's recorder": http}.items()
         }
-    finally:
-        for node in nodes:
-            node.terminate()
-        for node in nodes:
-            node.wait()
 
 
 def with_fault(served, known, fault):
@@ -156,7 +112,7 @@ def with_fault(served, known, fault):
             assert any(each.startswith(name) for each in known), f"no node serves {name}"
             found[f'{name}{{instance="1"{", " + labels if labels else ""}}}'] = "0x60"
     for pattern, values in fault.items():
-        matching = [pattern] if pattern in (TENTATIVE, PROMISE_AGE) else [name for name in found if re.match(pattern, name)]
+        matching = [pattern] if pattern in (TENTATIVE, PROMISE_AGE, EXPIRY) else [name for name in found if re.match(pattern, name)]
         assert matching, f"no node serves {pattern}"
         found |= dict.fromkeys(matching, values)
     return found

@@ -274,3 +274,13 @@ groups:
           summary: A node refuses callers that have a wrong secret or certificate.
           description: '{{ $labels.instance }} refuses {{ $value | humanize }} callers a second. Its log names them.'
           runbook: docs/runbook.md#certificates
+
+      - alert: SixbellsCertificateExpires
+        # Choose a time that is shorter than what is left when your certificates are renewed.
+        expr: sixbells_certificate_expiry_time_seconds - time() < 6 * 60 * 60
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: A certificate expires within six hours, and was not renewed.
+          description: The certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left. Then the node is cut off.
+          runbook: docs/runbook.md#certificates

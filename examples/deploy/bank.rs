@@ -5,7 +5,7 @@
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use sixbells::StateMachine;
+use sixbells::{At, StateMachine};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Bank {
@@ -46,28 +46,39 @@ pub(crate) enum Answer {
 }
 
 impl StateMachine for Bank {
+    /// Release 1 refuses a payment that an account has no room for.
+    const RELEASE: u32 = 1;
+
     type Command = Command;
-    /// The new balance of the account.
-    type Response = u64;
+    /// The new balance of the account. `None` if it has no room for the amount: then nothing was paid.
+    type Response = Option<u64>;
     type Query = Query;
     type Answer = Answer;
 
-    fn apply(&mut self, command: Command) -> u64 {
+    fn apply(&mut self, command: Command) -> Option<u64> {
+        self.apply_at(command, &At::default())
+    }
+
+    fn apply_at(&mut self, command: Command, at: &At) -> Option<u64> {
         match command {
             Command::Pay { account, amount } => {
                 let balance = self.balances.entry(account.clone()).or_default();
-                // A panic here would stop every node, again after each restart.
-                *balance = balance.saturating_add(amount);
+                // With `+`, a panic would stop every node, again after each restart.
+                *balance = match at.release() {
+                    // Payments that release 0 has logged must have the same effect as they had then.
+                    0 => balance.saturating_add(amount),
+                    _ => balance.checked_add(amount)?,
+                };
                 self.payments += 1;
                 let number = self.payments;
                 self.unsent.insert(number, Receipt { number, account, amount });
-                *balance
+                Some(*balance)
             }
             Command::Sent(last) => {
                 while self.unsent.get_min().is_some_and(|(number, _)| *number <= last) {
                     self.unsent = self.unsent.without_min().1;
                 }
-                0
+                Some(0)
             }
         }
     }

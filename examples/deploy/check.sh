@@ -31,13 +31,20 @@ else
   skipped sixbells.service systemd-analyze
 fi
 
+export PYTHONDONTWRITEBYTECODE=1
+program=${CARGO_TARGET_DIR:-../../target}/debug/examples/deploy
+if has cargo && has python3; then
+  # The same build as for `cargo build --workspace --examples`, but for one program.
+  check 'the example' cargo build --quiet --workspace --example deploy --features sixbells-examples/tls
+  check 'two customers with one key, a full account, and a flood beside payments' python3 payments-test.py "$program"
+else
+  skipped 'payments' 'cargo or python3'
+fi
+
 if has promtool; then
   check alerts.yaml promtool check rules alerts.yaml
-  # The same build as for `cargo build --workspace --examples`, but for one program.
   if has cargo && has python3; then
-    check 'the example' cargo build --quiet --workspace --example deploy --features sixbells-examples/tls
-    check 'each alert fires on what a cluster serves' \
-      python3 alerts-test.py "${CARGO_TARGET_DIR:-../../target}/debug/examples/deploy"
+    check 'each alert fires on what a cluster serves' python3 alerts-test.py "$program"
   else
     skipped 'each alert on what a cluster serves' 'cargo or python3'
   fi
@@ -61,6 +68,7 @@ fi
 
 if has kubernetes-validate; then
   check kubernetes.yaml kubernetes-validate --strict kubernetes.yaml
+  check network-policy.yaml kubernetes-validate --strict network-policy.yaml
 else
   skipped kubernetes.yaml kubernetes-validate
 fi

@@ -1,7 +1,7 @@
 # Three nodes in Kubernetes: bank-0, bank-1 and bank-2. Each keeps its name and its volume when its pod is replaced.
 
 apiVersion: v1
-kind: Service
+kind: Service # For the members, Prometheus and operators. It also leads to pods that are not ready, so clients use the next one.
 metadata:
   name: bank
   labels: { app: bank }
@@ -14,6 +14,17 @@ spec:
     - { name: node, port: 7001 }
     - { name: http, port: 8080 }
     - { name: admin, port: 9001 }
+---
+apiVersion: v1
+kind: Service # For clients. It leads only to pods that are ready.
+metadata:
+  name: bank-clients
+  labels: { app: bank-clients }
+spec:
+  selector: { app: bank }
+  ports:
+    - { name: node, port: 7001 }
+    - { name: http, port: 8080 }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -71,8 +82,8 @@ spec:
             # The first members. Do not add nodes here later: your service adds them, with `Node::add`.
             - name: PEERS
               value: 1=bank-0.bank:7001,2=bank-1.bank:7001,3=bank-2.bank:7001
-            # Probes and Prometheus do not reach the pod's loopback. The port has no password: keep others away from it with a
-            # NetworkPolicy.
+            # Probes and Prometheus do not reach the pod's loopback. The port has no password: keep others away from it with
+            # network-policy.yaml.
             - name: ADMIN
               value: 0.0.0.0:9001
             # It has no login either. Put yours before it.

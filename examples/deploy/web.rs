@@ -2,10 +2,12 @@
 //!
 //! | path | answer |
 //! |---|---|
-//! | `POST /pay/{account}/{amount}` | the new balance. With the header `Idempotency-Key`, a payment that is sent again is carried out once. |
+//! | `POST /pay/{account}/{amount}` | the new balance. With the header `Idempotency-Key`, a payment that is sent again is carried out once. 422 if the key was used for another payment, 409 if the account is full. |
 //! | `/` | a page with all balances |
 //! | `/changes` | all balances, and then each change, as server-sent events |
 //! | `/metrics` | the service's own metrics, and those of the node |
+//!
+//! Each customer has keys of its own. Your login names the customer in the header `X-Customer`; without that, the account stands for it.
 //!
 //! Probes have a port of their own: see `ADMIN`.
 
@@ -41,14 +43,23 @@ async fn pay(
     Path((account, amount)): Path<(String, u64)>,
     headers: HeaderMap,
 ) -> Result<String, (StatusCode, String)> {
+    let key = headers.get("idempotency-key").map(|key| {
+        let customer = headers.get("x-customer").map_or(account.as_bytes(), |name| name.as_bytes());
+        // With the length, no two customers have the same key, whatever their names are.
+        [format!("{}:", customer.len()).as_bytes(), customer, key.as_bytes()].concat()
+    });
     let command = Command::Pay { account, amount };
-    let paid = match headers.get("idempotency-key") {
-        Some(key) => bank.write_once(key.as_bytes(), command).await,
+    let paid = match key {
+        Some(key) => bank.write_once_checked(key, command).await,
         None => bank.write(command).await,
     };
-    metrics::counter!("bank_payments_total", "paid" => paid.is_ok().to_string()).increment(1);
-    paid.map(|balance| format!("{balance}\n"))
-        .map_err(|error| (status(&error), format!("{error}\n")))
+    let is_paid = matches!(paid, Ok(Some(_)));
+    metrics::counter!("bank_payments_total", "paid" => is_paid.to_string()).increment(1);
+    match paid {
+        Ok(Some(balance)) => Ok(format!("{balance}\n")),
+        Ok(None) => Err((StatusCode::CONFLICT, "the account is full; nothing was paid\n".into())),
+        Err(error) => Err((status(&error), format!("{error}\n"))),
+    }
 }
 
 /// Whose mistake it is, and whether the customer should try again.
@@ -59,6 +70,7 @@ fn status(error: &Error) -> StatusCode {
         Some(Refusal::Invalid) => StatusCode::BAD_REQUEST,
         Some(Refusal::Forbidden) => StatusCode::FORBIDDEN,
         Some(Refusal::Gone) => StatusCode::GONE,
+        Some(Refusal::KeyReused) => StatusCode::UNPROCESSABLE_ENTITY,
         // The service's own settings are wrong.
         Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
         None if matches!(error, Error::TooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -113,7 +125,9 @@ async fn all(
 
 async fn change(changes: &mut Changes<Bank>) -> Result<Option<Event>, Error> {
     let change = changes.next().await?;
-    let Command::Pay { account, .. } = change.command else { return Ok(None) };
+    let (Command::Pay { account, .. }, Some(balance)) = (change.command, change.response) else {
+        return Ok(None);
+    };
     let event = Event::default().event("change").id(change.position.to_string());
-    Ok(event.json_data((account, change.response)).ok())
+    Ok(event.json_data((account, balance)).ok())
 }

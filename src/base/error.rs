@@ -117,6 +117,7 @@ impl Error {
     ///         Some(Refusal::Invalid) => 400,
     ///         Some(Refusal::Forbidden) => 403,
     ///         Some(Refusal::Gone) => 410,
+    ///         Some(Refusal::KeyReused) => 422,
     ///         Some(_) => 500,
     ///         None if matches!(error, Error::TooLarge(_)) => 413,
     ///         None if error.is_definite() => 503,
@@ -222,6 +223,8 @@ pub enum Refusal {
     NotNow,
     /// The position of a change, or a receipt, is no longer known. Read the state anew, and go on from there.
     Gone,
+    /// The key of [`write_once_checked`](crate::Handle::write_once_checked) was used for another command.
+    KeyReused,
 }
 
 impl Refusal {
@@ -232,6 +235,7 @@ impl Refusal {
             Fact::OlderRelease | Fact::OlderBuild | Fact::Unreadable => Self::NotUpgraded,
             Fact::NotNow | Fact::DiskFull => Self::NotNow,
             Fact::NoLongerKept => Self::Gone,
+            Fact::KeyReused => Self::KeyReused,
             // Listed, so that a new fact is not called invalid by default.
             Fact::Invalid
             | Fact::NeverMember

@@ -317,6 +317,7 @@ table! {
     DISK_FREE Gauge "sixbells_disk_free_bytes" "Room on the disk of the data directory; -1 if it is not known";
     CONNECTIONS Gauge "sixbells_connections" "Connections that this node serves";
     CONNECTIONS_REFUSED Counter "sixbells_connections_refused_total" "Connections refused, by reason";
+    CERTIFICATE_EXPIRY Gauge "sixbells_certificate_expiry_time_seconds" "When the node's certificate or an intermediate one expires, since 1970";
     FRAMES_REFUSED Counter "sixbells_frames_refused_total" "Messages that could not be read";
     REPLIES_LATE Counter "sixbells_replies_late_total" "Replies that came after their caller had given up";
     PEER_BYTES Counter "sixbells_peer_bytes_total" "Bytes on all connections, by direction";

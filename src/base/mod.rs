@@ -31,6 +31,7 @@ pub(crate) mod rare;
 pub mod runtime;
 pub mod schema;
 pub(crate) mod spare;
+pub(crate) mod text;
 pub(crate) mod threads;
 pub(crate) mod time;
 pub(crate) mod within;

@@ -276,6 +276,8 @@ impl AdminClient {
                         None => Err(error),
                     };
                 }
+                // A wrong secret is as wrong a moment later.
+                Err(error) if error.refusal().is_some() => return Err(error),
                 Err(error) => last = error,
             }
             TokioRuntime::sleep(PAUSE).await;
@@ -306,12 +308,19 @@ impl AdminClient {
 
     async fn give(&self, addr: &str, order: &Admin) -> Result<(), Error> {
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(order).into() };
-        let reply = self.transport.call(&there(addr), Lane::Client, message, ORDER_WAIT).await;
-        match reply {
-            Ok(reply) => rpc::read_reply(&reply),
-            Err(error @ CallError::NotSent { .. }) => Err(Error::Unavailable(error.to_string())),
-            Err(error @ CallError::Lost { .. }) => Err(Error::Unknown(error.to_string())),
-        }
+        let to = there(addr);
+        let failed =
+            match self.transport.call_explained(0, &to, Lane::Client, message, ORDER_WAIT).await {
+                Ok(reply) => return rpc::read_reply(&reply),
+                Err(failed) => failed,
+            };
+        let text = failed.error.to_string();
+        Err(match failed.error {
+            CallError::NotSent { .. } => {
+                Error::of(Error::Unavailable, failed.reason().fact.because(text))
+            }
+            CallError::Lost { .. } => Error::Unknown(text),
+        })
     }
 
     /// Where the leader is.

@@ -52,7 +52,7 @@ use crate::{
     },
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal},
+        proposal::{Key, Origin, Proposal},
         sequencer::{SessionSlot, Ticket},
     },
     eventual::Token,
@@ -233,12 +233,11 @@ impl<R: Runtime> Remote<R> {
     async fn write_once(
         &self,
         id: RequestId,
-        key: &[u8],
+        key: &Key,
         command: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
-        let origin = Origin::Once { key, keys_max: LIMIT_OF_THE_LEADER };
-        let proposal = Proposal::new(id, origin, command);
+        let proposal = key.proposal(id, LIMIT_OF_THE_LEADER, command);
         let read = Outcome::into_response;
         self.propose(id, Aim::Leader, &|| proposal.clone(), read, deadline).await
     }
@@ -360,7 +359,7 @@ impl<R: Runtime> Engine for Remote<R> {
 
     fn write<'a>(
         &'a self,
-        key: Option<Bytes>,
+        key: Option<Key>,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {

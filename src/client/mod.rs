@@ -241,6 +241,18 @@ impl<S: StateMachine> Client<S> {
         self.handle.write_once(key, command).await
     }
 
+    /// As [`write_once`](Self::write_once), but refuses a key that was used for another command.
+    ///
+    /// # Errors
+    /// As [`Handle::write_once_checked`].
+    pub async fn write_once_checked(
+        &self,
+        key: impl AsRef<[u8]>,
+        command: S::Command,
+    ) -> Result<S::Response, Error> {
+        self.handle.write_once_checked(key, command).await
+    }
+
     /// Answers a query, linearizably, as [`Handle::read`] does. In eventual mode it is not linearizable, and does the
     /// same as [`read_local`](Self::read_local).
     ///

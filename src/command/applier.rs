@@ -28,6 +28,7 @@ use crate::{
     base::{
         codec::{self, CodecError},
         error::{Error, overloaded},
+        fact::Fact,
         metric,
         payload::{Encoding, shape::Outline, walk},
         plant::{Bug, planted},
@@ -53,6 +54,16 @@ pub(crate) enum Outcome {
     WindowFull,
     /// There is no outcome.
     Nothing,
+    /// Not applied: the key belongs to another command, which had this response. It is never sent: see [`told`](Self::told).
+    OfAnother(Bytes),
+}
+
+/// What a caller is told that had its key checked, if the key belongs to another command.
+pub(crate) fn key_reused() -> Error {
+    Error::refused(
+        Fact::KeyReused,
+        "the key was used for another command; give each command a key of its own",
+    )
 }
 
 impl Outcome {
@@ -61,10 +72,19 @@ impl Outcome {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
     }
 
+    /// What the caller is told, by whether it has asked that its key is checked.
+    pub(crate) fn told(self, is_checked: bool) -> Result<Self, Error> {
+        match self {
+            Outcome::OfAnother(_) if is_checked => Err(key_reused()),
+            Outcome::OfAnother(response) => Ok(Outcome::Response(response)),
+            outcome => Ok(outcome),
+        }
+    }
+
     /// A number that is the same for equal outcomes.
     pub(crate) fn digest(&self) -> u64 {
         match self {
-            Outcome::Response(bytes) => {
+            Outcome::Response(bytes) | Outcome::OfAnother(bytes) => {
                 (bytes.len() as u64) << 32 | u64::from(crc32fast::hash(bytes))
             }
             Outcome::Opened(_) => u64::MAX,
@@ -77,7 +97,7 @@ impl Outcome {
     /// The response, or the error that the outcome stands for.
     pub(crate) fn into_response(self) -> Result<Bytes, Error> {
         match self {
-            Outcome::Response(bytes) => Ok(bytes),
+            Outcome::Response(bytes) | Outcome::OfAnother(bytes) => Ok(bytes),
             Outcome::Expired => Err(Error::SessionExpired),
             Outcome::WindowFull => {
                 Err(overloaded("session", "too many commands of this session under way"))
@@ -196,7 +216,15 @@ impl Applier {
     /// The command cannot be decoded: another release wrote it. The state is unchanged; the node has
     /// to stop, for others may have understood it.
     pub(crate) fn apply(&mut self, at: u64, proposal: &Proposal) -> Result<Outcome, CodecError> {
-        self.apply_opening(at, at, None, proposal)
+        let duplicates = self.duplicates;
+        Ok(match self.apply_opening(at, at, None, proposal)? {
+            Outcome::Response(first)
+                if self.duplicates > duplicates && self.sessions.is_reused(proposal) =>
+            {
+                Outcome::OfAnother(first)
+            }
+            outcome => outcome,
+        })
     }
 
     /// As [`apply`](Self::apply), but `at` may change until the order is final. A session that the proposal opens gets the id
@@ -280,7 +308,7 @@ impl Applier {
                 };
                 let response = self.machine.apply(proposal.command(), &place)?;
                 let young = proposal.keep().map(|keep| self.young(at, keep));
-                self.sessions.record(at, origin, response.clone(), young);
+                self.sessions.record(at, (origin, proposal.command()), response.clone(), young);
                 if let Some(keep) = proposal.keep() {
                     let is_full = self.sessions.keys_bytes() > keep.bytes;
                     let next = self.ages.next(keep.time);
@@ -420,6 +448,10 @@ impl Applier {
         let machine = &self.machine;
         self.sessions.rewrite(|response| machine.rewrite(response, version.encoding))?;
         self.sessions = std::mem::take(&mut self.sessions).counted();
+        if version.encoding != self.encoding() {
+            // A retry has other bytes from now on.
+            self.sessions = std::mem::take(&mut self.sessions).with_hashes(&[]);
+        }
         self.version = Some(version);
         // Not every member of the new cluster may know how old keys are.
         self.ages = Ages::default();
@@ -475,7 +507,7 @@ impl Applier {
         self.save_head(out)?;
         self.machine.save(self.encoding(), out)?;
         match self.version {
-            Some(_) => self.trailer.write(&*self.machine, out),
+            Some(_) => self.trailer.write(&*self.machine, &self.sessions.hashes(), out),
             None => Ok(()),
         }
     }
@@ -581,10 +613,10 @@ impl Applier {
         }
         let encoding = version.unwrap_or(ClusterVersion::FIRST).encoding;
         let machine = self.machine.read(encoding, input)?;
-        self.trailer = self.trailer.read(&*machine, encoding, input)?;
-        self.machine = machine;
+        let (trailer, hashes) = self.trailer.read(&*machine, encoding, input)?;
+        (self.machine, self.trailer) = (machine, trailer);
         (self.lead_ms, self.ages, self.token, self.time) = (lead_ms, ages, token, time);
-        (self.version, self.sessions) = (version, sessions.counted());
+        (self.version, self.sessions) = (version, sessions.with_hashes(&hashes).counted());
         Ok(())
     }
 

@@ -15,6 +15,8 @@
 //! ```
 //! `keep` says how long keys are kept at least, see `ages`. It is 0 as long as members may be there that do not know it.
 //! If the highest bit of the kind is set, the client that sent the command is named: length u8, and the name.
+//! If the next bit of a `once` is set, the sender wants to know whether the key belongs to another command. That changes only the answer,
+//! so the bit is never logged.
 //!
 //! Invariants
 //! - [`Proposal::from_bytes`] is the only way in from outside; a `Proposal` is always well formed.
@@ -46,6 +48,23 @@ const BEGIN: u8 = 6;
 const LEAD: u8 = 7;
 /// Set in a kind whose client is named. Only a cluster with certificates knows names, and all its members read this.
 const NAMED: u8 = 0x80;
+/// Set in a `once` that is refused if its key belongs to another command.
+const CHECKED: u8 = 0x40;
+
+/// The application's own key of a command.
+#[derive(Clone, Debug)]
+pub(crate) struct Key {
+    pub(crate) bytes: Bytes,
+    /// Whether the command is refused if the key belongs to another one.
+    pub(crate) is_checked: bool,
+}
+
+impl Key {
+    pub(crate) fn proposal(&self, request: RequestId, keys_max: u64, command: &[u8]) -> Proposal {
+        let origin = Origin::Once { key: &self.bytes, keys_max };
+        Proposal::new(request, origin, command).checked(self.is_checked)
+    }
+}
 
 /// Where a proposal comes from, so that a retry is recognised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,6 +151,9 @@ impl Proposal {
             return Err(malformed("shorter than its header"));
         }
         match kind(bytes) {
+            kind if kind != ONCE && Self::asks_for_check(bytes) => {
+                return Err(malformed("only a key can be checked"));
+            }
             OPEN | SESSION | BEGIN | LEAD => {}
             ONCE if word(bytes, 1) > Config::KEY_BYTES_MAX as u64 => {
                 return Err(malformed("key too long"));
@@ -156,11 +178,32 @@ impl Proposal {
         bytes.get(1).is_some_and(|kind| kind & NAMED != 0)
     }
 
+    /// Whether bytes from outside ask that their key is checked, if they are a proposal at all.
+    pub(crate) fn asks_for_check(bytes: &[u8]) -> bool {
+        bytes.get(1).is_some_and(|kind| kind & CHECKED != 0)
+    }
+
+    /// Whether it is refused if its key belongs to another command.
+    pub(crate) fn is_checked(&self) -> bool {
+        Self::asks_for_check(&self.0)
+    }
+
+    /// Sets what [`is_checked`](Self::is_checked) says.
+    pub(crate) fn checked(self, is_checked: bool) -> Self {
+        if is_checked == self.is_checked() {
+            return self;
+        }
+        let mut bytes = Vec::from(self.0);
+        bytes[1] ^= CHECKED;
+        Self(bytes.into())
+    }
+
     /// Names `client` as the sender, in place of any name that the proposal had.
     pub(crate) fn signed(self, client: Option<&str>) -> Self {
         match client == self.client() {
             true => self,
-            false => Self::sent_by(client, self.request(), self.origin(), self.command()),
+            false => Self::sent_by(client, self.request(), self.origin(), self.command())
+                .checked(self.is_checked()),
         }
     }
 
@@ -183,6 +226,7 @@ impl Proposal {
             return self;
         }
         Self::sent_by(self.client(), self.request(), origin, self.command())
+            .checked(self.is_checked())
     }
 
     pub(crate) fn bytes(&self) -> &Bytes {
@@ -235,7 +279,7 @@ impl Proposal {
 }
 
 fn kind(proposal: &[u8]) -> u8 {
-    proposal[1] & !NAMED
+    proposal[1] & !(NAMED | CHECKED)
 }
 
 /// The client's name, if there is one; nothing within if it is cut off.
@@ -328,6 +372,17 @@ mod tests {
                 assert!(Proposal::from_bytes(named.bytes().slice(..cut)).is_err(), "cut at {cut}");
             }
         }
+    }
+
+    #[test]
+    fn the_wish_for_a_check_survives_until_it_is_taken_off() {
+        let key = |is_checked| Key { bytes: "k".into(), is_checked }.proposal(7, 1, b"c");
+        let sent = Proposal::from_bytes(key(true).into_bytes()).unwrap();
+        let taken = sent.signed(Some("shop.example")).limited(9, 5);
+        assert!(taken.is_checked());
+        assert_eq!(taken.checked(false), key(false).signed(Some("shop.example")).limited(9, 5));
+        let open = Proposal::new(7, Origin::Open { sessions_max: 1 }, b"").checked(true);
+        assert!(Proposal::from_bytes(open.into_bytes()).is_err());
     }
 
     /// A client that asked for one session only would end the sessions of all other clients.

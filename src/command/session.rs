@@ -13,6 +13,7 @@
 //!   it looks for an idle session. Beyond `keys_max`, the oldest key is dropped. A session holds at most [`WINDOW`] responses.
 //! - A command of a session is applied only while the session is remembered and its sequence is at
 //!   or above the session's floor: once forgotten, never applied again.
+//! - A key's hash of its command decides only what a caller is told. Members may differ in it: older builds keep none.
 //! - Cloning is O(1), for snapshots are captured while commands wait.
 //!
 //! Does not: time out. An idle session lives until others crowd it out.
@@ -27,7 +28,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::proposal::Origin;
+use super::proposal::{Origin, Proposal};
 use crate::base::plant::{Bug, planted};
 
 /// Commands from the oldest under way to the newest in one session. A sender beyond it opens another
@@ -60,11 +61,25 @@ pub(crate) struct Sessions {
     /// Each session by a time no later than its last use. It is brought up to date when the table looks for
     /// the session unused for longest, and not with each command.
     by_use: OrdMap<u64, u64>,
-    keys: OrdMap<Bytes, (u64, Bytes)>,
+    keys: OrdMap<Bytes, Kept>,
     keys_by_age: OrdMap<u64, Bytes>,
     /// What the keys take in memory; counted anew where a table was read.
     #[serde(skip)]
     keys_bytes: u64,
+}
+
+/// What is remembered of a key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Kept {
+    at: u64,
+    response: Bytes,
+    /// Of its command; 0 if that is not known. It is saved apart, where older builds do not read.
+    #[serde(skip)]
+    hash: u64,
+}
+
+fn hash(command: &[u8]) -> u64 {
+    (command.len() as u64) << 32 | u64::from(crc32fast::hash(command))
 }
 
 /// What a key costs beside its own bytes and its response.
@@ -148,7 +163,7 @@ impl Sessions {
                 session.check(sequence, floor)
             }
             Origin::Once { key, .. } => match self.keys.get(key) {
-                Some((_, response)) => Verdict::Duplicate(response.clone()),
+                Some(kept) => Verdict::Duplicate(kept.response.clone()),
                 None => Verdict::Apply,
             },
         }
@@ -159,7 +174,7 @@ impl Sessions {
     pub(crate) fn record(
         &mut self,
         at: u64,
-        origin: Origin<'_>,
+        (origin, command): (Origin<'_>, &[u8]),
         response: Bytes,
         young: Option<Young>,
     ) {
@@ -177,7 +192,7 @@ impl Sessions {
                 let key = Bytes::copy_from_slice(key);
                 self.keys_by_age.insert(at, key.clone());
                 self.keys_bytes += cost(&key, &response);
-                self.keys.insert(key, (at, response));
+                self.keys.insert(key, Kept { at, response, hash: hash(command) });
                 let Young { from, bytes_max } =
                     young.unwrap_or(Young { from: u64::MAX, bytes_max: u64::MAX });
                 while self.keys.len() as u64 > keys_max.max(1) || self.keys_bytes > bytes_max {
@@ -185,7 +200,7 @@ impl Sessions {
                     let Some((age, key)) = oldest.filter(|(age, _)| *age < from) else { break };
                     self.keys_by_age.remove(&age);
                     let gone = self.keys.remove(&key);
-                    let bytes = gone.map_or(0, |(_, response)| cost(&key, &response));
+                    let bytes = gone.map_or(0, |kept| cost(&key, &kept.response));
                     self.keys_bytes = self.keys_bytes.saturating_sub(bytes);
                 }
             }
@@ -207,7 +222,10 @@ impl Sessions {
                 .map(|(id, session)| (id, Session { used: rank(session.used), ..session }))
                 .collect(),
             by_use: by_use.into_iter().map(|(at, id)| (rank(at), id)).collect(),
-            keys: keys.into_iter().map(|(key, (at, said))| (key, (rank(at), said))).collect(),
+            keys: keys
+                .into_iter()
+                .map(|(key, kept)| (key, Kept { at: rank(kept.at), ..kept }))
+                .collect(),
             keys_by_age: keys_by_age.into_iter().map(|(at, key)| (rank(at), key)).collect(),
             keys_bytes,
         }
@@ -219,7 +237,7 @@ impl Sessions {
             let sequences = session.responses.0.iter().map(|(sequence, _)| *sequence);
             (*id, session.used, session.floor, sequences.collect::<Vec<_>>())
         });
-        let keys = self.keys.iter().map(|(key, (at, _))| (key.clone(), *at));
+        let keys = self.keys.iter().map(|(key, kept)| (key.clone(), kept.at));
         (open.collect::<Vec<_>>(), keys.collect::<Vec<_>>())
     }
 
@@ -235,17 +253,16 @@ impl Sessions {
             }
             Ok((*id, session))
         });
-        let keys = self
-            .keys
-            .iter()
-            .map(|(key, (at, response))| Ok((key.clone(), (*at, rewrite(response)?))));
+        let keys = self.keys.iter().map(|(key, kept)| {
+            Ok((key.clone(), Kept { response: rewrite(&kept.response)?, ..*kept }))
+        });
         (self.open, self.keys) = (open.collect::<Result<_, E>>()?, keys.collect::<Result<_, E>>()?);
         Ok(())
     }
 
     /// Counts the bytes of the keys anew, after the table was read: that count is not saved.
     pub(crate) fn counted(mut self) -> Self {
-        self.keys_bytes = self.keys.iter().map(|(key, (_, response))| cost(key, response)).sum();
+        self.keys_bytes = self.keys.iter().map(|(key, kept)| cost(key, &kept.response)).sum();
         self
     }
 
@@ -262,6 +279,28 @@ impl Sessions {
     /// Whether this key is remembered.
     pub(crate) fn knows_key(&self, key: &[u8]) -> bool {
         self.keys.contains_key(key)
+    }
+
+    /// Whether the proposal has a key that is known to belong to another command.
+    pub(crate) fn is_reused(&self, proposal: &Proposal) -> bool {
+        let Origin::Once { key, .. } = proposal.origin() else { return false };
+        self.keys
+            .get(key)
+            .is_some_and(|kept| kept.hash != 0 && kept.hash != hash(proposal.command()))
+    }
+
+    /// The hashes of the commands, in the order of their keys.
+    pub(crate) fn hashes(&self) -> Vec<u64> {
+        self.keys.values().map(|kept| kept.hash).collect()
+    }
+
+    /// Sets what [`hashes`](Self::hashes) returned. Keys have none if these are not theirs.
+    pub(crate) fn with_hashes(mut self, hashes: &[u64]) -> Self {
+        let hashes = if hashes.len() == self.keys.len() { hashes } else { &[] };
+        let hashes = hashes.iter().copied().chain(std::iter::repeat(0));
+        let keys = self.keys.into_iter().zip(hashes);
+        self.keys = keys.map(|((key, kept), hash)| (key, Kept { hash, ..kept })).collect();
+        self
     }
 
     /// Sessions remembered.
@@ -339,7 +378,7 @@ mod tests {
 
     fn apply(table: &mut Sessions, at: u64, origin: Origin<'_>, response: &'static str) {
         assert_eq!(table.check(at, origin), Verdict::Apply);
-        table.record(at, origin, response.into(), None);
+        table.record(at, (origin, b""), response.into(), None);
     }
 
     /// A reply is lost and the command sent again: the second copy gets the first one's response.
@@ -465,6 +504,19 @@ mod tests {
         assert_eq!(table.keys(), 2);
     }
 
+    #[test]
+    fn a_key_is_reused_only_if_its_command_is_known_and_differs() {
+        let origin = Origin::Once { key: b"k", keys_max: 9 };
+        let [first, other] = [b"pay 5", b"pay 7"].map(|command| Proposal::new(1, origin, command));
+        let mut table = Sessions::default();
+        assert!(!table.is_reused(&other));
+        table.record(1, (origin, first.command()), "ok".into(), None);
+        assert!(table.is_reused(&other) && !table.is_reused(&first));
+        let older: Sessions = codec::decode(&codec::encode(&table)).unwrap();
+        assert!(!older.is_reused(&other));
+        assert_eq!(older.with_hashes(&table.hashes()).counted(), table);
+    }
+
     /// At full speed, a hundred thousand keys were forgotten after a second, and a repeated payment was carried out twice.
     #[test]
     fn young_keys_are_kept_however_many_there_are() {
@@ -472,7 +524,7 @@ mod tests {
         let record = |table: &mut Sessions, at: u64, from, bytes_max| {
             let key = at.to_le_bytes();
             let young = Some(Young { from, bytes_max });
-            table.record(at, Origin::Once { key: &key, keys_max: 2 }, "1".into(), young);
+            table.record(at, (Origin::Once { key: &key, keys_max: 2 }, b""), "1".into(), young);
         };
         (0..10).for_each(|at| record(&mut table, at, 0, u64::MAX));
         assert_eq!(table.keys(), 10, "all are young");

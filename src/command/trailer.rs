@@ -1,9 +1,9 @@
-//! What stands behind the machine in a saved state: its name, and its types.
+//! What stands behind the machine in a saved state: its name, its types, and the hashes of the commands under keys.
 //!
-//! Owns [`Trailer`], which writes both, and refuses a state that this program would not read whole.
+//! Owns [`Trailer`], which writes them, and refuses a state that this program would not read whole.
 //!
 //! Invariants
-//! - Builds that know no name read no further than the machine, and those that know no types no further than the name.
+//! - A build reads no further than the last part that it knows.
 //! - A state without types is read as it is.
 //!
 //! Does not: decide which differences count; `base::schema` does.
@@ -30,6 +30,7 @@ use crate::{
 
 const NAMED: [u8; 8] = *b"named\xff\xff\xff";
 const TYPED: [u8; 8] = *b"typed\xff\xff\xff";
+const KEYED: [u8; 8] = *b"keyed\xff\xff\xff";
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
@@ -46,12 +47,18 @@ impl Trailer {
         Self { gone: self.gone.clone(), rows: Arc::default() }
     }
 
-    pub(super) fn write(&self, machine: &dyn Machine, out: &mut dyn io::Write) -> io::Result<()> {
+    pub(super) fn write(
+        &self,
+        machine: &dyn Machine,
+        hashes: &[u64],
+        out: &mut dyn io::Write,
+    ) -> io::Result<()> {
         codec::write(&(NAMED, machine.name()), out)?;
-        codec::write(&(TYPED, to_bytes(&machine.program().written(&self.rows))), out)
+        codec::write(&(TYPED, to_bytes(&machine.program().written(&self.rows))), out)?;
+        if hashes.is_empty() { Ok(()) } else { codec::write(&(KEYED, hashes), out) }
     }
 
-    /// Reads what follows a machine that was just read.
+    /// Reads what follows a machine that was just read. Also returns the hashes.
     ///
     /// # Errors
     /// It is another service's state, or this program would lose values of it.
@@ -60,19 +67,20 @@ impl Trailer {
         machine: &dyn Machine,
         encoding: Encoding,
         input: &mut dyn Read,
-    ) -> io::Result<Self> {
+    ) -> io::Result<(Self, Vec<u64>)> {
         let refused = |reason: String| io::Error::new(io::ErrorKind::InvalidData, Refused(reason));
         if !begins(input, NAMED)? {
-            return Ok(self.fresh());
+            return Ok((self.fresh(), Vec::new()));
         }
         let name: String = codec::read(input)?;
         if name != machine.name() {
             return Err(refused(other_name(&name, machine.name())));
         }
         let bytes: Vec<u8> = if begins(input, TYPED)? { codec::read(input)? } else { Vec::new() };
+        let hashes = if begins(input, KEYED)? { codec::read(input)? } else { Vec::new() };
         let has_names = encoding == Encoding::MessagePack;
         let Some(written) = from_bytes::<Written>(&bytes).filter(|_| has_names) else {
-            return Ok(self.fresh());
+            return Ok((self.fresh(), hashes));
         };
         let Opening { rows, doubt, ignored } =
             written.open(machine.program(), &self.gone, table::rows_stay()).map_err(refused)?;
@@ -87,7 +95,7 @@ impl Trailer {
             catch_unwind(AssertUnwindSafe(|| machine.digest()))
                 .map_err(|_panic| refused(doubt))??;
         }
-        Ok(Self { gone: self.gone.clone(), rows: Arc::new(rows) })
+        Ok((Self { gone: self.gone.clone(), rows: Arc::new(rows) }, hashes))
     }
 }
 

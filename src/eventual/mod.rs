@@ -233,6 +233,11 @@ impl<R: Runtime> Eventual<R> {
         }
         drop(found);
         log.starts_with(replica.have());
+        if let Some(number) =
+            snapshots::backup::number(replica.have()).filter(|_| log.cluster() == 0)
+        {
+            log.keep(log::Entry::Cluster(number), Box::new(drop));
+        }
         let wall = Wall::new();
         if replica.check_clock(wall.now_ms()) {
             tracing::warn!(
@@ -244,7 +249,7 @@ impl<R: Runtime> Eventual<R> {
         if replica.version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
             starting.check(&*disk, None)?;
         }
-        let programs = starting.begin(disk)?.without_disk();
+        let programs = starting.begin(disk)?;
         if known.is_none() {
             log.keep(log::Entry::Began(began), Box::new(drop));
         }
@@ -313,6 +318,7 @@ impl<R: Runtime> Eventual<R> {
             tracing::warn!(node = self.identity.node, reason = text, "stopped");
         }
         self.running.close();
+        self.programs.end();
         self.transport.close();
         self.tell_others();
         self.promised.notify_one();
@@ -335,6 +341,7 @@ impl<R: Runtime> Eventual<R> {
         self.close();
         self.outgoing.close().await;
         self.inbox.close().await;
+        self.programs.close().await;
         self.transport.closed().await;
         let stored = self.stored().take();
         if R::blocking(move || drop(stored)).await.is_err() {

@@ -230,8 +230,12 @@ impl Replica {
                 let is_same = |now: &&Outcome| match given.answer {
                     Answer::Digest(_) => is_checked && stamp <= finality.upto,
                     Answer::Whole(_) => {
-                        given.release.is_some_and(|before| before < release)
-                            && given.answer.is_part_of(now)
+                        given.release.is_some_and(|before| match before.cmp(&release) {
+                            std::cmp::Ordering::Less => given.answer.is_part_of(now),
+                            // The node goes back.
+                            std::cmp::Ordering::Greater => given.stands(now, release),
+                            std::cmp::Ordering::Equal => false,
+                        })
                     }
                 };
                 let same = now.filter(is_same).map(Answer::of);

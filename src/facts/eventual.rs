@@ -78,6 +78,14 @@ pub struct EventualStatus {
     pub left: Vec<u64>,
 }
 
+impl EventualStatus {
+    /// Whether this node accepts writes. It does not if it is new, has stopped, needs its upgrade, hands over, or may be no member.
+    pub fn accepts_writes(&self) -> bool {
+        let works = self.fault.is_none() && self.outdated.is_none();
+        works && self.waits_for.is_none() && !self.warning_facts.contains(&Fact::Removed)
+    }
+}
+
 /// A member that others wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -93,7 +101,7 @@ impl fmt::Display for EventualStatus {
         let Self { cluster, id, stable, tentative, revised, .. } = self;
         write!(
             f,
-            "node {id} of \"{cluster}\", eventual: {stable} operations stable, {tentative} \
+            "node {id} of {cluster:?}, eventual: {stable} operations stable, {tentative} \
              tentative, {revised} answers revised"
         )?;
         if let Some(node) = self.waits_for {

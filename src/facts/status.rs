@@ -132,7 +132,7 @@ impl fmt::Display for Role {
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "node {} of \"{}\": {} in term {}", self.id, self.cluster, self.role, self.term)?;
+        write!(f, "node {} of {:?}: {} in term {}", self.id, self.cluster, self.role, self.term)?;
         match self.leader {
             Some(leader) if leader == self.id => {}
             Some(leader) => write!(f, ", leader is node {leader}")?,

@@ -14,6 +14,7 @@ use crate::{
         fact::Fact,
         payload::{self, Command, Encoding, Payload},
     },
+    command::proposal::Key,
     facts::news::{Applied, News, Seen},
     machine::StateMachine,
 };
@@ -34,7 +35,7 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Runs a command, under the engine's session or the application's `key`.
     fn write<'a>(
         &'a self,
-        key: Option<Bytes>,
+        key: Option<Key>,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>>;
 

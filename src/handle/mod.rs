@@ -24,6 +24,7 @@ use self::{
 };
 use crate::{
     base::{config::Config, error::Error, runtime::yield_now},
+    command::proposal::Key,
     machine::StateMachine,
     serve::limits::fits,
 };
@@ -117,13 +118,15 @@ impl<S: StateMachine> Handle<S> {
         key: Option<Bytes>,
         command: M::Command,
     ) -> Result<S::Response, Error> {
+        let key = key.map(|bytes| Key { bytes, is_checked: false });
         decode(&self.engine.write(key, &of_release::<M>(&command)).await?)
     }
 
     /// Runs a command under a `key` that your application chooses, such as a payment's number or a message's id.
     ///
     /// If the same key is written again, by any process, the command does not run again. Every call gets the first
-    /// response. The cluster remembers the last `Config::keys_max` keys.
+    /// response, **also a call with another command**: see [`write_once_checked`](Self::write_once_checked). All callers share
+    /// the keys, so put the customer's name into a key that a customer chooses. The cluster remembers the last `Config::keys_max` keys.
     ///
     /// # Errors
     /// As [`write`](Self::write), but after any error it is safe to write the same key again, as long as the cluster
@@ -133,9 +136,34 @@ impl<S: StateMachine> Handle<S> {
         key: K,
         command: S::Command,
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S, K> {
+        self.write_under(key.as_ref(), false, command)
+    }
+
+    /// As [`write_once`](Self::write_once), but refuses a key that was used for another command.
+    ///
+    /// Commands are compared by a hash of their bytes. So a retry must be the same command: one with a new date, or with a field of a
+    /// newer release, is refused although the first one ran. Keys that an older build of sixbells has saved have no hash, and get the
+    /// first response. In eventual mode, a node compares only with the commands that it has received.
+    ///
+    /// # Errors
+    /// As [`write_once`](Self::write_once), and [`Refusal::KeyReused`](crate::Refusal::KeyReused).
+    pub fn write_once_checked<K: AsRef<[u8]>>(
+        &self,
+        key: K,
+        command: S::Command,
+    ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S, K> {
+        self.write_under(key.as_ref(), true, command)
+    }
+
+    fn write_under(
+        &self,
+        key: &[u8],
+        is_checked: bool,
+        command: S::Command,
+    ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S> {
         let engine = self.engine.clone();
-        let key = fits("key", key.as_ref().len(), Config::KEY_BYTES_MAX)
-            .map(|()| Bytes::copy_from_slice(key.as_ref()));
+        let key = fits("key", key.len(), Config::KEY_BYTES_MAX)
+            .map(|()| Key { bytes: Bytes::copy_from_slice(key), is_checked });
         async move {
             decode(
                 &engine

@@ -524,7 +524,15 @@ impl Setup {
             ))
         })?;
         match &self.encryption {
-            Some(encryption) => encryption.open(Some(member_name(&self.cluster, self.id)))?,
+            Some(encryption) => {
+                encryption.open(Some(member_name(&self.cluster, self.id)))?;
+                let is_anywhere = listen
+                    .parse()
+                    .is_ok_and(|addr: std::net::SocketAddr| addr.ip().is_unspecified());
+                if let Some(addr) = self.peers.get(&self.id).or((!is_anywhere).then_some(&listen)) {
+                    encryption.is_called(addr);
+                }
+            }
             None if !address::is_local(&listen) => tracing::warn!(
                 "node {} listens on {listen} without TLS: any caller that reaches it can read and change everything. Give it \
                  a secret (docs/security.md)",

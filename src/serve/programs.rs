@@ -198,13 +198,28 @@ impl Programs {
 
     /// A member that has said this has [`told`](Self::told) its types.
     pub(crate) fn learn(&self, own: u64, member: u64, said: (u32, Fingerprints), told: &[u8]) {
+        self.learn_types(own, member, told);
+        self.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(member, said);
+    }
+
+    /// A member has [`told`](Self::told) its types.
+    pub(crate) fn learn_types(&self, own: u64, member: u64, told: &[u8]) {
         if let Some(told) = from_bytes(told) {
             let mut memory = self.memory();
             memory.learn(own, member, told);
             self.compare(&memory);
             self.changed.notify_one();
         }
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(member, said);
+    }
+
+    /// A member whose last known program would ignore a field of this command, and that field.
+    pub(crate) fn ignored_by(&self, command: &[u8]) -> Option<(u64, String)> {
+        let members = self.differ().then(|| self.memory().members().clone())?;
+        let mut others = members.into_iter().filter(|(_, types)| !self.is_own(*types));
+        others.find_map(|(node, types)| match self.reads(types, command) {
+            Reads::Ignores(field) => Some((node, field)),
+            _ => None,
+        })
     }
 
     /// Why a node that has told these types must not replay what this one has written.
@@ -324,12 +339,6 @@ impl Programs {
                 tracing::debug!(%error, "the members' types are not remembered yet");
             }
         }
-    }
-
-    /// For a mode that learns nothing while it runs.
-    pub(crate) fn without_disk(self: Arc<Self>) -> Arc<Self> {
-        drop(self.disk.try_lock().map(|mut disk| disk.take()));
-        self
     }
 
     pub(crate) fn end(&self) {

@@ -91,7 +91,7 @@ impl Backup {
 impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, last, bytes, .. } = self;
-        write!(f, "cluster \"{cluster}\" up to entry {last}, {bytes} bytes")
+        write!(f, "cluster {cluster:?} up to entry {last}, {bytes} bytes")
     }
 }
 

@@ -70,7 +70,7 @@ impl Identity {
                 disk,
                 format!("a node in {} mode", found.mode()),
                 format!(
-                    "started in {} mode. To change the mode, begin a new cluster with a backup",
+                    "started in {} mode. To change the mode, begin a new cluster with a backup. If this node never served, empty its directory",
                     wanted.mode()
                 ),
             )),
@@ -84,7 +84,12 @@ impl Identity {
     }
 
     fn mode(&self) -> Mode {
-        if self.engine.starts_with("eventual-") { Mode::Eventual } else { Mode::Strong }
+        if self.eventual_engine().is_some() { Mode::Eventual } else { Mode::Strong }
+    }
+
+    /// The name of the log's engine, if the node is in eventual mode.
+    pub(crate) fn eventual_engine(&self) -> Option<&str> {
+        self.engine.strip_prefix("eventual-")
     }
 
     /// The directory's identity, whichever node it names.
@@ -100,7 +105,7 @@ impl Identity {
 
 impl std::fmt::Display for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "node {} of cluster \"{}\"", self.node, self.cluster)
+        write!(f, "node {} of cluster {:?}", self.node, self.cluster)
     }
 }
 

@@ -20,12 +20,15 @@ use tokio::{
 };
 
 use super::rights::Rights;
-use crate::base::{BoxFuture, error::StartError, fact::Explained};
+use crate::base::{BoxFuture, error::StartError, fact::Explained, text::printable};
 
 /// Encrypts connections, and proves who is at the other end.
 pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
     /// Reads keys and certificates. A node has this name in its certificate; a client only calls.
     fn open(&self, member: Option<String>) -> Result<(), StartError>;
+
+    /// Others call this node at this address. Warns, now and after each renewal, if its certificate lacks that host.
+    fn is_called(&self, addr: &str);
 
     /// The side that was called. An error is what is wrong with the caller, and continues a sentence that begins with it.
     fn accept(&self, stream: TcpStream) -> BoxFuture<'_, Result<Met, String>>;
@@ -78,6 +81,8 @@ pub(crate) struct Proven {
     pub(crate) rights: Option<Rights>,
     /// The name that it has for the machine.
     pub(crate) name: Option<String>,
+    /// The name for which it is shut out. It may then do nothing.
+    pub(crate) refused: Option<String>,
 }
 
 /// Which members the other side may speak for.
@@ -97,7 +102,7 @@ pub(crate) enum Members {
 impl Proven {
     /// Without TLS, every caller has all rights, and may speak for any member.
     pub(crate) fn nothing() -> Self {
-        Self { members: Members::All, rights: Some(Rights::Administer), name: None }
+        Self { members: Members::All, rights: Some(Rights::Administer), name: None, refused: None }
     }
 
     /// Whether it may speak for a member. Without a cluster's name, for the member with that id of any.
@@ -118,7 +123,7 @@ impl Proven {
 
 /// The name of a member in its certificate. Clusters may share an authority, so it has the cluster's name, too.
 pub(crate) fn member_name(cluster: &str, node: u64) -> String {
-    format!("node-{node}.{cluster}").to_ascii_lowercase()
+    format!("node-{node}.{}", printable(cluster)).to_ascii_lowercase()
 }
 
 /// The host of an address, as certificates name it.

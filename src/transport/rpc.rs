@@ -236,7 +236,7 @@ pub(crate) fn other_mode(mine: Mode, kind: Kind) -> Error {
     Error::refused(
         Fact::Misconfigured,
         format!(
-            "this node is in {mine} mode, where {kind:?} means nothing: set ClientConfig::mode to {mine}"
+            "this node is in {mine} mode, where {kind:?} means nothing: set ClientConfig::mode to {mine}, or start all members in one mode"
         ),
     )
 }

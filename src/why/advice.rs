@@ -52,6 +52,7 @@ pub(super) fn between(fact: Fact) -> &'static str {
     match fact {
         Fact::OneSidedTls => "run, but only one side uses TLS",
         Fact::CertificateName => "run, but a certificate lacks a name that the other side expects",
+        Fact::ShutOut => "run, but one side refuses the name in the other's certificate",
         Fact::CertificateInvalid => "run, but a certificate is not valid",
         _ => "run, but do not accept each other's secret or certificate",
     }
@@ -72,6 +73,10 @@ pub(super) fn for_call(fact: Fact) -> Option<&'static str> {
         }
         Fact::CertificateInvalid => {
             "Renew that certificate, or correct the clock that is wrong. Files are read again within some seconds."
+        }
+        Fact::ShutOut => {
+            "`Tls::refuse` shuts that member out. If its key was stolen: `sixbells members remove`, and add a node with a new id. \
+             Otherwise restart the members without that line."
         }
         Fact::NameNotFound => {
             "The name cannot be resolved. Look at DNS and `/etc/hosts` where the call fails. If the name exists only while its node \

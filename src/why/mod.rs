@@ -84,7 +84,10 @@ impl Why {
             }
         }
         silent.extend(other.silent);
-        silent.retain(|node, _| reports.iter().all(|report| report.status.id != *node));
+        // A member in the other mode answers, and is of no use to these.
+        silent.retain(|node, _| {
+            !replicas.is_empty() || reports.iter().all(|report| report.status.id != *node)
+        });
         silent.retain(|node, _| replicas.iter().all(|replica| replica.id != *node));
         match replicas.is_empty() {
             true => Self::of(self.from, reports, silent),
@@ -102,6 +105,9 @@ impl Why {
     pub fn who_leads(&self) -> String {
         let view = view::View::new(&self.reports, &self.silent);
         match view.leads {
+            _ if self.replicas.iter().any(|replica| !replica.accepts_writes()) => {
+                "Not every node accepts writes".into()
+            }
             _ if !self.replicas.is_empty() => "Every node accepts writes".into(),
             Some(leader) => format!("Node {leader} leads"),
             None if view.may_be_led_elsewhere() => "No leader is known here".into(),

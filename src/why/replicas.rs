@@ -92,8 +92,8 @@ fn outdated(replicas: &[EventualStatus]) -> Vec<Finding> {
             Cause::NodeStopped,
             format!("Node {node} answers nothing until it is upgraded."),
             vec![why],
-            "Start it with the newer release of the service. Return the release that brings a new command from `StateMachine::since`, \
-             and no node gets one too early.",
+            "Start it with the newer release of the service. If it got a new command too early, name that command's release in \
+             `StateMachine::since` next time.",
         )
     });
     findings.collect()
@@ -111,7 +111,12 @@ fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
     let findings = outside.map(|replica| {
         let summary = format!("Node {} waits to be added.", replica.id);
         let evidence = vec!["the members do not list it".into()];
-        finding(Cause::NotAMember, summary, evidence, advice::for_cause(Cause::NotAMember))
+        finding(
+            Cause::NotAMember,
+            summary,
+            evidence,
+            "If the node is to join: `sixbells members add`. Otherwise stop it.",
+        )
     });
     findings.collect()
 }
@@ -129,12 +134,13 @@ fn peers_differ(replicas: &[EventualStatus]) -> Vec<Finding> {
         Cause::PeersDiffer,
         "The nodes do not have the same members, so nothing becomes final.".into(),
         lists.iter().map(|(node, members)| format!("node {node} has {members:?}")).collect(),
-        "If the members were just changed, ask again. Otherwise give all nodes the same `peers`, and restart them.",
+        "If the members were just changed, ask again. If a node was told to `recover`, mend the line and restart no node: the majority goes \
+         on only if it has run all the time. If the members were never changed, give all nodes the same `peers`, and restart them.",
     )]
 }
 
 fn warned(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let mut all = BTreeMap::<(Cause, &String), Vec<String>>::new();
+    let mut all = BTreeMap::<(Cause, &String, bool), Vec<String>>::new();
     for replica in replicas {
         for (nth, warning) in replica.warnings.iter().enumerate() {
             // Older builds warn of TLS alone.
@@ -142,11 +148,21 @@ fn warned(replicas: &[EventualStatus]) -> Vec<Finding> {
                 .warning_facts
                 .get(nth)
                 .map_or(Cause::Certificates, |fact| Cause::of_warning(*fact));
-            all.entry((cause, warning)).or_default().push(format!("node {} says so", replica.id));
+            let is_outside = replica.warning_facts.get(nth) == Some(&Fact::Removed);
+            // It comes before a difference of the members, which follows from it.
+            let cause = if is_outside { Cause::NodeStopped } else { cause };
+            all.entry((cause, warning, is_outside))
+                .or_default()
+                .push(format!("node {} says so", replica.id));
         }
     }
-    let findings = all.into_iter().map(|((cause, warning), said)| {
-        finding(cause, format!("{}.", capital(warning)), said, advice::for_cause(cause))
+    let findings = all.into_iter().map(|((cause, warning, is_outside), said)| {
+        finding(
+            cause,
+            format!("{}.", capital(warning)),
+            said,
+            if is_outside { "That sentence says what to do." } else { advice::for_cause(cause) },
+        )
     });
     findings.collect()
 }
@@ -202,7 +218,9 @@ fn away(replicas: &[EventualStatus], silent: &BTreeMap<u64, Silent>) -> Vec<Find
             true => (Cause::Certificates, format!("Node {node} and the node that was asked {}.", advice::between(fact))),
             false => (Cause::MemberDown, format!("Node {node} does not answer.")),
         };
-        let next = advice::for_call(fact).unwrap_or(
+        let has_left = replicas.iter().any(|replica| replica.left.contains(node));
+        let left = has_left.then_some("It has shut down in good order. If it has closed for good: `sixbells members remove`. Otherwise start it again.");
+        let next = advice::for_call(fact).or(left).unwrap_or(
             "Start it again. If it runs at a new address: `sixbells members add`. If it is lost for good, remove it: `sixbells members remove`. If too few are left to agree on that: \
              `sixbells members recover`.",
         );
@@ -213,7 +231,11 @@ fn away(replicas: &[EventualStatus], silent: &BTreeMap<u64, Silent>) -> Vec<Find
         let waits = replica.waits.filter(|waits| !silent.contains_key(&waits.node))?;
         let other = replicas.iter().find(|other| other.id == waits.node)?;
         let hangs = |it: &EventualStatus| it.warning_facts.contains(&Fact::DiskHangs);
-        let is_explained = other.fault.is_some() || hangs(other) || hangs(replica);
+        let is_explained = other.fault.is_some()
+            || other.warning_facts.contains(&Fact::Removed)
+            || other.members.keys().ne(replica.members.keys())
+            || hangs(other)
+            || hangs(replica);
         (!is_explained && waits.ms > 3_000).then(|| {
             finding(
                 Cause::BrokenLink,

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Environment, Error, EventualNode, Node, Settled, StartError, StateMachine,
+    Config, Environment, Error, EventualNode, Node, Refusal, Settled, StartError, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::memory::MemoryNetwork,
     unreplicated_writes,
@@ -335,4 +335,114 @@ async fn a_state_whose_hash_always_differs_still_starts() {
     for expected in [30, 60] {
         assert_eq!(run::<Guests>(&remains, 10_000).await.unwrap(), expected);
     }
+}
+
+/// `remove` said "still runs" right after the shutdown, and the next order found too few voters.
+#[tokio::test(start_paused = true)]
+async fn orders_may_follow_a_shutdown_and_each_other_at_once() {
+    let mut trio = Trio::start_paused().await;
+    trio.pay(3, 7).await.unwrap();
+    let three = trio.nodes.remove(&3).unwrap();
+    assert!(three.hand_over(MINUTE).await);
+    assert!(trio.nodes[&1].why().await.to_string().starts_with("Not every node accepts writes"));
+    three.shutdown().await;
+    let one = &trio.nodes[&1];
+    one.remove(3).await.unwrap();
+    for _ in 0..10 {
+        one.add(4, "d:4").await.unwrap();
+        // Node 2 runs, whether or not it has heard of the last change.
+        assert!(one.recover([2]).await.is_err());
+        one.remove(4).await.unwrap();
+        TokioRuntime::sleep(Duration::from_millis(3)).await;
+    }
+    assert!(one.add(4, "b:2").await.is_err(), "node 2 runs there");
+}
+
+/// A branch got a new disk under its old id. Its customers got no letter, and nothing warned.
+#[tokio::test(start_paused = true)]
+async fn the_letters_of_a_lost_disk_go_to_the_lowest_other_member() {
+    let mut trio = sold_out().await;
+    trio.pay(3, 7).await.unwrap();
+    trio.network.heal();
+    trio.agree().await;
+    trio.nodes.remove(&3).unwrap().shutdown().await;
+    trio.remains.insert(3, Remains::default());
+    trio.start_node(3).await;
+    trio.agree().await;
+    assert_eq!(letters(&trio.nodes[&1]).await, [7]);
+    assert!(letters(&trio.nodes[&2]).await.is_empty() && letters(&trio.nodes[&3]).await.is_empty());
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Sale {
+    price: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct SaleWithTip {
+    price: u64,
+    #[serde(default)]
+    tip: u64,
+}
+
+/// A till of two programs, which differ in their commands.
+macro_rules! till {
+    ($module:ident, $command:ident, $sum:expr) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Till(u64);
+
+            impl StateMachine for Till {
+                type Command = $command;
+                type Response = ();
+                type Query = ();
+                type Answer = u64;
+
+                fn apply(&mut self, sale: $command) {
+                    self.0 += ($sum)(sale);
+                }
+
+                fn query(&self, (): ()) -> u64 {
+                    self.0
+                }
+            }
+        }
+    };
+}
+till!(old, Sale, |sale: Sale| sale.price);
+till!(new, SaleWithTip, |sale: SaleWithTip| sale.price + sale.tip);
+
+/// An upgraded branch took tips, the others dropped them, and the final states differed for good.
+#[tokio::test(start_paused = true)]
+async fn a_new_field_is_refused_until_every_member_reads_it_also_after_a_restart_alone() {
+    async fn start<S: StateMachine>(
+        network: &MemoryNetwork,
+        id: u64,
+        remains: &Remains,
+    ) -> EventualNode<S> {
+        let (network, addr) = (network.clone(), if id == 1 { "a:1" } else { "b:2" });
+        let environment = Environment {
+            disk: Arc::new(remains.disk.clone()),
+            log: Arc::new(remains.log.clone()),
+            transport: Box::new(move |who| network.node::<TokioRuntime>(addr, who)),
+        };
+        let builder = Node::<S>::builder(id).peers([(1, "a:1"), (2, "b:2")]);
+        builder.start_eventual_with::<TokioRuntime>(environment).await.unwrap()
+    }
+    let (network, remains) = (MemoryNetwork::default(), [Remains::default(), Remains::default()]);
+    let one = start::<old::Till>(&network, 1, &remains[0]).await;
+    let two = start::<old::Till>(&network, 2, &remains[1]).await;
+    one.handle().write(Sale { price: 10 }).await.unwrap();
+    TokioRuntime::sleep(Duration::from_secs(2)).await;
+    two.shutdown().await;
+    one.shutdown().await;
+    let one = start::<new::Till>(&network, 1, &remains[0]).await;
+    let sell = async |tip| one.handle().write(SaleWithTip { price: 10, tip }).await;
+    assert_eq!(sell(5).await.unwrap_err().refusal(), Some(Refusal::NotUpgraded));
+    sell(0).await.unwrap();
+    let two = start::<new::Till>(&network, 2, &remains[1]).await;
+    ordered(async || sell(5).await).await;
+    eventually("both have the tip", || two.read_stable(&()) == Ok(35)).await;
 }

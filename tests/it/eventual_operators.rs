@@ -203,6 +203,26 @@ async fn two_backups_at_once_are_both_written() {
     }
 }
 
+/// An operator restored a backup, and forgot to empty one directory. The old state came back without a word.
+#[tokio::test]
+async fn a_restored_node_does_not_mix_with_an_old_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, network) = (dir.path().join("account.backup"), MemoryNetwork::default());
+    let (peers, disks): (Peers, _) =
+        (vec![(1, "a:1"), (2, "b:2")], [(); 3].map(|()| Remains::default()));
+    let one = start::<Account>(&network, 1, &peers, &disks[0], None).await;
+    let two = start::<Account>(&network, 2, &peers, &disks[1], None).await;
+    one.handle().write(1).await.unwrap().unwrap();
+    eventually("it is final", || one.read_stable(&()) == Ok(99) && two.status().number != 0).await;
+    one.backup(&file).await.unwrap();
+    two.handle().write(50).await.unwrap().unwrap();
+    one.shutdown().await;
+    let one = start::<Account>(&network, 1, &peers, &disks[2], Some(&file)).await;
+    assert!(one.handle().write(1).await.unwrap_err().to_string().contains("another cluster"));
+    assert_eq!(one.read_stable(&()), Ok(99));
+    assert_eq!(one.why().await.findings[0].cause, Cause::TwoClusters);
+}
+
 #[tokio::test]
 async fn both_modes_begin_with_a_backup_of_eventual_mode() {
     let dir = tempfile::tempdir().unwrap();

@@ -3,7 +3,8 @@
 use std::{io::Write, net::TcpStream, time::Duration};
 
 use sixbells::{
-    Builder, Client, ClientConfig, Config, Error, Mode, Node, Refusal, Rights, Secret, Tls,
+    AdminClient, Builder, Client, ClientConfig, Config, Error, Mode, Node, Refusal, Rights, Secret,
+    Tls,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     why::Cause,
 };
@@ -94,6 +95,10 @@ async fn only_who_has_the_secret_gets_in() {
     let refused = stranger.await.unwrap().write(Command::Add(1, 1)).await.unwrap_err();
     let told = refused.to_string().contains("another secret");
     assert!(refused.is_definite() && told, "{refused}");
+    // An operator's order was given twenty times, with pauses of 5.7 s in all.
+    let stranger = AdminClient::connect_tls(cluster.addrs.clone(), "", Secret::generate()).unwrap();
+    let ordered = TokioRuntime::timeout(Duration::from_secs(5), stranger.remove(3)).await.unwrap();
+    assert_eq!(ordered.unwrap_err().refusal(), Some(Refusal::Misconfigured));
     // Its members find each other again.
     cluster.restart(0, Some(secret.clone().into())).await;
     let sum = patiently(async || writer.write_once("second", Command::Add(1, 1)).await).await;

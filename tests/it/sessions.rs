@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{join, join_all};
 use sixbells::{
-    Config, Error,
+    Config, Error, Refusal,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{Kind, Lane, Peer},
 };
@@ -12,6 +12,7 @@ use sixbells::{
 use crate::{
     cluster::{Cluster, Command, addr, pass},
     tap::{Record, Tap},
+    trio::Trio,
 };
 
 /// Two hundred writers at once, on all nodes: were one applied twice or not at all, two of them would
@@ -64,6 +65,49 @@ async fn a_key_has_one_effect_on_any_node_and_after_failover() {
     let again = cluster.node(others[0]).handle();
     assert_eq!(again.write_once("payment 17", Command::Add(1, 10)).await, Ok(10));
     assert_eq!(cluster.agree(1).await, 15);
+}
+
+/// Two customers chose the same key. The second got the first one's answer, and its payment was never made.
+#[tokio::test(start_paused = true)]
+async fn a_checked_key_is_refused_for_another_command_also_after_snapshots_and_restarts() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    let pay = async |cluster: &Cluster, node, n| {
+        let handle = cluster.node(node).handle();
+        handle.write_once_checked("1", Command::Add(1, n)).await.map_err(|error| error.refusal())
+    };
+    let reused = Err(Some(Refusal::KeyReused));
+    let (first, second) = join(pay(&cluster, leader, 500), pay(&cluster, leader, 70)).await;
+    assert_eq!((first, second), (Ok(500), reused));
+    for node in 1..=3 {
+        assert_eq!(cluster.agree(1).await, 500);
+        cluster.node(node).snapshot().await.unwrap();
+        cluster.crash(node).await;
+        cluster.start_node(node).await;
+    }
+    cluster.leader().await;
+    for node in 1..=3 {
+        let handle = cluster.node(node).handle();
+        let unchecked = join_all((0..3).map(|_| handle.write_once("1", Command::Add(1, 70))));
+        let (same, other, unchecked) =
+            tokio::join!(pay(&cluster, node, 500), pay(&cluster, node, 70), unchecked);
+        assert_eq!((same, other, unchecked), (Ok(500), reused, vec![Ok(500); 3]));
+    }
+    assert_eq!(cluster.agree(1).await, 500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_checked_key_is_refused_in_eventual_mode_too() {
+    let trio = Trio::start_paused().await;
+    let first = trio.nodes[&1].handle().write_once_checked("1", 5).await.unwrap();
+    trio.agree().await;
+    let other = trio.nodes[&2].handle();
+    assert_eq!(other.write_once_checked("1", 5).await, Ok(first));
+    assert_eq!(
+        other.write_once_checked("1", 7).await.unwrap_err().refusal(),
+        Some(Refusal::KeyReused)
+    );
+    trio.agree_on(95).await;
 }
 
 /// The window of keys is bounded on every node alike; what fell out of it counts as new.

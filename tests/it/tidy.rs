@@ -281,12 +281,12 @@ const READS_ERRORS: [&str; 2] = ["src/base/fact/words.rs", "src/base/fact/code.r
 
 /// Files that look into text which is no error, each with what that is.
 const READS_TEXT: [(&str, &str); 15] = [
+    ("src/storage/identity.rs", "names of log engines"),
     ("src/base/schema/probe.rs", "names of types"),
     ("src/base/schema/trace.rs", "names of types"),
     ("src/admin/http.rs", "headers"),
     ("src/base/process.rs", "/proc"),
     ("src/client/engine.rs", "labels of metrics"),
-    ("src/eventual/log/unreplicated.rs", "the name of a log engine"),
     ("src/base/address.rs", "addresses"),
     ("src/node/setup.rs", "names of files"),
     ("src/base/payload/mod.rs", "names of types"),

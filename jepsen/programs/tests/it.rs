@@ -185,10 +185,11 @@ has = "true"
         example("register").display()
     );
     fs::write(&file, &text).unwrap();
+    // Five clients share a key, and each of their few `cas` may lose. The sixth has a key of its own.
     let output = service(
         folder.path(),
         &file,
-        "--time-limit 3 --concurrency 5 --nemesis pause --nemesis-interval 1",
+        "--time-limit 3 --concurrency 6 --nemesis pause --nemesis-interval 1",
     );
     assert_eq!(ended(&output).0, Some(0), "{output:?}");
     fs::write(&file, text.replace("nodes = 1", "nodes = 3")).unwrap();

@@ -291,6 +291,9 @@ impl Plan {
         self.steps.sort_by_key(|step| step.at);
         // A fault that cannot fire here would count as a gap.
         let (nodes, are_clocks_right) = (self.nodes, self.clocks_run_right());
+        if nodes < 2 && frame.mode == Mode::Eventual {
+            self.steps.retain(|step| step.fault.kind() != Kind::Skew);
+        }
         self.calm.retain(|fault| match fault.kind() {
             Kind::OlderDisk | Kind::CopiedDisk | Kind::ReturningDisk => nodes >= 2,
             Kind::RemoveBoth | Kind::Close => nodes >= 3,

@@ -66,8 +66,8 @@ impl Start {
             let Ignored { place, .. } = ignored.into_iter().find(|field| !field.is_zero && self.unread.contains(&field.place))?;
             Some(format!(
                 "a command in the log has `{place}`, and this program would replay it without that field. To go back and lose its \
-                 values, start the last program again, run `sixbells snapshot`, and then start this one; docs/upgrades.md says what \
-                 follows. Or list \"{place}\" in `StateMachine::MAY_LOSE`"
+                 values, start the last program again, run `sixbells snapshot` (only in strong mode), and then start this one; \
+                 docs/upgrades.md says what follows. Or list \"{place}\" in `StateMachine::MAY_LOSE`"
             ))
         })
     }

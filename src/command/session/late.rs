@@ -123,7 +123,7 @@ mod tests {
 
     fn apply(table: &mut Sessions, at: u64, origin: Origin<'_>) {
         assert_eq!(table.check(at, origin), Verdict::Apply);
-        table.record(at, origin, "ok".into(), None);
+        table.record(at, (origin, b""), "ok".into(), None);
     }
 
     #[test]

@@ -98,7 +98,18 @@ impl<R: Runtime> Eventual<R> {
                 self.fault.get(),
             )
         };
-        let outside = self.replica().outside().map(|why| Fact::Removed.because(why));
+        let outside = {
+            let replica = self.replica();
+            let id = self.identity.node;
+            let closes = || {
+                format!(
+                    "node {id} accepts no writes: it hands over; if it closes for good, shut it down and remove it"
+                )
+            };
+            replica.outside().or_else(|| replica.is_leaving().then(closes))
+        };
+        let outside =
+            outside.filter(|_| status.fault.is_none()).map(|why| Fact::Removed.because(why));
         let warnings =
             self.vitals.warnings().chain(self.transport.warnings_explained()).chain(outside);
         status.with(&self.config, &self.known().members, self.log().as_deref(), warnings)

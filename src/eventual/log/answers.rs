@@ -16,7 +16,7 @@ use super::{
 use crate::{
     base::metric,
     eventual::{members::list::Members, replica::digest::raise},
-    facts::eventual::Vector,
+    facts::eventual::{Author, Vector},
     storage::Done,
 };
 
@@ -76,7 +76,9 @@ impl OperationLog {
     pub(crate) fn save_finality(&self, finality: Finality, verdicts: Verdicts, done: Done) {
         let mut entries = self.change(|held| {
             held.kept.finality = finality.clone();
-            let (untrue, own) = held.letters.judge(verdicts);
+            let (untrue, mut own) = held.letters.judge(verdicts);
+            // The heir has the letters of this node's earlier disks.
+            own.retain(|letter| self.is_of_this_disk(held, letter.author));
             untrue.into_iter().map(Entry::Untrue).chain(held.list(own)).collect()
         });
         entries.push(Entry::Finality(finality));
@@ -92,12 +94,22 @@ impl OperationLog {
         done: Done,
     ) {
         self.note(|held| held.letters.succeed((before, &next.ids()), have));
+        for gone in
+            before.difference(&next.ids()).filter(|gone| self.held().letters.may_lack(**gone))
+        {
+            tracing::warn!(
+                node = self.me.node,
+                "this node is the heir of node {gone}, and has not heard all its answers: some of its customers may get no letter"
+            );
+        }
         self.keep(Entry::Members(next.clone()), done);
     }
 
-    /// Takes over the letters of members whose heir this node is. Calls `done` only if there are any.
-    pub(crate) fn inherit(&self, done: impl FnOnce() -> Done) {
+    /// Takes over the letters of members whose heir this node is. Calls `done` only if there are any. The `orphans` are starts of members
+    /// that have lost their disks.
+    pub(crate) fn inherit(&self, orphans: Vec<Author>, done: impl FnOnce() -> Done) {
         let entries = self.change(|held| {
+            held.letters.adopt(orphans);
             let letters = held.letters.inherit();
             held.list(letters)
         });

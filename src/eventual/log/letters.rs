@@ -7,6 +7,7 @@
 //!
 //! Invariants
 //! - The node that gave an answer has its letter. Once that node is removed, its *heir* has it: the lowest id that stayed a member.
+//! - A member that runs on a new disk has an heir for its earlier disks: the lowest other id.
 //! - The heir leaves out the letters that a program is known to have dealt with.
 //! - A command that was sent twice has one letter.
 //! - An answer that was not heard, or was forgotten, is never taken for true.
@@ -57,7 +58,7 @@ pub(crate) struct Estate {
     inherited: Vector,
     /// The removed members whose heir this node is.
     nodes: BTreeSet<u64>,
-    /// The same for the earlier starts of a member whose id is in use again.
+    /// The earlier starts whose heir this node is, of members whose ids are in use again.
     authors: BTreeSet<Author>,
 }
 
@@ -165,6 +166,22 @@ impl Letters {
         let is_back = |node: &u64| nodes.contains(node) && now.contains(node);
         authors.extend(have.keys().filter(|author| is_back(&author.node)));
         nodes.retain(|node| !now.contains(node));
+    }
+
+    /// This node is the heir of these starts, whose disks are lost.
+    pub(super) fn adopt(&mut self, orphans: Vec<Author>) {
+        self.estate.authors.extend(orphans);
+    }
+
+    /// Whether this node is the heir of this start of a member whose id is still in use.
+    pub(crate) fn has_adopted(&self, author: Author) -> bool {
+        self.estate.authors.contains(&author)
+    }
+
+    /// Whether this node is the heir of a removed member, and has not heard all its answers.
+    pub(super) fn may_lack(&self, node: u64) -> bool {
+        self.estate.nodes.contains(&node)
+            && self.estate.unknown.keys().any(|author| author.node == node)
     }
 
     /// The letters of removed members that are this node's from now on.

@@ -143,7 +143,7 @@ pub fn unreplicated_writes(
     let disk = OsDisk::open(dir)?;
     let identity =
         Identity::read(&disk)?.ok_or_else(|| is_none("this is no data directory of a node"))?;
-    let engine = match identity.engine.strip_prefix("eventual-") {
+    let engine = match identity.eventual_engine() {
         Some("wal") => LogEngine::Wal,
         Some(_) => LogEngine::Sled,
         None => {

@@ -94,6 +94,7 @@ impl<R: Runtime> Eventual<R> {
 
     /// Adds a member, or gives it another address.
     async fn add_member(self: &Arc<Self>, node: u64, addr: String) -> Result<(), Error> {
+        self.is_free(node, &addr)?;
         self.change(|members| {
             let listed = members.nodes.get(&node) == Some(&addr);
             (!listed).then(|| members.with(R::random_below(u64::MAX), node, addr.clone()))
@@ -119,6 +120,15 @@ impl<R: Runtime> Eventual<R> {
         addr: String,
     ) -> Result<(), Error> {
         self.may_remove(lost)?;
+        self.is_free(node, &addr)?;
+        let moves = self.known().members.nodes.get(&node).is_some_and(|known| *known != addr);
+        if moves
+            && self.with(|replica| Ok(node == self.identity.node || replica.is_reached(node)))?
+        {
+            return Err(Error::invalid(format!(
+                "node {node} is a member that runs; give the new node another id"
+            )));
+        }
         self.change(|members| {
             let is_done =
                 members.nodes.get(&node) == Some(&addr) && !members.nodes.contains_key(&lost);
@@ -143,6 +153,21 @@ impl<R: Runtime> Eventual<R> {
         );
         let date_ms = self.wall.now_ms();
         self.go_by(members.after_all(R::random_below(u64::MAX), date_ms, lost)).await
+    }
+
+    /// Refuses an address at which another member runs.
+    fn is_free(&self, node: u64, addr: &str) -> Result<(), Error> {
+        let members = self.known().members.clone();
+        let mut there = members.nodes.iter().filter(|(other, at)| **other != node && *at == addr);
+        let me = self.identity.node;
+        match self.with(|replica| {
+            Ok(there.find(|(other, _)| **other == me || replica.is_reached(**other)))
+        })? {
+            Some((other, _)) => Err(Error::invalid(format!(
+                "node {other} runs at {addr}; give node {node} its own address"
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn may_remove(&self, node: u64) -> Result<(), Error> {
@@ -258,6 +283,7 @@ impl<R: Runtime> Eventual<R> {
                  be read, start it once, and `sixbells unreplicated` lists them"
             );
         }
+        self.programs.tidy(|node| next.nodes.contains_key(&node));
         self.with(|replica| {
             replica.set_members(&next.ids());
             Ok(())
@@ -274,6 +300,21 @@ impl<R: Runtime> Eventual<R> {
 
     /// Carries out what an operator wants.
     pub(crate) async fn order(self: &Arc<Self>, order: Admin) -> Result<(), Error> {
+        let deadline = R::Instant::now() + CERTAIN;
+        loop {
+            let done = self.carry_out(order.clone()).await;
+            // A member that has just shut down counts as running until the next call to it fails.
+            let has_left = |node: &u64| self.replica().leaves(*node);
+            let ends = done.as_ref().is_err_and(|error| error.fact() == Fact::NotNow)
+                && lost(&order).iter().any(has_left);
+            if !ends || R::Instant::now() >= deadline {
+                return done;
+            }
+            R::sleep(self.config.heartbeat).await;
+        }
+    }
+
+    async fn carry_out(self: &Arc<Self>, order: Admin) -> Result<(), Error> {
         match order {
             Admin::Add { node, addr } => self.add_member(node, addr).await,
             Admin::Remove { node } => self.remove_member(node).await,
@@ -291,6 +332,15 @@ impl<R: Runtime> Eventual<R> {
             | Admin::Lend { .. }
             | Admin::PassOn { .. } => Err(rpc::other_mode(Mode::Eventual, Kind::Admin)),
         }
+    }
+}
+
+/// The members that an order removes.
+pub(in crate::eventual) fn lost(order: &Admin) -> Vec<u64> {
+    match order {
+        Admin::Remove { node } | Admin::Replace { lost: node, .. } => vec![*node],
+        Admin::Recover { lost } => lost.iter().copied().collect(),
+        _ => Vec::new(),
     }
 }
 

@@ -35,7 +35,11 @@ use crate::{
         replica::{Met, stamp::Stamp},
     },
     facts::eventual::{Author, Vector},
-    transport::{Kind, Message, Peer, may_be_one, versioned},
+    transport::{
+        Kind, Message, Peer, may_be_one,
+        rpc::{self, Question},
+        versioned,
+    },
 };
 
 /// How often a node calls its own address, and how long it waits there.
@@ -180,6 +184,9 @@ impl<R: Runtime> Eventual<R> {
         if !may_be_one(there.cluster, log.cluster()) {
             return Err(other_cluster(&format!("node {node} at {}", peer.addr)));
         }
+        if !self.with(|replica| Ok(replica.has_met(node, there.author)))? {
+            self.learn_types(node, peer).await?;
+        }
         let holds_something = !there.have.is_empty();
         let met = Met {
             author: there.author,
@@ -227,6 +234,20 @@ impl<R: Runtime> Eventual<R> {
             replica.observe(there.promised);
             Ok(())
         })
+    }
+
+    /// Asks a member for the types of its program. They count until it is started again.
+    async fn learn_types(&self, node: u64, peer: &Peer) -> Result<(), Error> {
+        let body = codec::encode(&Question::Types).into();
+        let request = Message { kind: Kind::Status, request: 0, body };
+        match rpc::read_reply::<Vec<u8>>(
+            &self.call(peer, request, self.config.append_timeout).await?,
+        ) {
+            Ok(told) => self.programs.learn_types(self.identity.node, node, &told),
+            // An older build does not know its types.
+            Err(_) => drop(self.programs.hears(node, None, true)),
+        }
+        Ok(())
     }
 
     /// Fails if another process answers under this node's name.

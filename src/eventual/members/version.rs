@@ -11,7 +11,7 @@
 //! - What came before the first release, in clusters of earlier builds, keeps the release that computed it. The log says which
 //!   that was: [`Entry::Began`](crate::eventual::log::Entry::Began).
 //!
-//! Does not: keep commands from members that cannot read them; `StateMachine::since` does. Where one arrives all the same, the
+//! Does not: keep commands from members that cannot read them at all; `StateMachine::since` does. Where one arrives all the same, the
 //! member waits for its upgrade.
 
 use std::time::Duration;

@@ -7,7 +7,7 @@
 //!
 //! Does not: tell the members what was decided. They hear it when they are greeted next.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -73,7 +73,7 @@ impl<R: Runtime> Eventual<R> {
             let is_enough = decides(&all, &agreed) && agreed.contains(&self.identity.node);
             if !is_enough && !planted(Bug::OneSidedList) {
                 let why = format!(
-                    "{} of {} members agree, which is too few ({}). If the others are lost for good, say so: `recover`",
+                    "{} of {} members agree, which is too few ({}). Try again; only if the others are lost for good, say so: `recover`",
                     agreed.len(),
                     all.len(),
                     missing.join("; ")
@@ -113,8 +113,20 @@ impl<R: Runtime> Eventual<R> {
         join_all(votes).await
     }
 
+    /// Votes on another member's motion. That member may have changed the list a moment ago.
+    pub(in crate::eventual) async fn vote_for_another(
+        self: &Arc<Self>,
+        motion: &Motion,
+    ) -> Result<Vote, Error> {
+        if may_be_one(motion.cluster, self.cluster()) {
+            // If the list is not taken, the vote says so.
+            let _ = self.adopt(motion.after.clone()).await;
+        }
+        self.vote(motion).await
+    }
+
     /// Votes as this node.
-    pub(in crate::eventual) async fn vote(&self, motion: &Motion) -> Result<Vote, Error> {
+    async fn vote(&self, motion: &Motion) -> Result<Vote, Error> {
         let _one = self.voting.lock().await;
         let members = self.known().members.clone();
         let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;

@@ -12,7 +12,10 @@ use crate::{
         error::{Error, overloaded},
         fact::Fact,
     },
-    command::proposal::{Origin, Proposal},
+    command::{
+        applier,
+        proposal::{Origin, Proposal},
+    },
     eventual::log::Operation,
     facts::eventual::Author,
 };
@@ -125,6 +128,9 @@ impl Replica {
                 let agreed =
                     version.said().map_or(self.version().is_some(), |said| self.has_agreed(said));
                 agreed.then(|| Error::invalid("the members have agreed on that already"))
+            }
+            Origin::Once { .. } if proposal.is_checked() => {
+                self.tail.current().applier.sessions().is_reused(proposal).then(applier::key_reused)
             }
             _ => (!self.knows_session(proposal)).then_some(Error::SessionExpired),
         }

@@ -24,7 +24,7 @@ use crate::{
         offset::Offset,
         plant::{Bug, planted},
     },
-    eventual::log::Operation,
+    eventual::{log::Operation, members::ballot::decides},
     facts::eventual::{Author, Vector},
 };
 
@@ -91,11 +91,41 @@ impl Replica {
             *claimed = (*claimed).max(count);
         }
         if let Some(peer) = self.peers.get_mut(&node) {
+            let before = Some(peer.disk).filter(|disk| *disk != 0).or(self
+                .finality
+                .disks
+                .get(&node)
+                .copied());
+            peer.has_new_disk |= before.is_some_and(|before| before != disk);
             (peer.met, peer.disk) = (author, disk);
             (peer.release, peer.numbered) = (release, numbered);
             (peer.held, peer.reads) = (have, reads);
         }
         Ok(())
+    }
+
+    /// Whether this start of a member was met.
+    pub(crate) fn has_met(&self, node: u64, author: Author) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.disk != 0 && peer.met == author)
+    }
+
+    /// The earlier starts of members that were met on a new disk since the last call, if this node is the lowest other member.
+    pub(crate) fn take_orphans(&mut self) -> Vec<Author> {
+        let (me, members) = (self.me.node, self.members());
+        let mut orphans = Vec::new();
+        for (node, peer) in &mut self.peers {
+            if std::mem::take(&mut peer.has_new_disk)
+                && members.iter().find(|other| *other != node) == Some(&me)
+            {
+                orphans.extend(self.have.keys().filter(|it| it.node == *node && **it != peer.met));
+            }
+        }
+        orphans
+    }
+
+    /// Whether a member has said that it ends.
+    pub(crate) fn leaves(&self, node: u64) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.leaves)
     }
 
     /// The lowest release that a member's program has. `None` if one of them has said none.
@@ -238,9 +268,15 @@ impl Replica {
         self.is_held_by(|_| true)
     }
 
-    /// As [`is_handed_over`](Self::is_handed_over), but a member that ends does not count: it may be removed, too.
+    /// As [`is_handed_over`](Self::is_handed_over), but a member that ends does not count: it may be removed, too. And this node's
+    /// own writes must be at enough members to win a vote: fewer may be cut off, and have been removed.
     pub(crate) fn may_be_removed(&self) -> bool {
+        let own = || self.have.iter().filter(|(author, _)| author.node == self.me.node);
+        let has_own =
+            |peer: &Peer| own().all(|(author, sequence)| holds(&peer.have, *author, *sequence));
+        let holders = self.peers.iter().filter(|(_, peer)| has_own(peer)).map(|(node, _)| *node);
         self.is_held_by(|peer| !peer.leaves)
+            && decides(&self.members(), &holders.chain([self.me.node]).collect())
     }
 
     fn is_held_by(&self, counts: impl Fn(&Peer) -> bool) -> bool {

@@ -36,6 +36,8 @@ pub(in crate::eventual) struct Peer {
     pub(in crate::eventual) met: Author,
     /// The id of its disk, or 0 if it did not say.
     pub(in crate::eventual) disk: u64,
+    /// Whether it was met on another disk than before, and its heir is not settled yet.
+    pub(in crate::eventual) has_new_disk: bool,
     /// The release of its program, if it said one.
     pub(in crate::eventual) release: Option<u32>,
     /// Whether it knows the number of its cluster. `None` if its build has none.

@@ -72,7 +72,14 @@ impl Replica {
         let offsets = clocks.map(|clock| clock.surely_ahead_ms(wall_ms));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
-        -offsets[(offsets.len() - 1) / 2]
+        // Of an even number, the earlier half counts, unless time would then stand still.
+        let (earlier, later) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
+        let last_ms = self.clock.last().wall_ms().saturating_sub(self.lead_ms());
+        let is_past = |offset: i64, date_ms| wall_ms.saturating_add_signed(offset) < date_ms;
+        let has_gone_back = is_past(earlier.saturating_add(FAR_MS), last_ms)
+            && !is_past(later.saturating_add(FAR_MS), last_ms);
+        let has_no_battery = is_past(earlier, EARLIEST_MS) && !is_past(later, EARLIEST_MS);
+        if has_gone_back || has_no_battery { -later } else { -earlier }
     }
 
     /// Compares the clock with the last stamp, after a start or after the clock was set. Returns whether the clock is doubted.

@@ -167,3 +167,13 @@ fn clocks_that_stay_wrong_do_not_use_the_stamps_up() {
     }
     assert!((10..16).contains(&leads), "{leads}");
 }
+
+/// One member was away, and another one's clock was a day behind. Time stood still at this node, and `why` blamed its clock.
+#[test]
+fn of_two_clocks_the_earlier_counts_unless_it_has_gone_back() {
+    for (theirs_ms, ahead_ms) in [(NOW - 5_000, 5_000), (NOW - 24 * HOUR, 0), (NOW + HOUR, 0)] {
+        let mut one = started(NOW);
+        one.measure(2, theirs_ms, NOW, NOW);
+        assert!(one.ahead_ms(NOW).abs_diff(ahead_ms) < 10, "{theirs_ms}: {}", one.ahead_ms(NOW));
+    }
+}

@@ -86,7 +86,8 @@ impl<R: Runtime> Eventual<R> {
             let ready = |(token, proposal): &(Token, Proposal)| {
                 // A session that is opened may end another one, of which the other commands here must hear.
                 let opens = matches!(proposal.origin(), Origin::Open { .. });
-                if opens || self.missing(replica, token).is_some() {
+                // The key of one command may be that of another one here.
+                if opens || proposal.is_checked() || self.missing(replica, token).is_some() {
                     return Err(Error::NotYet("it is carried out alone".into()));
                 }
                 token.shown_to(replica);

@@ -17,27 +17,29 @@ use crate::{
         runtime::{Instant, Runtime},
     },
     command::{
-        proposal::{Origin, Proposal},
+        proposal::{Key, Origin, Proposal},
         sequencer::Ticket,
     },
     eventual::{Eventual, replica::tail::State},
     handle::engine::{Engine, encode_query, no_age},
+    transport::audit,
 };
 
 impl<R: Runtime> Eventual<R> {
     async fn write_here(
         &self,
         request: RequestId,
-        key: Option<Bytes>,
+        key: Option<Key>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
         let deadline = R::Instant::now() + self.config.request_timeout;
         let command = self.encoded(command, deadline).await?;
         if let Some(key) = key {
-            let origin = Origin::Once { key: &key, keys_max: self.config.keys_max };
-            let proposal = Proposal::new(request, origin, &command);
-            let (outcome, _) = self.propose(proposal, &mut Token::default(), deadline).await?;
-            return outcome.into_response();
+            let proposal = key.proposal(request, self.config.keys_max, &command);
+            let written = self.propose(proposal, &mut Token::default(), deadline).await;
+            let response = written.and_then(|(outcome, _)| outcome.into_response());
+            audit::own_write(request, &response);
+            return response;
         }
         let mut token = Token::default();
         Ok(self.write_numbered(request, &command, &mut token, deadline).await?.0)
@@ -59,6 +61,7 @@ impl<R: Runtime> Eventual<R> {
         if response == Err(Error::SessionExpired) {
             self.slot.expired(&ticket);
         }
+        audit::own_write(request, &response);
         response
     }
 
@@ -125,7 +128,7 @@ pub(super) fn answer(state: &State, query: &[u8]) -> Result<Bytes, Error> {
 impl<R: Runtime> Engine for Eventual<R> {
     fn write<'a>(
         &'a self,
-        key: Option<Bytes>,
+        key: Option<Key>,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(self.write_here(request_id::<R>(), key, command))

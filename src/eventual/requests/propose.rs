@@ -20,6 +20,7 @@ use super::{receipt::ReceiptId, token::Token};
 use crate::{
     base::{
         error::Error,
+        fact::Fact,
         ids::request_id,
         plant::{Bug, planted},
         runtime::Runtime,
@@ -104,6 +105,18 @@ impl<R: Runtime> Eventual<R> {
         Ok((outcome, receipt))
     }
 
+    /// The refusal of a command of which a member would ignore a part. Its state would differ for good.
+    fn is_misread(&self, proposal: &Proposal) -> Option<Error> {
+        let (node, field) =
+            self.programs.ignored_by(Some(proposal.command()).filter(|it| !it.is_empty())?)?;
+        Some(Error::refused(
+            Fact::OlderRelease,
+            format!(
+                "node {node} last ran another program of the service, which would ignore `{field}` of this command: upgrade it first"
+            ),
+        ))
+    }
+
     /// Applies the proposals that need not wait, and hands them to the log as one. An `Err` among them waits for that reason. Returns the
     /// fate of each, and word of when they are durable.
     pub(super) fn accept(
@@ -118,9 +131,12 @@ impl<R: Runtime> Eventual<R> {
         let sort = |proposal: Result<Proposal, Error>| match proposal {
             Err(waits_for) => Some(Fate::Waits(waits_for)),
             Ok(proposal) => {
-                let refused = replica.refuses(&proposal).map(Fate::Refused);
+                let refused = replica
+                    .refuses(&proposal)
+                    .or_else(|| self.is_misread(&proposal))
+                    .map(Fate::Refused);
                 let fate = refused.or_else(|| all_wait.clone().map(Fate::Waits));
-                fresh.extend(fate.is_none().then_some(proposal));
+                fresh.extend(fate.is_none().then(|| proposal.checked(false)));
                 fate
             }
         };

@@ -257,18 +257,20 @@ impl<R: Runtime> Eventual<R> {
             (members.nodes.contains_key(&of), members.removed.contains_key(&of))
         };
         let elsewhere = || Err(Error::Unavailable(format!("node {of} has to be asked")));
-        if !is_own && is_member {
+        let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        if !is_own && is_member && !log.answers(|_, all| all.has_adopted(id.author)) {
             return elsewhere();
         }
         let refused =
             |why: &str| Err(Error::refused(Fact::NoLongerKept, format!("node {node} {why}")));
-        let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         let (is_final, has_heard_all) = self.with(|replica| {
             Ok((replica.has_settled(id.author, id.sequence, id.stamp), replica.has_heard_all()))
         })?;
         match is_final {
             _ if is_own && (is_final.is_none() || !log.remembers(id.author)) => {
-                return refused("does not know what it answered: its disk was lost");
+                return refused(
+                    "does not know what it answered: its disk was lost. Ask the lowest other member",
+                );
             }
             // It may be a member that this node has not heard of yet.
             None if !is_removed => return elsewhere(),

@@ -16,6 +16,7 @@ use super::{
     receipt::{Ask, ReceiptId},
     token::Token,
 };
+use crate::eventual::members::change::lost;
 use crate::{
     base::{
         BoxFuture, codec,
@@ -143,7 +144,7 @@ impl<R: Runtime> Eventual<R> {
                 Err(_) => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
             },
             Kind::Vote => match codec::decode::<Motion>(&body) {
-                Ok(motion) => rpc::reply(id, &self.vote(&motion).await),
+                Ok(motion) => rpc::reply(id, &self.vote_for_another(&motion).await),
                 Err(_) => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
             },
             // No bytes are both.
@@ -152,14 +153,19 @@ impl<R: Runtime> Eventual<R> {
                 (_, Ok(Admin::Backup { id: backup, offset })) => {
                     rpc::reply(id, &self.piece(backup, offset).await)
                 }
-                // Operators mistype.
-                (_, Ok(Admin::Remove { node })) if !self.known().members.has_known(node) => {
-                    rpc::reply::<()>(
-                        id,
-                        &Err(Error::invalid(format!("node {node} never was a member"))),
-                    )
+                (_, Ok(order)) => {
+                    // Operators mistype.
+                    let strange = lost(&order)
+                        .into_iter()
+                        .find(|node| !self.known().members.has_known(*node));
+                    let done = match strange {
+                        Some(node) => {
+                            Err(Error::invalid(format!("node {node} never was a member")))
+                        }
+                        None => self.order(order).await.map_err(elsewhere),
+                    };
+                    rpc::reply(id, &done)
                 }
-                (_, Ok(order)) => rpc::reply(id, &self.order(order).await.map_err(elsewhere)),
                 _ => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
             },
             Kind::Sync => rpc::reply(id, &self.take(id, &body).await),

@@ -49,6 +49,8 @@ impl<R: Runtime> Eventual<R> {
     pub(crate) fn speak(self: &Arc<Self>, own: String) {
         runtime::spawn::<R>(self.clone().keep_name(own));
         self.speak_to_members();
+        let programs = self.programs.clone();
+        runtime::spawn::<R>(async move { programs.keep::<R>().await });
         runtime::spawn::<R>(self.clone().wind());
         runtime::spawn::<R>(self.clone().finalize());
         runtime::spawn::<R>(self.clone().compact());
@@ -63,6 +65,11 @@ impl<R: Runtime> Eventual<R> {
         let mut trouble = Trouble::<R>::default();
         while self.works().is_ok() && self.is_current(&contact) {
             let told = self.tell_once(node, peer, there).await;
+            // One of the two has a newer list of members. The greeting settles that, and the member does not count as away meanwhile.
+            if there && told.as_ref().is_err_and(|error| error.fact() == Fact::Invalid) {
+                there = false;
+                continue;
+            }
             let last_untried = self.with(|replica| {
                 let before = replica.untried();
                 replica.reaches(node, told.is_ok());

@@ -65,7 +65,8 @@ impl<R: Runtime> Eventual<R> {
             if let Some(log) =
                 self.log().filter(|_| replica.has_heard_all() && !replica.is_leaving())
             {
-                log.inherit(|| {
+                let orphans = replica.take_orphans();
+                log.inherit(orphans, || {
                     let (durable, written) = oneshot::channel();
                     synced = Some(written);
                     self.once_durable(replica, durable)

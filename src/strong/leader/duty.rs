@@ -147,6 +147,7 @@ impl<R: Runtime> Strong<R> {
         if response == Err(Error::SessionExpired) {
             self.slot.expired(&ticket);
         }
+        crate::transport::audit::own_write(request, &response);
         response.map_err(|error| error.of_request(request))
     }
 

@@ -41,10 +41,12 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// Serves those alone that are under way, or that other members have to read first, and returns the others.
+    /// Serves those alone that are under way, that have their key checked, or that other members have to read first, and returns the others.
     fn without_repeats(&self, requests: Vec<Request>) -> Vec<Request> {
         let mixed = self.is_mixed();
-        let repeats = |request: &mut Request| mixed || self.overdue.knows(request.message.request);
+        let repeats = |Request { message, .. }: &mut Request| {
+            mixed || self.overdue.knows(message.request) || Proposal::asks_for_check(&message.body)
+        };
         let mut requests = requests;
         for Request { message, remaining, answer } in requests.extract_if(.., repeats) {
             let Some(me) = self.me.upgrade() else { continue };
@@ -68,7 +70,7 @@ impl<R: Runtime> Strong<R> {
         });
         if !proposals.is_empty() {
             self.commit(None, &mut asked, proposals, began, |one, outcome| {
-                one.reply(&outcome.map_err(rpc::unknown));
+                one.reply(&outcome.and_then(|outcome| outcome.told(false)).map_err(rpc::unknown));
             })
             .await;
         }

@@ -12,6 +12,7 @@ use crate::{
         BoxFuture, error::Error, ids::RequestId, payload::Payload, runtime::Runtime,
         within::new_request,
     },
+    command::proposal::Key,
     facts::news::{Applied, News, Seen},
     handle::engine::{Aged, Engine, encode_query},
     strong::Strong,
@@ -27,7 +28,7 @@ impl<R: Runtime> Strong<R> {
 impl<R: Runtime> Engine for Strong<R> {
     fn write<'a>(
         &'a self,
-        key: Option<Bytes>,
+        key: Option<Key>,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
         let request = new_request::<R>();

@@ -113,6 +113,7 @@ impl<R: Runtime> Strong<R> {
         proposal: Proposal,
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
+        let is_checked = proposal.is_checked();
         let version = self.version_to_propose(deadline).await?;
         let (proposal, _permit) = self.take_on(proposal, version)?;
         let request = proposal.request();
@@ -127,7 +128,7 @@ impl<R: Runtime> Strong<R> {
         }
         if let Some(answer) = self.overdue.join(request) {
             match R::timeout_at(deadline, answer).await {
-                Ok(Ok(answer)) => return answer,
+                Ok(Ok(answer)) => return answer?.told(is_checked),
                 // It was not proposed.
                 Ok(Err(_gone)) if R::Instant::now() >= deadline => return Err(expired()),
                 Ok(Err(_gone)) => {}
@@ -140,7 +141,7 @@ impl<R: Runtime> Strong<R> {
             told = Some(outcome);
         })
         .await;
-        told.unwrap_or_else(|| Err(late()))
+        told.unwrap_or_else(|| Err(late()))?.told(is_checked)
     }
 
     /// Queues proposals as one, and tells the caller of each its outcome, or that its deadline has passed.
@@ -195,6 +196,7 @@ impl<R: Runtime> Strong<R> {
         proposal: Proposal,
         version: ClusterVersion,
     ) -> Result<(Proposal, Permit<'_>), Error> {
+        let proposal = proposal.checked(false);
         let (proposal, permit) = self.admission.take_on(proposal, self.machine.accepts, version)?;
         Ok((self.with_keep(proposal)?, permit))
     }

@@ -24,12 +24,12 @@ use crate::{
     base::{BoxFuture, error::Error, ids::RequestId, payload::Payload, runtime::Runtime},
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal},
+        proposal::{Key, Origin, Proposal},
         sequencer::Ticket,
     },
     facts::status::Member,
     strong::{Leader, Strong, raft::types::peer},
-    transport::{Kind, Lane, Message, Transport, rpc},
+    transport::{Kind, Lane, Message, Transport, audit, rpc},
 };
 
 /// How long to wait before asking again, at most.
@@ -40,17 +40,18 @@ impl<R: Runtime> Strong<R> {
     pub(in crate::strong) async fn write_named(
         &self,
         request: RequestId,
-        key: Option<Bytes>,
+        key: Option<Key>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
         let written = self.write_here(request, key, command).await;
+        audit::own_write(request, &written);
         written.map_err(|error| error.of_request(request))
     }
 
     async fn write_here(
         &self,
         request: RequestId,
-        key: Option<Bytes>,
+        key: Option<Key>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
         let deadline = R::Instant::now() + self.config.request_timeout;
@@ -58,8 +59,7 @@ impl<R: Runtime> Strong<R> {
         self.admission.fits("command", &command)?;
         let _permit = self.own.admit(command.len())?;
         if let Some(key) = key {
-            let origin = Origin::Once { key: &key, keys_max: self.config.keys_max };
-            let proposal = Proposal::new(request, origin, &command);
+            let proposal = key.proposal(request, self.config.keys_max, &command);
             return self.carry_out(|| proposal.clone(), Outcome::into_response, deadline).await;
         }
         let ticket = self.ticket(request, deadline).await?;

@@ -33,10 +33,10 @@ use crate::{
             words::{self, DATA_LOST, FULL, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE, SHUT_OUT},
         },
         runtime::{AsyncRuntime, TokioRuntime},
+        text::printable,
     },
     transport::{
         Caller, Kind, Lane, Message, Passport, Peer, Service,
-        audit::printable,
         encryption::{Members, Proven, member_name},
         wire::{self, Frame, Hello, Welcome},
     },
@@ -72,6 +72,8 @@ pub(super) enum Rejected {
     Full { member: bool },
     /// It did not say who it is, and other callers needed its place.
     PushedOut,
+    /// Too many callers try to prove who they are.
+    TooMany,
 }
 
 /// A caller that was let in.
@@ -228,6 +230,10 @@ async fn judge(
     let lane = Lane::from_byte(hello.lane);
     let lane =
         lane.ok_or_else(|| Fact::Refused.because(format!("there is no lane {}", hello.lane)))?;
+    if let Some(name) = &proven.refused {
+        let who = if hello.from.is_some() { "member" } else { "client" };
+        return Err(Fact::ShutOut.because(format!("the {who} {name} {SHUT_OUT}")));
+    }
     match hello.from {
         Some(node) if !proven.is(Some(&identity.cluster), node) => {
             return Err(Fact::CertificateName.because(format!(

@@ -9,13 +9,14 @@
 //!
 //! Invariants, beside those of [`Transport`]
 //! - Connections, queues, requests being served and handshakes all have limits; what is over a limit
-//!   is refused or waits in the sender's socket. `strangers` has those of callers that have not said who they are.
+//!   is refused or waits in the sender's socket. `strangers` and `addresses` have those of callers that have not said who they are.
 //!   `crowd` warns while callers are turned away.
 //! - Whatever arrives on the port, the worst it does is to close its own connection.
 //! - Once [`Transport::closed`] returns, no task and no socket is left and the port is free.
 //!
 //! Does not: encrypt or authenticate. TLS does, if it is set up. If not, run it on a network you trust.
 
+mod addresses;
 mod calls;
 mod crowd;
 mod files;

@@ -18,7 +18,12 @@
 //!
 //! Does not: interpret requests.
 
-use std::{mem, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    mem,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     io::AsyncRead,
@@ -27,6 +32,7 @@ use tokio::{
 };
 
 use super::{
+    addresses::{Addresses, LATELY},
     crowd::{Crowd, Limit},
     files::Share,
     handshake::{self, Identity, Known, Places, Rejected},
@@ -46,8 +52,8 @@ use crate::{
         runtime::{AsyncRuntime, Instant as _, TokioRuntime},
     },
     transport::{
-        Lane, Message, Request, Rights, Service,
-        audit::Who,
+        Lane, Message, Needs, Request, Rights, Service,
+        audit::{self, Audited, Forbidden, Who},
         encryption::{Encryption, Members, Met, ReadHalf, WriteHalf},
         rpc,
         wire::{FRAME_BYTES_MAX, Frame, FrameError, HEADER_BYTES, HELLO_BYTES_MAX},
@@ -93,6 +99,8 @@ pub(super) struct Server {
     client_requests: Arc<Semaphore>,
     member_requests: Arc<Semaphore>,
     strangers: Arc<Strangers>,
+    addresses: Addresses,
+    forbidden: Forbidden,
     crowd: Arc<Crowd>,
     /// The limit on connections of clients.
     clients_max: Limit,
@@ -161,6 +169,8 @@ impl Server {
             client_requests: permits(REQUESTS_MAX),
             member_requests: permits(REQUESTS_MAX),
             strangers: Strangers::new(share.strangers),
+            addresses: Addresses::default(),
+            forbidden: Forbidden::default(),
             crowd,
             clients_max: Limit::Clients { places: share.clients, wanted: limits.connections },
             encryption,
@@ -169,19 +179,35 @@ impl Server {
 
     /// Accepts until it is dropped.
     pub(super) async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let strangers = Arc::clone(&self.strangers);
         tokio::select! {
             () = self.accept_all(listener) => {}
-            () = strangers.report() => {}
+            () = self.report() => {}
         }
     }
 
-    async fn accept_all(self: Arc<Self>, listener: TcpListener) {
+    /// Logs the refusals that were counted.
+    async fn report(&self) {
+        loop {
+            TokioRuntime::sleep(audit::MINUTE / 6).await;
+            self.addresses.report();
+            self.forbidden.report();
+        }
+    }
+
+    async fn accept_all(self: &Arc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
                 Ok((stream, peer)) => {
-                    let stranger = self.strangers.enter(self.encryption.is_some()).await;
-                    let server = Arc::clone(&self);
+                    let stranger = match self.encryption {
+                        None => Some(self.strangers.enter_plainly().await),
+                        // Nothing waits here, or strangers would hold up all callers behind them.
+                        Some(_) => self.strangers.enter(self.addresses.known(peer.ip())),
+                    };
+                    let Some(stranger) = stranger else {
+                        self.reject(&Rejected::TooMany, peer);
+                        continue;
+                    };
+                    let server = Arc::clone(self);
                     self.tasks
                         .spawn(async move { server.connection(stream, peer, stranger).await });
                 }
@@ -194,23 +220,43 @@ impl Server {
     }
 
     async fn connection(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, stranger: Stranger) {
-        let address = peer.ip();
-        if self.encryption.is_some() && !self.strangers.may_try(address) {
-            count_refused("rate");
-            self.crowd.turned_away(Limit::Strangers, address);
-            self.strangers.refused(address, "too many attempts".into());
-            return;
-        }
-        let met = self.meet(stream, peer, stranger).await;
-        match met {
+        match self.meet(stream, peer, stranger).await {
+            Ok(guest) if self.encryption.is_none() => self.entertain(guest, peer).await,
             Ok(guest) => {
-                if self.encryption.is_some() {
-                    self.strangers.proved(address);
+                // Connections of members last for months.
+                let stays_known = async {
+                    loop {
+                        self.addresses.proved(peer.ip());
+                        TokioRuntime::sleep(LATELY / 2).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = stays_known => {}
+                    () = self.entertain(guest, peer) => {}
                 }
-                self.entertain(guest, peer).await;
             }
             Err(rejected) => self.reject(&rejected, peer),
         }
+    }
+
+    /// Lets a caller prove who it is. A silent one uses up no attempt of its address.
+    async fn prove(
+        &self,
+        encryption: &dyn Encryption,
+        stream: TcpStream,
+        address: IpAddr,
+        stranger: &Stranger,
+    ) -> Result<Met, Rejected> {
+        let first = stranger.unless_pushed_out(stream.peek(&mut [0])).await?;
+        if first.map_err(|error| Rejected::Garbage(error.into()))? == 0 {
+            return Err(Rejected::Garbage(Ended::Closed));
+        }
+        if !self.addresses.may_try(address) {
+            return Err(Rejected::TooMany);
+        }
+        stranger.speaks();
+        stranger.unless_pushed_out(encryption.accept(stream)).await?.map_err(Rejected::Unproven)
     }
 
     /// Finds out who calls. A caller is a stranger until it has proven something, or without TLS until it has said who it is.
@@ -224,11 +270,10 @@ impl Server {
         let Met { halves, proven, over } = match &self.encryption {
             None => Met::plainly(stream),
             Some(encryption) => {
-                let accept = TokioRuntime::timeout(PROOF_WAIT, encryption.accept(stream));
-                match stranger.unless_pushed_out(accept).await? {
-                    Ok(met) => met.map_err(Rejected::Unproven)?,
-                    Err(_) => return Err(Rejected::Garbage(Ended::Because("no proof in time"))),
-                }
+                let proof = self.prove(&**encryption, stream, peer.ip(), &stranger);
+                let proof = TokioRuntime::timeout(PROOF_WAIT, proof).await;
+                proof
+                    .map_err(|_elapsed| Rejected::Garbage(Ended::Because("no proof in time")))??
             }
         };
         let mut reader = FrameReader::new(halves.read, HELLO_BYTES_MAX);
@@ -264,6 +309,10 @@ impl Server {
                 self.crowd.turned_away(Limit::Strangers, peer.ip());
                 ("handshake", "it did not say who it is, and others came".to_owned())
             }
+            Rejected::TooMany => {
+                self.crowd.turned_away(Limit::Strangers, peer.ip());
+                ("rate", "too many attempts".to_owned())
+            }
             Rejected::Garbage(ended) => {
                 if matches!(ended, Ended::Frame(_)) {
                     metric::FRAMES_REFUSED.add(1);
@@ -274,8 +323,12 @@ impl Server {
         count_refused(counted);
         tracing::debug!(%peer, reason, "connection refused");
         if matches!(rejected, Rejected::Refused(_) | Rejected::Unproven(_)) {
-            self.strangers.failed(peer.ip());
-            self.strangers.refused(peer.ip(), reason);
+            self.addresses.failed(peer.ip());
+            self.addresses.refused(peer.ip(), reason);
+        } else if self.encryption.is_some()
+            && matches!(rejected, Rejected::TooMany | Rejected::PushedOut)
+        {
+            self.addresses.refused(peer.ip(), reason);
         }
     }
 
@@ -353,6 +406,7 @@ impl Server {
         R: AsyncRead + Unpin + Send,
     {
         let mut group = Group { arrived: Instant::now(), requests: Vec::new(), bytes: 0 };
+        let has_writes = audit::has_writes();
         loop {
             let mut frame = match reader.buffered() {
                 Ok(Some(frame)) => frame,
@@ -375,24 +429,28 @@ impl Server {
                 }
             };
             let order = rpc::order(&frame.message);
-            if let Some(order) = &order {
-                connection.who.asks(order);
-            }
+            let mut audited = None;
             if let Some(Client { rights, name }) = &connection.client {
-                let refused = rights.and_then(|r| r.refuse(self.service.needs(&frame.message)));
-                if let Some(reason) = refused {
+                let needs =
+                    (rights.is_some() || has_writes).then(|| self.service.needs(&frame.message));
+                let is_write = needs == Some(Needs::Client(Rights::Write));
+                if let Some(reason) = rights.zip(needs).and_then(|(has, needs)| has.refuse(needs)) {
                     let refused = Error::refused(Fact::Forbidden, reason);
-                    if let Some(order) = &order {
-                        connection.who.ended(order, Some(&refused));
-                    }
-                    let message = rpc::reply::<()>(frame.message.request, &Err(refused));
+                    let message = rpc::reply::<()>(frame.message.request, &Err(refused.clone()));
+                    let other = if is_write { "write" } else { frame.message.kind.name() };
+                    self.forbidden.note(&connection.who, order, other, refused);
                     connection.replies.add(Reply { call: frame.call, message, slots });
                     continue;
                 }
+                audited = (is_write && has_writes).then_some(Audited::Write);
                 frame.message = self.service.sign(frame.message, name.as_deref());
             }
+            if let Some(order) = order {
+                connection.who.asks(&order);
+                audited = Some(Audited::Order(order));
+            }
             let place = self.place(connection, &mut group).await?;
-            group.add(frame, order, connection, slots, place);
+            group.add(frame, audited, connection, slots, place);
         }
     }
 
@@ -451,7 +509,7 @@ impl Group {
     fn add(
         &mut self,
         frame: Frame,
-        order: Option<String>,
+        audited: Option<Audited>,
         connection: &Connection,
         slots: OwnedSemaphorePermit,
         place: Option<OwnedSemaphorePermit>,
@@ -459,11 +517,11 @@ impl Group {
         let Frame { call, remaining, message } = frame;
         let replies = Arc::clone(&connection.replies);
         let (kind, request) = (message.kind, message.request);
-        let order = order.map(|order| (order, Arc::clone(&connection.who)));
+        let audited = audited.map(|audited| (audited, Arc::clone(&connection.who)));
         let answer = move |mut message: Message| {
             drop(place);
-            if let Some((order, who)) = order {
-                who.answered(&order, &message);
+            if let Some((audited, who)) = audited {
+                who.answered(&audited, &message);
             }
             if message.body.len() + HEADER_BYTES > FRAME_BYTES_MAX {
                 tracing::warn!(bytes = message.body.len(), ?kind, "a reply is too long to be sent");

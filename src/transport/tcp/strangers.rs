@@ -1,19 +1,17 @@
 //! Callers that have not said who they are.
 //!
-//! Owns [`Strangers`]: how many there may be, how fast they may come, and what their addresses did lately.
+//! Owns [`Strangers`]: the places in which they are waited for, and who gives way when all are taken.
 //!
 //! Invariants
-//! - At most [`AT_ONCE`] are waited for. One more takes the place of the one that has been waited for longest.
-//! - A proof takes processor time. So addresses without a recent proof get [`UNKNOWN_A_SECOND`] attempts a second, all together,
-//!   and [`ATTEMPTS_A_SECOND`] each. Other addresses have no such limit, unless as many callers fail.
-//! - Refused callers of an address are logged once a minute, with their number.
+//! - At most [`AT_ONCE`] are waited for.
+//! - With TLS, no caller waits for a place. A silent caller gives way to the next one. One that speaks has time for its proof.
+//! - A quarter of the places is for addresses from which a caller has lately logged in. No such address takes them all.
 //!
-//! Does not: know how anything is proven.
+//! Does not: know which addresses those are, or how often a caller may try; `addresses` does.
 
 use std::{
     collections::BTreeMap,
-    mem,
-    net::{IpAddr, Ipv6Addr},
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -21,108 +19,50 @@ use std::{
 use tokio::sync::Notify;
 
 use super::handshake::Rejected;
-use crate::{
-    base::runtime::{AsyncRuntime, Instant as _, TokioRuntime},
-    transport::audit,
-};
+use crate::base::runtime::{AsyncRuntime, Instant as _, TokioRuntime};
 
 /// Callers that are waited for at the same time.
 pub(super) const AT_ONCE: usize = 1_024;
 
-/// A caller keeps its place at least this long, so that a crowd of honest callers does not push itself out. The first limit is for
-/// plain connections. The second holds where each caller has to prove something, which takes about half a millisecond of a processor.
+/// A caller that speaks keeps its place at least this long, so that a crowd of honest callers does not push itself out. The first limit
+/// is for plain connections. The second holds where each caller has to prove something, which takes about half a millisecond of a processor.
 const PATIENCE: Duration = Duration::from_millis(200);
 const PATIENCE_WITH_PROOF: Duration = Duration::from_secs(2);
 
-/// Attempts of all addresses without a recent proof, together.
-const UNKNOWN_A_SECOND: u32 = 2_000;
-
-/// Attempts of one such address, and failures of any other, after which it is one of them for the rest of the second.
-const ATTEMPTS_A_SECOND: u32 = 50;
-
-/// How long a proof counts for its address.
-const LATELY: Duration = Duration::from_secs(60 * 60);
-
-/// Addresses that are remembered.
-const ADDRESSES_MAX: usize = 4_096;
-
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
+/// One place in so many is reserved for known addresses, and one address takes one in so many of those.
+const RESERVED: usize = 4;
+const EACH: usize = 16;
 
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
-#[derive(Debug, Default)]
+/// See the module.
+#[derive(Debug)]
 pub(super) struct Strangers {
     /// [`AT_ONCE`], or fewer if the system does not allow so many.
     at_once: usize,
     waiting: Mutex<Waiting>,
     /// Notified when a caller leaves its place.
     left: Notify,
-    addresses: Mutex<Addresses>,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// By the order in which they came.
-    callers: BTreeMap<u64, (Instant, Arc<Notify>)>,
+    common: Places,
+    /// By the address whose callers have them. No entry is empty.
+    reserved: BTreeMap<IpAddr, Places>,
     next: u64,
 }
 
+/// Callers, by whether they have spoken and then by the order in which they came. So the first one gives way first.
 #[derive(Debug, Default)]
-struct Addresses {
-    seen: BTreeMap<IpAddr, Address>,
-    /// Attempts of unknown addresses.
-    unknown: Count,
-}
-
-/// What an address did lately.
-#[derive(Debug, Default)]
-struct Address {
-    /// When a caller from there last proved who it is.
-    proven: Option<Instant>,
-    /// When anything was last noted here.
-    noted: Option<Instant>,
-    attempts: Count,
-    failures: Count,
-    /// Callers that were refused, and are not in the log yet.
-    refused: u64,
-    /// Why, the last time.
-    reason: String,
-    logged: Option<Instant>,
-}
-
-impl Address {
-    /// How many refusals are to be logged now, and the last reason.
-    fn take_refused(&mut self) -> Option<(u64, String)> {
-        let is_due = self.logged.is_none_or(|logged| logged.elapsed() >= MINUTE);
-        if self.refused == 0 || !is_due {
-            return None;
-        }
-        self.logged = Some(Instant::now());
-        Some((mem::take(&mut self.refused), mem::take(&mut self.reason)))
-    }
-}
-
-/// Counts what happens within a second.
-#[derive(Debug, Default)]
-struct Count {
-    since: Option<Instant>,
-    count: u32,
-}
-
-impl Count {
-    fn now(&mut self) -> u32 {
-        if self.since.is_none_or(|since| since.elapsed() >= SECOND) {
-            (self.since, self.count) = (Some(Instant::now()), 0);
-        }
-        self.count
-    }
-}
+struct Places(BTreeMap<(bool, u64), (Instant, Arc<Notify>)>);
 
 /// A caller that is waited for, until this is dropped.
 #[derive(Debug)]
 pub(super) struct Stranger {
     all: Arc<Strangers>,
+    /// Its address, if it has a reserved place.
+    reserved: Option<IpAddr>,
     number: u64,
     pushed_out: Arc<Notify>,
 }
@@ -139,34 +79,62 @@ impl Stranger {
             () = self.pushed_out.notified() => Err(Rejected::PushedOut),
         }
     }
+
+    /// The caller has begun to speak, and no longer gives way at once.
+    pub(super) fn speaks(&self) {
+        self.all.waiting().change(self.reserved, |places| {
+            if let Some(place) = places.0.remove(&(false, self.number)) {
+                places.0.insert((true, self.number), place);
+            }
+        });
+    }
 }
 
 impl Drop for Stranger {
     fn drop(&mut self) {
-        self.all.waiting().callers.remove(&self.number);
+        self.all.waiting().change(self.reserved, |places| {
+            for speaks in [false, true] {
+                places.0.remove(&(speaks, self.number));
+            }
+        });
         self.all.left.notify_one();
     }
 }
 
 impl Strangers {
     pub(super) fn new(at_once: usize) -> Arc<Self> {
-        Arc::new(Self { at_once, ..Self::default() })
+        Arc::new(Self { at_once, waiting: Mutex::default(), left: Notify::new() })
     }
 
-    /// Takes a place for a caller, once there is one. With `proof`, callers need longer.
-    pub(super) async fn enter(self: &Arc<Self>, proof: bool) -> Stranger {
-        let patience = if proof { PATIENCE_WITH_PROOF } else { PATIENCE };
+    /// Takes a place for a caller that has to prove who it is, if there is one. `known` is its address, if that is known.
+    pub(super) fn enter(self: &Arc<Self>, known: Option<IpAddr>) -> Option<Stranger> {
+        let mut waiting = self.waiting();
+        let all = self.at_once / RESERVED;
+        let has_own = known.is_some_and(|address| {
+            let taken: usize = waiting.reserved.values().map(|places| places.0.len()).sum();
+            let own = waiting.reserved.get(&address).map_or(0, |places| places.0.len());
+            taken < all && own < all.div_ceil(EACH)
+        });
+        let make_room = |places: &mut Places| places.make_room(PATIENCE_WITH_PROOF).is_ok();
+        let reserved = if has_own {
+            known
+        } else if waiting.common.0.len() < self.at_once - all || make_room(&mut waiting.common) {
+            None
+        } else {
+            Some(known.filter(|_| waiting.change(known, make_room) == Some(true))?)
+        };
+        Some(self.seat(&mut waiting, reserved, false))
+    }
+
+    /// Takes a place for a caller on a plain connection, once there is one.
+    pub(super) async fn enter_plainly(self: &Arc<Self>) -> Stranger {
         loop {
             let rest = {
                 let mut waiting = self.waiting();
-                match waiting.make_room(self.at_once, patience) {
-                    Some(rest) => rest,
-                    None => {
-                        let (number, pushed_out) = (waiting.next, Arc::new(Notify::new()));
-                        waiting.next += 1;
-                        waiting.callers.insert(number, (Instant::now(), pushed_out.clone()));
-                        return Stranger { all: self.clone(), number, pushed_out };
-                    }
+                let is_free = waiting.common.0.len() < self.at_once;
+                match if is_free { Ok(()) } else { waiting.common.make_room(PATIENCE) } {
+                    Ok(()) => return self.seat(&mut waiting, None, true),
+                    Err(rest) => rest,
                 }
             };
             // Look again when a caller has left, or when the time has passed.
@@ -174,112 +142,54 @@ impl Strangers {
         }
     }
 
-    /// Whether a caller at this address may try to prove who it is.
-    pub(super) fn may_try(&self, address: IpAddr) -> bool {
-        let mut addresses = self.addresses();
-        let seen = addresses.entry(address);
-        if seen.proven.is_some_and(|proven| proven.elapsed() < LATELY) {
-            if seen.failures.now() < ATTEMPTS_A_SECOND {
-                return true;
-            }
-        } else if seen.attempts.now() >= ATTEMPTS_A_SECOND {
-            return false;
-        } else {
-            seen.attempts.count += 1;
-        }
-        let few = addresses.unknown.now() < UNKNOWN_A_SECOND;
-        addresses.unknown.count += u32::from(few);
-        few
-    }
-
-    /// Notes that a caller at this address has proven who it is.
-    pub(super) fn proved(&self, address: IpAddr) {
-        self.addresses().entry(address).proven = Some(Instant::now());
-    }
-
-    /// Notes that a caller at this address failed to prove who it is.
-    pub(super) fn failed(&self, address: IpAddr) {
-        let mut addresses = self.addresses();
-        let seen = addresses.entry(address);
-        seen.failures.now();
-        seen.failures.count += 1;
-    }
-
-    /// Notes that a caller at this address is not let in. Logs that, unless something was logged of this address within the last minute.
-    pub(super) fn refused(&self, address: IpAddr, reason: String) {
-        let due = {
-            let mut addresses = self.addresses();
-            let seen = addresses.entry(address);
-            seen.refused += 1;
-            seen.reason = reason;
-            seen.take_refused()
+    fn seat(
+        self: &Arc<Self>,
+        waiting: &mut Waiting,
+        reserved: Option<IpAddr>,
+        speaks: bool,
+    ) -> Stranger {
+        let (number, pushed_out) = (waiting.next, Arc::new(Notify::new()));
+        waiting.next += 1;
+        let places = match reserved {
+            Some(address) => waiting.reserved.entry(address).or_default(),
+            None => &mut waiting.common,
         };
-        if let Some((count, reason)) = due {
-            audit::refused(address, count, &reason);
-        }
-    }
-
-    /// Logs those that were refused since, once their minute is over.
-    pub(super) async fn report(&self) {
-        loop {
-            TokioRuntime::sleep(MINUTE / 6).await;
-            let due: Vec<_> = {
-                let mut addresses = self.addresses();
-                let seen = addresses.seen.iter_mut();
-                seen.filter_map(|(address, seen)| Some((*address, seen.take_refused()?))).collect()
-            };
-            for (address, (count, reason)) in due {
-                audit::refused(address, count, &reason);
-            }
-        }
+        places.0.insert((speaks, number), (Instant::now(), pushed_out.clone()));
+        Stranger { all: self.clone(), reserved, number, pushed_out }
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn addresses(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Waiting {
-    /// Makes room for one more caller, or says how long it takes until the oldest may be pushed out.
-    fn make_room(&mut self, at_once: usize, patience: Duration) -> Option<Duration> {
-        if self.callers.len() < at_once {
-            return None;
+    /// Changes the places of this address if it has any, or without one the common places.
+    fn change<T>(
+        &mut self,
+        reserved: Option<IpAddr>,
+        change: impl FnOnce(&mut Places) -> T,
+    ) -> Option<T> {
+        let Some(address) = reserved else { return Some(change(&mut self.common)) };
+        let places = self.reserved.get_mut(&address)?;
+        let changed = change(places);
+        if places.0.is_empty() {
+            self.reserved.remove(&address);
         }
-        let oldest = self.callers.first_entry()?;
-        let waited = oldest.get().0.elapsed();
-        if waited < patience {
-            return Some(patience - waited);
-        }
-        oldest.remove().1.notify_one();
-        None
+        Some(changed)
     }
 }
 
-impl Addresses {
-    /// What is known of an address. If there are too many, the half that was noted first is forgotten.
-    fn entry(&mut self, address: IpAddr) -> &mut Address {
-        let address = network(address);
-        if self.seen.len() >= ADDRESSES_MAX && !self.seen.contains_key(&address) {
-            let mut noted: Vec<_> = self.seen.values().map(|seen| seen.noted).collect();
-            let middle = noted.len() / 2;
-            let middle = *noted.select_nth_unstable(middle).1;
-            self.seen.retain(|_, seen| seen.noted > middle);
+impl Places {
+    /// Pushes one caller out, or says how long it takes until one may be.
+    fn make_room(&mut self, patience: Duration) -> Result<(), Duration> {
+        let first = self.0.first_entry().ok_or(patience)?;
+        let (speaks, waited) = (first.key().0, first.get().0.elapsed());
+        if speaks && waited < patience {
+            return Err(patience - waited);
         }
-        let seen = self.seen.entry(address).or_default();
-        seen.noted = Some(Instant::now());
-        seen
-    }
-}
-
-/// What one owner usually has: an IPv4 address, or a network of 2^64 IPv6 addresses.
-fn network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
+        first.remove().1.notify_one();
+        Ok(())
     }
 }
 
@@ -287,82 +197,59 @@ fn network(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const COMMON: usize = AT_ONCE - AT_ONCE / RESERVED;
+
+    fn known(number: u8) -> Option<IpAddr> {
+        Some([10, 0, 0, number].into())
+    }
 
     async fn is_pushed_out(stranger: &Stranger) -> bool {
-        stranger.unless_pushed_out(TokioRuntime::sleep(SECOND)).await.is_err()
+        stranger.unless_pushed_out(TokioRuntime::sleep(PATIENCE / 4)).await.is_err()
+    }
+
+    /// Callers that begin to speak and never end, as many as get a place.
+    fn stalling(strangers: &Arc<Strangers>, known: Option<IpAddr>) -> Vec<Stranger> {
+        std::iter::from_fn(|| strangers.enter(known).inspect(Stranger::speaks)).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_more_takes_the_place_of_the_one_that_has_waited_longest() {
+    async fn on_plain_connections_one_more_takes_the_place_of_the_one_that_has_waited_longest() {
         let strangers = Strangers::new(AT_ONCE);
         let mut callers = Vec::new();
         for _ in 0..AT_ONCE {
-            callers.push(strangers.enter(true).await);
+            callers.push(strangers.enter_plainly().await);
         }
         let began = Instant::now();
-        let late = strangers.enter(true).await;
-        assert!(began.elapsed() >= PATIENCE_WITH_PROOF, "a crowd pushed itself out");
+        let late = strangers.enter_plainly().await;
+        assert!(began.elapsed() >= PATIENCE, "a crowd pushed itself out");
         assert!(is_pushed_out(&callers[0]).await);
         assert!(!is_pushed_out(&callers[1]).await, "one place was needed");
         drop((late, callers));
-        assert_eq!(strangers.waiting().callers.len(), 0);
+        assert!(strangers.waiting().common.0.is_empty());
     }
 
-    /// One host that connects again and again leaves room for all others.
+    /// 9,000 silent connections kept new clients out for over 10 s.
     #[tokio::test(start_paused = true)]
-    async fn an_address_without_a_proof_has_few_attempts() {
-        let strangers = Strangers::default();
-        let tried = (0..1_000).filter(|_| strangers.may_try(HERE)).count();
-        assert_eq!(tried, ATTEMPTS_A_SECOND as usize);
-        assert!(strangers.may_try(IpAddr::from([10, 0, 0, 1])));
-        TokioRuntime::sleep(SECOND).await;
-        assert!(strangers.may_try(HERE));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn good_callers_beside_bad_ones_are_served() {
-        let strangers = Strangers::default();
-        strangers.proved(HERE);
-        (0..1_000).for_each(|_| strangers.failed(HERE));
-        assert!(strangers.may_try(HERE));
-    }
-
-    /// An attacker guesses secrets. The log has a line a minute, and loses none of the attempts.
-    #[tokio::test(start_paused = true)]
-    async fn refused_callers_are_logged_once_a_minute_with_their_number() {
-        let (log, _guard) = audit::log::capture();
-        let strangers = Strangers::default();
-        (0..1_000).for_each(|_| strangers.refused(HERE, "a wrong \x1b[31m secret".into()));
-        let _ = TokioRuntime::timeout(10 * MINUTE, strangers.report()).await;
-        let log = log.text();
-        let lines: Vec<&str> = log.lines().collect();
-        assert_eq!(lines.len(), 2, "{log}");
-        assert!(lines[0].contains("address=127.0.0.1 refused=1 "), "{log}");
-        assert!(lines[1].contains("address=127.0.0.1 refused=999 "), "{log}");
-        assert!(!log.contains('\x1b') && log.contains("sixbells::audit"), "{log}");
+    async fn a_silent_caller_gives_way_at_once_and_one_that_speaks_does_not() {
+        let strangers = Strangers::new(AT_ONCE);
+        let honest = strangers.enter(None).unwrap();
+        honest.speaks();
+        let silent: Vec<_> = (0..9_000).map(|_| strangers.enter(None).unwrap()).collect();
+        assert!(is_pushed_out(&silent[0]).await && !is_pushed_out(&honest).await);
+        assert_eq!(strangers.waiting().common.0.len(), COMMON);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whose_callers_were_let_in_does_not_wait_for_strangers() {
-        let strangers = Strangers::default();
-        strangers.proved(HERE);
-        let unknown = |number: u32| IpAddr::from(number.to_be_bytes());
-        let tried = (1..2 * UNKNOWN_A_SECOND).filter(|number| strangers.may_try(unknown(*number)));
-        assert_eq!(tried.count(), UNKNOWN_A_SECOND as usize);
-        assert!(strangers.may_try(HERE));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn many_addresses_take_little_memory() {
-        let strangers = Strangers::default();
-        for number in 1..3 * u32::try_from(ADDRESSES_MAX).unwrap() {
-            TokioRuntime::sleep(Duration::from_millis(1)).await;
-            strangers.proved(HERE);
-            strangers.failed(IpAddr::from(number.to_be_bytes()));
-        }
-        let addresses = strangers.addresses();
-        assert!((2..=ADDRESSES_MAX).contains(&addresses.seen.len()), "{}", addresses.seen.len());
-        assert!(addresses.seen[&HERE].proven.is_some(), "who is there often is remembered");
+    async fn a_known_address_has_places_that_no_other_address_can_take() {
+        let strangers = Strangers::new(AT_ONCE);
+        let (unknown, neighbours) = (stalling(&strangers, None), stalling(&strangers, known(1)));
+        assert_eq!((unknown.len(), neighbours.len()), (COMMON, AT_ONCE / RESERVED / EACH));
+        let member = strangers.enter(known(2)).unwrap();
+        TokioRuntime::sleep(PATIENCE_WITH_PROOF).await;
+        let later = stalling(&strangers, None);
+        assert!(is_pushed_out(&unknown[0]).await && !is_pushed_out(&member).await);
+        assert!(strangers.enter(known(1)).is_some() && is_pushed_out(&neighbours[0]).await);
+        drop((unknown, neighbours, member, later));
+        assert!(strangers.waiting().reserved.is_empty());
     }
 }

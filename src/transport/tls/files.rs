@@ -51,7 +51,7 @@ pub(super) fn make(files: &[Vec<u8>], names: [&Path; 3]) -> Result<Ready, String
     let ready = Ready::new((chain, key), roots.clone(), vec![(Role::Anyone, roots)], None);
     ready.map_err(|reason| match reason {
         Unusable::OtherKey => format!("{key_name}: {reason} in {certificate_name}"),
-        Unusable::Key(_) => format!("{key_name}: {reason}"),
+        Unusable::Key => format!("{key_name}: {reason}"),
         Unusable::Certificate(_) => format!("{certificate_name}: {reason}"),
     })
 }

@@ -5,6 +5,7 @@
 //!
 //! Invariants
 //! - TLS 1.3 only, and both ends show a certificate.
+//! - A name that is refused is refused in both directions, for clients and members alike.
 //! - What a caller may do follows from the authority that signed for it, or from the names in its certificate.
 //! - Files are read again while the node runs. What does not fit together is not taken: the old stays, with a warning.
 //! - A connection ends once what its caller showed is no longer believed.
@@ -37,7 +38,10 @@ use tokio_rustls::{
     rustls::pki_types::{CertificateDer, DnsName, ServerName},
 };
 
-use self::ready::{Chain, Ready};
+use self::{
+    ready::{Chain, Ready},
+    words::Basis,
+};
 use super::{
     Rights,
     encryption::{Encryption, Halves, Met, ReadHalf, WriteHalf, host},
@@ -46,6 +50,7 @@ use crate::base::{
     BoxFuture,
     error::StartError,
     fact::{Explained, Fact},
+    metric,
     runtime::{AsyncRuntime, Instant as _, Runtime, TokioRuntime},
 };
 
@@ -104,6 +109,11 @@ impl Guests {
     fn rights(&self, name: Option<&str>) -> Option<Rights> {
         name.and_then(|name| self.named.get(name)).copied().unwrap_or(self.others)
     }
+
+    /// The first of these names that is shut out.
+    fn refused(&self, names: &[String]) -> Option<String> {
+        names.iter().find(|name| self.named.get(*name) == Some(&None)).cloned()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -125,6 +135,25 @@ struct Current {
     lasts: Option<Range<Duration>>,
     /// The name that a node needs in its certificate; `None` for a client.
     member: Option<String>,
+    /// The host under which others call this node, if that is known.
+    host: Option<String>,
+}
+
+impl Current {
+    /// Tells operators what they should know of the certificate that is in use from now on.
+    fn announce(&self, source: &Source) {
+        if let Some(lasts) = self.lasts.as_ref().filter(|_| self.member.is_some()) {
+            metric::CERTIFICATE_EXPIRY.set(lasts.end.as_secs_f64());
+        }
+        // Only a warning, because others may call the node by another name.
+        if let Some((ready, host)) = self.ready.as_ref().zip(self.host.as_ref())
+            && ready.lacks_host(host)
+        {
+            tracing::warn!(
+                "{source} lacks this node's host {host}, so callers that use this address will refuse the node"
+            );
+        }
+    }
 }
 
 impl fmt::Debug for Current {
@@ -169,15 +198,16 @@ impl Tls {
         self
     }
 
-    /// Does not let the client with this name in, although the authority has signed for it. The name is the first DNS name in its
-    /// certificate. Give this to all nodes, and restart them one by one.
+    /// Shuts out each client and each member that has this DNS name in its certificate, although the authority has signed for it. It
+    /// is not let in, and not called. Give this to all nodes, and restart them one by one. If it names a member, such as `node-3.bank`,
+    /// give it to the clients, too. With a secret, this means nothing.
     pub fn refuse(mut self, name: impl Into<String>) -> Self {
         self.guests.named.insert(name.into().to_ascii_lowercase(), None);
         self
     }
 
     /// Lets in only the clients that [`grant`](Self::grant) names. Without this, every client with a certificate of the authority
-    /// may read and write.
+    /// may read and write. Members need no grant.
     pub fn only_granted(mut self) -> Self {
         self.guests.others = None;
         self
@@ -212,19 +242,21 @@ impl Tls {
             if found == read {
                 return Ok(None);
             }
-            Ok(Some((source.ready(&found, member.as_deref())?, found)))
+            let made = source.ready(&found, member.as_deref())?;
+            Ok(Some((made.lasts(), made, found)))
         });
         match looked.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(None) => {
                 self.current().trouble = None;
                 Ok(ready)
             }
-            Ok(Some((made, read))) => {
+            Ok(Some((lasts, made, read))) => {
                 tracing::info!("{} changed, and is in use", self.source);
-                let (lasts, made) = (made.lasts(), Arc::new(made));
+                let made = Arc::new(made);
                 let mut current = self.current();
                 (current.ready, current.read) = (Some(made.clone()), read);
                 (current.trouble, current.lasts) = (None, lasts);
+                current.announce(&self.source);
                 Ok(made)
             }
             Err(reason) => {
@@ -297,8 +329,16 @@ impl Encryption for Tls {
         let ready = self.source.ready(&read, member.as_deref()).map_err(failed)?;
         let (lasts, looked) = (ready.lasts(), Some(Instant::now()));
         let ready = Some(Arc::new(ready));
-        *self.current() = Current { ready, read, looked, trouble: None, lasts, member };
+        let current = Current { ready, read, looked, trouble: None, lasts, member, host: None };
+        current.announce(&self.source);
+        *self.current() = current;
         Ok(())
+    }
+
+    fn is_called(&self, addr: &str) {
+        let mut current = self.current();
+        current.host = Some(host(addr).to_owned());
+        current.announce(&self.source);
     }
 
     fn accept(&self, stream: TcpStream) -> BoxFuture<'_, Result<Met, String>> {
@@ -309,7 +349,8 @@ impl Encryption for Tls {
             let ready = self.ready().await?;
             let server = ready.server.clone().ok_or("this end does not listen")?;
             let accepted = TlsAcceptor::from(server).accept(stream).await;
-            let stream = accepted.map_err(|error| words::of_caller(&error))?;
+            let stream = accepted
+                .map_err(|error| words::of_caller(&error, ready.basis(), ready.own_time()))?;
             let shown = chain(stream.get_ref().1.peer_certificates());
             let mut proven = ready.judge_caller(&shown, &self.guests)?;
             if self.plain {
@@ -343,7 +384,12 @@ impl Encryption for Tls {
             let connected = connector.connect(name.clone(), stream).await;
             let stream = connected.map_err(|error| self.of_called(&error))?;
             let shown = chain(stream.get_ref().1.peer_certificates());
-            let proven = ready.called(&shown).map_err(invalid)?;
+            let proven = ready.called(&shown, &self.guests).map_err(invalid)?;
+            if let Some(name) = &proven.refused {
+                return Err(Fact::ShutOut.because(format!(
+                    "it has the name {name}, which `Tls::refuse` shuts out here"
+                )));
+            }
             let (read, write) = split(stream);
             let (read, write) = (Box::new(read), Box::new(write));
             let halves =
@@ -370,7 +416,10 @@ impl Encryption for Tls {
             }
         });
         let plain = self.plain.then(|| PLAIN.to_owned());
-        current.trouble.clone().or(soon).into_iter().chain(plain).collect()
+        let refuses = self.guests.named.values().any(Option::is_none);
+        let in_vain =
+            (refuses && matches!(self.source, Source::Secret(_))).then(|| IN_VAIN.to_owned());
+        current.trouble.clone().or(soon).into_iter().chain(plain).chain(in_vain).collect()
     }
 
     fn explain(&self, error: &io::Error) -> Option<Explained> {
@@ -381,6 +430,9 @@ impl Encryption for Tls {
 /// What is so as long as a node takes plain connections.
 const PLAIN: &str = "this node also takes connections without TLS (`also_plain`), so any caller that reaches it can read and change \
      everything; once every node and client uses TLS, restart each of them without `also_plain`";
+
+const IN_VAIN: &str =
+    "`Tls::refuse` shuts out no caller, because a secret gives no names; change the secret instead";
 
 impl Tls {
     /// Whether clients can have the names that they are known by.
@@ -404,12 +456,12 @@ impl Tls {
 
     /// What is wrong between this end and the node that it called.
     fn of_called(&self, error: &io::Error) -> Explained {
-        if !words::is_untimely(error) {
-            return words::of_called(error);
-        }
         let ready = self.current().ready.clone();
+        if !words::is_untimely(error) {
+            return words::of_called(error, ready.map_or(Basis::Secret, |ready| ready.basis()));
+        }
         let when = ready.and_then(|ready| ready.own_time());
-        let when = when.unwrap_or("is valid by the clock here: compare the clocks");
+        let when = when.unwrap_or(words::VALID_HERE);
         Fact::CertificateInvalid
             .because(format!("the other side refuses the certificate of this one, which {when}"))
     }

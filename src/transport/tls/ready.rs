@@ -18,12 +18,13 @@ use tokio_rustls::rustls::{
     },
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime},
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+    sign::CertifiedKey,
     version::TLS13,
 };
 
 use super::{
     Guests,
-    words::{self, Unusable},
+    words::{self, Basis, Unusable},
 };
 use crate::{
     base::runtime::{Runtime, TokioRuntime},
@@ -33,10 +34,8 @@ use crate::{
     },
 };
 
-/// A certificate that expires later than this from now causes no warning.
-const FAR: Duration = Duration::from_secs(400 * 24 * 60 * 60);
-
-const MINUTE: Duration = Duration::from_secs(60);
+/// No certificate lasts longer than from 1970 to the year 10000.
+const LAST: Duration = Duration::from_secs(253_402_300_800);
 
 /// A certificate, and those that lead from it to an authority.
 pub(super) type Chain = Vec<CertificateDer<'static>>;
@@ -66,13 +65,21 @@ pub(super) struct Ready {
 impl Ready {
     /// `members` signed for the nodes that are called, and `callers` for those that call. With no `callers`, this end accepts no calls.
     pub(super) fn new(
-        (chain, key): (Chain, PrivateKeyDer<'static>),
+        (mut chain, key): (Chain, PrivateKeyDer<'static>),
         members: RootCertStore,
         callers: Vec<(Role, RootCertStore)>,
         expects: Option<&'static str>,
     ) -> Result<Self, Unusable> {
         let signer = provider().key_provider.load_private_key(key.clone_key());
-        signer.map_err(|error| Unusable::Key(error.to_string()))?;
+        let signer = signer.map_err(|_unknown| Unusable::Key)?;
+        // The holder's certificate has to come first, and files have it anywhere.
+        let is_own = |one: &CertificateDer<'static>| {
+            CertifiedKey::new(vec![one.clone()], signer.clone()).keys_match().is_ok()
+        };
+        if let Some(own) = chain.iter().position(is_own) {
+            chain[..=own].rotate_right(1);
+        }
+
         let verifier = |roots: RootCertStore| {
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
             verifier.build().map_err(|error| Unusable::Certificate(error.to_string()))
@@ -118,9 +125,9 @@ impl Ready {
         }
         let names = names(self.own.first().ok_or("there is no certificate")?)?;
         if !names.iter().any(|own| own == name) {
-            let names = if names.is_empty() { "none".into() } else { names.join(", ") };
+            let names = if names.is_empty() { "no such name".into() } else { names.join(", ") };
             return Err(format!(
-                "this node's certificate needs the DNS name {name}; it has: {names}"
+                "this node's certificate needs the DNS name {name}; it has: {names}. A wildcard or a common name does not count"
             ));
         }
         // Others will judge it in the same ways.
@@ -130,23 +137,33 @@ impl Ready {
         self.judge_caller(&self.own, &Guests::default()).map(drop).map_err(wrong)
     }
 
-    /// From when to when others believe this end, since 1970. `None` if that ends far away, or they never did.
+    /// What both ends have in common.
+    pub(super) fn basis(&self) -> Basis {
+        if self.expects.is_some() { Basis::Secret } else { Basis::Authority }
+    }
+
+    /// Whether others refuse this node if they call it under this host.
+    pub(super) fn lacks_host(&self, host: &str) -> bool {
+        let name = ServerName::try_from(host).ok().filter(|_| self.expects.is_none());
+        name.is_some_and(|name| self.judge_called(&self.own, &name).is_err())
+    }
+
+    /// From when to when others believe this end, since 1970. `None` if they do not now, and with a secret, which never expires.
     pub(super) fn lasts(&self) -> Option<Range<Duration>> {
-        let [leaf, rest @ ..] = &self.own[..] else { return None };
+        let (None, [leaf, rest @ ..]) = (self.expects, &self.own[..]) else { return None };
         let believed = |at: Duration| {
             let at = UnixTime::since_unix_epoch(at);
             self.authorities.iter().any(|(_, it)| it.verify_client_cert(leaf, rest, at).is_ok())
         };
         let edge = |mut good: Duration, mut bad: Duration| {
-            while good.abs_diff(bad) > MINUTE {
+            while good.abs_diff(bad) > Duration::from_secs(1) {
                 let middle = (good + bad) / 2;
                 *if believed(middle) { &mut good } else { &mut bad } = middle;
             }
             good
         };
         let now = TokioRuntime::wall();
-        let (past, future) = (now.saturating_sub(FAR), now + FAR);
-        (believed(now) && !believed(future)).then(|| edge(now, past)..edge(now, future))
+        believed(now).then(|| edge(now, Duration::ZERO)..edge(now, LAST))
     }
 
     /// When the certificate of this end is valid, if it is not now.
@@ -165,24 +182,24 @@ impl Ready {
         for (role, authority) in &self.authorities {
             match authority.verify_client_cert(leaf, rest, now()) {
                 Ok(_) => return proven(*role, leaf, guests),
-                Err(error) => reason = words::of_certificate(&error),
+                Err(error) => reason = words::of_certificate(&error, self.basis()),
             }
         }
         Err(reason)
     }
 
     /// What a called node has proven with a certificate that is believed.
-    pub(super) fn called(&self, shown: &Chain) -> Result<Proven, String> {
+    pub(super) fn called(&self, shown: &Chain, guests: &Guests) -> Result<Proven, String> {
         let leaf = shown.first().ok_or("it shows no certificate")?;
         let role = if self.expects.is_some() { Role::Member } else { Role::Anyone };
-        proven(role, leaf, &Guests::default())
+        proven(role, leaf, guests)
     }
 
     /// Whether the certificate of the node that was called under this name is believed.
     pub(super) fn judge_called(&self, shown: &Chain, name: &ServerName<'_>) -> Result<(), String> {
         let [leaf, rest @ ..] = &shown[..] else { return Err("it shows no certificate".into()) };
         let verified = self.members.verify_server_cert(leaf, rest, name, &[], now());
-        verified.map(drop).map_err(|error| words::of_certificate(&error))
+        verified.map(drop).map_err(|error| words::of_certificate(&error, self.basis()))
     }
 }
 
@@ -197,11 +214,14 @@ fn proven(role: Role, leaf: &CertificateDer<'_>, guests: &Guests) -> Result<Prov
         Role::Anyone => {
             let names = names(leaf)?;
             let first = names.first().cloned();
+            if let refused @ Some(_) = guests.refused(&names) {
+                return Ok(Proven { members: Members::None, rights: None, name: first, refused });
+            }
             let rights = guests.rights(first.as_deref());
             (Members::Named(names), rights, first)
         }
     };
-    Ok(Proven { members, rights, name })
+    Ok(Proven { members, rights, name, refused: None })
 }
 
 /// The DNS names in a certificate.
@@ -210,7 +230,7 @@ fn names(leaf: &CertificateDer<'_>) -> Result<Vec<String>, String> {
     Ok(leaf.valid_dns_names().map(str::to_ascii_lowercase).collect())
 }
 
-/// The first key exchange holds against a recording that is decrypted in the future.
+/// The first key exchange holds against a recording that is decrypted in the future. The ciphers are those of rustls.
 fn provider() -> Arc<CryptoProvider> {
     let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
     Arc::new(CryptoProvider { kx_groups, ..default_provider() })

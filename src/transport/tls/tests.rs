@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     base::{codec, error::Error},
+    storage::{MemoryDisk, MemoryLog},
     transport::{
         CallError, Kind, Lane, Message, Peer, Service, Transport, audit,
         encryption::member_name,
@@ -30,8 +31,8 @@ impl Service for Echo {
     }
 }
 
-fn node(id: u64, tls: Option<Tls>) -> TcpTransport {
-    let options = NodeOptions {
+fn options(id: u64) -> NodeOptions {
+    NodeOptions {
         cluster: "bells".into(),
         node: id,
         disk: id * 100,
@@ -39,8 +40,11 @@ fn node(id: u64, tls: Option<Tls>) -> TcpTransport {
         connections_max: 100,
         client_frame_bytes_max: 1 << 20,
         routes: BTreeMap::new(),
-    };
-    TcpTransport::node(options).encrypted(opened(tls, Some(&member_name("bells", id))))
+    }
+}
+
+fn node(id: u64, tls: Option<Tls>) -> TcpTransport {
+    TcpTransport::node(options(id)).encrypted(opened(tls, Some(&member_name("bells", id))))
 }
 
 fn client(tls: Option<Tls>) -> TcpTransport {
@@ -298,26 +302,91 @@ async fn the_log_says_who_gave_which_order() {
     let (log, _guard) = audit::log::capture();
     let ours = Authority::new("ours");
     let server = ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999);
-    let (_node, _service, to) =
-        started(Some(server.grant("ops.example", Rights::Administer))).await;
-    for (name, outcome) in
-        [("ops.example", "done"), ("app.example", "refused: this client may not")]
-    {
+    let server = server.grant("ops.example", Rights::Administer);
+    let server = server.grant("report.example", Rights::Read);
+    let (_node, _service, to) = started(Some(server)).await;
+    for name in ["ops.example", "report.example"] {
         let client = client(Some(ours.sign(name, &[name], 2999)));
-        let body = codec::encode(&Admin::Remove { node: 3 }).into();
-        let request = Message { kind: Kind::Admin, request: 7, body };
-        client.call(&to, Lane::Client, request, LONG).await.unwrap();
-        write(&client, &to).await.unwrap();
-        let log = log.text();
-        let lines = log.lines().filter(|line| {
-            line.contains(&format!("client=\"{name}\" address=127.0.0.1:"))
-                && line.contains("order=\"remove node 3\"")
-        });
-        let lines: Vec<&str> = lines.collect();
-        assert_eq!(lines.len(), 2, "asked, and ended; a write is no order: {log}");
-        assert!(lines[0].contains("outcome=\"asked\""), "{log}");
-        assert!(lines[1].contains(&format!("outcome=\"{outcome}")), "{log}");
+        for _ in 0..if name == "ops.example" { 1 } else { 100 } {
+            let body = codec::encode(&Admin::Remove { node: 3 }).into();
+            let request = Message { kind: Kind::Admin, request: 7, body };
+            client.call(&to, Lane::Client, request, LONG).await.unwrap();
+            assert_eq!(write(&client, &to).await.is_ok(), name == "ops.example");
+        }
     }
+    let log = log.text();
+    let said = |name: &str| -> Vec<&str> {
+        let who = format!("client=\"{name}\" address=127.0.0.1:");
+        log.lines().filter_map(|line| Some(line.split_once(&who)?.1.split_once(' ')?.1)).collect()
+    };
+    let outcomes = ["asked", "done"].map(|it| format!("order=\"remove node 3\" outcome=\"{it}\""));
+    assert_eq!(said("ops.example"), outcomes);
+    let [order, write] = said("report.example")[..] else { panic!("{log}") };
+    assert!(
+        order.starts_with("order=\"remove node 3\" outcome=\"refused: this client may not"),
+        "{log}"
+    );
+    assert!(
+        write.starts_with("order=\"write\" outcome=\"refused: this client may only read"),
+        "{log}"
+    );
+}
+
+/// Node 3 stayed a member, although its stolen key was refused by name.
+#[tokio::test]
+async fn a_refused_member_is_neither_let_in_nor_called() {
+    let ours = Authority::new("ours");
+    let files = |id| {
+        ours.sign(&format!("{id}"), &["localhost", "127.0.0.1", &member_name("bells", id)], 2999)
+    };
+    let (_node, _service, to) = started(Some(files(1).refuse("Node-3.bells"))).await;
+    ask(&node(2, Some(files(2))), &to, Lane::Log, Kind::Append).await.unwrap();
+    refused(
+        ask(&node(3, Some(files(3))), &to, Lane::Log, Kind::Append).await,
+        "the member node-3.bells is not let in",
+    );
+    refused(write(&client(Some(files(3))), &to).await, "the client node-3.bells is not let in");
+    let leader = node(2, Some(files(2).refuse("node-1.bells")));
+    refused(ask(&leader, &to, Lane::Log, Kind::Append).await, "`Tls::refuse` shuts out here");
+    let in_vain = opened(Some(Tls::from(Secret::generate()).refuse("node-3.bells")), None);
+    assert_eq!(in_vain.unwrap().troubles(), [IN_VAIN]);
+}
+
+/// Each of these was explained with "another secret", or with the wrong file.
+#[tokio::test]
+async fn a_chain_works_in_any_order_and_its_faults_are_named() {
+    let (log, _guard) = audit::log::capture();
+    let ours = Authority::new("ours");
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    let issuer = CertifiedIssuer::signed_by(params, key, &ours.issuer).unwrap();
+    let middle = Authority { issuer, dir: TempDir::new().unwrap() };
+    middle.put("ca", "CERTIFICATE", ours.issuer.der());
+    let tls = middle.sign("one", &["node-1.bells"], 2999);
+    let error = tls.open(Some(member_name("bells", 1))).unwrap_err().to_string();
+    assert!(error.contains("lacks the intermediate certificate"), "{error}");
+    let file = middle.dir.path().join("one.crt");
+    let first = hostile::in_pem("CERTIFICATE", middle.issuer.der());
+    fs::write(&file, first + &fs::read_to_string(&file).unwrap()).unwrap();
+    let (_node, _service, to) = started(Some(tls.clone())).await;
+    let end = tls.current().lasts.clone().unwrap().end.as_secs();
+    assert!(end.abs_diff(date_time_ymd(2999, 1, 1).unix_timestamp().unsigned_abs()) <= 1, "{end}");
+    tls.is_called(&to.addr);
+    assert!(log.text().contains("lacks this node's host 127.0.0.1"), "{}", log.text());
+    let app = client(Some(ours.sign("app", &["app.example"], 2999)));
+    refused(write(&app, &to).await, "does not have the host that was called");
+    while !log.text().contains("because that lacks the host that it has called") {
+        TokioRuntime::sleep(LOOK).await;
+    }
+}
+
+#[test]
+fn a_caller_that_refuses_an_expired_certificate_is_not_said_to_have_another_secret() {
+    use tokio_rustls::rustls::{AlertDescription::CertificateExpired, Error::AlertReceived};
+    let alert = io::Error::other(AlertReceived(CertificateExpired));
+    let said = words::of_caller(&alert, Basis::Authority, Some("has expired"));
+    assert_eq!(said, "it refuses this node's certificate, which has expired");
 }
 
 /// The authority has signed for all of them, and knows nothing of this cluster.
@@ -463,12 +532,25 @@ impl crate::StateMachine for Lockers {
 }
 
 #[tokio::test]
-async fn the_machine_knows_who_sent_a_command() {
+async fn the_machine_and_the_log_know_who_sent_a_command() {
+    let (log, _guard) = audit::log::capture();
     let ours = Authority::new("ours");
     let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let tls = ours.sign("one", &["127.0.0.1", "node-1.sixbells"], 2999);
     let builder = crate::Node::<Lockers>::builder(1).peers([(1, addr.to_string())]);
-    let node = builder.data_dir(ours.dir.path().join("data")).tls(tls).start().await.unwrap();
+    // In such an environment, the node runs and logs on the test's thread.
+    let transport = move |who: &crate::storage::Identity| -> Arc<dyn Transport> {
+        let options = NodeOptions {
+            cluster: who.cluster.clone(),
+            disk: who.disk,
+            listen: addr.to_string(),
+            ..options(1)
+        };
+        Arc::new(TcpTransport::node(options).tls(tls).unwrap())
+    };
+    let (disk, log_store) = (Arc::new(MemoryDisk::default()), Arc::new(MemoryLog::default()));
+    let environment = crate::Environment { disk, log: log_store, transport: Box::new(transport) };
+    let node = builder.start_with::<TokioRuntime>(environment).await.unwrap();
     let client = async |name: &str| {
         let (tls, config) = (ours.sign(name, &[name], 2999), crate::ClientConfig::default());
         crate::Client::<Lockers>::connect_tls([addr.to_string()], config, tls).await.unwrap()
@@ -479,6 +561,19 @@ async fn the_machine_knows_who_sent_a_command() {
     assert!(!ben.write("hat".into()).await.unwrap());
     assert!(!node.handle().write("hat".into()).await.unwrap(), "the service itself has no name");
     assert!(anna.write_once("take", "hat".into()).await.unwrap());
+    let reused = ben.write_once_checked("take", "coat".into()).await.unwrap_err();
+    assert_eq!(reused.refusal(), Some(crate::Refusal::KeyReused));
+    let log = log.text();
+    let writes = |name: &str, outcome: &str| {
+        let parts = [
+            "sixbells::audit::writes",
+            &format!("client=\"{name}"),
+            &format!("outcome=\"{outcome}"),
+        ];
+        log.lines().filter(|line| parts.iter().all(|part| line.contains(part))).count()
+    };
+    let counts = [("anna", "done"), ("ben", "done"), ("ben", "refused"), ("this program", "done")];
+    assert_eq!(counts.map(|(name, outcome)| writes(name, outcome)), [2, 1, 1, 1], "{log}");
     node.shutdown().await;
 }
 
@@ -506,6 +601,11 @@ fn a_node_is_told_what_is_wrong_with_its_own_certificate() {
         ("one.key", None, "not that of the certificate"),
         ("one.key", Some("-----BEGIN ENCRYPTED PRIVATE KEY-----"), "passphrase"),
         ("one.key", Some(""), "holds no private key"),
+        (
+            "one.key",
+            Some("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----"),
+            "RSA with 2048",
+        ),
         ("ca", Some(""), "holds no certificate"),
     ] {
         let before = fs::read(path(file)).unwrap();

@@ -11,14 +11,32 @@ use crate::{
     transport::encryption::is_hang_up,
 };
 
-/// What is wrong with a caller. The text continues a sentence that begins with the caller.
-pub(super) fn of_caller(error: &io::Error) -> String {
+/// What two ends need in common to believe each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Basis {
+    Secret,
+    Authority,
+}
+
+/// What is wrong with a caller. The text continues a sentence that begins with the caller. `own_time` is what [`of_time`] says of
+/// this node's certificate.
+pub(super) fn of_caller(error: &io::Error, basis: Basis, own_time: Option<&str>) -> String {
     match cause(error) {
-        Some(Error::InvalidCertificate(reason)) => certificate(reason).text,
+        Some(Error::InvalidCertificate(reason)) => certificate(reason, basis).text,
         Some(Error::NoCertificatesPresented) => "it shows no certificate".to_owned(),
-        Some(Error::AlertReceived(_)) => {
-            "it does not believe this node: it has another secret, or another authority".to_owned()
+        Some(Error::AlertReceived(AlertDescription::CertificateExpired)) => {
+            format!("it refuses this node's certificate, which {}", own_time.unwrap_or(VALID_HERE))
         }
+        Some(Error::AlertReceived(_)) if basis == Basis::Secret => {
+            "it does not believe this node: it has another secret, or certificates".to_owned()
+        }
+        Some(Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError)) => {
+            "it does not believe this node: it has another authority, or a secret".to_owned()
+        }
+        Some(Error::AlertReceived(AlertDescription::BadCertificate)) => {
+            "it refuses this node's certificate, most likely because that lacks the host that it has called".to_owned()
+        }
+        Some(Error::AlertReceived(alert)) => format!("it ended the TLS handshake with {alert:?}; its log says why"),
         Some(Error::InvalidMessage(_)) => "it does not use TLS, and this node does".to_owned(),
         _ => ended(error, "it").text,
     }
@@ -28,6 +46,9 @@ pub(super) fn of_caller(error: &io::Error) -> String {
 pub(super) fn is_untimely(error: &io::Error) -> bool {
     matches!(cause(error), Some(Error::AlertReceived(AlertDescription::CertificateExpired)))
 }
+
+/// What is said of a certificate that only the other side finds untimely.
+pub(super) const VALID_HERE: &str = "is valid by the clock here: compare the clocks";
 
 /// When a certificate is valid, if it is not now.
 pub(super) fn of_time(error: &Error) -> Option<&'static str> {
@@ -42,9 +63,11 @@ pub(super) fn of_time(error: &Error) -> Option<&'static str> {
 }
 
 /// What is wrong with the side that was called.
-pub(super) fn of_called(error: &io::Error) -> Explained {
+pub(super) fn of_called(error: &io::Error, basis: Basis) -> Explained {
     match cause(error) {
-        Some(Error::InvalidCertificate(reason)) => certificate(reason).after("the other side: "),
+        Some(Error::InvalidCertificate(reason)) => {
+            certificate(reason, basis).after("the other side: ")
+        }
         Some(Error::AlertReceived(_)) => Fact::OtherSecret.because(
             "the other side does not accept this one's secret or certificate; its log says why",
         ),
@@ -57,14 +80,16 @@ pub(super) fn of_called(error: &io::Error) -> Explained {
     }
 }
 
+/// The keys that rustls accepts.
+const KINDS: &str = "Ed25519, ECDSA with P-256, P-384 or P-521, or RSA with 2048 to 8192 bits";
+
 /// Why a certificate and its key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unusable {
     #[error("the private key is not that of the certificate")]
     OtherKey,
-    /// The key is of a kind that cannot sign.
-    #[error("{0}")]
-    Key(String),
+    #[error("the private key is damaged, or of a kind that is not accepted: use {KINDS}")]
+    Key,
     #[error("{0}")]
     Certificate(String),
 }
@@ -91,9 +116,9 @@ fn is(reason: &CertificateError, wanted: &webpki::Error) -> bool {
 /// What openssl makes if it is not told any names.
 pub(super) const VERSION: &str = "the certificate has version 1: sign it with a subjectAltName";
 
-pub(super) fn of_certificate(error: &Error) -> String {
+pub(super) fn of_certificate(error: &Error, basis: Basis) -> String {
     match error {
-        Error::InvalidCertificate(reason) => certificate(reason).text,
+        Error::InvalidCertificate(reason) => certificate(reason, basis).text,
         other => other.to_string(),
     }
 }
@@ -107,11 +132,22 @@ fn cause(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-fn certificate(reason: &CertificateError) -> Explained {
+fn certificate(reason: &CertificateError, basis: Basis) -> Explained {
     let invalid = |text: &str| Fact::CertificateInvalid.because(text);
     match reason {
-        CertificateError::BadSignature | CertificateError::UnknownIssuer => Fact::OtherSecret
-            .because("it has another secret, or a certificate of another authority"),
+        CertificateError::BadSignature | CertificateError::UnknownIssuer if basis == Basis::Secret => {
+            Fact::OtherSecret.because("it has another secret, or a certificate of another authority")
+        }
+        CertificateError::UnknownIssuer => Fact::OtherSecret.because(
+            "its certificate is of another authority, or its file lacks the intermediate certificate that leads to this one",
+        ),
+        CertificateError::BadSignature => Fact::OtherSecret.because(
+            "its certificate is of another authority with the same name, or the authority has an RSA key below 2048 bits",
+        ),
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => invalid(&format!(
+            "its certificate is signed in a way that is not accepted: the authority needs SHA-256 or better, and {KINDS}"
+        )),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             invalid("its certificate has expired, or a clock is wrong")
         }

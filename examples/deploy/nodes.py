@@ -1,0 +1,82 @@
+"""Three nodes of the example `deploy` on this machine, for the checks beside this file."""
+
+import contextlib
+import os
+import secrets
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+
+
+def get(url: str, data: bytes | None = None) -> str:
+    with urllib.request.urlopen(url, data=data, timeout=10) as answer:
+        return str(answer.read().decode())
+
+
+def until(what: str, holds: Callable[[], object], seconds: int = 60) -> None:
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        try:
+            if holds():
+                return
+        except OSError:
+            pass
+        time.sleep(0.1)
+    sys.exit(f"not within {seconds} s: {what}")
+
+
+def ports(count: int) -> list[str]:
+    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+    found = [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
+    for each in sockets:
+        each.close()
+    return found
+
+
+class Cluster:
+    """The addresses of the nodes, and their processes."""
+
+    def __init__(self, program: str, dir: str) -> None:
+        self.program, self.dir = program, dir
+        found = ports(9)
+        self.listen, self.admin, self.http = found[:3], found[3:6], found[6:]
+        self.secret = os.path.join(dir, "secret")
+        with open(os.open(self.secret, os.O_CREAT | os.O_WRONLY, 0o600), "w") as file:
+            file.write(secrets.token_hex(32))
+        self.nodes: dict[int, subprocess.Popen[bytes]] = {}
+
+    def start(self, at: int) -> None:
+        settings = {
+            "NODE": str(at + 1),
+            "PEERS": ",".join(f"{id}={addr}" for id, addr in enumerate(self.listen, 1)),
+            "DATA_DIR": os.path.join(self.dir, str(at + 1)),
+            "LISTEN": self.listen[at],
+            "ADMIN": self.admin[at],
+            "HTTP": self.http[at],
+            "SECRET": self.secret,
+            "SIXBELLS_LOG": "warn,openraft=off",
+        }
+        self.nodes[at] = subprocess.Popen([self.program], env=os.environ | settings, stdout=sys.stderr)
+
+    def stop(self, at: int) -> None:
+        node = self.nodes.pop(at)
+        node.terminate()
+        node.wait()
+
+
+@contextlib.contextmanager
+def running(program: str, dir: str) -> Iterator[Cluster]:
+    cluster = Cluster(program, dir)
+    try:
+        for at in range(3):
+            cluster.start(at)
+        until("all nodes are ready", lambda: all(get(f"http://{each}/readyz") for each in cluster.admin))
+        yield cluster
+    finally:
+        for node in cluster.nodes.values():
+            node.terminate()
+        for node in cluster.nodes.values():
+            node.wait()

@@ -1,0 +1,92 @@
+"""Tries what must hold before the bank takes real payments: payments-test.py PROGRAM, with a build of the example `deploy`.
+
+It starts three nodes on this machine. All connections go to these nodes.
+"""
+
+import collections
+import json
+import os
+import resource
+import socket
+import sys
+import tempfile
+import threading
+import time
+import urllib.error
+import urllib.request
+
+from nodes import Cluster, get, running, until
+
+
+def pay(http: str, account: str, amount: int, key: str | None = None, customer: str | None = None) -> tuple[int, str]:
+    headers = {name: value for name, value in {"Idempotency-Key": key, "X-Customer": customer}.items() if value}
+    request = urllib.request.Request(f"http://{http}/pay/{account}/{amount}", data=b"", headers=headers)
+    try:
+        with urllib.request.urlopen(request, timeout=20) as answer:
+            return answer.status, answer.read().decode().strip()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode().strip()
+
+
+def two_customers_with_one_key(cluster: Cluster) -> None:
+    one, two, three = cluster.http
+    assert pay(one, "ada", 500, key="1") == (200, "500")
+    assert pay(two, "bob", 70, key="1") == (200, "70"), "another account"
+    assert pay(three, "ada", 500, key="1") == (200, "500"), "a retry"
+    assert pay(two, "ada", 9, key="1")[0] == 422, "another amount"
+    assert pay(one, "ada", 500, key="1", customer="eve") == (200, "1000"), "another customer"
+
+
+def a_full_account(cluster: Cluster) -> None:
+    assert pay(cluster.http[0], "full", 2**64 - 2)[0] == 200
+    assert pay(cluster.http[1], "full", 2)[0] == 409
+    assert pay(cluster.http[2], "full", 1) == (200, str(2**64 - 1))
+
+
+def a_flood_beside_payments(cluster: Cluster) -> None:
+    """Silent callers without the secret flood the leader. A follower starts anew meanwhile, so it has to get in among them."""
+    leader = json.loads(get(f"http://{cluster.admin[0]}/status"))["leader"] - 1
+    follower = (leader + 1) % 3
+    host, port = cluster.listen[leader].split(":")
+    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    held: collections.deque[socket.socket] = collections.deque()
+    done, count = threading.Event(), 0
+
+    def flood() -> None:
+        nonlocal count
+        while not done.wait(0.0003):
+            held.append(socket.create_connection((host, int(port)), timeout=5, source_address=(f"127.0.1.{1 + count % 50}", 0)))
+            count += 1
+            if len(held) > min(6000, files - 100):
+                held.popleft().close()
+
+    flooding = threading.Thread(target=flood)
+    flooding.start()
+    try:
+        until("the flood has begun", lambda: count > 4000)
+        cluster.stop(follower)
+        cluster.start(follower)
+        until("the follower listens", lambda: get(f"http://{cluster.admin[follower]}/livez"))
+        for number in range(1, 51):
+            paid = pay(cluster.http[follower], "flood", 1, key=str(number))
+            assert paid == (200, str(number)), paid
+            time.sleep(0.02)
+        assert flooding.is_alive(), "the leader no longer accepts connections"
+        warnings = json.loads(get(f"http://{cluster.admin[leader]}/status"))["warnings"]
+        assert any("have not proven" in warning for warning in warnings), warnings
+    finally:
+        done.set()
+        flooding.join()
+        for each in held:
+            each.close()
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as dir, running(os.path.abspath(sys.argv[1]), dir) as cluster:
+        two_customers_with_one_key(cluster)
+        a_full_account(cluster)
+        a_flood_beside_payments(cluster)
+
+
+main()

@@ -1,0 +1,266 @@
+//! What the addresses of callers did lately.
+//!
+//! Owns [`Addresses`]: which are known, and how often the others may try to prove who they are.
+//!
+//! Invariants
+//! - A proof takes processor time. So addresses without a recent proof get [`UNKNOWN_A_SECOND`] attempts a second, all together,
+//!   and [`ATTEMPTS_A_SECOND`] each. Other addresses have no such limit, unless as many callers fail.
+//! - Strangers from many addresses do not make a node forget the known ones.
+//! - Refused callers of an address are logged once a minute, with their number.
+//!
+//! Does not: know how anything is proven.
+
+use std::{
+    collections::BTreeMap,
+    mem,
+    net::{IpAddr, Ipv6Addr},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use crate::{
+    base::runtime::{AsyncRuntime, Instant as _, TokioRuntime},
+    transport::audit::{self, MINUTE},
+};
+
+/// Attempts of all addresses without a recent proof, together.
+const UNKNOWN_A_SECOND: u32 = 2_000;
+
+/// Attempts of one such address, and failures of any other, after which it is one of them for the rest of the second.
+const ATTEMPTS_A_SECOND: u32 = 50;
+
+/// How long a proof counts for its address.
+pub(super) const LATELY: Duration = Duration::from_secs(60 * 60);
+
+/// Addresses that are remembered.
+const ADDRESSES_MAX: usize = 4_096;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+
+/// See the module. What is not logged yet is logged when this is dropped.
+#[derive(Debug, Default)]
+pub(super) struct Addresses(Mutex<All>);
+
+#[derive(Debug, Default)]
+struct All {
+    seen: BTreeMap<IpAddr, Address>,
+    /// Attempts of unknown addresses.
+    unknown: Count,
+}
+
+/// What an address did lately.
+#[derive(Debug, Default)]
+struct Address {
+    /// When a caller from there last proved who it is.
+    proven: Option<Instant>,
+    /// When anything was last noted here.
+    noted: Option<Instant>,
+    attempts: Count,
+    failures: Count,
+    /// Callers that were refused, and are not in the log yet.
+    refused: u64,
+    /// Why, the last time.
+    reason: String,
+    logged: Option<Instant>,
+}
+
+impl Address {
+    fn is_known(&self) -> bool {
+        self.proven.is_some_and(|proven| proven.elapsed() < LATELY)
+    }
+
+    /// How many refusals are to be logged now, and the last reason.
+    fn take_refused(&mut self) -> Option<(u64, String)> {
+        let is_due = self.logged.is_none_or(|logged| logged.elapsed() >= MINUTE);
+        if self.refused == 0 || !is_due {
+            return None;
+        }
+        self.logged = Some(Instant::now());
+        Some((mem::take(&mut self.refused), mem::take(&mut self.reason)))
+    }
+}
+
+/// Counts what happens within a second.
+#[derive(Debug, Default)]
+struct Count {
+    since: Option<Instant>,
+    count: u32,
+}
+
+impl Count {
+    fn now(&mut self) -> u32 {
+        if self.since.is_none_or(|since| since.elapsed() >= SECOND) {
+            (self.since, self.count) = (Some(Instant::now()), 0);
+        }
+        self.count
+    }
+}
+
+impl Addresses {
+    /// The network of this address, if a caller from there has lately proven who it is.
+    pub(super) fn known(&self, address: IpAddr) -> Option<IpAddr> {
+        let network = network(address);
+        self.all().seen.get(&network).is_some_and(Address::is_known).then_some(network)
+    }
+
+    /// Whether a caller at this address may try to prove who it is.
+    pub(super) fn may_try(&self, address: IpAddr) -> bool {
+        let mut addresses = self.all();
+        let seen = addresses.entry(address);
+        if seen.is_known() {
+            if seen.failures.now() < ATTEMPTS_A_SECOND {
+                return true;
+            }
+        } else if seen.attempts.now() >= ATTEMPTS_A_SECOND {
+            return false;
+        } else {
+            seen.attempts.count += 1;
+        }
+        let few = addresses.unknown.now() < UNKNOWN_A_SECOND;
+        addresses.unknown.count += u32::from(few);
+        few
+    }
+
+    /// Notes that a caller at this address has proven who it is.
+    pub(super) fn proved(&self, address: IpAddr) {
+        self.all().entry(address).proven = Some(Instant::now());
+    }
+
+    /// Notes that a caller at this address failed to prove who it is.
+    pub(super) fn failed(&self, address: IpAddr) {
+        let mut addresses = self.all();
+        let seen = addresses.entry(address);
+        seen.failures.now();
+        seen.failures.count += 1;
+    }
+
+    /// Notes that a caller at this address is not let in. Logs that, unless something was logged of this address within the last minute.
+    pub(super) fn refused(&self, address: IpAddr, reason: String) {
+        let due = {
+            let mut addresses = self.all();
+            let seen = addresses.entry(address);
+            seen.refused += 1;
+            seen.reason = reason;
+            seen.take_refused()
+        };
+        if let Some((count, reason)) = due {
+            audit::refused(address, count, &reason);
+        }
+    }
+
+    /// Logs those that were refused since, if their minute is over.
+    pub(super) fn report(&self) {
+        let due: Vec<_> = {
+            let mut addresses = self.all();
+            let seen = addresses.seen.iter_mut();
+            seen.filter_map(|(address, seen)| Some((*address, seen.take_refused()?))).collect()
+        };
+        for (address, (count, reason)) in due {
+            audit::refused(address, count, &reason);
+        }
+    }
+
+    fn all(&self) -> MutexGuard<'_, All> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Addresses {
+    fn drop(&mut self) {
+        self.all().seen.values_mut().for_each(|seen| seen.logged = None);
+        self.report();
+    }
+}
+
+impl All {
+    /// What is known of an address. If there are too many, half are forgotten: unknown ones first, then those that were noted first.
+    fn entry(&mut self, address: IpAddr) -> &mut Address {
+        let address = network(address);
+        if self.seen.len() >= ADDRESSES_MAX && !self.seen.contains_key(&address) {
+            let worth = |seen: &Address| (seen.is_known(), seen.noted);
+            let mut all: Vec<_> = self.seen.values().map(worth).collect();
+            let middle = all.len() / 2;
+            let middle = *all.select_nth_unstable(middle).1;
+            self.seen.retain(|_, seen| worth(seen) > middle);
+        }
+        let seen = self.seen.entry(address).or_default();
+        seen.noted = Some(Instant::now());
+        seen
+    }
+}
+
+/// What one owner usually has: an IPv4 address, or a network of 2^64 IPv6 addresses.
+fn network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    /// One host that connects again and again leaves room for all others.
+    #[tokio::test(start_paused = true)]
+    async fn an_address_without_a_proof_has_few_attempts() {
+        let addresses = Addresses::default();
+        let tried = (0..1_000).filter(|_| addresses.may_try(HERE)).count();
+        assert_eq!(tried, ATTEMPTS_A_SECOND as usize);
+        assert!(addresses.may_try(IpAddr::from([10, 0, 0, 1])));
+        TokioRuntime::sleep(SECOND).await;
+        assert!(addresses.may_try(HERE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn good_callers_beside_bad_ones_are_served() {
+        let addresses = Addresses::default();
+        addresses.proved(HERE);
+        (0..1_000).for_each(|_| addresses.failed(HERE));
+        assert!(addresses.may_try(HERE));
+    }
+
+    /// An attacker guesses secrets. The log has a line a minute, and loses none of the attempts.
+    #[tokio::test(start_paused = true)]
+    async fn refused_callers_are_logged_once_a_minute_with_their_number() {
+        let (log, _guard) = audit::log::capture();
+        let addresses = Addresses::default();
+        (0..1_000).for_each(|_| addresses.refused(HERE, "a wrong \x1b[31m secret".into()));
+        addresses.report();
+        TokioRuntime::sleep(MINUTE).await;
+        addresses.report();
+        let log = log.text();
+        let lines: Vec<&str> = log.lines().collect();
+        assert_eq!(lines.len(), 2, "{log}");
+        assert!(lines[0].contains("address=127.0.0.1 refused=1 "), "{log}");
+        assert!(lines[1].contains("address=127.0.0.1 refused=999 "), "{log}");
+        assert!(!log.contains('\x1b') && log.contains("sixbells::audit"), "{log}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn whose_callers_were_let_in_does_not_wait_for_strangers() {
+        let addresses = Addresses::default();
+        addresses.proved(HERE);
+        let unknown = |number: u32| IpAddr::from(number.to_be_bytes());
+        let tried = (1..2 * UNKNOWN_A_SECOND).filter(|number| addresses.may_try(unknown(*number)));
+        assert_eq!(tried.count(), UNKNOWN_A_SECOND as usize);
+        assert!(addresses.may_try(HERE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_addresses_take_little_memory() {
+        let addresses = Addresses::default();
+        addresses.proved(HERE);
+        for number in 1..3 * u32::try_from(ADDRESSES_MAX).unwrap() {
+            TokioRuntime::sleep(Duration::from_millis(1)).await;
+            addresses.failed(IpAddr::from(number.to_be_bytes()));
+        }
+        let addresses = addresses.all();
+        assert!((2..=ADDRESSES_MAX).contains(&addresses.seen.len()), "{}", addresses.seen.len());
+        assert!(addresses.seen[&HERE].proven.is_some(), "a known address is remembered");
+    }
+}
