@@ -119,8 +119,10 @@ pub use facts::status::{Member, Role, Status};
 pub use facts::trace::{Row, Step, Trace};
 pub use handle::Handle;
 pub use handle::engine::Aged;
+pub use handle::groups::Groups;
 pub use handle::leadership::{Lead, Leadership, LeadershipChanges};
 pub use handle::watch::{Change, Changes, Watch};
+pub use machine::group::Grouped;
 pub use machine::table::{Entry, Iter, Table, ValueMut};
 pub use machine::{At, StateMachine};
 pub use node::eventual::EventualNode;
@@ -129,6 +131,7 @@ pub use node::setup::Doors;
 pub use node::{
     Node,
     builder::Builder,
+    if_members::IfMembers,
     setup::{Environment, MakeTransport},
 };
 pub use storage::LogEngine;

@@ -33,6 +33,9 @@ pub(crate) struct Arguments {
     /// Numbers of nodes.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: Vec<u16>,
+    /// Numbers of groups. Then only their writes are compared.
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=32))]
+    pub(crate) groups: Vec<u32>,
     /// Bytes of a value.
     #[arg(long, value_delimiter = ',')]
     value: Vec<usize>,

@@ -8,6 +8,7 @@
 //! cargo bench -p sixbells-gauge --bench load -- --rate 5000 --only writes      open loop
 //! cargo bench -p sixbells-gauge --bench load -- --mode eventual --svg load.svg
 //! cargo bench -p sixbells-gauge --bench load -- --quick --tls         with encrypted connections
+//! cargo bench -p sixbells-gauge --bench load -- --groups 1,4,8        only what groups cost
 //! ```
 //! Without `--rate` the loop is closed: each client sends its next request when the last one was answered,
 //! and a latency counts from when it was sent. With `--rate` it is open: requests are due at fixed moments, and
@@ -28,6 +29,7 @@
 )]
 
 mod arguments;
+mod groups;
 
 use std::{path::Path, time::Duration};
 
@@ -56,6 +58,9 @@ async fn main() -> anyhow::Result<()> {
 async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let matrix = arguments.matrix();
     let seconds = arguments.seconds();
+    if !arguments.groups.is_empty() {
+        return groups::run(&arguments.groups, Duration::from_secs_f64(seconds)).await;
+    }
     match arguments.rate {
         Some(rate) => println!("open loop at {rate} requests/s; latency from when each was due"),
         None => println!("closed loop; latency from when each request was sent"),

@@ -85,6 +85,9 @@ enum Command {
     Members {
         #[command(subcommand)]
         change: Option<Change>,
+        /// Refuse the change unless these are the members, with and without a vote. Only in strong mode.
+        #[arg(long, global = true, value_delimiter = ',', value_name = "IDS")]
+        if_members: Option<Vec<u64>>,
     },
     /// Have the member at the first address take a snapshot.
     Snapshot,
@@ -136,6 +139,9 @@ enum Change {
         /// Where the members reach it.
         #[arg(value_name = "HOST:PORT")]
         addr: String,
+        /// Give it no vote. Without this, a reader gets one.
+        #[arg(long)]
+        reader: bool,
     },
     /// Remove a member for good. In strong mode, its id cannot be used again. In eventual mode, shut it down first.
     Remove {
@@ -231,9 +237,17 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
         }
         Command::Status { watch: false } => return status(cli).await,
         Command::Status { watch: true } => watch(cli).await?,
-        Command::Members { change: None } => return status(cli).await,
-        Command::Members { change: Some(change) } => {
-            let cluster = cli.cluster.connect()?;
+        Command::Members { change: None, if_members: Some(_) } => {
+            return Err(
+                StartError::Config("--if-members needs a change, such as `remove`".into()).into()
+            );
+        }
+        Command::Members { change: None, .. } => return status(cli).await,
+        Command::Members { change: Some(change), if_members } => {
+            let mut cluster = cli.cluster.connect()?;
+            if let Some(members) = if_members {
+                cluster = cluster.if_members(members.iter().copied());
+            }
             tokio::select! {
                 // First, so that Ctrl-C is heard before anything is sent.
                 biased;
@@ -330,7 +344,12 @@ async fn last_writes(cluster: &AdminClient, id: u64) -> String {
 /// Has the leader change the members. Returns what is so now.
 async fn carry_out(cluster: &AdminClient, change: &Change) -> anyhow::Result<String> {
     Ok(match change {
-        Change::Add { id, addr } => {
+        Change::Add { id, addr, reader: true } => {
+            eprintln!("this may take a while: a new node first receives the whole state");
+            cluster.add_reader(*id, addr).await?;
+            format!("node {id} is a reader")
+        }
+        Change::Add { id, addr, reader: false } => {
             eprintln!("this may take a while: a new node first receives the whole state");
             cluster.add(*id, addr).await?;
             format!("node {id} is a member")

@@ -110,7 +110,11 @@ fn row(report: &Report, leader: Option<&Report>) -> [String; 8] {
     [
         status.id.to_string(),
         or_dash(addr),
-        status.role.to_string(),
+        if status.role == sixbells::Role::Learner && status.readers.contains(&status.id) {
+            "reader".into()
+        } else {
+            status.role.to_string()
+        },
         status.term.to_string(),
         or_dash(status.applied.map(|LogId { index, .. }| index.to_string())),
         or_dash(lag.map(u64::to_string)),

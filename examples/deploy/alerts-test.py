@@ -141,7 +141,7 @@ def main():
             path = os.path.join(dir, "test.json")
             with open(path, "w") as file:
                 json.dump(test, file)
-            tried = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True)
+            tried = subprocess.run(["promtool", "test", "rules", path], check=False, capture_output=True, text=True)
             if tried.returncode:
                 sys.exit(f"with the metrics of {what}:\n{tried.stdout}{tried.stderr}")
 

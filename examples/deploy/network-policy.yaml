@@ -22,7 +22,7 @@ spec:
         - podSelector:
             matchLabels: { bank-login: "true" }
       ports: [{ port: http }]
-    # Only Prometheus. This port has no password.
+    # The namespace of Prometheus. This port has no password. From there, the nodes are bank-0.bank.NAMESPACE and so on.
     - from:
         - namespaceSelector:
             matchLabels: { kubernetes.io/metadata.name: monitoring }

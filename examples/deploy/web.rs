@@ -7,7 +7,8 @@
 //! | `/changes` | all balances, and then each change, as server-sent events |
 //! | `/metrics` | the service's own metrics, and those of the node |
 //!
-//! Each customer has keys of its own. Your login names the customer in the header `X-Customer`; without that, the account stands for it.
+//! Each customer has keys of its own. Your login names the customer in the header `X-Customer`; without that, all who pay
+//! into one account share their keys.
 //!
 //! Probes have a port of their own: see `ADMIN`.
 
@@ -43,10 +44,16 @@ async fn pay(
     Path((account, amount)): Path<(String, u64)>,
     headers: HeaderMap,
 ) -> Result<String, (StatusCode, String)> {
-    let key = headers.get("idempotency-key").map(|key| {
-        let customer = headers.get("x-customer").map_or(account.as_bytes(), |name| name.as_bytes());
+    let header = |name| headers.get(name).map(|value| value.as_bytes());
+    let (key, customer) = (header("idempotency-key"), header("x-customer"));
+    if [key, customer].contains(&Some(b"")) {
+        return Err((StatusCode::BAD_REQUEST, "Idempotency-Key or X-Customer is empty\n".into()));
+    }
+    let key = key.map(|key| {
+        let (kind, name) =
+            customer.map_or(("account", account.as_bytes()), |name| ("customer", name));
         // With the length, no two customers have the same key, whatever their names are.
-        [format!("{}:", customer.len()).as_bytes(), customer, key.as_bytes()].concat()
+        [format!("{kind} {}:", name.len()).as_bytes(), name, key].concat()
     });
     let command = Command::Pay { account, amount };
     let paid = match key {

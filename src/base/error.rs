@@ -225,6 +225,8 @@ pub enum Refusal {
     Gone,
     /// The key of [`write_once_checked`](crate::Handle::write_once_checked) was used for another command.
     KeyReused,
+    /// The members are not those that the order [expects](crate::Node::if_members).
+    OtherMembers,
 }
 
 impl Refusal {
@@ -236,6 +238,7 @@ impl Refusal {
             Fact::NotNow | Fact::DiskFull => Self::NotNow,
             Fact::NoLongerKept => Self::Gone,
             Fact::KeyReused => Self::KeyReused,
+            Fact::OtherMembers => Self::OtherMembers,
             // Listed, so that a new fact is not called invalid by default.
             Fact::Invalid
             | Fact::NeverMember

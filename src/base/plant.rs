@@ -169,6 +169,8 @@ pub enum Bug {
     RivalUntold,
     /// A member of a recovered cluster finds that the former one serves, and its leader does not hear of that.
     RivalKeptQuiet,
+    /// The members that an order expects are compared when it arrives, and not at its steps.
+    ExpectedOnce,
     /// A new cluster on empty disks serves, although a member that has the data calls it.
     EmptyServes,
     /// A client that cannot reach the leader does not ask another node to pass its command on.

@@ -9,7 +9,12 @@
 //!
 //! Does not: know the types of the machine, so it can neither read nor write.
 
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 
@@ -75,6 +80,8 @@ pub struct AdminClient {
     addrs: Vec<String>,
     /// Fetches backups.
     remote: Arc<Remote<TokioRuntime>>,
+    /// The members that its orders expect.
+    expected: Option<BTreeSet<u64>>,
 }
 
 impl AdminClient {
@@ -118,7 +125,7 @@ impl AdminClient {
         let transport = Arc::new(TcpTransport::client(cluster.clone()).encrypted(encryption));
         let config = ClientConfig { cluster, ..ClientConfig::default() };
         let remote = Remote::new(transport.clone(), addrs.clone(), config);
-        Ok(Self { transport, addrs, remote })
+        Ok(Self { transport, addrs, remote, expected: None })
     }
 
     /// What is wrong with the cluster, and what to do about it. Every member is asked that can be reached from here, or from
@@ -201,6 +208,21 @@ impl AdminClient {
     /// As there.
     pub async fn add(&self, node: u64, addr: impl Into<String>) -> Result<(), Error> {
         self.order(&Admin::Add { node, addr: addr.into() }).await
+    }
+
+    /// Adds a member without a vote, as [`Node::add_reader`](crate::Node::add_reader) does.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn add_reader(&self, node: u64, addr: impl Into<String>) -> Result<(), Error> {
+        self.order(&Admin::AddReader { node, addr: addr.into() }).await
+    }
+
+    /// A client whose changes of the members or the leader are refused unless these are the members. See
+    /// [`Node::if_members`](crate::Node::if_members).
+    #[must_use]
+    pub fn if_members(&self, members: impl IntoIterator<Item = u64>) -> Self {
+        Self { expected: Some(members.into_iter().collect()), ..self.clone() }
     }
 
     /// Removes a member, as [`Node::remove`](crate::Node::remove) does.
@@ -307,6 +329,10 @@ impl AdminClient {
     }
 
     async fn give(&self, addr: &str, order: &Admin) -> Result<(), Error> {
+        let order = match self.expected.clone().filter(|_| *order != Admin::Snapshot) {
+            Some(members) => &Admin::IfMembers { members, order: Box::new(order.clone()) },
+            None => order,
+        };
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(order).into() };
         let to = there(addr);
         let failed =
@@ -338,6 +364,8 @@ impl AdminClient {
                     answers.push((Seen::new(addr, cluster, &status), status));
                 }
                 Err(error) if reason.as_ref().is_some_and(|told| says_less(&error, told)) => {}
+                // A node in eventual mode has answered, and will take the order.
+                Err(_) if matches!(reason, Some(Error::Refused(_))) => {}
                 Err(error) => reason = Some(error),
             }
         }

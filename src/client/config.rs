@@ -95,6 +95,14 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
+    /// Makes these the settings for one of several [groups](crate::Groups), counted from 0. It adds both numbers to
+    /// [`cluster`](Self::cluster), as in `bank-3-of-8`. So set that name first, and call this once.
+    #[must_use]
+    pub fn group(mut self, index: u32, count: u32) -> Self {
+        self.cluster += &crate::machine::group::suffix(index, count);
+        self
+    }
+
     /// Refuses settings that contradict each other, and names them.
     pub(crate) fn check(&self) -> Result<(), StartError> {
         let rules = [

@@ -61,12 +61,12 @@ use crate::{
         news::{Applied, News, Seen},
         status::Status,
     },
-    handle::engine::{Aged, Engine, no_age},
+    handle::engine::{Aged, Engine, Responses, first_that_fit, no_age},
     serve::{backup::Progress, places::Places},
     storage::Backup,
     transport::{
         Kind, Message, Transport,
-        rpc::{self, Question},
+        rpc::{self, Admin, Question},
         versioned,
     },
 };
@@ -207,6 +207,41 @@ impl<R: Runtime> Remote<R> {
                 _ => {}
             }
             return response;
+        }
+    }
+
+    /// Runs the first of these commands in one entry of the log.
+    async fn write_in_one_entry(
+        &self,
+        id: RequestId,
+        commands: &[&dyn Payload],
+        deadline: R::Instant,
+    ) -> Result<Responses, Error> {
+        let encode = |command| self.command(command, deadline);
+        let commands = first_that_fit(commands, self.config.command_bytes_max, encode).await?;
+        loop {
+            let cluster = self.cluster();
+            let written = async {
+                let mut tickets = Vec::with_capacity(commands.len());
+                for _ in &commands {
+                    tickets.push(self.ticket(id, deadline).await?);
+                }
+                let body = &|| {
+                    let proposals = Ticket::proposals(&tickets, id, &commands);
+                    codec::encode(&Admin::Together { proposals, passed_on: false }).into()
+                };
+                let (kind, aim, waits) = (Kind::Admin, Aim::Within(cluster), Waits::WhileItLeads);
+                let request = Request { kind, id, aim, body, answer: &rpc::read_reply, waits };
+                self.slot.responses(&tickets, self.carry_out(&request, deadline).await?)
+            };
+            match written.await {
+                // They had no effect, and another cluster has taken this one's place.
+                Err(error)
+                    if error.is_definite()
+                        && cluster != self.cluster()
+                        && R::Instant::now() < deadline => {}
+                written => return written,
+            }
         }
     }
 
@@ -378,6 +413,18 @@ impl<R: Runtime> Engine for Remote<R> {
             };
             self.admitted(op, work).await
         })
+    }
+
+    fn write_together<'a>(
+        &'a self,
+        commands: &'a [&'a dyn Payload],
+    ) -> Option<BoxFuture<'a, Result<Responses, Error>>> {
+        let work = async move |id, deadline| self.write_in_one_entry(id, commands, deadline).await;
+        (self.config.mode == Mode::Strong).then(|| Box::pin(self.admitted("write_many", work)) as _)
+    }
+
+    fn cluster_name(&self) -> &str {
+        &self.config.cluster
     }
 
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {

@@ -141,6 +141,13 @@ pub struct Client<S> {
     engine: Arc<dyn RemoteEngine>,
 }
 
+/// The methods that a client and a node share, for code that works with both.
+impl<S> From<Client<S>> for Handle<S> {
+    fn from(client: Client<S>) -> Self {
+        client.handle
+    }
+}
+
 impl<S> Clone for Client<S> {
     fn clone(&self) -> Self {
         Self { handle: self.handle.clone(), engine: self.engine.clone() }
@@ -225,6 +232,14 @@ impl<S: StateMachine> Client<S> {
     /// [`write_once`](Self::write_once).
     pub async fn write(&self, command: S::Command) -> Result<S::Response, Error> {
         self.handle.write(command).await
+    }
+
+    /// Runs commands in their order, and says what became of each. See [`Handle::write_many`].
+    pub async fn write_many(
+        &self,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Vec<Result<S::Response, Error>> {
+        self.handle.write_many(commands).await
     }
 
     /// Runs a command under a `key` that your application chooses, as [`Handle::write_once`] does.

@@ -62,7 +62,7 @@ pub(crate) enum Outcome {
 pub(crate) fn key_reused() -> Error {
     Error::refused(
         Fact::KeyReused,
-        "the key was used for another command; give each command a key of its own",
+        "a command has run under this key, and this one differs from it; if this is a retry, do not send it under a new key",
     )
 }
 
@@ -124,6 +124,9 @@ const AGES: [u8; 8] = *b"aged!\xff\xff\xff";
 /// Begins one whose stamps are ahead of the clocks. Then comes one of the above, or none.
 const LEAD: [u8; 8] = *b"lead!\xff\xff\xff";
 
+/// Begins one whose cluster has had readers. Then comes one of the above, or none.
+const READERS: [u8; 8] = *b"reads\xff\xff\xff";
+
 /// A machine with its sessions.
 #[derive(Debug)]
 pub(crate) struct Applier {
@@ -144,6 +147,8 @@ pub(crate) struct Applier {
     began: Option<u32>,
     /// Only there, too: how far stamps are ahead of the clocks. See `eventual::replica::time`.
     lead_ms: u64,
+    /// The nodes that were ever added as readers. Ids are not used again, so none has to be taken out.
+    readers: Arc<BTreeSet<u64>>,
     trailer: Trailer,
 }
 
@@ -167,6 +172,7 @@ impl Applier {
             repeated,
             began: None,
             lead_ms: 0,
+            readers: Arc::default(),
             trailer: Trailer::default(),
         }
     }
@@ -300,6 +306,10 @@ impl Applier {
                         }
                         return Ok(Outcome::Nothing);
                     }
+                    Origin::Reader { node } => {
+                        Arc::make_mut(&mut self.readers).insert(node);
+                        return Ok(Outcome::Nothing);
+                    }
                     Origin::Session { .. } | Origin::Once { .. } => {}
                 }
                 let place = match accepted {
@@ -322,6 +332,11 @@ impl Applier {
     /// How far stamps are ahead of the clocks.
     pub(crate) fn lead_ms(&self) -> u64 {
         self.lead_ms
+    }
+
+    /// The nodes that were ever added as readers.
+    pub(crate) fn readers(&self) -> &Arc<BTreeSet<u64>> {
+        &self.readers
     }
 
     /// The release of the program.
@@ -401,6 +416,7 @@ impl Applier {
             repeated: Vec::new(),
             began: self.began,
             lead_ms: self.lead_ms,
+            readers: self.readers.clone(),
             trailer: self.trailer.clone(),
         }
     }
@@ -455,6 +471,7 @@ impl Applier {
         self.version = Some(version);
         // Not every member of the new cluster may know how old keys are.
         self.ages = Ages::default();
+        self.readers = Arc::default();
         Ok(())
     }
 
@@ -514,6 +531,9 @@ impl Applier {
 
     /// Writes what comes before the machine in a saved state.
     pub(crate) fn save_head(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        if !self.readers.is_empty() {
+            codec::write(&(READERS, &*self.readers), out)?;
+        }
         if self.lead_ms != 0 {
             codec::write(&(LEAD, self.lead_ms), out)?;
         }
@@ -602,19 +622,20 @@ impl Applier {
 
     /// Replaces the state with one that [`Applier::save`] wrote. On error the state is unchanged.
     pub(crate) fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
-        let Head { lead_ms, ages, token, time, version, sessions } = load_head(input)?;
+        let Head { readers, lead_ms, ages, token, time, version, sessions } = load_head(input)?;
         self.runs(version.unwrap_or(ClusterVersion::FIRST))?;
         if time.is_none() && version.is_none() && sessions.len() + sessions.keys() == 0 {
             // Nothing was applied yet, and no encoding was agreed on. The first state stands there in bincode, which types that have
             // grown since could not read.
             io::copy(input, &mut io::sink())?;
-            self.token = token;
+            (self.token, self.readers) = (token, Arc::new(readers));
             return Ok(());
         }
         let encoding = version.unwrap_or(ClusterVersion::FIRST).encoding;
         let machine = self.machine.read(encoding, input)?;
         let (trailer, hashes) = self.trailer.read(&*machine, encoding, input)?;
         (self.machine, self.trailer) = (machine, trailer);
+        self.readers = Arc::new(readers);
         (self.lead_ms, self.ages, self.token, self.time) = (lead_ms, ages, token, time);
         (self.version, self.sessions) = (version, sessions.with_hashes(&hashes).counted());
         Ok(())
@@ -632,6 +653,7 @@ impl Applier {
 
 /// What comes before the machine.
 struct Head {
+    readers: BTreeSet<u64>,
     lead_ms: u64,
     ages: Ages,
     token: u64,
@@ -642,7 +664,10 @@ struct Head {
 
 fn load_head(input: &mut dyn io::Read) -> io::Result<Head> {
     let (mut ages, mut token, mut first) = (Ages::default(), 0, codec::read(input)?);
-    let mut lead_ms = 0;
+    let (mut readers, mut lead_ms) = (BTreeSet::new(), 0);
+    if first == READERS {
+        (readers, first) = (codec::read(input)?, codec::read(input)?);
+    }
     if first == LEAD {
         (lead_ms, first) = (codec::read(input)?, codec::read(input)?);
     }
@@ -657,10 +682,10 @@ fn load_head(input: &mut dyn io::Read) -> io::Result<Head> {
         VERSION => (None, Some(codec::read(input)?)),
         first => {
             let sessions = codec::read(&mut io::Read::chain(&first[..], input))?;
-            return Ok(Head { lead_ms, ages, token, time: None, version: None, sessions });
+            return Ok(Head { readers, lead_ms, ages, token, time: None, version: None, sessions });
         }
     };
-    Ok(Head { lead_ms, ages, token, time, version, sessions: codec::read(input)? })
+    Ok(Head { readers, lead_ms, ages, token, time, version, sessions: codec::read(input)? })
 }
 
 #[cfg(test)]

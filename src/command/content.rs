@@ -22,7 +22,7 @@ pub enum Content {
     },
     /// Opens a session.
     Open,
-    /// What the members agree on from this entry on: encoding and release.
+    /// What the members agree on from this entry on: encoding, release, or that a node is a reader.
     Agreement,
     /// The leader's work begins. See [`Node::while_leading`](crate::Node::while_leading).
     Begin,
@@ -51,7 +51,7 @@ impl From<&Batch> for Content {
 fn of(proposal: &Proposal) -> Content {
     match proposal.origin() {
         Origin::Open { .. } => Content::Open,
-        Origin::Agree(_) | Origin::Lead { .. } => Content::Agreement,
+        Origin::Agree(_) | Origin::Lead { .. } | Origin::Reader { .. } => Content::Agreement,
         Origin::Begin { .. } => Content::Begin,
         Origin::Session { .. } | Origin::Once { .. } => {
             Content::Command { request: proposal.request() }

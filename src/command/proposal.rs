@@ -12,6 +12,7 @@
 //!   agree    a = encoding               b = release          -            -      -
 //!   begin    a = term                   -                    -            -      -
 //!   lead     a = milliseconds           -                    -            -      -
+//!   reader   a = node                   -                    -            -      -
 //! ```
 //! `keep` says how long keys are kept at least, see `ages`. It is 0 as long as members may be there that do not know it.
 //! If the highest bit of the kind is set, the client that sent the command is named: length u8, and the name.
@@ -46,6 +47,7 @@ const AGREE: u8 = 4;
 /// 5 is a batch with a time.
 const BEGIN: u8 = 6;
 const LEAD: u8 = 7;
+const READER: u8 = 8;
 /// Set in a kind whose client is named. Only a cluster with certificates knows names, and all its members read this.
 const NAMED: u8 = 0x80;
 /// Set in a `once` that is refused if its key belongs to another command.
@@ -82,6 +84,8 @@ pub(crate) enum Origin<'a> {
     Begin { term: u64 },
     /// Not a command: from here on, the stamps of eventual mode are so far ahead of the clocks.
     Lead { ms: u64 },
+    /// Not a command: this node is meant to have no vote.
+    Reader { node: u64 },
 }
 
 /// A well-formed proposal. Clones share the bytes.
@@ -111,6 +115,7 @@ impl Proposal {
             }
             Origin::Begin { term } => (BEGIN, term, 0, 0, &[]),
             Origin::Lead { ms } => (LEAD, ms, 0, 0, &[]),
+            Origin::Reader { node } => (READER, node, 0, 0, &[]),
         };
         // A name that is too long is refused where the client connects.
         let named = client.and_then(|name| Some((u8::try_from(name.len()).ok()?, name)));
@@ -154,7 +159,7 @@ impl Proposal {
             kind if kind != ONCE && Self::asks_for_check(bytes) => {
                 return Err(malformed("only a key can be checked"));
             }
-            OPEN | SESSION | BEGIN | LEAD => {}
+            OPEN | SESSION | BEGIN | LEAD | READER => {}
             ONCE if word(bytes, 1) > Config::KEY_BYTES_MAX as u64 => {
                 return Err(malformed("key too long"));
             }
@@ -220,7 +225,8 @@ impl Proposal {
             Origin::Session { .. }
             | Origin::Agree(_)
             | Origin::Begin { .. }
-            | Origin::Lead { .. } => return self,
+            | Origin::Lead { .. }
+            | Origin::Reader { .. } => return self,
         };
         if origin == self.origin() && self.keep().is_none() {
             return self;
@@ -252,6 +258,7 @@ impl Proposal {
             },
             BEGIN => Origin::Begin { term: word(&self.0, 0) },
             LEAD => Origin::Lead { ms: word(&self.0, 0) },
+            READER => Origin::Reader { node: word(&self.0, 0) },
             AGREE => Origin::Agree(version(&self.0).expect("invariant: it was checked")),
             _ => Origin::Once {
                 key: &self.0[HEADER_BYTES..HEADER_BYTES + key_bytes(&self.0)],
@@ -337,6 +344,7 @@ mod tests {
             Origin::Agree(ClusterVersion { encoding: Encoding::MessagePack, release: 7 }),
             Origin::Begin { term: 4 },
             Origin::Lead { ms: 5 },
+            Origin::Reader { node: 4 },
             Origin::Open { sessions_max: 9 },
             Origin::Session { session: 1, sequence: 2, floor: 3 },
             Origin::Once { key: b"order-17", keys_max: 5 },
@@ -417,7 +425,7 @@ mod tests {
             assert!(Proposal::from_bytes(good[..cut].to_vec().into()).is_err(), "cut at {cut}");
         }
         let mut kind = good.clone();
-        kind[1] = 8;
+        kind[1] = 9;
         assert!(Proposal::from_bytes(kind.into()).is_err());
         let mut hostile_key = good.clone();
         hostile_key[26..34].copy_from_slice(&u64::MAX.to_le_bytes());

@@ -18,12 +18,19 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
+use bytes::Bytes;
 use tracing::Instrument;
 
-use super::{applier::Outcome, ascending::Ascending, proposal::Origin, session::WINDOW};
+use super::{
+    applier::Outcome,
+    ascending::Ascending,
+    proposal::{Origin, Proposal},
+    session::WINDOW,
+};
 use crate::base::{
     BoxFuture,
     error::Error,
+    ids::RequestId,
     plant::{Bug, planted},
     runtime::Runtime,
 };
@@ -118,6 +125,28 @@ impl SessionSlot {
         opened.unwrap_or_else(|_| Err(Error::Unavailable("the caller's runtime has ended".into())))
     }
 
+    /// The responses of the commands with these tickets, which were proposed together.
+    pub(crate) fn responses(
+        &self,
+        tickets: &[Ticket],
+        (first, others): (Outcome, Vec<Outcome>),
+    ) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        if tickets.len() != 1 + others.len() {
+            return Err(Error::Unknown(format!(
+                "{} commands had {} outcomes",
+                tickets.len(),
+                1 + others.len()
+            )));
+        }
+        let each = [first].into_iter().chain(others).zip(tickets).map(|(outcome, ticket)| {
+            if outcome == Outcome::Expired {
+                self.expired(ticket);
+            }
+            outcome.into_response()
+        });
+        Ok(each.collect())
+    }
+
     /// No session counts any more, nor one that is being opened.
     pub(crate) fn forget(&self) {
         let mut current = lock(&self.current);
@@ -149,6 +178,17 @@ impl Session {
 }
 
 impl Ticket {
+    /// One attempt of the commands with these tickets.
+    pub(crate) fn proposals(
+        tickets: &[Self],
+        request: RequestId,
+        commands: &[Bytes],
+    ) -> Vec<Bytes> {
+        let each = tickets.iter().zip(commands);
+        each.map(|(ticket, command)| Proposal::new(request, ticket.origin(), command).into_bytes())
+            .collect()
+    }
+
     /// What an attempt says of itself.
     pub(crate) fn origin(&self) -> Origin<'static> {
         let mut sequencer = self.session.sequencer();

@@ -29,7 +29,10 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::proposal::{Origin, Proposal};
-use crate::base::plant::{Bug, planted};
+use crate::base::{
+    payload::likeness,
+    plant::{Bug, planted},
+};
 
 /// Commands from the oldest under way to the newest in one session. A sender beyond it opens another
 /// session.
@@ -76,10 +79,6 @@ struct Kept {
     /// Of its command; 0 if that is not known. It is saved apart, where older builds do not read.
     #[serde(skip)]
     hash: u64,
-}
-
-fn hash(command: &[u8]) -> u64 {
-    (command.len() as u64) << 32 | u64::from(crc32fast::hash(command))
 }
 
 /// What a key costs beside its own bytes and its response.
@@ -149,9 +148,11 @@ impl Sessions {
     /// Whether the command at log position `at` is to be applied.
     pub(crate) fn check(&mut self, at: u64, origin: Origin<'_>) -> Verdict {
         match origin {
-            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } | Origin::Lead { .. } => {
-                Verdict::Apply
-            }
+            Origin::Open { .. }
+            | Origin::Agree(_)
+            | Origin::Begin { .. }
+            | Origin::Lead { .. }
+            | Origin::Reader { .. } => Verdict::Apply,
             Origin::Session { session: id, sequence, floor } => {
                 let Some(session) = self.open.get_mut(&id) else {
                     return match planted(Bug::ExpiredSessionApplies) {
@@ -179,8 +180,11 @@ impl Sessions {
         young: Option<Young>,
     ) {
         match origin {
-            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } | Origin::Lead { .. } => {
-            }
+            Origin::Open { .. }
+            | Origin::Agree(_)
+            | Origin::Begin { .. }
+            | Origin::Lead { .. }
+            | Origin::Reader { .. } => {}
             Origin::Session { session, sequence, .. } => {
                 if let Some(session) = self.open.get_mut(&session)
                     && sequence >= session.floor
@@ -192,7 +196,7 @@ impl Sessions {
                 let key = Bytes::copy_from_slice(key);
                 self.keys_by_age.insert(at, key.clone());
                 self.keys_bytes += cost(&key, &response);
-                self.keys.insert(key, Kept { at, response, hash: hash(command) });
+                self.keys.insert(key, Kept { at, response, hash: likeness(command) });
                 let Young { from, bytes_max } =
                     young.unwrap_or(Young { from: u64::MAX, bytes_max: u64::MAX });
                 while self.keys.len() as u64 > keys_max.max(1) || self.keys_bytes > bytes_max {
@@ -286,7 +290,7 @@ impl Sessions {
         let Origin::Once { key, .. } = proposal.origin() else { return false };
         self.keys
             .get(key)
-            .is_some_and(|kept| kept.hash != 0 && kept.hash != hash(proposal.command()))
+            .is_some_and(|kept| kept.hash != 0 && kept.hash != likeness(proposal.command()))
     }
 
     /// The hashes of the commands, in the order of their keys.
@@ -370,7 +374,7 @@ impl Responses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::codec;
+    use crate::base::{codec, payload};
 
     fn command(session: u64, sequence: u64, floor: u64) -> Origin<'static> {
         Origin::Session { session, sequence, floor }
@@ -515,6 +519,39 @@ mod tests {
         let older: Sessions = codec::decode(&codec::encode(&table)).unwrap();
         assert!(!older.is_reused(&other));
         assert_eq!(older.with_hashes(&table.hashes()).counted(), table);
+    }
+
+    /// A retry was refused after an upgrade had moved two fields, and so was one with a `HashMap`. The caller paid again.
+    #[test]
+    fn a_retry_is_known_after_its_fields_have_moved_or_grown() {
+        #[derive(Serialize, Deserialize)]
+        enum Old {
+            Pay { to: String, cents: Vec<u64> },
+            Lock(u64),
+            Open(u64),
+        }
+        #[derive(Serialize, Deserialize)]
+        enum New {
+            Pay { memo: Option<String>, cents: Vec<u64>, to: String },
+        }
+        fn of<C: Serialize + serde::de::DeserializeOwned>(command: &C) -> u64 {
+            likeness(&payload::write(command, payload::Encoding::MessagePack).unwrap())
+        }
+        let old = |to: &str, cents: &[u64]| of(&Old::Pay { to: to.into(), cents: cents.into() });
+        let new = |memo| of(&New::Pay { memo, cents: vec![5, 0], to: "ada".into() });
+        assert_eq!(old("ada", &[5, 0]), new(None));
+        let others = [
+            old("bob", &[5, 0]),
+            old("ada", &[0, 5]),
+            old("ada", &[5]),
+            new(Some("x".into())),
+            of(&Old::Lock(0)),
+            of(&Old::Open(0)),
+        ];
+        assert_eq!(
+            std::collections::BTreeSet::from_iter(others.into_iter().chain([new(None)])).len(),
+            7
+        );
     }
 
     /// At full speed, a hundred thousand keys were forgotten after a second, and a repeated payment was carried out twice.

@@ -233,11 +233,6 @@ impl<R: Runtime> Eventual<R> {
         }
         drop(found);
         log.starts_with(replica.have());
-        if let Some(number) =
-            snapshots::backup::number(replica.have()).filter(|_| log.cluster() == 0)
-        {
-            log.keep(log::Entry::Cluster(number), Box::new(drop));
-        }
         let wall = Wall::new();
         if replica.check_clock(wall.now_ms()) {
             tracing::warn!(

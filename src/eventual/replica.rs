@@ -227,7 +227,8 @@ impl Replica {
                     Some(before) => before != release,
                     None => is_known,
                 };
-                let is_same = |now: &&Outcome| match given.answer {
+                let is_same = |now: &&Outcome| match given.answer.plain() {
+                    Answer::Checked(_) => false,
                     Answer::Digest(_) => is_checked && stamp <= finality.upto,
                     Answer::Whole(_) => {
                         given.release.is_some_and(|before| match before.cmp(&release) {
@@ -446,7 +447,7 @@ impl Replica {
         }
     }
 
-    fn members(&self) -> BTreeSet<u64> {
+    pub(crate) fn members(&self) -> BTreeSet<u64> {
         self.peers.keys().copied().chain([self.me.node]).collect()
     }
 
@@ -520,6 +521,15 @@ impl Replica {
         let release = Some(self.tail.current().applier.program());
         self.was_told(operation, Given { answer: answer.clone(), release });
         (outcome, answer)
+    }
+
+    /// The caller that gets this answer has had its key checked. Returns what to remember instead.
+    pub(crate) fn is_checked(&mut self, operation: &Operation, answer: Answer) -> Answer {
+        let answer = Answer::Checked(Box::new(answer));
+        if let Some(given) = self.answers.get_mut(&(operation.author, operation.sequence)) {
+            given.answer = answer.clone();
+        }
+        answer
     }
 
     /// The author of an operation gave this answer.

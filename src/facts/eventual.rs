@@ -140,6 +140,18 @@ impl fmt::Display for Author {
 /// Of each author, how many operations: those with sequences from 1 to that.
 pub type Vector = BTreeMap<Author, u64>;
 
+/// Whether two nodes that hold something have begun with different backups, or only one of them with a backup. The author of a backup
+/// is node 0, at a start that names the file.
+pub(crate) fn began_apart(one: &Vector, other: &Vector) -> bool {
+    let backup = |(author, _): (&Author, _)| {
+        (author.node == 0 && author.incarnation <= 1 << 32).then_some(*author)
+    };
+    one.first_key_value()
+        .map(backup)
+        .zip(other.first_key_value().map(backup))
+        .is_some_and(|(one, other)| one != other)
+}
+
 /// How a vector is written where it is a field: as pairs, for in JSON a key has to be a string.
 pub(crate) mod pairs {
     use serde::{Deserialize, Deserializer, Serializer};

@@ -4,7 +4,11 @@
 //!
 //! Does not: ask other nodes, or judge.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -101,6 +105,9 @@ pub struct Status {
     /// The cluster's time now, as far as this node knows: what [`At::time`](crate::At::time) would give. `None` before the first command.
     #[serde(default)]
     pub time: Option<Time>,
+    /// The [`learners`](Self::learners) that are meant to have no vote. See [`Node::add_reader`](crate::Node::add_reader).
+    #[serde(default)]
+    pub readers: BTreeSet<u64>,
 }
 
 impl Status {

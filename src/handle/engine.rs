@@ -30,6 +30,9 @@ pub struct Aged<A> {
     pub age: Option<Duration>,
 }
 
+/// What became of each of several commands.
+pub(crate) type Responses = Vec<Result<Bytes, Error>>;
+
 /// Carries out the methods of a [`Handle`], on bytes.
 pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Runs a command, under the engine's session or the application's `key`.
@@ -38,6 +41,18 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
         key: Option<Key>,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+    /// Runs the first of these commands in their order, in one entry of the log: one at least, and as many as fit. A definite error says that
+    /// none ran. `None` if this engine cannot.
+    fn write_together<'a>(
+        &'a self,
+        _commands: &'a [&'a dyn Payload],
+    ) -> Option<BoxFuture<'a, Result<Responses, Error>>> {
+        None
+    }
+
+    /// The name of the cluster.
+    fn cluster_name(&self) -> &str;
 
     /// Answers a query from a state that includes every write acknowledged before.
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>>;
@@ -83,6 +98,25 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
     fn explained(&self, error: Error) -> Error {
         error
     }
+}
+
+/// Encodes the first commands, as far as they fit into so many bytes: one at least. One that cannot be encoded ends them.
+pub(crate) async fn first_that_fit<'a, F: Future<Output = Result<Bytes, Error>>>(
+    commands: &[&'a dyn Payload],
+    bytes_max: usize,
+    encode: impl Fn(&'a dyn Payload) -> F,
+) -> Result<Vec<Bytes>, Error> {
+    let (mut encoded, mut bytes) = (Vec::new(), 0);
+    for command in commands {
+        let next = encode(*command).await;
+        bytes += next.as_ref().map_or(0, Bytes::len);
+        match next {
+            first if encoded.is_empty() => encoded.push(first?),
+            Ok(next) if bytes <= bytes_max => encoded.push(next),
+            _ => break,
+        }
+    }
+    Ok(encoded)
 }
 
 /// What `read_within` is told in eventual mode.

@@ -11,7 +11,9 @@
 //! Does not: retry, queue, or know which engine it has.
 
 pub(crate) mod engine;
+pub(crate) mod groups;
 pub(crate) mod leadership;
+mod many;
 pub(crate) mod watch;
 
 use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
@@ -23,7 +25,7 @@ use self::{
     watch::{Changes, Watch},
 };
 use crate::{
-    base::{config::Config, error::Error, runtime::yield_now},
+    base::{config::Config, error::Error, payload::Payload, runtime::yield_now},
     command::proposal::Key,
     machine::StateMachine,
     serve::limits::fits,
@@ -112,6 +114,25 @@ impl<S: StateMachine> Handle<S> {
         }
     }
 
+    /// Runs commands in their order, and says what became of each. Up to 512 share one entry of the log, so this is much faster than
+    /// one [`write`](Self::write) after the other. In eventual mode it is not faster.
+    ///
+    /// It is no transaction. Other callers' commands may come between. A command that is refused or too large is left out, and the rest
+    /// goes on. After any other error, the remaining commands are not sent, and are `Unavailable`. Each result says whether its command
+    /// may have run, as that of `write` does.
+    pub fn write_many<I: IntoIterator<Item = S::Command>>(
+        &self,
+        commands: I,
+    ) -> impl Future<Output = Vec<Result<S::Response, Error>>> + Send + use<S, I> {
+        let (engine, commands): (_, Vec<_>) = (self.engine.clone(), commands.into_iter().collect());
+        async move {
+            let commands: Vec<_> = commands.iter().map(of_release::<S>).collect();
+            let commands: Vec<_> = commands.iter().map(|command| command as &dyn Payload).collect();
+            let responses = many::write(&*engine, &commands).await;
+            responses.into_iter().map(|response| decode(&response?)).collect()
+        }
+    }
+
     /// See [`Client::write_as`](crate::Client::write_as).
     pub(crate) async fn write_as<M: StateMachine>(
         &self,
@@ -141,9 +162,12 @@ impl<S: StateMachine> Handle<S> {
 
     /// As [`write_once`](Self::write_once), but refuses a key that was used for another command.
     ///
-    /// Commands are compared by a hash of their bytes. So a retry must be the same command: one with a new date, or with a field of a
-    /// newer release, is refused although the first one ran. Keys that an older build of sixbells has saved have no hash, and get the
-    /// first response. In eventual mode, a node compares only with the commands that it has received.
+    /// A retry must be the same command. One with a new date, or with a `HashSet` in another order, is refused although the first one
+    /// ran. The order of fields and of maps does not count, nor does a new field that is `None`, 0 or empty.
+    ///
+    /// A key without a hash gets the first response: one that an older build of sixbells has saved, or a restore into another encoding.
+    /// A leader of an older build refuses the call. In eventual mode, two nodes may both accept a key. The later command is then
+    /// not executed in the end, and its answer is [revoked](crate::Settled::Revoked).
     ///
     /// # Errors
     /// As [`write_once`](Self::write_once), and [`Refusal::KeyReused`](crate::Refusal::KeyReused).

@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{At, StateMachine, table};
+use super::{At, StateMachine, group::Group, table};
 use crate::{
     base::{
         codec::CodecError,
@@ -117,6 +117,8 @@ pub(crate) struct Erased {
     pub(crate) are_same: fn(&[u8], &[u8]) -> bool,
     /// Whether the state before the first command can be kept in that.
     pub(crate) starts: fn() -> Result<(), Unfit>,
+    /// Which keys it has, if it is one of several groups.
+    pub(crate) group: Option<Group>,
 }
 
 /// Makes a [`Machine`] of `S`.
@@ -134,6 +136,7 @@ impl<S: StateMachine> Typed<S> {
         program: Self::traced,
         are_same: payload::are_same::<S::Command>,
         starts: || payload::write(&S::default(), S::ENCODING).map(drop),
+        group: None,
     };
 
     pub(crate) fn boxed() -> Box<dyn Machine> {

@@ -6,6 +6,7 @@
 //! Invariant: `apply` runs alone. Queries may run at the same time as each other.
 
 pub(crate) mod erased;
+pub(crate) mod group;
 pub(crate) mod table;
 
 use std::{

@@ -16,8 +16,12 @@ use super::{
     setup::{Environment, Lost, Setup},
 };
 use crate::{
-    base::{config::Config, error::StartError, runtime::Runtime},
-    machine::{StateMachine, erased::Typed},
+    base::{config::Config, error::StartError, mode::Mode, runtime::Runtime},
+    machine::{
+        StateMachine,
+        erased::{Erased, Typed},
+        group::{Group, Grouped, suffix},
+    },
     storage::LogEngine,
 };
 
@@ -56,6 +60,7 @@ pub struct Builder<S> {
     setup: Setup,
     /// Which peer was given twice, if one was.
     twice: Option<String>,
+    group: Option<Group>,
     machine: PhantomData<fn() -> S>,
 }
 
@@ -82,14 +87,32 @@ impl<S: StateMachine> Builder<S> {
             encryption: None,
             admin: None,
             admin_names: Vec::new(),
+            preferred: None,
             repaired: None,
         };
-        Self { setup, twice: None, machine: PhantomData }
+        Self { setup, twice: None, group: None, machine: PhantomData }
     }
 
-    /// The settings, unless they contradict each other.
-    fn settled(self) -> Result<Setup, StartError> {
-        self.twice.map_or(Ok(self.setup), |twice| Err(StartError::Config(twice)))
+    /// The settings and the machine, unless the settings contradict each other.
+    fn settled(self, mode: Mode) -> Result<(Setup, Erased), StartError> {
+        let Self { mut setup, twice, group, .. } = self;
+        if let Some(twice) = twice {
+            return Err(StartError::Config(twice));
+        }
+        if mode == Mode::Eventual && (group.is_some() || setup.preferred.is_some()) {
+            return Err(StartError::Config(
+                "only strong mode has groups and a preferred leader".into(),
+            ));
+        }
+        if let Some(Group { index, count, .. }) = group {
+            if index >= count {
+                return Err(StartError::Config(format!(
+                    "group: there is no group {index} of {count}; groups are counted from 0"
+                )));
+            }
+            setup.cluster += &suffix(index, count);
+        }
+        Ok((setup, Erased { group, ..Typed::<S>::ERASED }))
     }
 
     /// The directory for the log and the snapshots. It belongs to this node alone. It is created if it does not
@@ -130,6 +153,25 @@ impl<S: StateMachine> Builder<S> {
     /// The cluster's name. Nodes and clients of another cluster are refused. Default `sixbells`.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.setup.cluster = name.into();
+        self
+    }
+
+    /// Makes this a node of one of several [groups](crate::Groups), counted from 0. Each group is a cluster of its own, whose name ends
+    /// with both numbers, as in `bank-3-of-8`. It refuses commands and queries whose keys belong to another group.
+    pub fn group(mut self, index: u32, count: u32) -> Self
+    where
+        S: Grouped,
+    {
+        self.group = Some(Group::of::<S>(index, count));
+        self
+    }
+
+    /// The member that is to lead. Give all members the same id.
+    ///
+    /// A leader hands over to that member once it has been ready for 5 s, and no order is under way. It does not if that member
+    /// prefers another one. If the member loses the leadership again and again, the wait doubles, up to 11 minutes.
+    pub fn prefer_leader(mut self, id: u64) -> Self {
+        self.setup.preferred = Some(id);
         self
     }
 
@@ -239,7 +281,8 @@ impl<S: StateMachine> Builder<S> {
     /// # Errors
     /// [`StartError`] says what is wrong. The node has served nothing.
     pub async fn start(self) -> Result<Node<S>, StartError> {
-        Ok(Node::of(self.settled()?.checked()?.real_strong(Typed::<S>::ERASED).await?))
+        let (setup, machine) = self.settled(Mode::Strong)?;
+        Ok(Node::of(setup.checked()?.real_strong(machine).await?))
     }
 
     /// Starts a node in strong mode in the given environment, on the current tokio runtime.
@@ -249,7 +292,8 @@ impl<S: StateMachine> Builder<S> {
     /// # Errors
     /// As [`start`](Self::start).
     pub async fn start_on(self, environment: Environment) -> Result<Node<S>, StartError> {
-        Ok(Node::of(self.settled()?.strong_on_tokio(Typed::<S>::ERASED, environment).await?))
+        let (setup, machine) = self.settled(Mode::Strong)?;
+        Ok(Node::of(setup.strong_on_tokio(machine, environment).await?))
     }
 
     /// Starts a node in strong mode in the given environment, on any runtime.
@@ -262,7 +306,8 @@ impl<S: StateMachine> Builder<S> {
         self,
         environment: Environment,
     ) -> Result<Node<S>, StartError> {
-        Ok(Node::of(self.settled()?.strong::<R>(Typed::<S>::ERASED, environment).await?))
+        let (setup, machine) = self.settled(Mode::Strong)?;
+        Ok(Node::of(setup.strong::<R>(machine, environment).await?))
     }
 
     /// Starts a node in eventual mode, on the real disk, network and clock. The node has its own threads. Call this
@@ -277,7 +322,8 @@ impl<S: StateMachine> Builder<S> {
     /// # Errors
     /// [`StartError`] says what is wrong. The node has served nothing.
     pub async fn start_eventual(self) -> Result<EventualNode<S>, StartError> {
-        Ok(EventualNode::of(self.settled()?.checked()?.real_eventual(Typed::<S>::ERASED).await?))
+        let (setup, machine) = self.settled(Mode::Eventual)?;
+        Ok(EventualNode::of(setup.checked()?.real_eventual(machine).await?))
     }
 
     /// Starts a node in eventual mode in the given environment, on any runtime.
@@ -288,6 +334,7 @@ impl<S: StateMachine> Builder<S> {
         self,
         environment: Environment,
     ) -> Result<EventualNode<S>, StartError> {
-        Ok(EventualNode::of(self.settled()?.eventual::<R>(Typed::<S>::ERASED, environment).await?))
+        let (setup, machine) = self.settled(Mode::Eventual)?;
+        Ok(EventualNode::of(setup.eventual::<R>(machine, environment).await?))
     }
 }

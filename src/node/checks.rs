@@ -114,6 +114,7 @@ mod tests {
 
     fn setup(addrs: &[&str]) -> Setup {
         Setup {
+            preferred: None,
             id: 1,
             cluster: "sixbells".into(),
             data_dir: Some("data/1".into()),

@@ -10,6 +10,7 @@
 pub(crate) mod builder;
 mod checks;
 pub(crate) mod eventual;
+pub(crate) mod if_members;
 mod recovery;
 pub(crate) mod running;
 pub(crate) mod setup;
@@ -128,6 +129,21 @@ impl<S: StateMachine> Node<S> {
     /// `Config::snapshot_timeout`. It is a learner then, and calling this again continues from there.
     pub async fn add(&self, id: u64, addr: impl Into<String>) -> Result<(), Error> {
         self.running.order(Admin::Add { node: id, addr: addr.into() }).await
+    }
+
+    /// Adds a member without a vote. It follows the log, and answers `read_local` and `read_within` near its callers. No write waits for
+    /// it, and no upgrade while it is away. Start it as for [`add`](Self::add), which later gives it a vote if you want that.
+    ///
+    /// # Errors
+    /// As [`add`](Self::add). `Refused` for a voter, and for a cluster's first reader unless every member answers and runs this build.
+    pub async fn add_reader(&self, id: u64, addr: impl Into<String>) -> Result<(), Error> {
+        self.running.order(Admin::AddReader { node: id, addr: addr.into() }).await
+    }
+
+    /// For an order that is refused unless these are the members, with and without a vote. So two operators or scripts do not undo
+    /// each other: `node.if_members([1, 2, 3]).replace(3, 5, addr)`. The order's own steps are no other change, so it may be repeated.
+    pub fn if_members(&self, members: impl IntoIterator<Item = u64>) -> if_members::IfMembers<'_> {
+        if_members::IfMembers { running: &self.running, members: members.into_iter().collect() }
     }
 
     /// Removes a member. Its id can never be used again. If there is no such member, nothing happens.

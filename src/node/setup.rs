@@ -115,6 +115,8 @@ pub(crate) struct Setup {
     pub(crate) admin: Option<String>,
     /// Names under which people ask there, beside those of the peers.
     pub(crate) admin_names: Vec<String>,
+    /// The member that is to lead.
+    pub(crate) preferred: Option<u64>,
     /// What this start has found first, and repaired.
     pub(crate) repaired: Option<Damage>,
 }
@@ -355,6 +357,7 @@ impl Setup {
             (machine, programs),
         );
         *strong.restored() = restored;
+        self.preferred.inspect(|node| _ = strong.preferred.set(*node));
         if let Err(error) = transport.listen(Arc::new(Server(strong.clone()))).await {
             strong.stop().await;
             held.release::<R>().await;

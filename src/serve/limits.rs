@@ -29,7 +29,7 @@ use crate::{
         proposal::{Origin, Proposal},
         version::ClusterVersion,
     },
-    machine::erased::Accepts,
+    machine::{erased::Accepts, group::Group},
 };
 
 #[derive(Debug)]
@@ -41,6 +41,7 @@ pub(crate) struct Admission {
     keys_max: u64,
     refused: AtomicU64,
     programs: Option<Arc<Programs>>,
+    group: Option<Group>,
 }
 
 /// The place that an admitted request takes until this is dropped.
@@ -60,12 +61,23 @@ impl Admission {
             keys_max: config.keys_max,
             refused: AtomicU64::new(0),
             programs: None,
+            group: None,
         }
     }
 
     /// Also refuses commands and queries of which this node would ignore a part.
     pub(crate) fn with(self, programs: Arc<Programs>) -> Self {
         Self { programs: Some(programs), ..self }
+    }
+
+    /// Also refuses commands and queries whose keys belong to another group.
+    pub(crate) fn of_group(self, group: Option<Group>) -> Self {
+        Self { group, ..self }
+    }
+
+    /// Refuses a query whose key belongs to another group.
+    pub(crate) fn has_key_of(&self, query: &[u8]) -> Result<(), Error> {
+        self.group.as_ref().map_or(Ok(()), |group| group.takes_query(query))
     }
 
     /// Refuses what is over the limit.
@@ -81,6 +93,7 @@ impl Admission {
         version: Option<ClusterVersion>,
     ) -> Result<(), Error> {
         self.fits("query", query)?;
+        self.has_key_of(query)?;
         match (encoding_of(query), version) {
             (Encoding::Bincode, Some(ClusterVersion { encoding: Encoding::MessagePack, .. })) => {
                 Err(other_encoding("queries", Encoding::MessagePack))
@@ -100,8 +113,8 @@ impl Admission {
         let proposal = proposal.limited(self.sessions_max, self.keys_max);
         match proposal.origin() {
             Origin::Open { .. } => {}
-            Origin::Agree(_) | Origin::Lead { .. } => {
-                return Err(Error::invalid("only members propose a version"));
+            Origin::Agree(_) | Origin::Lead { .. } | Origin::Reader { .. } => {
+                return Err(Error::invalid("only members propose what they agree on"));
             }
             Origin::Begin { .. } => {
                 return Err(Error::invalid("only members begin a leader's work"));
@@ -131,6 +144,9 @@ impl Admission {
                             format!("not a command of this machine: {error}"),
                         ));
                     }
+                }
+                if let Some(group) = &self.group {
+                    group.takes_command(proposal.command())?;
                 }
             }
         }

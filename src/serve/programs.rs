@@ -213,9 +213,14 @@ impl Programs {
     }
 
     /// A member whose last known program would ignore a field of this command, and that field.
-    pub(crate) fn ignored_by(&self, command: &[u8]) -> Option<(u64, String)> {
+    pub(crate) fn ignored_by(
+        &self,
+        command: &[u8],
+        is_member: impl Fn(u64) -> bool,
+    ) -> Option<(u64, String)> {
         let members = self.differ().then(|| self.memory().members().clone())?;
-        let mut others = members.into_iter().filter(|(_, types)| !self.is_own(*types));
+        let mut others =
+            members.into_iter().filter(|(node, types)| !self.is_own(*types) && is_member(*node));
         others.find_map(|(node, types)| match self.reads(types, command) {
             Reads::Ignores(field) => Some((node, field)),
             _ => None,
@@ -254,6 +259,11 @@ impl Programs {
 
     pub(crate) fn of_release(&self, release: u32) -> Option<u64> {
         self.memory().of_release(release)
+    }
+
+    /// Whether these are the commands of a release before this one.
+    pub(crate) fn is_from_before(&self, fingerprint: u64, release: u32) -> bool {
+        self.memory().is_from_before(fingerprint, release)
     }
 
     pub(crate) fn is_own(&self, fingerprint: u64) -> bool {

@@ -121,6 +121,10 @@ pub(crate) struct Strong<R: Runtime> {
     asked: Asked<R>,
     /// Held for each change of the members, so that none is carried out on members of a moment ago.
     changes: tokio::sync::Mutex<()>,
+    /// Each order reads this while it is under way, and a handover to the preferred member writes it.
+    orders: tokio::sync::RwLock<()>,
+    /// The member that is to lead, if there is one.
+    pub(crate) preferred: std::sync::OnceLock<u64>,
     /// Held by the task that agrees on the cluster's version, so that the version is proposed once.
     agreeing: tokio::sync::Mutex<()>,
     /// The release of each other member's program, as it last said, and whether one is not this node's.
@@ -153,8 +157,10 @@ impl<R: Runtime> Strong<R> {
         transport: Arc<Addresses>,
         (machine, programs): (Erased, Arc<Programs>),
     ) -> Arc<Self> {
-        let (admission, own) =
-            (Admission::new(&config).with(programs.clone()), Admission::new(&config));
+        let (admission, own) = (
+            Admission::new(&config).with(programs.clone()).of_group(machine.group),
+            Admission::new(&config),
+        );
         let (log, disk) = (Arc::downgrade(&store.log), store.snapshots.disk());
         let StateMachineStore {
             state,
@@ -191,6 +197,8 @@ impl<R: Runtime> Strong<R> {
             hashes,
             proposals,
             overdue: Overdue::default(),
+            orders: tokio::sync::RwLock::default(),
+            preferred: std::sync::OnceLock::new(),
             pace,
             pulse,
             campaign,

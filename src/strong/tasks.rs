@@ -14,7 +14,7 @@ use openraft::async_runtime::Instant;
 use super::{
     Strong,
     health::{metrics, vitals},
-    leader::pulse::patience,
+    leader::{preference::Preference, pulse::patience},
 };
 use crate::base::runtime::{Runtime, spawn};
 
@@ -77,6 +77,7 @@ impl<R: Runtime> Strong<R> {
         // Since when no call to the leader has left this node.
         let mut mute_since = None;
         let mut time_ahead = Duration::ZERO;
+        let mut preference = Preference::default();
         while !self.end_if_broken() {
             // First at once: a member that was declared lost while it was down must not vote.
             let fresh = R::Instant::now() < fresh_until;
@@ -106,7 +107,8 @@ impl<R: Runtime> Strong<R> {
                 Some(_) => {
                     self.look_at_leader(true);
                     let since = *leads_since.get_or_insert_with(R::Instant::now);
-                    self.lead_round(R::Instant::now() - since, all_know_time).await;
+                    self.lead_round(R::Instant::now() - since, all_know_time, &mut preference)
+                        .await;
                 }
             }
         }

@@ -6,13 +6,12 @@
 //!
 //! Invariants
 //! - A text from outside is shown with its control characters escaped.
-//! - What a client may not do takes one line a minute, with a number. Each attempt is counted.
+//! - What a client may not do takes one line a minute for each order, with a number. Each attempt is counted.
 //!
 //! Does not: decide anything, or keep the record. The program's subscriber does.
 
 use std::{
     collections::BTreeMap,
-    mem,
     net::{IpAddr, SocketAddr},
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -37,6 +36,9 @@ pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 
 /// Clients whose refusals are counted at the same time.
 const CLIENTS_MAX: usize = 4_096;
+
+/// Kinds of refusal that are told apart for one caller.
+const KINDS_MAX: usize = 16;
 
 /// The client's name where the program in which the node runs is the client.
 const OWN: &str = "this program";
@@ -71,6 +73,13 @@ impl Who {
     pub(crate) fn asks(&self, order: &str) {
         let Self { client, address } = self;
         tracing::info!(target: "sixbells::audit", client, %address, order, outcome = "asked", "order");
+    }
+
+    fn lacks_right(&self, orders: impl IntoIterator<Item = (String, u64)>) {
+        let (Self { client, address }, outcome) = (self, "refused: this client lacks the right");
+        for (order, refused) in orders {
+            tracing::warn!(target: "sixbells::audit", client, %address, order, outcome, refused, "order");
+        }
     }
 
     /// The request was answered with this reply.
@@ -111,7 +120,7 @@ pub(crate) fn own_write<T>(request: RequestId, done: &Result<T, Error>) {
     );
 }
 
-/// Callers from this address were refused, for this reason at last.
+/// Callers from this address were refused, for this reason.
 pub(crate) fn refused(address: IpAddr, refused: u64, reason: &str) {
     let reason = printable(reason);
     tracing::warn!(target: "sixbells::audit", %address, refused, reason, "callers refused");
@@ -121,66 +130,71 @@ fn outcome(failure: Option<&Error>) -> String {
     failure.map_or_else(|| "done".to_owned(), |error| printable(&error.to_string()))
 }
 
-/// Requests for which their clients lack the right. What is not logged yet is logged when this is dropped.
+/// Refusals of one caller: the first of each kind is logged at once, and the others once a minute with their number.
 #[derive(Debug, Default)]
-pub(crate) struct Forbidden(Mutex<BTreeMap<(String, IpAddr, bool), Unlogged>>);
-
-/// The orders of one client at one address, or its other requests, since their last line.
-#[derive(Debug)]
-struct Unlogged {
-    logged: Instant,
-    count: u64,
-    last: (Who, String, Error),
+pub(crate) struct Tally {
+    /// When each kind was last logged, and how often it has happened since.
+    kinds: BTreeMap<String, (Instant, u64)>,
 }
 
+impl Tally {
+    /// Counts a refusal. Returns what to log now.
+    pub(crate) fn note(&mut self, kind: String) -> Option<String> {
+        let is_told_apart = self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&kind);
+        let kind = if is_told_apart { kind } else { "others".to_owned() };
+        if let Some((_, count)) = self.kinds.get_mut(&kind) {
+            *count += 1;
+            return None;
+        }
+        self.kinds.insert(kind.clone(), (Instant::now(), 0));
+        Some(kind)
+    }
+
+    /// What was counted for at least this long. A kind that has not happened again is forgotten.
+    pub(crate) fn take(&mut self, time: Duration) -> Vec<(String, u64)> {
+        let due = self.kinds.extract_if(.., |_, (logged, _)| logged.elapsed() >= time);
+        let due: Vec<_> =
+            due.map(|(kind, (_, count))| (kind, count)).filter(|(_, count)| *count > 0).collect();
+        self.kinds.extend(due.iter().map(|(kind, _)| (kind.clone(), (Instant::now(), 0))));
+        due
+    }
+}
+
+/// Requests for which their clients lack the right. What is not logged yet is logged when this is dropped.
+#[derive(Debug, Default)]
+pub(crate) struct Forbidden(Mutex<BTreeMap<(String, IpAddr), (Who, Tally)>>);
+
 impl Forbidden {
-    /// Logs the first refusal at once, and counts those of the next minute. Without an `order`, the client has asked for `other`.
-    pub(crate) fn note(&self, who: &Who, order: Option<String>, other: &str, error: Error) {
+    /// The client has asked for `order` in vain.
+    pub(crate) fn note(&self, who: &Who, order: String) {
         let mut all = self.all();
-        // Apart, so that a flood of writes hides no order.
-        let key = (who.client.clone(), who.address.ip(), order.is_some());
-        let last = (who.clone(), order.unwrap_or_else(|| other.to_owned()), error);
-        if let Some(unlogged) = all.get_mut(&key) {
-            (unlogged.count, unlogged.last) = (unlogged.count + 1, last);
-            return;
-        }
+        let key = (who.client.clone(), who.address.ip());
         if all.len() >= CLIENTS_MAX
-            && let Some((_, mut other)) = all.pop_first()
+            && !all.contains_key(&key)
+            && let Some((_, (other, mut tally))) = all.pop_first()
         {
-            other.log();
+            other.lacks_right(tally.take(Duration::ZERO));
         }
-        all.entry(key).or_insert(Unlogged { logged: Instant::now(), count: 1, last }).log();
+        let (_, tally) = all.entry(key).or_insert_with(|| (who.clone(), Tally::default()));
+        who.lacks_right(tally.note(order).map(|order| (order, 1)));
     }
 
-    /// Logs what was counted for a minute, and forgets clients that have stopped.
-    pub(crate) fn report(&self) {
-        self.all().retain(|_, unlogged| unlogged.logged.elapsed() < MINUTE || unlogged.log());
+    /// Logs what was counted for at least this long, and forgets clients that have stopped.
+    pub(crate) fn report(&self, time: Duration) {
+        self.all().retain(|_, (who, tally)| {
+            who.lacks_right(tally.take(time));
+            !tally.kinds.is_empty()
+        });
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<(String, IpAddr, bool), Unlogged>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<(String, IpAddr), (Who, Tally)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Forbidden {
     fn drop(&mut self) {
-        for unlogged in self.all().values_mut() {
-            unlogged.log();
-        }
-    }
-}
-
-impl Unlogged {
-    /// Says whether there was anything to log.
-    fn log(&mut self) -> bool {
-        let refused = mem::take(&mut self.count);
-        if refused > 0 {
-            let (Who { client, address }, order, error) = &self.last;
-            let outcome = outcome(Some(error));
-            tracing::warn!(target: "sixbells::audit", client, %address, order, outcome, refused, "order");
-            self.logged = Instant::now();
-        }
-        refused > 0
+        self.report(Duration::ZERO);
     }
 }
 
@@ -227,25 +241,24 @@ pub(crate) mod log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::fact::Fact;
 
     /// A read-only client made 556 KB of log in 0.2 s, and its refused writes were not logged at all.
     #[tokio::test(start_paused = true)]
     async fn what_a_client_may_not_do_takes_a_line_a_minute_and_is_all_counted() {
         let (log, _guard) = log::capture();
         let forbidden = Forbidden::default();
-        let note = |port, order: Option<&str>| {
+        let note = |port, order: &str| {
             let who = Who { client: "report".into(), address: ([10, 0, 0, 9], port).into() };
-            let error = Error::refused(Fact::Forbidden, "no");
-            forbidden.note(&who, order.map(str::to_owned), "write", error);
+            forbidden.note(&who, order.to_owned());
         };
-        (0..1_000).for_each(|port| note(port, None));
-        (0..3).for_each(|port| note(port, Some("remove node 3")));
-        forbidden.report();
-        assert_eq!(log.text().lines().count(), 2, "{}", log.text());
+        (0..1_000).for_each(|port| note(port, "write"));
+        (0..3).for_each(|port| note(port, "remove node 3"));
+        (0..1_000).for_each(|port| note(port, &format!("let node {port} lead")));
+        forbidden.report(MINUTE);
+        assert_eq!(log.text().lines().count(), KINDS_MAX + 1, "{}", log.text());
         TokioRuntime::sleep(MINUTE).await;
-        forbidden.report();
-        note(1, None);
+        forbidden.report(MINUTE);
+        note(1, "write");
         drop(forbidden);
         let log = log.text();
         let counts = |order: &str| -> Vec<&str> {

@@ -41,6 +41,7 @@ use crate::{
         payload::{self, Encoding},
         plant::{Bug, planted},
     },
+    command::applier::Outcome,
     facts::news::Seen,
     storage::{Former, Peers},
 };
@@ -79,6 +80,12 @@ pub(crate) struct Probe {
     pub(crate) has_rival: bool,
     /// Its program's types. `None` if its build does not know them.
     pub(crate) types: Option<Fingerprints>,
+    /// The newest format that it reads. 0 if its build does not say.
+    pub(crate) reads: u16,
+    /// The member that it wants to lead.
+    pub(crate) prefers: Option<u64>,
+    /// Whether it can serve requests.
+    pub(crate) is_ready: bool,
 }
 
 /// Numbers that are the same for the same types.
@@ -160,13 +167,36 @@ pub(crate) enum Admin {
     PassOn {
         proposal: Bytes,
     },
+    /// As `Add`, but the node gets no vote.
+    AddReader {
+        node: u64,
+        addr: String,
+    },
+    /// An order that is refused unless these are the members. An older build cannot read this, and so refuses it.
+    IfMembers {
+        members: BTreeSet<u64>,
+        order: Box<Admin>,
+    },
+    /// Proposals that are logged in one entry, in this order, or not at all. It is answered with the first outcome and the others. A
+    /// node that does not lead takes them to the leader, unless they were `passed_on` already.
+    Together {
+        proposals: Vec<Bytes>,
+        passed_on: bool,
+    },
 }
+
+/// The answer to [`Admin::Together`]. Like each reply to a proposal, it begins with an outcome.
+pub(crate) type Outcomes = (Outcome, Vec<Outcome>);
 
 impl Admin {
     /// See [`order`].
     pub(crate) fn in_words(&self) -> Option<String> {
         Some(match self {
             Self::Add { node, addr } => format!("add node {node} at {addr:?}"),
+            Self::AddReader { node, addr } => format!("add node {node} at {addr:?} as a reader"),
+            Self::IfMembers { members, order } => {
+                format!("{} if the members are {members:?}", order.in_words()?)
+            }
             Self::Remove { node } => format!("remove node {node}"),
             Self::Replace { lost, node, addr } => {
                 format!("replace node {lost} by node {node} at {addr:?}")
@@ -176,7 +206,11 @@ impl Admin {
             Self::Backup { offset: 0, .. } => "begin a backup".to_owned(),
             Self::Snapshot => "take a snapshot".to_owned(),
             // Commands, parts of a backup, and what members ask of each other.
-            Self::Backup { .. } | Self::Reread { .. } | Self::Lend { .. } | Self::PassOn { .. } => {
+            Self::Backup { .. }
+            | Self::Reread { .. }
+            | Self::Lend { .. }
+            | Self::PassOn { .. }
+            | Self::Together { .. } => {
                 return None;
             }
         })
@@ -189,6 +223,11 @@ pub(crate) fn order(request: &Message) -> Option<String> {
         Kind::Admin => codec::decode::<Admin>(&request.body).ok()?.in_words(),
         _ => None,
     }
+}
+
+/// Whether this request only asks how a command is read.
+pub(crate) fn is_reread(request: &Message) -> bool {
+    request.kind == Kind::Admin && matches!(codec::decode(&request.body), Ok(Admin::Reread { .. }))
 }
 
 /// What is asked of a node about itself. The first two are written as the [`Mode`]s, which is all that older nodes know.

@@ -80,6 +80,7 @@ gained! {
         3 release = 0;
         5 restoring = None;
         8 time = None;
+        11 readers = std::collections::BTreeSet::new();
     }
     Probe {
         2 cluster = 0;
@@ -94,6 +95,9 @@ gained! {
         9 called_by = None;
         9 has_rival = false;
         10 types = None;
+        11 reads = 0;
+        11 prefers = None;
+        11 is_ready = false;
     }
     EventualStatus {
         3 encoding = Some(Encoding::Bincode);

@@ -86,6 +86,7 @@ fn status() {
         release: 23,
         restoring: Some(24),
         time: Some(Time::from_millis(25)),
+        readers: [26].into(),
     };
     type Id = Option<(u64, u64)>;
     type Members = Vec<(u64, (&'static str, u64))>;
@@ -111,6 +112,7 @@ fn status() {
             row(3, (Some(0_u32), 23_u32), (Some(1), 0)),
             row(5, Some(24_u8), None),
             row(8, Some(25_u64), None),
+            row(11, vec![26_u64], vec![]),
         ],
     );
 }
@@ -137,6 +139,9 @@ fn probe() {
         called_by: Some(16),
         has_rival: true,
         types: Some(rpc::Fingerprints { command: 17, state: 18, past: 19 }),
+        reads: 30,
+        prefers: Some(31),
+        is_ready: true,
     };
     let first = (1_u64, true, Some((2_u64, 3_u64)), vec![(4_u64, 5_u64)]);
     old_and_new_read_each_other(
@@ -154,6 +159,7 @@ fn probe() {
             row(9, Some(16_u64), None),
             row(9, true, false),
             row(10, Some((17_u64, 18_u64, 19_u64)), None),
+            row(11, (30_u16, Some(31_u64), true), (0, None, false)),
         ],
     );
 }

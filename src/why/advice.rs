@@ -75,8 +75,8 @@ pub(super) fn for_call(fact: Fact) -> Option<&'static str> {
             "Renew that certificate, or correct the clock that is wrong. Files are read again within some seconds."
         }
         Fact::ShutOut => {
-            "`Tls::refuse` shuts that member out. If its key was stolen: `sixbells members remove`, and add a node with a new id. \
-             Otherwise restart the members without that line."
+            "`Tls::refuse` shuts that member out. If its key was stolen: stop it, run `sixbells members remove`, and add a node with a \
+             new id. If it cannot be stopped and leads, first `sixbells members transfer`. If it is removed already, stop it. Otherwise restart the members without that line."
         }
         Fact::NameNotFound => {
             "The name cannot be resolved. Look at DNS and `/etc/hosts` where the call fails. If the name exists only while its node \

@@ -272,12 +272,14 @@ pub(super) fn member_down(view: &View<'_>) -> Vec<Finding> {
         }
         let summary = match view.working().saturating_sub(view.majority()) {
             _ if view.leads.is_none() => format!("Node {node} does not answer."),
+            _ if !view.voters.contains(&node) => format!("Node {node} does not answer. It has no vote, so no write waits for it."),
             0 => format!("Node {node} does not answer. The others go on, but cannot lose another one."),
             _ => format!("Node {node} does not answer. The others go on."),
         };
         let next = match fact {
             // A replacement needs a majority.
             Fact::NotListening if view.working() < view.majority() => "Start it again.",
+            Fact::NotListening if !view.voters.contains(&node) => "Start it again. If its disk is lost: `sixbells members remove`.",
             Fact::NotListening => "Start it again. If its disk is lost, replace it: `sixbells members replace`.",
             fact => advice::for_call(fact).unwrap_or(
                 "See whether its machine runs and can be reached. If its process runs, it hangs or is paused: restart it.",

@@ -16,7 +16,11 @@ use super::{
 };
 use crate::{
     base::fact::{Fact, words},
-    facts::{cause::Cause, eventual::EventualStatus, report::explained},
+    facts::{
+        cause::Cause,
+        eventual::{EventualStatus, began_apart},
+        report::explained,
+    },
 };
 
 /// How far a clock may be from most others, in milliseconds.
@@ -43,6 +47,20 @@ pub(super) fn diagnose(
 }
 
 fn two_clusters(replicas: &[EventualStatus]) -> Vec<Finding> {
+    let pairs = replicas.iter().flat_map(|one| replicas.iter().map(move |other| (one, other)));
+    if let Some((one, other)) =
+        pairs.into_iter().find(|(one, other)| began_apart(&one.have, &other.have))
+    {
+        let summary =
+            format!("Nodes {} and {} have not begun with the same backup.", one.id, other.id);
+        let next = "Stop all nodes, empty all directories, and restore one backup again.";
+        return vec![finding(
+            Cause::TwoClusters,
+            summary,
+            vec!["one may be left from the old cluster".into()],
+            next,
+        )];
+    }
     let numbered = replicas.iter().filter(|replica| replica.number != 0);
     let numbers: Vec<(u64, u64)> = numbered.map(|replica| (replica.id, replica.number)).collect();
     if numbers.windows(2).all(|pair| pair[0].1 == pair[1].1) {
@@ -236,6 +254,7 @@ fn away(replicas: &[EventualStatus], silent: &BTreeMap<u64, Silent>) -> Vec<Find
             || other.members.keys().ne(replica.members.keys())
             || hangs(other)
             || hangs(replica);
+        let is_explained = is_explained || replica.warning_facts.contains(&Fact::ShutOut);
         (!is_explained && waits.ms > 3_000).then(|| {
             finding(
                 Cause::BrokenLink,

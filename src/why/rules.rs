@@ -364,6 +364,7 @@ fn voteless<'a>(view: &'a View<'_>) -> impl Iterator<Item = Finding> + 'a {
     };
     let learners = view.leader.into_iter().flat_map(move |leader| {
         let learners = leader.status.learners.iter();
+        let learners = learners.filter(|(node, _)| !leader.status.readers.contains(node));
         learners.filter(move |(node, _)| caught_up(leader, node) && view.report(**node).is_some())
     });
     learners.map(|(node, member)| {

@@ -37,6 +37,7 @@ fn report(id: u64) -> Report {
         purged: None,
         voters: PEERS.into_iter().map(member).collect(),
         learners: BTreeMap::new(),
+        readers: [].into(),
         lag: if id == 1 { BTreeMap::from([(2, 0), (3, 1)]) } else { BTreeMap::new() },
         quorum_ack_age_ms: (id == 1).then_some(40),
         sessions: 3,

@@ -141,8 +141,12 @@ pub(super) fn nodes(ids: &[u64]) -> String {
     }
 }
 
-pub(super) fn capital(text: &str) -> String {
-    let mut letters = text.chars();
+pub(super) fn capital(sentence: &str) -> String {
+    // A path has to stay as it is.
+    if sentence.split(' ').next().is_some_and(|word| word.contains(['/', '.'])) {
+        return sentence.to_owned();
+    }
+    let mut letters = sentence.chars();
     letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
 }
 

@@ -100,6 +100,8 @@ pub(crate) struct Cluster {
     pub(crate) wrap_transport: WrapTransport,
     /// Puts a fault between a node and its files.
     pub(crate) wrap_disk: WrapDisk,
+    /// The member that each node wants to lead.
+    pub(crate) prefers: BTreeMap<u64, u64>,
     size: u64,
 }
 
@@ -117,6 +119,7 @@ impl Cluster {
             config,
             wrap_transport: Arc::new(|_, transport| transport),
             wrap_disk: Box::new(|_, disk| Arc::new(disk)),
+            prefers: BTreeMap::new(),
             size,
         }
     }
@@ -148,6 +151,11 @@ impl Cluster {
     /// Starts a node that is to be added, on an empty disk.
     pub(crate) async fn start_newcomer(&mut self, id: u64) {
         self.remains.insert(id, Remains::default());
+        self.start_added(id).await;
+    }
+
+    /// Starts a node that was added, on what it left behind.
+    pub(crate) async fn start_added(&mut self, id: u64) {
         let node = self.start_on(id, |builder| builder).await.unwrap();
         self.nodes.insert(id, node);
     }
@@ -172,6 +180,8 @@ impl Cluster {
             transport: Box::new(move |who| wrap(id, network.node::<TokioRuntime>(addr(id), who))),
         };
         let builder = set(Node::<Ledger>::builder(id)).config(self.config.clone());
+        let builder =
+            self.prefers.get(&id).copied().into_iter().fold(builder, Builder::prefer_leader);
         builder.start_on(environment).await
     }
 

@@ -108,6 +108,15 @@ async fn a_checked_key_is_refused_in_eventual_mode_too() {
         Some(Refusal::KeyReused)
     );
     trio.agree_on(95).await;
+    // Two branches that are apart accept one key, and give the same answer.
+    trio.network.isolate("c:3", &["a:1", "b:2"]);
+    let pay = async |node, amount| trio.nodes[&node].handle().write_once_checked("2", amount).await;
+    let first = pay(1, 200).await.unwrap();
+    pass(1).await;
+    assert_eq!(pay(3, 300).await, Ok(first));
+    trio.network.heal();
+    let letter = trio.nodes[&3].revoked_answers(0).next().await.unwrap();
+    assert_eq!((letter.command, letter.response), (300, None));
 }
 
 /// The window of keys is bounded on every node alike; what fell out of it counts as new.

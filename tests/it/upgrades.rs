@@ -168,3 +168,21 @@ async fn members_are_upgraded_one_after_the_other() {
     };
     assert!(reason.contains("agreed on release 4"), "{reason}");
 }
+
+/// A reader in a far office was switched off. Without it, no member would have used the new release.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_that_is_away_delays_no_upgrade() {
+    let (dir, addrs) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let old_reader =
+        || Node::<old::Shop>::builder(2).listen(&addrs[1]).data_dir(dir.path().join("2")).start();
+    let (voter, reader) =
+        (start::<old::Shop>(dir.path(), &addrs[..1], 1).await, old_reader().await.unwrap());
+    patiently(async || voter.add_reader(2, &addrs[1]).await).await;
+    reader.shutdown().await;
+    voter.shutdown().await;
+    let voter = start::<new::Shop>(dir.path(), &addrs[..1], 1).await;
+    eventually("the release is raised", || voter.status().release == 4).await;
+    patiently(async || voter.handle().write_once("noted", pay(10, Some("thanks"))).await).await;
+    let reason = old_reader().await.unwrap().stopped().await;
+    assert!(reason.contains("agreed on release 4"), "{reason}");
+}

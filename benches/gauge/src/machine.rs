@@ -12,7 +12,7 @@ use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{Error, Visitor},
 };
-use sixbells::StateMachine;
+use sixbells::{Grouped, StateMachine};
 
 /// Values by number, on a persistent map.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -64,5 +64,17 @@ impl StateMachine for Values {
 
     fn query(&self, key: u64) -> Option<Blob> {
         self.0.get(&key).cloned()
+    }
+}
+
+impl Grouped for Values {
+    type Key = u64;
+
+    fn key((key, _): &(u64, Blob)) -> Option<u64> {
+        Some(*key)
+    }
+
+    fn asked(key: &u64) -> Option<u64> {
+        Some(*key)
     }
 }

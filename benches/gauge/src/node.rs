@@ -26,6 +26,8 @@ pub(crate) struct Spec {
     pub(crate) limits: Limits,
     /// The cluster's secret; without one, connections are plain.
     pub(crate) secret: Option<String>,
+    /// Its group, and how many there are. With none, it is an ordinary cluster.
+    pub(crate) group: (u32, u32),
     pub(crate) dir: PathBuf,
     pub(crate) listen: String,
     /// The first members, with this node; none, if it is to be added to a cluster.
@@ -38,14 +40,15 @@ const PLAIN: &str = "plain";
 impl Spec {
     /// In one argument. The directory comes last, for it may have spaces.
     pub(crate) fn line(&self) -> String {
-        let Self { id, mode, engine, limits, secret, dir, listen, peers } = self;
+        let Self { id, mode, engine, limits, secret, group: (index, count), dir, listen, peers } =
+            self;
         let secret = secret.as_deref().unwrap_or(PLAIN);
         let (peers, dir) = (peers.join(","), dir.display());
-        format!("{id} {mode} {engine} {limits} {secret} {listen} {peers} {dir}")
+        format!("{id} {mode} {engine} {limits} {secret} {index} {count} {listen} {peers} {dir}")
     }
 
     fn parse(line: &str) -> anyhow::Result<Self> {
-        let mut parts = line.splitn(8, ' ');
+        let mut parts = line.splitn(10, ' ');
         let mut next = || parts.next().context("the node's specification is too short");
         Ok(Self {
             id: next()?.parse()?,
@@ -53,6 +56,7 @@ impl Spec {
             engine: next()?.parse().map_err(anyhow::Error::msg)?,
             limits: next()?.parse()?,
             secret: Some(next()?.to_owned()).filter(|secret| secret != PLAIN),
+            group: (next()?.parse()?, next()?.parse()?),
             listen: next()?.to_owned(),
             peers: next()?.split(',').filter(|peer| !peer.is_empty()).map(str::to_owned).collect(),
             dir: next()?.into(),
@@ -85,6 +89,9 @@ pub async fn serve(line: &str) -> anyhow::Result<()> {
     let builder = Node::<Values>::builder(spec.id).data_dir(spec.dir).listen(spec.listen);
     let builder = builder.log_engine(spec.engine).peers((1..).zip(spec.peers));
     let mut builder = builder.config(spec.limits.config());
+    if let (index, count @ 1..) = spec.group {
+        builder = builder.group(index, count);
+    }
     if let Some(secret) = spec.secret {
         builder = builder.secret(secret.parse()?);
     }
@@ -141,6 +148,7 @@ mod tests {
             (Some("ab".into()), Vec::new()),
         ] {
             let spec = Spec {
+                group: (1, 4),
                 id: 2,
                 mode: Mode::Eventual,
                 engine: LogEngine::Sled,

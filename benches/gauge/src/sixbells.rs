@@ -108,6 +108,8 @@ impl fmt::Debug for Paused {
 pub struct Sixbells {
     setup: Setup,
     secret: Option<Secret>,
+    /// Its group, and how many there are. With none, it is an ordinary cluster.
+    group: (u32, u32),
     addrs: Vec<String>,
     processes: Processes,
     talks: Vec<Option<Talk>>,
@@ -130,12 +132,20 @@ impl Sixbells {
     /// # Errors
     /// When a process cannot be started.
     pub fn start(setup: Setup) -> anyhow::Result<Self> {
+        Self::start_group(setup, (0, 0))
+    }
+
+    /// Starts one of so many groups.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub fn start_group(setup: Setup, group: (u32, u32)) -> anyhow::Result<Self> {
         let (addrs, dir) = (ports(setup.nodes)?, store()?);
         let (processes, talks) = (Processes::default(), Vec::new());
         let (syncs_of_paused, spawned) = (0, Instant::now());
         let secret = setup.tls.then(Secret::generate);
         let mut cluster =
-            Self { setup, secret, addrs, processes, talks, syncs_of_paused, spawned, dir };
+            Self { setup, secret, group, addrs, processes, talks, syncs_of_paused, spawned, dir };
         cluster.talks.resize_with(setup.nodes, || None);
         for seat in 0..setup.nodes {
             cluster.restart(seat)?;
@@ -331,7 +341,11 @@ impl Sixbells {
         let (mode, deadline) = (self.setup.mode, Duration::from_secs(20));
         let mut addrs = self.addrs.clone();
         addrs.rotate_left(first % self.addrs.len());
-        (addrs, ClientConfig { mode, deadline, ..ClientConfig::default() })
+        let config = ClientConfig { mode, deadline, ..ClientConfig::default() };
+        match self.group {
+            (index, count @ 1..) => (addrs, config.group(index, count)),
+            _ => (addrs, config),
+        }
     }
 
     fn talk(&mut self, seat: usize) -> anyhow::Result<&mut Talk> {
@@ -427,6 +441,7 @@ impl System for Sixbells {
             engine: self.setup.engine,
             limits: self.setup.limits,
             secret: self.secret.as_ref().map(|secret| secret.to_text().to_owned()),
+            group: self.group,
             dir: self.disk(seat),
             listen: self.addrs[seat].clone(),
             peers: if founds { self.addrs[..self.setup.nodes].to_vec() } else { Vec::new() },
@@ -465,5 +480,19 @@ impl Connection for Client<Values> {
     async fn read_local(&self, key: u64) -> anyhow::Result<()> {
         Client::read_local(self, key).await?;
         Ok(())
+    }
+}
+
+impl Connection for sixbells::Groups<Values> {
+    async fn write(&self, key: u64, value: Vec<u8>) -> anyhow::Result<()> {
+        Ok(Self::write(self, (key, value.into())).await?)
+    }
+
+    async fn read(&self, key: u64) -> anyhow::Result<()> {
+        Ok(Self::read(self, key).await.map(drop)?)
+    }
+
+    async fn read_local(&self, key: u64) -> anyhow::Result<()> {
+        Ok(Self::read_local(self, key).await.map(drop)?)
     }
 }

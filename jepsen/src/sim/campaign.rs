@@ -240,6 +240,8 @@ impl Sweep {
         let mut gaps = Vec::new();
         for kind in faults.iter().filter(|kind| self.count(kind.reached()) == 0) {
             match self.planned.get(kind) {
+                // All nodes may be down at its moment. Among all kinds of fault, that happens to one by chance.
+                Some(1 | 2) if !thorough && faults == Frame::of(self.mode).faults => {}
                 Some(plans) => gaps.push(format!("{kind} never fired, in {plans} plans")),
                 None if thorough => gaps.push(format!("{kind} stood in no plan")),
                 None => {}

@@ -338,6 +338,7 @@ impl<S: StateMachine> Cluster<S> {
         Recipe {
             node,
             listen: own,
+            preferred: self.plan.prefers.get(&node).copied(),
             config: self.config.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             peers,
             backup: self

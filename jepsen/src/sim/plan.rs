@@ -77,6 +77,9 @@ pub struct Plan {
     /// read what may be old. Only in strong mode.
     #[serde(default)]
     pub watched: bool,
+    /// The member that each node wants to lead.
+    #[serde(default)]
+    pub prefers: std::collections::BTreeMap<u64, u64>,
 }
 
 /// The limits of the nodes that matter here.
@@ -238,6 +241,7 @@ impl Plan {
             steps: Vec::new(),
             calm: Vec::new(),
             watched: false,
+            prefers: [].into(),
         };
         if plan.mode == Mode::Eventual {
             // A session that the final order has no room for takes its acknowledged commands along, as is
@@ -291,9 +295,6 @@ impl Plan {
         self.steps.sort_by_key(|step| step.at);
         // A fault that cannot fire here would count as a gap.
         let (nodes, are_clocks_right) = (self.nodes, self.clocks_run_right());
-        if nodes < 2 && frame.mode == Mode::Eventual {
-            self.steps.retain(|step| step.fault.kind() != Kind::Skew);
-        }
         self.calm.retain(|fault| match fault.kind() {
             Kind::OlderDisk | Kind::CopiedDisk | Kind::ReturningDisk => nodes >= 2,
             Kind::RemoveBoth | Kind::Close => nodes >= 3,
@@ -306,6 +307,30 @@ impl Plan {
         if frame.faults.contains(&Kind::RareBranches) && (frame.insist || rng.random_bool(0.3)) {
             self.draw_steps_of(&[Kind::RareBranches], rng, frame);
             self.steps.sort_by_key(|step| step.at);
+        }
+        if frame.faults.contains(&Kind::Order) && !frame.insist {
+            self.draw_wishes(rng);
+        }
+    }
+
+    /// Preferred leaders, and in a night readers and orders that expect members.
+    fn draw_wishes(&mut self, rng: &mut SmallRng) {
+        let (nodes, one) = (self.nodes, rng.random_range(1..=self.nodes));
+        match rng.random_range(0..8) {
+            0 | 1 => self.prefers.extend((1..=nodes).map(|node| (node, one))),
+            2 => self.prefers.extend((1..=nodes).map(|node| (node, node % nodes + 1))),
+            _ => {}
+        }
+        let Some(first) = self.calm.iter().position(|fault| fault.kind() == Kind::Order) else {
+            return;
+        };
+        for order in [Order::AddReader, Order::RemoveTwo(one)] {
+            if rng.random_bool(0.35) {
+                self.calm.insert(
+                    rng.random_range(first..self.calm.len()),
+                    Fault::Order { order, hurry: false },
+                );
+            }
         }
     }
 

@@ -40,14 +40,17 @@ pub(super) struct Recipe {
     pub(super) backup: Option<PathBuf>,
     /// The members that it goes on without.
     pub(super) lost: Vec<Host>,
+    /// The member that it wants to lead.
+    pub(super) preferred: Option<Host>,
 }
 
 impl Recipe {
     /// Turns the recipe into a builder of a node with the machine `S`.
     pub(super) fn builder<S: StateMachine>(self) -> Builder<S> {
-        let Self { node, listen, config, peers, backup, lost } = self;
+        let Self { node, listen, config, peers, backup, lost, preferred } = self;
         let builder = Node::builder(node).cluster(CLUSTER).listen(listen).config(config);
         let builder = builder.peers(peers).recover(lost);
+        let builder = preferred.into_iter().fold(builder, Builder::prefer_leader);
         match backup {
             Some(backup) => builder.restore(backup),
             None => builder,

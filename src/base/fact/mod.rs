@@ -113,6 +113,8 @@ facts! {
     39 TooLate "too-late";
     /// The idempotency key belongs to another command.
     40 KeyReused "key-reused";
+    /// The members are not those that the order expects.
+    41 OtherMembers "other-members";
 
     // A member stops, or warns.
     /// The member's state differs from the others'.
@@ -235,7 +237,7 @@ mod tests {
             12 other-cluster-name, 13 other-cluster, 14 other-node, 15 other-disk, 16 other-secret, 17 one-sided-tls, \
             18 certificate-name, 19 certificate-invalid, 20 shut-out, 21 removed, 22 replaced, 23 strangers, 30 invalid, \
             31 forbidden, 32 misconfigured, 33 older-build, 34 older-release, 35 not-now, 36 no-longer-kept, 37 never-member, \
-            38 carried-out, 39 too-late, 40 key-reused, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing";
+            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing";
         assert_eq!(all.join(", "), released);
     }
 

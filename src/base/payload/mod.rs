@@ -205,6 +205,23 @@ const SCRATCH_BYTES_MAX: usize = 1 << 16;
 /// What `()` is written as, which many machines answer.
 const NOTHING: [u8; 9] = *b"\xff6BMP\xff\xff\xff\xc0";
 
+/// A number that is the same for a command and its retry, and never 0. Where fields have names, also across most changes of its type.
+pub(crate) fn likeness(command: &[u8]) -> u64 {
+    let loose = unmarked(command).and_then(|value| msgpack::loose_hash(value, msgpack::LEVELS_MAX));
+    loose.map_or_else(|| crc32fast::hash(command).into(), |(hash, _)| hash) << 1 | 1
+}
+
+/// A hash of a value that is the same in every build: FNV-1a of its MessagePack, and then the mixing of SplitMix64.
+pub(crate) fn stable_hash<T: Serialize>(value: &T) -> Result<u64, String> {
+    let mut bytes = Vec::with_capacity(32);
+    msgpack::write(value, &mut bytes).map_err(|error| error.to_string())?;
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325, step);
+    let hash = (hash ^ hash >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (hash ^ hash >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    Ok(hash ^ hash >> 31)
+}
+
 fn to_msgpack<T: Serialize>(value: &T) -> Result<Bytes, String> {
     SCRATCH.with(|scratch| {
         // Taken, for the user's code runs meanwhile.

@@ -81,6 +81,40 @@ pub(super) fn extends(new: &[u8], old: &[u8]) -> bool {
     }
 }
 
+/// A hash of the first value, and what follows it. The order of a map does not count, nor does an entry that is empty, unless it is
+/// the only one. So the hash stays when fields change places, or when a field is added and has its default.
+pub(super) fn loose_hash(bytes: &[u8], levels: usize) -> Option<(u64, &[u8])> {
+    let mix =
+        |hash: u64, more: u64| (hash.rotate_left(23) ^ more).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let (first, mut rest) = token(bytes)?;
+    let mut next = || {
+        let hash;
+        (hash, rest) = loose_hash(rest, levels.checked_sub(1)?)?;
+        Some(hash)
+    };
+    let hash = match first {
+        Token::Nil
+        | Token::Bool(false)
+        | Token::Int(0)
+        | Token::Text([])
+        | Token::Bytes([])
+        | Token::List(0)
+        | Token::Map(0) => 0,
+        Token::List(count) => (0..count).try_fold(1, |hash, _| Some(mix(hash, next()?) | 1))?,
+        Token::Map(count) => (0..count).try_fold(2_u64, |sum, _| {
+            let (name, value) = (next()?, next()?);
+            let entry = mix(mix(3, name), value);
+            Some(sum.wrapping_add(if value != 0 || count == 1 {
+                mix(entry, entry >> 32)
+            } else {
+                0
+            }))
+        })?,
+        _ => mix(4, crc32fast::hash(&bytes[..bytes.len() - rest.len()]).into()) | 1,
+    };
+    Some((hash, rest))
+}
+
 /// The elements of a list, or the keys and values of a map, and whether it is one.
 fn parts(value: &[u8]) -> Option<(bool, Vec<&[u8]>)> {
     let (&marker, _) = value.split_first()?;

@@ -173,6 +173,11 @@ impl Memory {
         &self.members
     }
 
+    /// Whether these are the commands of a release before this one.
+    pub(crate) fn is_from_before(&self, fingerprint: u64, release: u32) -> bool {
+        self.releases.range(..release).any(|(_, commands)| *commands == fingerprint)
+    }
+
     pub(crate) fn of_release(&self, release: u32) -> Option<u64> {
         self.releases.get(&release).copied()
     }

@@ -170,6 +170,7 @@ fn status(addr: &str) -> Status {
         purged: None,
         voters: BTreeMap::default(),
         learners: BTreeMap::default(),
+        readers: [].into(),
         lag: BTreeMap::default(),
         quorum_ack_age_ms: None,
         sessions: 0,

@@ -45,7 +45,8 @@ impl Sessions {
                     Origin::Open { .. }
                     | Origin::Agree(_)
                     | Origin::Begin { .. }
-                    | Origin::Lead { .. } => false,
+                    | Origin::Lead { .. }
+                    | Origin::Reader { .. } => false,
                 }) && (!goes_on
                     || self.is_new_in_its_place((session, sequence), order, place, before))
             }
@@ -59,12 +60,15 @@ impl Sessions {
                         Origin::Open { .. }
                         | Origin::Agree(_)
                         | Origin::Begin { .. }
-                        | Origin::Lead { .. } => false,
+                        | Origin::Lead { .. }
+                        | Origin::Reader { .. } => false,
                     })
             }
-            Origin::Open { .. } | Origin::Agree(_) | Origin::Begin { .. } | Origin::Lead { .. } => {
-                false
-            }
+            Origin::Open { .. }
+            | Origin::Agree(_)
+            | Origin::Begin { .. }
+            | Origin::Lead { .. }
+            | Origin::Reader { .. } => false,
         }
     }
 

@@ -110,6 +110,10 @@ impl<R: Runtime> Eventual<R> {
         };
         let outside =
             outside.filter(|_| status.fault.is_none()).map(|why| Fact::Removed.because(why));
+        // This node may not hear that it was removed, because the others do not let it in.
+        let shut_out: Vec<_> =
+            self.known().others().filter_map(|contact| contact.shuts_out()).collect();
+        let outside = outside.into_iter().chain(shut_out);
         let warnings =
             self.vitals.warnings().chain(self.transport.warnings_explained()).chain(outside);
         status.with(&self.config, &self.known().members, self.log().as_deref(), warnings)

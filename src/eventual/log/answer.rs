@@ -20,6 +20,8 @@ pub(crate) enum Answer {
     Whole(Outcome),
     /// All that logs of `3820a58` and before have.
     Digest(u64),
+    /// To a caller that has had its key checked. It is untrue if the key belongs to another command in the end.
+    Checked(Box<Answer>),
 }
 
 impl Answer {
@@ -30,9 +32,14 @@ impl Answer {
         }
     }
 
+    /// What was answered, whether or not the key was checked.
+    pub(crate) fn plain(&self) -> &Self {
+        if let Self::Checked(answer) = self { answer } else { self }
+    }
+
     /// How many bytes of the response it has.
     pub(crate) fn len(&self) -> usize {
-        if let Self::Whole(outcome) = self { outcome.len() } else { 0 }
+        if let Self::Whole(outcome) = self.plain() { outcome.len() } else { 0 }
     }
 
     /// Whether this is what was answered.
@@ -40,12 +47,13 @@ impl Answer {
         match self {
             Self::Whole(answered) => answered == outcome,
             Self::Digest(digest) => outcome.digest() == *digest,
+            Self::Checked(answer) => answer.is(outcome),
         }
     }
 
     /// As [`is`](Self::is), but for an answer from another release of the service: its type may have had fewer fields.
     pub(crate) fn is_part_of(&self, outcome: &Outcome) -> bool {
-        match (self, outcome) {
+        match (self.plain(), outcome) {
             (Self::Whole(Outcome::Response(before)), Outcome::Response(now)) => {
                 payload::extends(now, before)
             }
@@ -67,7 +75,7 @@ pub(crate) type Answers = BTreeMap<(Author, u64), Given>;
 impl Given {
     /// Whether the answer says what a program of this `release` has computed. Either release may have more fields.
     pub(crate) fn stands(&self, outcome: &Outcome, release: u32) -> bool {
-        match &self.answer {
+        match self.answer.plain() {
             Answer::Whole(told) if self.release != Some(release) => {
                 self.answer.is_part_of(outcome) || Answer::Whole(outcome.clone()).is_part_of(told)
             }

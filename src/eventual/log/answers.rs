@@ -76,9 +76,7 @@ impl OperationLog {
     pub(crate) fn save_finality(&self, finality: Finality, verdicts: Verdicts, done: Done) {
         let mut entries = self.change(|held| {
             held.kept.finality = finality.clone();
-            let (untrue, mut own) = held.letters.judge(verdicts);
-            // The heir has the letters of this node's earlier disks.
-            own.retain(|letter| self.is_of_this_disk(held, letter.author));
+            let (untrue, own) = held.letters.judge(verdicts);
             untrue.into_iter().map(Entry::Untrue).chain(held.list(own)).collect()
         });
         entries.push(Entry::Finality(finality));

@@ -410,12 +410,8 @@ impl OperationLog {
 
     /// Whether it is in this log, or was, what was answered under this name.
     pub(crate) fn remembers(&self, author: Author) -> bool {
-        self.is_of_this_disk(&self.held(), author)
-    }
-
-    fn is_of_this_disk(&self, held: &Held, author: Author) -> bool {
         author.node == self.me.node
-            && held.remembers <= Some(author.incarnation)
+            && self.held().remembers <= Some(author.incarnation)
             && author.incarnation <= self.me.incarnation
     }
 

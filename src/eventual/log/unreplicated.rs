@@ -169,10 +169,11 @@ fn read(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>
         let Operation { author, sequence, stamp, payload } = operation;
         let proposal = Proposal::from_bytes(payload).ok()?;
         let is_command = matches!(proposal.origin(), Origin::Session { .. } | Origin::Once { .. });
-        let response = match told.remove(&(author, sequence)).map(|given| given.answer) {
-            Some(Answer::Whole(Outcome::Response(response))) => Some(response),
-            _ => None,
-        };
+        let response =
+            match told.remove(&(author, sequence)).map(|given| given.answer.plain().clone()) {
+                Some(Answer::Whole(Outcome::Response(response))) => Some(response),
+                _ => None,
+            };
         let lead_ms = kept.lead.filter(|lead| lead.from <= stamp).map_or(0, |lead| lead.ms);
         is_command.then(|| UnreplicatedWrite {
             accepted: Time::from_millis(stamp.wall_ms().saturating_sub(lead_ms)),

@@ -327,7 +327,12 @@ impl<R: Runtime> Eventual<R> {
                 Fact::Misconfigured,
                 "in eventual mode, nodes take snapshots by themselves",
             )),
+            Admin::AddReader { .. } | Admin::IfMembers { .. } => Err(Error::refused(
+                Fact::Misconfigured,
+                "only strong mode has readers, and orders that expect members",
+            )),
             Admin::Backup { .. }
+            | Admin::Together { .. }
             | Admin::Reread { .. }
             | Admin::Lend { .. }
             | Admin::PassOn { .. } => Err(rpc::other_mode(Mode::Eventual, Kind::Admin)),

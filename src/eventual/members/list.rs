@@ -16,7 +16,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::{
-    base::{error::Error, runtime::Runtime},
+    base::{
+        error::Error,
+        fact::{Explained, Fact},
+        runtime::Runtime,
+    },
     transport::Peer,
 };
 
@@ -154,6 +158,12 @@ pub(in crate::eventual) struct Contact {
 }
 
 impl Contact {
+    /// Why the last call failed, if one of the two refuses the other's name.
+    pub(in crate::eventual) fn shuts_out(&self) -> Option<Explained> {
+        let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        trouble.as_ref().map(Error::explained).filter(|why| why.fact == Fact::ShutOut)
+    }
+
     pub(in crate::eventual) fn is_in_trouble(&self, why: Option<Error>) {
         *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }

@@ -34,7 +34,7 @@ use crate::{
         log::Entry,
         replica::{Met, stamp::Stamp},
     },
-    facts::eventual::{Author, Vector},
+    facts::eventual::{Author, Vector, began_apart},
     transport::{
         Kind, Message, Peer, may_be_one,
         rpc::{self, Question},
@@ -183,6 +183,12 @@ impl<R: Runtime> Eventual<R> {
         let log = self.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         if !may_be_one(there.cluster, log.cluster()) {
             return Err(other_cluster(&format!("node {node} at {}", peer.addr)));
+        }
+        if self.with(|replica| Ok(began_apart(replica.have(), &there.have)))? {
+            return Err(Error::Unavailable(format!(
+                "node {node} belongs to another cluster: the two have not begun with the same backup. Start all members of a restore on \
+                 empty directories"
+            )));
         }
         if !self.with(|replica| Ok(replica.has_met(node, there.author)))? {
             self.learn_types(node, peer).await?;

@@ -146,7 +146,8 @@ impl Replica {
             | Origin::Once { .. }
             | Origin::Agree(_)
             | Origin::Begin { .. }
-            | Origin::Lead { .. } => true,
+            | Origin::Lead { .. }
+            | Origin::Reader { .. } => true,
         }
     }
 

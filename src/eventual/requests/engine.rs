@@ -134,6 +134,10 @@ impl<R: Runtime> Engine for Eventual<R> {
         Box::pin(self.write_here(request_id::<R>(), key, command))
     }
 
+    fn cluster_name(&self) -> &str {
+        &self.identity.cluster
+    }
+
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             // It may never wait, and a loop of reads would keep other tasks from running.

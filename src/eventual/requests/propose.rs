@@ -106,9 +106,10 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// The refusal of a command of which a member would ignore a part. Its state would differ for good.
-    fn is_misread(&self, proposal: &Proposal) -> Option<Error> {
+    fn is_misread(&self, replica: &Replica, proposal: &Proposal) -> Option<Error> {
+        let command = Some(proposal.command()).filter(|command| !command.is_empty())?;
         let (node, field) =
-            self.programs.ignored_by(Some(proposal.command()).filter(|it| !it.is_empty())?)?;
+            self.programs.ignored_by(command, |node| replica.members().contains(&node))?;
         Some(Error::refused(
             Fact::OlderRelease,
             format!(
@@ -127,34 +128,39 @@ impl<R: Runtime> Eventual<R> {
         let wall_ms = self.wall.now_ms();
         self.follow_the_clocks(replica, wall_ms)?;
         let all_wait = replica.awaits(wall_ms);
-        let mut fresh = Vec::with_capacity(proposals.len());
+        let (mut fresh, mut checked) =
+            (Vec::with_capacity(proposals.len()), Vec::with_capacity(proposals.len()));
         let sort = |proposal: Result<Proposal, Error>| match proposal {
             Err(waits_for) => Some(Fate::Waits(waits_for)),
             Ok(proposal) => {
                 let refused = replica
                     .refuses(&proposal)
-                    .or_else(|| self.is_misread(&proposal))
+                    .or_else(|| self.is_misread(replica, &proposal))
                     .map(Fate::Refused);
                 let fate = refused.or_else(|| all_wait.clone().map(Fate::Waits));
+                checked.extend(fate.is_none().then_some(proposal.is_checked()));
                 fresh.extend(fate.is_none().then(|| proposal.checked(false)));
                 fate
             }
         };
         let fates: Vec<Option<Fate>> = proposals.into_iter().map(sort).collect();
-        let mut stamped = replica.accept_all(fresh, wall_ms)?.into_iter();
+        let mut stamped = replica.accept_all(fresh, wall_ms)?.into_iter().zip(checked);
         let (mut operations, mut told) =
             (Vec::with_capacity(stamped.len()), Vec::with_capacity(stamped.len()));
         let mut next = || match stamped.next().expect("invariant: one for each fresh proposal") {
-            Ok(operation) => {
-                let (outcome, answer) = replica.answer(&operation);
+            (Ok(operation), is_checked) => {
+                let (outcome, mut answer) = replica.answer(&operation);
+                if is_checked {
+                    answer = replica.is_checked(&operation, answer);
+                }
                 let receipt = ReceiptId::of(&operation);
                 told.push(answer);
                 operations.push(operation);
                 Fate::Accepted(outcome, receipt)
             }
             // The stamps before it have reached the ceiling.
-            Err(refused) if refused == low_ceiling() => Fate::Waits(refused),
-            Err(refused) => Fate::Refused(refused),
+            (Err(refused), _) if refused == low_ceiling() => Fate::Waits(refused),
+            (Err(refused), _) => Fate::Refused(refused),
         };
         let fates = fates.into_iter().map(|fate| fate.unwrap_or_else(&mut next)).collect();
         let (durable, synced) = oneshot::channel();

@@ -68,7 +68,7 @@ pub enum Settled<T> {
     /// It stands.
     Final,
     /// A command that came before this one in the order has changed it. This is the final answer. `None` if the command
-    /// was not executed in the end, because its session had expired.
+    /// was not executed in the end, because its session had expired or its checked key belongs to another command.
     Revoked(Option<T>),
 }
 
@@ -169,7 +169,7 @@ pub struct RevokedAnswer<S: StateMachine> {
     pub number: u64,
     /// The command that was answered.
     pub command: S::Command,
-    /// The final answer. `None` if the command was not executed in the end, because its session had expired.
+    /// The final answer. `None` if the command was not executed in the end, because its session had expired or its checked key belongs to another command.
     pub response: Option<S::Response>,
     /// Names the write.
     pub receipt: ReceiptId,

@@ -33,7 +33,7 @@ use crate::{
             tail::{Base, State},
         },
     },
-    facts::eventual::{Author, Vector},
+    facts::eventual::Author,
     machine::erased::Erased,
     serve::backup::{Piece, Progress, save},
     storage::{Backup, Check, Disk, Layout, Pieces, Saved, SnapshotMeta, Snapshots, backup},
@@ -98,13 +98,6 @@ impl<R: Runtime> Eventual<R> {
         let built = built.await.and_then(|built| built);
         built.map_err(|error: io::Error| Error::Unavailable(format!("the backup: {error}")))
     }
-}
-
-/// The number of the new cluster, if this is all that a node holds: a backup. So the node does not mix with a member of the old cluster,
-/// or with one that has restored another backup.
-pub(in crate::eventual) fn number(have: &Vector) -> Option<u64> {
-    let (author, _) = have.first_key_value().filter(|_| have.len() == 1)?;
-    (author.node == 0).then_some(author.incarnation)
 }
 
 /// Puts the state of a backup into an empty data directory, as the first snapshot.

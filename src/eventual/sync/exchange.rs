@@ -61,15 +61,19 @@ impl<R: Runtime> Eventual<R> {
         let (node, peer) = (contact.node, &contact.peer);
         // A member that may be away is greeted first. To collect all that it lacks in vain, and again at each
         // write, would cost more than the writes.
-        let mut there = false;
+        let (mut there, mut is_excused) = (false, false);
         let mut trouble = Trouble::<R>::default();
         while self.works().is_ok() && self.is_current(&contact) {
             let told = self.tell_once(node, peer, there).await;
             // One of the two has a newer list of members. The greeting settles that, and the member does not count as away meanwhile.
-            if there && told.as_ref().is_err_and(|error| error.fact() == Fact::Invalid) {
-                there = false;
+            if there
+                && !is_excused
+                && told.as_ref().is_err_and(|error| error.fact() == Fact::Invalid)
+            {
+                (there, is_excused) = (false, true);
                 continue;
             }
+            is_excused &= !(there && told.is_ok());
             let last_untried = self.with(|replica| {
                 let before = replica.untried();
                 replica.reaches(node, told.is_ok());

@@ -69,7 +69,7 @@ impl<R: Runtime> Strong<R> {
     /// Whether this node can serve requests.
     pub(crate) fn ready(&self) -> Health {
         let (status, catching_up) = (self.status(), &self.vitals.catching_up);
-        let member = status.voters.contains_key(&status.id);
+        let member = status.voters.contains_key(&status.id) || status.readers.contains(&status.id);
         let unled = match self.living_leader() {
             None if status.voters.is_empty() => Some("the cluster has not formed yet".into()),
             None => Some(self.why_unled()),

@@ -31,6 +31,7 @@ impl<R: Runtime> Strong<R> {
         let table = self.state.facts(|state| (state.applied(), state.sessions, state.keys));
         let warnings = self.warnings.sentences().into_iter().chain(self.transport.warnings());
         let warnings = warnings.collect();
+        let readers = self.reader_ids();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -60,6 +61,7 @@ impl<R: Runtime> Strong<R> {
             purged: index(&metrics.purged),
             voters,
             learners,
+            readers,
             lag: replication
                 .filter(|(node, _)| **node != self.identity.node)
                 // The lag of a member that has not answered this leader yet is unknown.

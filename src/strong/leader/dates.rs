@@ -44,7 +44,8 @@ impl<R: Runtime> Strong<R> {
         let now_us = self.vitals.now_us();
         self.clock.measure(own, date_ms::<R>(), now_us, now_us);
         let patience = self.config.election_timeout.start;
-        let others = membership.nodes().filter(|(node, _)| **node != own);
+        let (others, readers) =
+            (membership.nodes().filter(|(node, _)| **node != own), self.reader_ids());
         let mut asked: FuturesUnordered<_> = others
             .map(async |(node, member)| {
                 let probe = R::timeout(patience, self.ask(*node, &member.addr)).await;
@@ -52,7 +53,7 @@ impl<R: Runtime> Strong<R> {
                 if !knows {
                     self.clock.misses(*node);
                 }
-                knows
+                knows || readers.contains(node)
             })
             .collect();
         let settle = || self.clock.settle(own, &voters, self.vitals.now_us());

@@ -102,7 +102,12 @@ impl<R: Runtime> Strong<R> {
     /// Whether every other member reads this format, if all have said so.
     pub(in crate::strong) fn all_read(&self, format: u16) -> Option<bool> {
         let (own, membership) = (self.identity.node, self.membership());
-        let mut others = membership.nodes().map(|(node, _)| node).filter(|node| **node != own);
+        // Each reader knows all formats that are asked for here.
+        let readers = self.reader_ids();
+        let mut others = membership
+            .nodes()
+            .map(|(node, _)| node)
+            .filter(|node| **node != own && !readers.contains(node));
         self.readers.all(&mut others, format)
     }
 

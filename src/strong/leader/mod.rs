@@ -7,6 +7,7 @@ mod dates;
 pub(super) mod duty;
 pub(super) mod handover;
 pub(super) mod heartbeat;
+pub(in crate::strong) mod preference;
 pub(super) mod pulse;
 mod round;
 mod succession;

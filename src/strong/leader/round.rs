@@ -8,8 +8,14 @@ use std::{sync::Arc, time::Duration};
 
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::pulse::patience;
-use crate::{base::runtime::Runtime, serve::warnings::Cause, strong::Strong, why::CHANGE_MS};
+use super::{
+    preference::{Heir, Preference},
+    pulse::patience,
+};
+use crate::{
+    base::runtime::Runtime, serve::warnings::Cause, strong::Strong, transport::rpc::Probe,
+    why::CHANGE_MS,
+};
 
 impl<R: Runtime> Strong<R> {
     /// One round of a node that has led for this long.
@@ -17,11 +23,51 @@ impl<R: Runtime> Strong<R> {
         self: &Arc<Self>,
         leads_for: Duration,
         all_know_time: bool,
+        preference: &mut Preference,
     ) {
         self.warn_of_silent(leads_for);
         self.write_addresses().await;
         self.begin_time(all_know_time).await;
         self.raise_release().await;
+        self.prefer(preference).await;
+    }
+
+    /// Hands over to the preferred member, once all is calm.
+    async fn prefer(&self, preference: &mut Preference) {
+        let Some(&node) = self.preferred.get().filter(|node| **node != self.identity.node) else {
+            return;
+        };
+        let member = self.membership().get_node(&node).filter(|_| self.is_voter(node)).cloned();
+        let probe = match member {
+            Some(member) => {
+                R::timeout(self.config.election_timeout.start, self.ask(node, &member.addr))
+                    .await
+                    .ok()
+            }
+            None => None,
+        };
+        let no_orders = self.orders.try_write();
+        let probe = probe.and_then(Result::ok).filter(|_| no_orders.is_ok() && !self.is_changing());
+        let heir = probe.map(|Probe { start, is_ready, prefers, .. }| Heir {
+            node,
+            start,
+            is_ready,
+            prefers,
+        });
+        let term = self.raft.metrics().borrow_watched().current_term;
+        let leads = self.living_leader() == Some(self.identity.node);
+        if preference.is_due(
+            Duration::from_micros(self.vitals.now_us()),
+            term,
+            heir.filter(|_| leads),
+        ) {
+            match self.hand_over(node, R::Instant::now() + self.config.request_timeout).await {
+                Ok(()) => tracing::info!(node, "the preferred member leads"),
+                Err(error) => {
+                    tracing::info!(node, %error, "the preferred member does not lead yet");
+                }
+            }
+        }
     }
 
     /// Warns of members that have been silent for long, before the cluster needs them, and of members without a vote.

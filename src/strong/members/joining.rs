@@ -11,7 +11,7 @@
 
 use openraft::{ChangeMembers, async_runtime::Instant};
 
-use super::forming::POLL;
+use super::{expected::Expected, forming::POLL, readers::KNOWS_READERS};
 use crate::{
     base::{error::Error, fact::Fact, runtime::Runtime},
     facts::status::Member,
@@ -19,12 +19,20 @@ use crate::{
     transport::rpc::Probe,
 };
 
+/// What a new member is to become.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Joins {
+    AsVoter,
+    AsReader,
+}
+
 impl<R: Runtime> Strong<R> {
     /// Makes a node a learner, and waits until it has caught up. `false` if it votes already.
     pub(super) async fn take_in(
         &self,
-        node: u64,
-        addr: &str,
+        (node, addr): (u64, &str),
+        role: Joins,
+        expected: &Expected,
         deadline: R::Instant,
     ) -> Result<bool, Error> {
         if self.was_removed(node)? {
@@ -33,7 +41,7 @@ impl<R: Runtime> Strong<R> {
             )));
         }
         let probe = self.ask(node, addr).await?;
-        self.can_follow(node, &probe)?;
+        self.can_follow(node, role, &probe)?;
         self.would_read_all(node, addr, &probe).await?;
         let member = Member { addr: addr.to_owned(), disk: probe.disk };
         match self.membership().get_node(&node) {
@@ -43,7 +51,13 @@ impl<R: Runtime> Strong<R> {
                     known.addr
                 )));
             }
+            Some(_) if self.is_voter(node) && role == Joins::AsReader => {
+                return Err(Error::invalid(format!(
+                    "node {node} is a voter; remove it, and add a reader under a new id"
+                )));
+            }
             Some(_) if self.is_voter(node) && !self.is_changing() => return Ok(false),
+            Some(_) if role == Joins::AsReader => self.note_reader(node, deadline).await?,
             Some(_) => {}
             None if probe.initialized => {
                 return Err(Error::invalid(format!(
@@ -52,12 +66,15 @@ impl<R: Runtime> Strong<R> {
                 )));
             }
             None => {
+                if role == Joins::AsReader {
+                    self.note_reader(node, deadline).await?;
+                }
                 let learner = ChangeMembers::AddNodes([(node, member)].into());
-                self.change(learner, true, deadline).await?;
+                self.change(learner, true, expected, deadline).await?;
                 // The members may have agreed on something new meanwhile.
-                if let Err(unfit) = self.can_follow(node, &probe) {
+                if let Err(unfit) = self.can_follow(node, role, &probe) {
                     let gone = ChangeMembers::RemoveNodes([node].into());
-                    self.change(gone, true, deadline).await?;
+                    self.change(gone, true, &Expected::default(), deadline).await?;
                     return Err(unfit);
                 }
             }
@@ -66,9 +83,11 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// Refuses a node that could not read the log.
-    fn can_follow(&self, node: u64, probe: &Probe) -> Result<(), Error> {
+    fn can_follow(&self, node: u64, role: Joins, probe: &Probe) -> Result<(), Error> {
         let has_version = self.state.facts(|state| state.versioned)?;
         let has_tokens = self.state.facts(|state| state.token > 0 || state.keeps_keys)?;
+        let has_readers =
+            role == Joins::AsReader || self.state.facts(|state| !state.readers.is_empty())?;
         let agreed = self.state.version().map_or(0, |version| version.release);
         let program = match probe.release {
             None if has_version => "an older release of sixbells".into(),
@@ -76,6 +95,9 @@ impl<R: Runtime> Strong<R> {
                 "an older release of sixbells".into()
             }
             _ if probe.moved.is_none() && has_tokens => "an older release of sixbells".into(),
+            _ if probe.reads < KNOWS_READERS && has_readers => {
+                "an older release of sixbells".into()
+            }
             Some(release) if release < agreed => {
                 format!("release {release} of the service, and the cluster has agreed on {agreed}")
             }
@@ -128,7 +150,7 @@ impl<R: Runtime> Strong<R> {
             R::sleep(POLL).await;
         };
         Err(Error::Unknown(format!(
-            "node {node} is a learner now, but {reason}; ask again to make it a voter"
+            "node {node} is a learner now, but {reason}; give the order again"
         )))
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! Invariants
 //! - A member is known by its node id and disk id. An id that was removed is never accepted again.
-//! - An order applies to the members at that moment.
+//! - An order applies to the members at that moment. If it names those that it expects, each of its steps is compared and logged as one.
 //! - An order ends within `Config::request_timeout`, unless a new member is still receiving its data. The error names
 //!   missing members.
 //!
@@ -14,12 +14,16 @@ use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use openraft::{
-    ChangeMembers, RaftMetrics,
+    ChangeMembers, Precondition, RaftMetrics,
     async_runtime::{Instant, Select2, watch::WatchReceiver},
-    errors::{ChangeMembershipError, ClientWriteError, RaftError},
+    errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError},
 };
 
-use super::forming::POLL;
+use super::{
+    expected::{Expected, half_done},
+    forming::POLL,
+    joining::Joins,
+};
 use crate::{
     base::{
         codec,
@@ -77,7 +81,7 @@ impl<R: Runtime> Strong<R> {
     }
 
     /// The deadline for an answer that needs no transfer of data.
-    pub(super) fn soon(&self, deadline: R::Instant) -> R::Instant {
+    pub(in crate::strong) fn soon(&self, deadline: R::Instant) -> R::Instant {
         deadline.min(R::Instant::now() + self.config.request_timeout)
     }
 
@@ -99,16 +103,25 @@ impl<R: Runtime> Strong<R> {
             return Err(Error::NotLeader { leader: None });
         }
         let soon = self.soon(deadline);
+        let _no_handover = self.orders.read().await;
         // A new leader may not have applied the last removals yet. An old leader does not know about the new one.
         self.barrier(request_id::<R>(), soon).await?;
         tracing::info!(?order, "carrying out an order");
+        let (expected, order) = Expected::of(order);
+        let expected = &expected;
+        expected.check(self.membership().nodes().map(|(node, _)| *node))?;
         match order {
             Admin::Add { node, addr } => {
-                if self.take_in(node, &addr, deadline).await? {
+                if self.take_in((node, &addr), Joins::AsVoter, expected, deadline).await? {
                     let voters = ChangeMembers::AddVoterIds([node].into());
-                    self.change(voters, true, deadline).await?;
+                    self.change(voters, true, expected, deadline)
+                        .await
+                        .map_err(|e| half_done(e, node))?;
                 }
                 Ok(())
+            }
+            Admin::AddReader { node, addr } => {
+                self.take_in((node, &addr), Joins::AsReader, expected, deadline).await.map(drop)
             }
             Admin::Remove { node } => {
                 let membership = self.membership();
@@ -122,10 +135,22 @@ impl<R: Runtime> Strong<R> {
                     }
                     true => {
                         self.can_do_without(node).await?;
-                        self.change(ChangeMembers::RemoveVoters([node].into()), false, soon).await
+                        self.change(
+                            ChangeMembers::RemoveVoters([node].into()),
+                            false,
+                            expected,
+                            soon,
+                        )
+                        .await
                     }
                     false => {
-                        self.change(ChangeMembers::RemoveNodes([node].into()), false, soon).await
+                        self.change(
+                            ChangeMembers::RemoveNodes([node].into()),
+                            false,
+                            expected,
+                            soon,
+                        )
+                        .await
                     }
                 }
             }
@@ -145,21 +170,30 @@ impl<R: Runtime> Strong<R> {
                         "node {node} is a voter already, so the cluster would shrink: name a new node, or remove node {lost}"
                     )));
                 }
-                self.take_in(node, &addr, deadline).await?;
+                if self.reader_ids().contains(&lost) {
+                    return Err(Error::invalid(format!(
+                        "node {lost} is a reader, and its successor would get a vote: add a new reader, and remove node {lost}"
+                    )));
+                }
+                self.take_in((node, &addr), Joins::AsVoter, expected, deadline).await?;
                 // Like every change, this applies to the members at the time when it is carried out.
                 let leave = match self.is_voter(lost) {
                     true => ChangeMembers::RemoveVoters([lost].into()),
                     false => ChangeMembers::RemoveNodes([lost].into()),
                 };
                 let join = ChangeMembers::AddVoterIds([node].into());
-                self.change(ChangeMembers::Batch(vec![join, leave]), false, deadline).await
+                self.change(ChangeMembers::Batch(vec![join, leave]), false, expected, deadline)
+                    .await
+                    .map_err(|e| half_done(e, node))
             }
             Admin::TransferLeadership { to } => self.hand_over(to, soon).await,
             Admin::Recover { .. } => Err(Error::refused(
                 Fact::Misconfigured,
                 "in strong mode, one survivor is started with SIXBELLS_RECOVER: see docs/recovery.md",
             )),
+            Admin::IfMembers { .. } => Err(Error::invalid("an order has one condition at most")),
             Admin::Backup { .. }
+            | Admin::Together { .. }
             | Admin::Reread { .. }
             | Admin::Snapshot
             | Admin::Lend { .. }
@@ -221,10 +255,11 @@ impl<R: Runtime> Strong<R> {
 
     /// Carries out a change. It has up to two steps, and an error does not say which one failed. So after any error,
     /// the change may have happened, or half of it.
-    pub(in crate::strong) async fn change(
+    pub(super) async fn change(
         &self,
         change: ChangeMembers<u64, Member>,
         retain: bool,
+        expected: &Expected,
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let deadline = self.soon(deadline);
@@ -235,7 +270,16 @@ impl<R: Runtime> Strong<R> {
             let changing = async {
                 let _alone = self.changes.lock().await;
                 self.may_change(deadline).await?;
-                Ok::<_, Error>(self.raft.change_membership(change.clone(), retain).await)
+                let now = self.raft.metrics().borrow_watched().membership_config.clone();
+                if !planted(Bug::ExpectedOnce) {
+                    expected.check(now.nodes().map(|(node, _)| *node))?;
+                }
+                let unchanged =
+                    Precondition::LastMembershipLogId { last_membership_log_id: *now.log_id() };
+                let unchanged = (!expected.is_any()).then_some(unchanged);
+                Ok::<_, Error>(
+                    self.raft.change_membership_if(change.clone(), retain, unchanged).await,
+                )
             };
             let changed = match R::timeout_at(deadline, changing).await {
                 Ok(changed) => Ok(changed?),
@@ -275,7 +319,11 @@ impl<R: Runtime> Strong<R> {
 
     /// Hands over the leadership. No node accepts writes meanwhile. So this begins only if the other node can take
     /// over.
-    async fn hand_over(&self, to: u64, deadline: R::Instant) -> Result<(), Error> {
+    pub(in crate::strong) async fn hand_over(
+        &self,
+        to: u64,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
         if to == self.identity.node {
             return Ok(());
         }
@@ -398,6 +446,7 @@ impl<R: Runtime> Strong<R> {
     /// On the leader: members that answer and have caught up, but may not vote. The order that adds them is about to make them voters,
     /// unless it broke off.
     pub(in crate::strong) fn await_votes(&self) -> Vec<u64> {
+        let readers = self.reader_ids();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
@@ -408,10 +457,10 @@ impl<R: Runtime> Strong<R> {
             members.get_node(node).is_some() && members.voter_ids().all(|voter| voter != *node)
         };
         let learners = near.map(|(node, _)| *node).filter(learns);
-        learners.filter(|node| self.hears(&metrics, *node)).collect()
+        learners.filter(|node| !readers.contains(node) && self.hears(&metrics, *node)).collect()
     }
 
-    pub(super) fn is_voter(&self, node: u64) -> bool {
+    pub(in crate::strong) fn is_voter(&self, node: u64) -> bool {
         self.membership().voter_ids().any(|voter| voter == node)
     }
 
@@ -424,8 +473,11 @@ impl<R: Runtime> Strong<R> {
 fn is_busy<R: Runtime>(error: &RaftError<Types<R>, ClientWriteError<Types<R>>>) -> bool {
     matches!(
         error,
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(
-            ChangeMembershipError::InProgress(_)
-        ))
+        RaftError::APIError(
+            ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
+                | ClientWriteError::PreconditionFailed(
+                    PreconditionFailed::LastMembershipLogIdMismatch { .. }
+                )
+        )
     )
 }

@@ -104,6 +104,7 @@ impl<R: Runtime> Strong<R> {
     fn other_programs(&self) -> BTreeMap<Other, Vec<(u64, bool)>> {
         let (agreed, members) =
             (self.state.version().map_or(0, |version| version.release), self.membership());
+        let readers = self.reader_ids();
         let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
         said.retain(|node, _| members.get_node(node).is_some());
         self.is_mixed_now(&said);
@@ -114,6 +115,13 @@ impl<R: Runtime> Strong<R> {
                 .programs
                 .of_member(*node)
                 .filter(|types| self.programs.differ() && !self.programs.is_own(*types));
+            // The release was raised while this reader was away, so its program will apply no further command.
+            let has_lapsed = |types: &u64| {
+                readers.contains(node)
+                    && release.flatten() < Some(agreed)
+                    && self.programs.is_from_before(*types, agreed)
+            };
+            let types = types.filter(|types| !has_lapsed(types));
             let newer = release
                 .flatten()
                 .filter(|release| *release > agreed && *release != self.machine.release);

@@ -6,7 +6,7 @@
 //! entry on, `apply_at` may do what the new release does.
 //!
 //! Invariants
-//! - The release is raised only after every member has said that it runs it.
+//! - The release is raised only after every member has said that it runs it, except for readers that are away.
 //! - A member of an older release than the agreed one does not go on. See `Applier`.
 //! - Only a node that knows the members says how the oldest one reads a command.
 //! - A command that needs a release is taken only once that release is in the log. Then no member can go back behind it.
@@ -71,7 +71,8 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
-    /// The release of each member's program. `None` if it did not say one.
+    /// The release of each member's program. `None` if it did not say one. A reader that is away is left out: it
+    /// stops when it comes back with a program that is too old.
     pub(super) async fn releases(&self) -> BTreeMap<u64, Option<u32>> {
         let membership = self.membership();
         let patience = self.config.election_timeout.start;
@@ -82,7 +83,10 @@ impl<R: Runtime> Strong<R> {
             let probe = R::timeout(patience, self.ask(*node, &member.addr)).await;
             (*node, probe.ok().and_then(Result::ok).and_then(|probe| probe.release))
         });
-        join_all(asked).await.into_iter().collect()
+        let (said, readers) = (join_all(asked).await, self.reader_ids());
+        said.into_iter()
+            .filter(|(node, release)| release.is_some() || !readers.contains(node))
+            .collect()
     }
 
     /// Another node's program is of this release, as it says.

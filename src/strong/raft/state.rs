@@ -81,6 +81,8 @@ pub(crate) struct Facts<R: Runtime> {
     /// Whether keys are kept for a time, and until when there is no room for more.
     pub(in crate::strong) keeps_keys: bool,
     pub(in crate::strong) keys_full: Option<Time>,
+    /// The nodes that were ever added as readers.
+    pub(in crate::strong) readers: Arc<BTreeSet<u64>>,
     /// Whether the cluster has a [`ClusterVersion`].
     pub(in crate::strong) versioned: bool,
 }
@@ -111,6 +113,9 @@ impl<R: Runtime> Facts<R> {
         (self.sessions, self.keys) = (sessions.len(), sessions.keys());
         self.token = state.applier.token();
         self.keeps_keys = state.applier.keeps_keys();
+        if self.readers.len() != state.applier.readers().len() {
+            self.readers = state.applier.readers().clone();
+        }
         self.keys_full = state.applier.keys_full();
         self.versioned = state.applier.layout() == Layout::Compressed;
     }
@@ -219,6 +224,7 @@ impl<R: Runtime> SharedState<R> {
             token: 0,
             keeps_keys: false,
             keys_full: None,
+            readers: Arc::default(),
             versioned: false,
         };
         facts.follow(&state);

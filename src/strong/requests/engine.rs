@@ -14,11 +14,17 @@ use crate::{
     },
     command::proposal::Key,
     facts::news::{Applied, News, Seen},
-    handle::engine::{Aged, Engine, encode_query},
+    handle::engine::{Aged, Engine, Responses, encode_query},
     strong::Strong,
 };
 
 impl<R: Runtime> Strong<R> {
+    /// The bytes of a query of this process.
+    pub(super) fn own_query(&self, query: &dyn Payload) -> Result<Bytes, Error> {
+        let query = encode_query(query, self.encoding())?;
+        self.admission.has_key_of(&query).map(|()| query)
+    }
+
     fn span(&self, verb: &'static str, request: RequestId) -> tracing::Span {
         let request = format_args!("{request:032x}");
         tracing::debug_span!("request", node = self.identity.node, verb, %request)
@@ -33,6 +39,21 @@ impl<R: Runtime> Engine for Strong<R> {
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
         let request = new_request::<R>();
         Box::pin(self.write_named(request, key, command).instrument(self.span("write", request)))
+    }
+
+    fn write_together<'a>(
+        &'a self,
+        commands: &'a [&'a dyn Payload],
+    ) -> Option<BoxFuture<'a, Result<Responses, Error>>> {
+        let request = new_request::<R>();
+        Some(Box::pin(
+            self.write_together_here(request, commands)
+                .instrument(self.span("write many", request)),
+        ))
+    }
+
+    fn cluster_name(&self) -> &str {
+        &self.identity.cluster
     }
 
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
@@ -56,9 +77,7 @@ impl<R: Runtime> Engine for Strong<R> {
         seen: Option<Seen>,
     ) -> BoxFuture<'a, Result<News, Error>> {
         let request = new_request::<R>();
-        let watch = async move {
-            self.watch_here(request, encode_query(query, self.encoding())?, seen).await
-        };
+        let watch = async move { self.watch_here(request, self.own_query(query)?, seen).await };
         Box::pin(watch.instrument(self.span("watch", request)))
     }
 
@@ -79,14 +98,14 @@ impl<R: Runtime> Engine for Strong<R> {
     ) -> BoxFuture<'a, Result<Aged<Bytes>, Error>> {
         Box::pin(async move {
             let _place = self.state.turn().await;
-            self.answer_with_age(&encode_query(query, self.encoding())?)
+            self.answer_with_age(&self.own_query(query)?)
         })
     }
 
     fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             let _place = self.state.turn().await;
-            self.answer_locally(&encode_query(query, self.encoding())?)
+            self.answer_locally(&self.own_query(query)?)
         })
     }
 }

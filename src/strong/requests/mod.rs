@@ -13,6 +13,7 @@ pub(super) mod queue;
 pub(super) mod read;
 pub(super) mod recency;
 pub(super) mod serve;
+mod together;
 pub(super) mod watch;
 pub(super) mod watchers;
 pub(super) mod write;

@@ -190,6 +190,23 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
+    /// Queues proposals of one caller as one, and waits for their outcomes.
+    pub(super) async fn commit_all(
+        &self,
+        proposals: Vec<Proposal>,
+        deadline: R::Instant,
+    ) -> Result<Vec<Outcome>, Error> {
+        let began = R::Instant::now();
+        metric::PROPOSALS.add(proposals.len() as u64);
+        let written =
+            R::timeout_at(deadline, self.proposals.submit(proposals, self.vitals.us(began))).await;
+        let took = R::Instant::now() - began;
+        metric::COMMIT_DURATION.record(took.as_secs_f64());
+        self.vitals.committed(took);
+        let written = written.map_or_else(|_elapsed| Err(late()), |written| self.settled(written));
+        written.map(|(_, outcomes)| outcomes).inspect_err(|error| self.count_failed(error))
+    }
+
     /// Admits a proposal, and gives it this leader's limits.
     pub(super) fn take_on(
         &self,

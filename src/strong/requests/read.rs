@@ -31,7 +31,7 @@ use crate::{
         runtime::Runtime,
         spare::Place,
     },
-    handle::engine::{Aged, encode_query},
+    handle::engine::Aged,
     strong::{
         Leader, Strong,
         health::slow,
@@ -47,7 +47,7 @@ impl<R: Runtime> Strong<R> {
         request: RequestId,
         query: &dyn Payload,
     ) -> Result<Bytes, Error> {
-        let query = encode_query(query, self.encoding())?;
+        let query = self.own_query(query)?;
         self.admission.fits("query", &query)?;
         self.once_ready(request, query.len(), || self.evaluate(&query)).await
     }
@@ -77,7 +77,7 @@ impl<R: Runtime> Strong<R> {
         age: Duration,
         query: &dyn Payload,
     ) -> Result<Bytes, Error> {
-        let query = encode_query(query, self.encoding())?;
+        let query = self.own_query(query)?;
         self.admission.fits("query", &query)?;
         if let Some(answer) = self.recent_answer(age, &query)? {
             return Ok(answer);

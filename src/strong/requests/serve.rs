@@ -145,6 +145,9 @@ impl<R: Runtime> Strong<R> {
                 Ok(Admin::PassOn { proposal }) => {
                     rpc::reply(id, &self.pass_on(proposal, deadline).await)
                 }
+                Ok(Admin::Together { proposals, passed_on }) => {
+                    rpc::reply(id, &self.together_for_another(proposals, passed_on, deadline).await)
+                }
                 Ok(Admin::Snapshot) => rpc::reply(id, &self.snapshot().await.map_err(rpc::unknown)),
                 order => {
                     let done = async { self.administer(order?, deadline).await };
@@ -201,6 +204,8 @@ impl<R: Runtime> Strong<R> {
                 self.answer_greeting(greeting).await?;
             }
         }
+        // Before the locks below are taken, for it takes them too.
+        let is_ready = self.ready().is_ok();
         Ok(Probe {
             disk: self.identity.disk,
             initialized: self.is_initialized().await?,
@@ -218,6 +223,9 @@ impl<R: Runtime> Strong<R> {
             called_by: self.refusals.called_by(self.vitals.now_us()),
             has_rival: self.refusals.has_rival(self.vitals.now_us()),
             types: Some(self.programs.fingerprints()),
+            reads: codec::NEWEST,
+            prefers: self.preferred.get().copied(),
+            is_ready,
         })
     }
 
@@ -269,7 +277,10 @@ impl<R: Runtime> Strong<R> {
 fn needs(request: &Message) -> Needs {
     match request.kind {
         Kind::Admin
-            if matches!(decode(&request.body), Ok(Admin::Reread { .. } | Admin::PassOn { .. })) =>
+            if matches!(
+                decode(&request.body),
+                Ok(Admin::Reread { .. } | Admin::PassOn { .. } | Admin::Together { .. })
+            ) =>
         {
             Needs::Client(Rights::Write)
         }
@@ -305,6 +316,11 @@ fn sign(request: Message, client: Option<&str>) -> Message {
         Kind::Admin => match decode(&request.body) {
             Ok(Admin::PassOn { proposal }) => {
                 signed(&proposal).map(|proposal| codec::encode(&Admin::PassOn { proposal }).into())
+            }
+            Ok(Admin::Together { proposals, passed_on }) => {
+                let proposals =
+                    proposals.into_iter().map(|one| signed(&one).unwrap_or(one)).collect();
+                Some(codec::encode(&Admin::Together { proposals, passed_on }).into())
             }
             _ => None,
         },

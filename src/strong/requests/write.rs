@@ -16,7 +16,7 @@
 use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, FutureExt, select};
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 use serde::de::DeserializeOwned;
 
@@ -89,17 +89,27 @@ impl<R: Runtime> Strong<R> {
         self.slot.ticket::<R, _>(deadline, open).await
     }
 
-    /// Proposes until there is an answer, or an error that asking again cannot cure.
+    /// Proposes until there is an answer.
     async fn carry_out<T>(
         &self,
-        proposal: impl Fn() -> Proposal + Send,
+        proposal: impl Fn() -> Proposal + Send + Sync,
         read: fn(Outcome) -> Result<T, Error>,
+        deadline: R::Instant,
+    ) -> Result<T, Error> {
+        let attempt = || self.route(proposal(), deadline).map(|outcome| outcome.and_then(read));
+        self.until_answered(attempt, deadline).await
+    }
+
+    /// Makes attempts until there is an answer, or an error that asking again cannot cure.
+    pub(super) async fn until_answered<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        attempt: impl Fn() -> F,
         deadline: R::Instant,
     ) -> Result<T, Error> {
         // Why the first attempt that may have had an effect has no answer.
         let mut unknown = None;
         loop {
-            let error = match self.route(proposal(), deadline).await.and_then(read) {
+            let error = match attempt().await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };

@@ -6,13 +6,12 @@
 //! - A proof takes processor time. So addresses without a recent proof get [`UNKNOWN_A_SECOND`] attempts a second, all together,
 //!   and [`ATTEMPTS_A_SECOND`] each. Other addresses have no such limit, unless as many callers fail.
 //! - Strangers from many addresses do not make a node forget the known ones.
-//! - Refused callers of an address are logged once a minute, with their number.
+//! - Refused callers of an address are logged once a minute for each reason, with their number.
 //!
 //! Does not: know how anything is proven.
 
 use std::{
     collections::BTreeMap,
-    mem,
     net::{IpAddr, Ipv6Addr},
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -20,7 +19,7 @@ use std::{
 
 use crate::{
     base::runtime::{AsyncRuntime, Instant as _, TokioRuntime},
-    transport::audit::{self, MINUTE},
+    transport::audit::{self, Tally},
 };
 
 /// Attempts of all addresses without a recent proof, together.
@@ -59,26 +58,13 @@ struct Address {
     noted: Option<Instant>,
     attempts: Count,
     failures: Count,
-    /// Callers that were refused, and are not in the log yet.
-    refused: u64,
-    /// Why, the last time.
-    reason: String,
-    logged: Option<Instant>,
+    /// Callers that were refused, by reason.
+    refused: Tally,
 }
 
 impl Address {
     fn is_known(&self) -> bool {
         self.proven.is_some_and(|proven| proven.elapsed() < LATELY)
-    }
-
-    /// How many refusals are to be logged now, and the last reason.
-    fn take_refused(&mut self) -> Option<(u64, String)> {
-        let is_due = self.logged.is_none_or(|logged| logged.elapsed() >= MINUTE);
-        if self.refused == 0 || !is_due {
-            return None;
-        }
-        self.logged = Some(Instant::now());
-        Some((mem::take(&mut self.refused), mem::take(&mut self.reason)))
     }
 }
 
@@ -136,29 +122,22 @@ impl Addresses {
         seen.failures.count += 1;
     }
 
-    /// Notes that a caller at this address is not let in. Logs that, unless something was logged of this address within the last minute.
+    /// Notes that a caller at this address is not let in. Logs that, unless this reason was logged within the last minute.
     pub(super) fn refused(&self, address: IpAddr, reason: String) {
-        let due = {
-            let mut addresses = self.all();
-            let seen = addresses.entry(address);
-            seen.refused += 1;
-            seen.reason = reason;
-            seen.take_refused()
-        };
-        if let Some((count, reason)) = due {
-            audit::refused(address, count, &reason);
-        }
+        let due = self.all().entry(address).refused.note(reason);
+        due.inspect(|reason| audit::refused(address, 1, reason));
     }
 
-    /// Logs those that were refused since, if their minute is over.
-    pub(super) fn report(&self) {
-        let due: Vec<_> = {
-            let mut addresses = self.all();
-            let seen = addresses.seen.iter_mut();
-            seen.filter_map(|(address, seen)| Some((*address, seen.take_refused()?))).collect()
-        };
-        for (address, (count, reason)) in due {
-            audit::refused(address, count, &reason);
+    /// Logs the refusals that were counted for at least this long.
+    pub(super) fn report(&self, time: Duration) {
+        let due: Vec<_> = self
+            .all()
+            .seen
+            .iter_mut()
+            .map(|(address, seen)| (*address, seen.refused.take(time)))
+            .collect();
+        for (address, reasons) in due {
+            reasons.iter().for_each(|(reason, count)| audit::refused(address, *count, reason));
         }
     }
 
@@ -169,8 +148,7 @@ impl Addresses {
 
 impl Drop for Addresses {
     fn drop(&mut self) {
-        self.all().seen.values_mut().for_each(|seen| seen.logged = None);
-        self.report();
+        self.report(Duration::ZERO);
     }
 }
 
@@ -230,9 +208,9 @@ mod tests {
         let (log, _guard) = audit::log::capture();
         let addresses = Addresses::default();
         (0..1_000).for_each(|_| addresses.refused(HERE, "a wrong \x1b[31m secret".into()));
-        addresses.report();
-        TokioRuntime::sleep(MINUTE).await;
-        addresses.report();
+        addresses.report(audit::MINUTE);
+        TokioRuntime::sleep(audit::MINUTE).await;
+        addresses.report(audit::MINUTE);
         let log = log.text();
         let lines: Vec<&str> = log.lines().collect();
         assert_eq!(lines.len(), 2, "{log}");

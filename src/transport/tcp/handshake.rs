@@ -74,6 +74,8 @@ pub(super) enum Rejected {
     PushedOut,
     /// Too many callers try to prove who they are.
     TooMany,
+    /// It did not finish its proof.
+    Late,
 }
 
 /// A caller that was let in.

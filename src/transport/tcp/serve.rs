@@ -189,8 +189,8 @@ impl Server {
     async fn report(&self) {
         loop {
             TokioRuntime::sleep(audit::MINUTE / 6).await;
-            self.addresses.report();
-            self.forbidden.report();
+            self.addresses.report(audit::MINUTE);
+            self.forbidden.report(audit::MINUTE);
         }
     }
 
@@ -272,8 +272,7 @@ impl Server {
             Some(encryption) => {
                 let proof = self.prove(&**encryption, stream, peer.ip(), &stranger);
                 let proof = TokioRuntime::timeout(PROOF_WAIT, proof).await;
-                proof
-                    .map_err(|_elapsed| Rejected::Garbage(Ended::Because("no proof in time")))??
+                proof.map_err(|_elapsed| Rejected::Late)??
             }
         };
         let mut reader = FrameReader::new(halves.read, HELLO_BYTES_MAX);
@@ -313,6 +312,7 @@ impl Server {
                 self.crowd.turned_away(Limit::Strangers, peer.ip());
                 ("rate", "too many attempts".to_owned())
             }
+            Rejected::Late => ("handshake", "it did not prove who it is in time".to_owned()),
             Rejected::Garbage(ended) => {
                 if matches!(ended, Ended::Frame(_)) {
                     metric::FRAMES_REFUSED.add(1);
@@ -326,7 +326,7 @@ impl Server {
             self.addresses.failed(peer.ip());
             self.addresses.refused(peer.ip(), reason);
         } else if self.encryption.is_some()
-            && matches!(rejected, Rejected::TooMany | Rejected::PushedOut)
+            && matches!(rejected, Rejected::TooMany | Rejected::PushedOut | Rejected::Late)
         {
             self.addresses.refused(peer.ip(), reason);
         }
@@ -436,13 +436,14 @@ impl Server {
                 let is_write = needs == Some(Needs::Client(Rights::Write));
                 if let Some(reason) = rights.zip(needs).and_then(|(has, needs)| has.refuse(needs)) {
                     let refused = Error::refused(Fact::Forbidden, reason);
-                    let message = rpc::reply::<()>(frame.message.request, &Err(refused.clone()));
+                    let message = rpc::reply::<()>(frame.message.request, &Err(refused));
                     let other = if is_write { "write" } else { frame.message.kind.name() };
-                    self.forbidden.note(&connection.who, order, other, refused);
+                    self.forbidden.note(&connection.who, order.unwrap_or_else(|| other.to_owned()));
                     connection.replies.add(Reply { call: frame.call, message, slots });
                     continue;
                 }
-                audited = (is_write && has_writes).then_some(Audited::Write);
+                audited = (is_write && has_writes && !rpc::is_reread(&frame.message))
+                    .then_some(Audited::Write);
                 frame.message = self.service.sign(frame.message, name.as_deref());
             }
             if let Some(order) = order {

@@ -53,7 +53,7 @@ struct Waiting {
     next: u64,
 }
 
-/// Callers, by whether they have spoken and then by the order in which they came. So the first one gives way first.
+/// Callers, by whether they have spoken and then by the order in which they came.
 #[derive(Debug, Default)]
 struct Places(BTreeMap<(bool, u64), (Instant, Arc<Notify>)>);
 
@@ -183,12 +183,15 @@ impl Waiting {
 impl Places {
     /// Pushes one caller out, or says how long it takes until one may be.
     fn make_room(&mut self, patience: Duration) -> Result<(), Duration> {
-        let first = self.0.first_entry().ok_or(patience)?;
-        let (speaks, waited) = (first.key().0, first.get().0.elapsed());
-        if speaks && waited < patience {
-            return Err(patience - waited);
-        }
-        first.remove().1.notify_one();
+        // A silent caller may have come a moment ago. So one that has spoken, and has had its time, goes first.
+        let oldest =
+            self.0.range((true, 0)..).next().map(|(key, (since, _))| (*key, since.elapsed()));
+        let silent = self.0.keys().next().copied().filter(|(speaks, _)| !speaks);
+        let gives_way = match oldest {
+            Some((key, waited)) if waited >= patience => key,
+            _ => silent.ok_or(patience - oldest.map_or(Duration::ZERO, |(_, waited)| waited))?,
+        };
+        self.0.remove(&gives_way).inspect(|(_, pushed_out)| pushed_out.notify_one());
         Ok(())
     }
 }
@@ -246,7 +249,9 @@ mod tests {
         assert_eq!((unknown.len(), neighbours.len()), (COMMON, AT_ONCE / RESERVED / EACH));
         let member = strangers.enter(known(2)).unwrap();
         TokioRuntime::sleep(PATIENCE_WITH_PROOF).await;
-        let later = stalling(&strangers, None);
+        let (fresh, later) = (strangers.enter(None).unwrap(), strangers.enter(None));
+        assert!(!is_pushed_out(&fresh).await, "it had no time to speak");
+        let later = (later, stalling(&strangers, None));
         assert!(is_pushed_out(&unknown[0]).await && !is_pushed_out(&member).await);
         assert!(strangers.enter(known(1)).is_some() && is_pushed_out(&neighbours[0]).await);
         drop((unknown, neighbours, member, later));

@@ -137,22 +137,30 @@ struct Current {
     member: Option<String>,
     /// The host under which others call this node, if that is known.
     host: Option<String>,
+    /// Whether a certificate has had that host, and whether the one in use lacks it.
+    had_host: bool,
+    lacks_host: bool,
 }
 
 impl Current {
     /// Tells operators what they should know of the certificate that is in use from now on.
-    fn announce(&self, source: &Source) {
+    fn announce(&mut self, source: &Source) {
         if let Some(lasts) = self.lasts.as_ref().filter(|_| self.member.is_some()) {
             metric::CERTIFICATE_EXPIRY.set(lasts.end.as_secs_f64());
         }
         // Only a warning, because others may call the node by another name.
-        if let Some((ready, host)) = self.ready.as_ref().zip(self.host.as_ref())
-            && ready.lacks_host(host)
-        {
-            tracing::warn!(
-                "{source} lacks this node's host {host}, so callers that use this address will refuse the node"
-            );
+        if let Some((ready, host)) = self.ready.as_ref().zip(self.host.as_ref()) {
+            self.lacks_host = ready.lacks_host(host);
+            self.had_host |= !self.lacks_host;
         }
+        self.of_host(source).inspect(|warning| tracing::warn!("{warning}"));
+    }
+
+    fn of_host(&self, source: &Source) -> Option<String> {
+        let host = self.host.as_ref().filter(|_| self.lacks_host)?;
+        Some(format!(
+            "{source} lacks this node's host {host}, so new callers that use this address refuse the node"
+        ))
     }
 }
 
@@ -260,7 +268,9 @@ impl Tls {
                 Ok(made)
             }
             Err(reason) => {
-                let trouble = format!("{reason}; what was in use stays");
+                let trouble = format!(
+                    "{reason}; what was in use stays, so an authority or a secret that was taken out is still trusted here"
+                );
                 tracing::warn!("{trouble}");
                 self.current().trouble = Some(trouble);
                 Ok(ready)
@@ -329,7 +339,7 @@ impl Encryption for Tls {
         let ready = self.source.ready(&read, member.as_deref()).map_err(failed)?;
         let (lasts, looked) = (ready.lasts(), Some(Instant::now()));
         let ready = Some(Arc::new(ready));
-        let current = Current { ready, read, looked, trouble: None, lasts, member, host: None };
+        let mut current = Current { ready, read, looked, lasts, member, ..Current::default() };
         current.announce(&self.source);
         *self.current() = current;
         Ok(())
@@ -419,7 +429,15 @@ impl Encryption for Tls {
         let refuses = self.guests.named.values().any(Option::is_none);
         let in_vain =
             (refuses && matches!(self.source, Source::Secret(_))).then(|| IN_VAIN.to_owned());
-        current.trouble.clone().or(soon).into_iter().chain(plain).chain(in_vain).collect()
+        current
+            .trouble
+            .clone()
+            .or(soon)
+            .into_iter()
+            .chain(current.of_host(&self.source).filter(|_| current.had_host))
+            .chain(plain)
+            .chain(in_vain)
+            .collect()
     }
 
     fn explain(&self, error: &io::Error) -> Option<Explained> {

@@ -323,13 +323,10 @@ async fn the_log_says_who_gave_which_order() {
     assert_eq!(said("ops.example"), outcomes);
     let [order, write] = said("report.example")[..] else { panic!("{log}") };
     assert!(
-        order.starts_with("order=\"remove node 3\" outcome=\"refused: this client may not"),
+        order.starts_with("order=\"remove node 3\" outcome=\"refused: this client lacks"),
         "{log}"
     );
-    assert!(
-        write.starts_with("order=\"write\" outcome=\"refused: this client may only read"),
-        "{log}"
-    );
+    assert!(write.starts_with("order=\"write\" outcome=\"refused: this client lacks"), "{log}");
 }
 
 /// Node 3 stayed a member, although its stolen key was refused by name.
@@ -374,10 +371,26 @@ async fn a_chain_works_in_any_order_and_its_faults_are_named() {
     assert!(end.abs_diff(date_time_ymd(2999, 1, 1).unix_timestamp().unsigned_abs()) <= 1, "{end}");
     tls.is_called(&to.addr);
     assert!(log.text().contains("lacks this node's host 127.0.0.1"), "{}", log.text());
+    assert!(tls.troubles().is_empty(), "others may call it by another name");
     let app = client(Some(ours.sign("app", &["app.example"], 2999)));
     refused(write(&app, &to).await, "does not have the host that was called");
     while !log.text().contains("because that lacks the host that it has called") {
         TokioRuntime::sleep(LOOK).await;
+    }
+}
+
+/// No new client got in after a renewal, and `why` said that nothing was wrong.
+#[tokio::test]
+async fn a_renewal_that_loses_the_host_is_a_warning_until_it_is_corrected() {
+    let ours = Authority::new("ours");
+    let tls = ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999);
+    tls.open(Some(member_name("bells", 1))).unwrap();
+    tls.is_called("127.0.0.1:7001");
+    for (host, warnings) in [("else.example", 1), ("other.example", 1), ("127.0.0.1", 0)] {
+        ours.sign("one", &[host, "node-1.bells"], 2999);
+        tls.current().looked = None;
+        tls.ready().await.unwrap();
+        assert_eq!(tls.troubles().len(), warnings, "{host}");
     }
 }
 

@@ -149,7 +149,7 @@ fn certificate(reason: &CertificateError, basis: Basis) -> Explained {
             "its certificate is signed in a way that is not accepted: the authority needs SHA-256 or better, and {KINDS}"
         )),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            invalid("its certificate has expired, or a clock is wrong")
+            invalid("its certificate has expired, or an intermediate one has, or a clock is wrong")
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             invalid("its certificate is not valid yet, or a clock is wrong")

@@ -36,6 +36,10 @@ fn recovered_while_cut_off(plan: &mut Plan) {
     night(plan, &[Order::Cut(0), Order::Recover(0), Order::Add]);
 }
 
+fn two_removals(plan: &mut Plan) {
+    night(plan, &[Order::RemoveTwo(0)]);
+}
+
 /// A fault at this time, for so long; both in milliseconds.
 fn step(at: u64, lasting: u64, fault: Fault) -> Step {
     let (at, lasting) = (Duration::from_millis(at), Duration::from_millis(lasting));
@@ -277,6 +281,8 @@ bugs! { STRONG Strong:
         "a cluster that serves does not tell one that was recovered from it";
     "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Order], recovered_while_cut_off,
         "a follower finds the former cluster, and its leader accepts writes";
+    "expected-once" Bug::Library(Lib::ExpectedOnce), 10, &[5], &[Kind::Order], two_removals,
+        "two orders that expect the same members are both carried out";
     "empty-serves" Bug::Library(Lib::EmptyServes), 100, &[3], &[Kind::Order], brief,
         "an empty cluster serves beside a member that has the data";
     "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Order], brief,

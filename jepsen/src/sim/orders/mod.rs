@@ -91,6 +91,10 @@ pub enum Order {
     Upgrade(Members),
     /// Asks `why`, and does what it says, until the cluster serves.
     AskWhy,
+    /// Adds a node without a vote.
+    AddReader,
+    /// Two operators remove one voter each at the same moment. Both expect the same members.
+    RemoveTwo(u64),
 }
 
 impl Order {
@@ -154,6 +158,8 @@ impl Order {
             Self::GoBack(_) => "order: go back",
             Self::Upgrade(_) => "order: upgrade",
             Self::AskWhy => "order: ask why",
+            Self::AddReader => "order: add reader",
+            Self::RemoveTwo(_) => "order: remove two",
         }
     }
 

@@ -209,7 +209,12 @@ impl<S: StateMachine> Night<'_, S> {
         };
         self.undisturbed = self.undisturbed.filter(|_| is_gentle);
         match order {
-            Order::Add | Order::Remove(_) | Order::Replace(_) | Order::Transfer(_) => {
+            Order::RemoveTwo(number) => self.remove_two(number).await?,
+            Order::Add
+            | Order::AddReader
+            | Order::Remove(_)
+            | Order::Replace(_)
+            | Order::Transfer(_) => {
                 self.change(order, hurry).await;
             }
             Order::Restart(number, peers) => {
@@ -306,7 +311,7 @@ impl<S: StateMachine> Night<'_, S> {
             _ => None,
         };
         let mut fresh = None;
-        if matches!(order, Order::Add | Order::Replace(_)) {
+        if matches!(order, Order::Add | Order::AddReader | Order::Replace(_)) {
             let node = cluster.rack_next();
             self.joins_current(node);
             cluster.start(node).await;
@@ -327,6 +332,39 @@ impl<S: StateMachine> Night<'_, S> {
         if !hurry {
             drop(is_done.await);
         }
+    }
+
+    /// Two operators remove one voter each, and expect the members of now. At most one of them may succeed.
+    async fn remove_two(&mut self, number: u64) -> Result<(), String> {
+        let cluster = self.cluster;
+        let Some(status) = self.leader().and_then(|leader| cluster.status(leader)) else {
+            return Ok(());
+        };
+        let voters: Vec<Host> = status.voters.keys().copied().collect();
+        if voters.len() < 3 {
+            return Ok(());
+        }
+        let members: Vec<Host> = voters.iter().chain(status.learners.keys()).copied().collect();
+        let two = [number, number + 1].map(|number| nth(&voters, number));
+        let removals = two.into_iter().flatten().map(async |gone| {
+            let members = members.clone();
+            let given = cluster.ask(status.id, move |node| async move {
+                node.if_members(members).remove(gone).await
+            });
+            matches!(given.await, Some(Ok(()))).then_some(gone)
+        });
+        let gone: Vec<Host> =
+            futures_util::future::join_all(removals).await.into_iter().flatten().collect();
+        if gone.len() > 1 {
+            return Err(format!(
+                "nodes {gone:?} were both removed, by orders that expected the members {members:?}"
+            ));
+        }
+        for node in gone.into_iter().filter(|node| self.is_current(*node)) {
+            world::reach("of two orders that expect, one won");
+            cluster.retire(node);
+        }
+        Ok(())
     }
 
     /// Restarts members with the older release, or with the newer one.
@@ -459,6 +497,9 @@ async fn give_to<S: StateMachine>(
 ) -> Result<(), Error> {
     match (order, member, fresh) {
         (Order::Transfer(_), Some(to), _) => leader.transfer_leadership(to).await,
+        (Order::AddReader, _, Some((new, addr))) => {
+            leader.add_reader(new, addr).await.inspect(|()| world::reach("a reader joined"))
+        }
         (_, Some(old), Some((new, addr))) => leader.replace(old, new, addr).await,
         (_, Some(old), None) => leader.remove(old).await,
         (_, None, Some((new, addr))) => leader.add(new, addr).await,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{Entry, Place, Tail};
 use crate::{
-    base::codec,
+    base::{codec, payload::likeness},
     command::{applier::Outcome, proposal::Origin},
     eventual::{
         log::{
@@ -39,7 +39,7 @@ impl Tail {
         let mut entries = entries.filter(|(place, _)| place.1.node == node);
         let differs = |(place, entry): &(&Place, &Entry)| {
             let Some(now @ Outcome::Response(_)) = &entry.outcome else { return false };
-            let told = answers.get(&(place.1, entry.sequence)).map(|told| &told.answer);
+            let told = answers.get(&(place.1, entry.sequence)).map(|told| told.answer.plain());
             match (revoked.get(&(place.1, entry.sequence)), told) {
                 (Some(before @ Outcome::Response(_)), _) => {
                     !Answer::Whole(before.clone()).is_part_of(now)
@@ -69,6 +69,10 @@ impl Tail {
                 verdicts.unknown.insert(author, *sequence);
                 continue;
             };
+            let is_lost = *is_retry
+                && matches!(told.answer, Answer::Checked(_))
+                && applier.sessions().is_reused(proposal);
+            let outcome = if is_lost { &Outcome::Expired } else { outcome };
             if told.stands(outcome, applier.program()) {
                 continue;
             }
@@ -82,12 +86,16 @@ impl Tail {
                 Origin::Session { session, sequence, .. } => {
                     codec::encode(&Ok::<_, ()>((session, sequence)))
                 }
+                Origin::Once { key, .. } if is_lost => {
+                    codec::encode(&Err::<(), _>((key, likeness(proposal.command()))))
+                }
                 Origin::Once { key, .. } => codec::encode(&Err::<(), _>(key)),
                 // These have no customer.
                 Origin::Open { .. }
                 | Origin::Agree(_)
                 | Origin::Begin { .. }
-                | Origin::Lead { .. } => {
+                | Origin::Lead { .. }
+                | Origin::Reader { .. } => {
                     continue;
                 }
             };

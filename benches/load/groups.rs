@@ -1,0 +1,69 @@
+//! What groups cost on one machine: the same writes, spread over more clusters.
+
+use std::time::{Duration, Instant};
+
+use sixbells::{Groups, LogEngine, Mode};
+use sixbells_gauge::{
+    Keys, Limits, Plan, Setup, Sixbells, System, Until, Values, Verb, first_write, measure_on,
+};
+
+const KEYS: u64 = 10_000;
+const CLIENTS: usize = 256;
+const VALUE_BYTES: usize = 128;
+
+/// Prints a row for each number of groups.
+pub(crate) async fn run(counts: &[u32], time: Duration) -> anyhow::Result<()> {
+    let setup = Setup {
+        nodes: 3,
+        mode: Mode::Strong,
+        engine: LogEngine::Wal,
+        limits: Limits::default(),
+        tls: false,
+    };
+    let (keys, until) = (Keys::below(KEYS), Until::Time(time));
+    let plan = Plan {
+        verb: Verb::Write,
+        clients: CLIENTS,
+        value_bytes: VALUE_BYTES,
+        keys,
+        rate: None,
+        until,
+    };
+    println!(
+        "writes/s of {VALUE_BYTES} bytes; three processes for each group\ngroups  {CLIENTS} callers  ratio  one caller of write_many"
+    );
+    let mut first = None;
+    for count in counts {
+        let clusters = (0..*count).map(|index| Sixbells::start_group(setup, (index, *count)));
+        let mut clusters = clusters.collect::<anyhow::Result<Vec<_>>>()?;
+        let mut clients = Vec::new();
+        for cluster in &clusters {
+            clients.push(cluster.connect_any().await?);
+        }
+        let groups = Groups::<Values>::of(clients)?;
+        first_write(&groups, clusters[0].spawned()).await?;
+        // Only the rate is shown: the other columns would be those of the first group.
+        let rate = measure_on(&mut clusters[0], std::slice::from_ref(&groups), &plan)
+            .await?
+            .ops_per_second;
+        let (began, mut written) = (Instant::now(), 0);
+        while began.elapsed() < time {
+            let commands = (0..KEYS).map(|key| (key, vec![0; VALUE_BYTES].into()));
+            written += groups
+                .write_many(commands)
+                .await
+                .into_iter()
+                .collect::<Result<Vec<()>, _>>()?
+                .len();
+        }
+        let many = written as f64 / began.elapsed().as_secs_f64();
+        println!(
+            "{count:>6}  {rate:>11.0}  {:>5.2}  {many:>24.0}",
+            rate / *first.get_or_insert(rate)
+        );
+        for cluster in &mut clusters {
+            cluster.processes().end().await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! Which of several clusters a command or a query belongs to.
+//!
+//! Owns [`Grouped`], the hash of a key, and the name of a group's cluster.
+//!
+//! Invariant: a key's group never changes. It depends on the key's value and the number of groups alone, in every build.
+//!
+//! Does not: send anything to a group; [`Groups`](crate::Groups) does.
+
+use serde::Serialize;
+
+use super::StateMachine;
+use crate::base::{error::Error, fact::Fact, payload};
+
+/// A state machine that runs as several clusters, each with a part of the keys. `docs/groups.md` says when that pays.
+///
+/// ```
+/// # use serde::{Deserialize, Serialize};
+/// # #[derive(Clone, Default, Serialize, Deserialize)]
+/// # struct Bank;
+/// # impl sixbells::StateMachine for Bank {
+/// #     type Command = (u64, i64);
+/// #     type Response = ();
+/// #     type Query = Option<u64>;
+/// #     type Answer = ();
+/// #     fn apply(&mut self, _: (u64, i64)) {}
+/// #     fn query(&self, _: Option<u64>) {}
+/// # }
+/// impl sixbells::Grouped for Bank {
+///     type Key = u64;
+///
+///     fn key((account, _amount): &(u64, i64)) -> Option<u64> {
+///         Some(*account)
+///     }
+///
+///     fn asked(account: &Option<u64>) -> Option<u64> {
+///         *account
+///     }
+/// }
+/// ```
+pub trait Grouped: StateMachine {
+    /// What chooses the group, such as a number or a name. **A key must be serialized alike for ever.** A wider integer is the same
+    /// key. A struct whose field is renamed is another one.
+    type Key: Serialize;
+
+    /// The key that a command touches. `None` if every group may get the command: then the caller chooses one.
+    fn key(command: &Self::Command) -> Option<Self::Key>;
+
+    /// The key that a query asks for. `None` if every group answers it.
+    fn asked(query: &Self::Query) -> Option<Self::Key>;
+
+    /// The group of a key, counted from 0. Do not implement this. If the number of groups doubles, each group's keys go to two groups.
+    ///
+    /// # Errors
+    /// `Refused` if the key cannot be serialized, or if there are no groups.
+    fn group_of(key: &Self::Key, groups: u32) -> Result<u32, Error> {
+        let hash = payload::stable_hash(key)
+            .map_err(|why| Error::invalid(format!("the key cannot be serialized: {why}")))?;
+        let group = hash.checked_rem(groups.into()).and_then(|group| u32::try_from(group).ok());
+        group.ok_or_else(|| Error::invalid("there are no groups"))
+    }
+}
+
+/// The group of the key in an encoded command or query, among so many. `None` if it has no key, or cannot be read.
+type Find = fn(&[u8], u32) -> Option<Result<u32, Error>>;
+
+/// The group that a node is in.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Group {
+    pub(crate) index: u32,
+    pub(crate) count: u32,
+    of_command: Find,
+    of_query: Find,
+}
+
+/// What follows the cluster's name in the name of a group.
+pub(crate) fn suffix(index: u32, count: u32) -> String {
+    format!("-{index}-of-{count}")
+}
+
+impl Group {
+    pub(crate) fn of<S: Grouped>(index: u32, count: u32) -> Self {
+        Self {
+            index,
+            count,
+            of_command: |bytes, count| {
+                Some(S::group_of(&S::key(&payload::read(bytes).ok()?)?, count))
+            },
+            of_query: |bytes, count| {
+                Some(S::group_of(&S::asked(&payload::read(bytes).ok()?)?, count))
+            },
+        }
+    }
+
+    pub(crate) fn takes_command(&self, command: &[u8]) -> Result<(), Error> {
+        self.takes("command", (self.of_command)(command, self.count))
+    }
+
+    pub(crate) fn takes_query(&self, query: &[u8]) -> Result<(), Error> {
+        self.takes("query", (self.of_query)(query, self.count))
+    }
+
+    fn takes(&self, what: &str, found: Option<Result<u32, Error>>) -> Result<(), Error> {
+        match found.transpose()?.filter(|group| *group != self.index) {
+            None => Ok(()),
+            Some(group) => Err(Error::refused(
+                Fact::Misconfigured,
+                format!(
+                    "the key of this {what} belongs to group {group} of {}, and this is group {}; send it through `Groups`",
+                    self.count, self.index
+                ),
+            )),
+        }
+    }
+}

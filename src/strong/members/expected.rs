@@ -1,0 +1,89 @@
+//! What an order expects the members to be.
+//!
+//! Owns [`Expected`]. In: the members of now, with and without a vote. Out: whether the order may take its next step.
+//!
+//! Invariant: the order's own steps are no other change. So it may be given again, also after it is done.
+//!
+//! Does not: make the comparison and the step one; `membership` does.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    base::{error::Error, fact::Fact},
+    transport::rpc::Admin,
+};
+
+/// The lists of members that an order accepts: before it, with its new node, and after it. Without any, it accepts all.
+#[derive(Debug, Default)]
+pub(super) struct Expected(Option<[BTreeSet<u64>; 3]>);
+
+impl Expected {
+    /// Takes the condition off an order.
+    pub(super) fn of(order: Admin) -> (Self, Admin) {
+        let Admin::IfMembers { members, order } = order else { return (Self::default(), order) };
+        let (joins, leaves) = match *order {
+            Admin::Add { node, .. } | Admin::AddReader { node, .. } => (Some(node), None),
+            Admin::Remove { node } => (None, Some(node)),
+            Admin::Replace { lost, node, .. } => (Some(node), Some(lost)),
+            _ => (None, None),
+        };
+        let between: BTreeSet<u64> = members.iter().copied().chain(joins).collect();
+        let after = between.iter().copied().filter(|node| Some(*node) != leaves).collect();
+        (Self(Some([members, between, after])), *order)
+    }
+
+    pub(super) fn is_any(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub(super) fn check(&self, now: impl Iterator<Item = u64>) -> Result<(), Error> {
+        let Some(lists @ [before, ..]) = &self.0 else { return Ok(()) };
+        let now = now.collect();
+        if lists.contains(&now) {
+            return Ok(());
+        }
+        Err(Error::refused(
+            Fact::OtherMembers,
+            format!("the members are {now:?}, not {before:?}; look at them, and decide anew"),
+        ))
+    }
+}
+
+/// An order has added this node, and then found other members. So it is no longer true that nothing was executed.
+pub(super) fn half_done(error: Error, node: u64) -> Error {
+    match error.fact() {
+        Fact::OtherMembers => Error::Unknown(format!(
+            "node {node} has caught up and has no vote, because another order came between: {}",
+            error.explained()
+        )),
+        _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn allows(order: Admin, now: &[u64]) -> bool {
+        let order = Admin::IfMembers { members: [1, 2, 3].into(), order: Box::new(order) };
+        Expected::of(order).0.check(now.iter().copied()).is_ok()
+    }
+
+    #[test]
+    fn its_own_steps_are_no_other_change() {
+        let replace = || Admin::Replace { lost: 3, node: 5, addr: String::new() };
+        for now in [&[1, 2, 3][..], &[1, 2, 3, 5], &[1, 2, 5]] {
+            assert!(allows(replace(), now), "{now:?}");
+        }
+        assert!(allows(Admin::Remove { node: 3 }, &[1, 2]));
+    }
+
+    #[test]
+    fn each_step_of_another_order_is_refused() {
+        let replace = || Admin::Replace { lost: 3, node: 5, addr: String::new() };
+        for now in [&[1, 2][..], &[1, 2, 3, 6], &[1, 2, 6], &[1, 2, 3, 5, 6]] {
+            assert!(!allows(replace(), now), "{now:?}");
+        }
+        assert!(!allows(Admin::Remove { node: 3 }, &[1, 3]));
+    }
+}

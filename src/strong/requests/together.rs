@@ -1,0 +1,114 @@
+//! Commands that are logged in one entry, in their order.
+//!
+//! In: the commands of [`Handle::write_many`](crate::Handle::write_many), of this process or of a client. Out: an outcome for each.
+//!
+//! Invariants
+//! - All are logged, or none is. Each has a sequence of its own, and is an ordinary proposal in the log.
+//! - So a retry of all is no second effect, and does not change their order.
+//!
+//! Does not: cut many commands into parts; the handle does.
+
+use bytes::Bytes;
+use openraft::async_runtime::Instant;
+
+use super::{propose::expired, serve::refused};
+use crate::{
+    base::{codec, error::Error, ids::RequestId, payload::Payload, runtime::Runtime},
+    command::{applier::Outcome, batch::PROPOSALS_MAX, proposal::Proposal, sequencer::Ticket},
+    handle::engine::{Responses, first_that_fit},
+    strong::{Leader, Strong},
+    transport::{
+        Kind, Message, audit,
+        rpc::{self, Admin, Outcomes},
+    },
+};
+
+impl<R: Runtime> Strong<R> {
+    pub(super) async fn write_together_here(
+        &self,
+        request: RequestId,
+        commands: &[&dyn Payload],
+    ) -> Result<Responses, Error> {
+        let written = async {
+            let deadline = R::Instant::now() + self.config.request_timeout;
+            let encode = |command| self.encoded(command, deadline);
+            let commands = first_that_fit(commands, self.config.command_bytes_max, encode).await?;
+            let _permit = self.own.admit(commands.iter().map(Bytes::len).sum())?;
+            let mut tickets = Vec::with_capacity(commands.len());
+            for command in &commands {
+                self.admission.fits("command", command)?;
+                tickets.push(self.ticket(request, deadline).await?);
+            }
+            let attempt =
+                || self.route_together(Ticket::proposals(&tickets, request, &commands), deadline);
+            self.slot.responses(&tickets, self.until_answered(attempt, deadline).await?)
+        };
+        let written = written.await;
+        audit::own_write(request, &written);
+        written.map_err(|error| error.of_request(request))
+    }
+
+    /// Serves a client, or a member that has passed the commands on.
+    pub(super) async fn together_for_another(
+        &self,
+        proposals: Vec<Bytes>,
+        passed_on: bool,
+        deadline: R::Instant,
+    ) -> Result<Outcomes, Error> {
+        self.works().map_err(rpc::not_me)?;
+        let outcomes = match passed_on {
+            true => self.propose_as_one(proposals, deadline).await,
+            false => self.route_together(proposals, deadline).await,
+        };
+        outcomes.map_err(rpc::unknown)
+    }
+
+    async fn route_together(
+        &self,
+        proposals: Vec<Bytes>,
+        deadline: R::Instant,
+    ) -> Result<Outcomes, Error> {
+        self.works()?;
+        match self.leader() {
+            Leader::Here => self.propose_as_one(proposals, deadline).await,
+            Leader::There(id, member) => {
+                let body = codec::encode(&Admin::Together { proposals, passed_on: true }).into();
+                self.ask_leader(
+                    id,
+                    &member,
+                    Message { kind: Kind::Admin, request: 0, body },
+                    deadline,
+                )
+                .await
+            }
+            Leader::Unknown => Err(Error::NotLeader { leader: None }),
+        }
+    }
+
+    async fn propose_as_one(
+        &self,
+        sent: Vec<Bytes>,
+        deadline: R::Instant,
+    ) -> Result<Outcomes, Error> {
+        if !(1..=PROPOSALS_MAX).contains(&sent.len()) {
+            return Err(Error::invalid(format!("an entry holds 1 to {PROPOSALS_MAX} commands")));
+        }
+        let version = self.version_to_propose(deadline).await?;
+        let _permit = self.admission.admit(sent.iter().map(Bytes::len).sum())?;
+        let mut proposals = Vec::with_capacity(sent.len());
+        for proposal in sent {
+            let proposal = Proposal::from_bytes(proposal).map_err(|error| refused(&error))?;
+            let (proposal, _) = self.take_on(proposal, version)?;
+            if self.is_mixed() && !proposal.command().is_empty() {
+                self.is_read_by_all(&Bytes::copy_from_slice(proposal.command()), deadline).await?;
+            }
+            proposals.push(proposal);
+        }
+        if R::Instant::now() >= deadline {
+            return Err(expired());
+        }
+        let mut outcomes =
+            self.commit_all(proposals, deadline).await?.into_iter().map(|one| one.told(false));
+        Ok((outcomes.next().unwrap_or(Ok(Outcome::Nothing))?, outcomes.collect::<Result<_, _>>()?))
+    }
+}

@@ -1,0 +1,188 @@
+//! Several clusters behind one handle, and many commands in one call.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use sixbells::{
+    Client, ClientConfig, Config, Environment, Error, Grouped, Groups, Node, Refusal, StateMachine,
+    runtime::{AsyncRuntime, TokioRuntime},
+    transport::{Kind, memory::MemoryNetwork},
+};
+
+use crate::{
+    cluster::{Cluster, Command, Ledger, Remains, addr},
+    tap::{Record, Tap},
+    trio::Trio,
+};
+
+/// Appends texts to the notes of a key.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Notes(std::collections::BTreeMap<u64, String>);
+
+impl StateMachine for Notes {
+    type Command = (Option<u64>, String);
+    /// How long the notes of the key are now.
+    type Response = usize;
+    type Query = Option<u64>;
+    /// The length of a key's notes, or the number of keys.
+    type Answer = usize;
+
+    fn apply(&mut self, (key, text): Self::Command) -> usize {
+        key.map_or(0, |key| {
+            let notes = self.0.entry(key).or_default();
+            *notes += &text;
+            notes.len()
+        })
+    }
+
+    fn query(&self, key: Option<u64>) -> usize {
+        key.map_or(self.0.len(), |key| self.0.get(&key).map_or(0, String::len))
+    }
+}
+
+impl Grouped for Notes {
+    type Key = u64;
+
+    fn key((key, _): &Self::Command) -> Option<u64> {
+        *key
+    }
+
+    fn asked(key: &Option<u64>) -> Option<u64> {
+        *key
+    }
+}
+
+async fn start(network: &MemoryNetwork, index: u32, count: u32) -> Node<Notes> {
+    let (network, remains, at) = (network.clone(), Remains::default(), addr(index.into()));
+    let config = Config { command_bytes_max: 1_000, ..Config::default() };
+    let builder = Node::builder(1)
+        .group(index, count)
+        .cluster("notes")
+        .peers([(1, at.clone())])
+        .config(config);
+    let environment = Environment {
+        disk: Arc::new(remains.disk),
+        log: Arc::new(remains.log),
+        transport: Box::new(move |who| network.node::<TokioRuntime>(&at, who)),
+    };
+    builder.start_on(environment).await.unwrap()
+}
+
+fn client(network: &MemoryNetwork, index: u32, count: u32) -> Client<Notes> {
+    let config =
+        ClientConfig { cluster: "notes".into(), ..ClientConfig::default() }.group(index, count);
+    let transport = network.client::<TokioRuntime>("client", &config.cluster);
+    Client::with_transport::<TokioRuntime>(transport, [addr(index.into())], config).unwrap()
+}
+
+fn note(key: u64) -> (Option<u64>, String) {
+    (Some(key), "x".into())
+}
+
+/// If this changes, the keys of running services are in the wrong groups.
+#[test]
+fn a_key_keeps_its_group_and_doubling_divides_each_group_in_two() {
+    let group = |key: u64, count| Notes::group_of(&key, count).unwrap();
+    assert_eq!([0, 1, 2, 300, u64::MAX].map(|key| group(key, 1_000)), [608, 505, 784, 469, 716]);
+    assert!((0..1_000).all(|key| group(key, 16) % 8 == group(key, 8)));
+    let sizes = (0..8).map(|index| (0..8_000).filter(|key| group(8 * key, 8) == index).count());
+    assert!(sizes.into_iter().all(|size| (900..1_100).contains(&size)));
+    assert!(Notes::group_of(&1, 0).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_key_has_one_group_and_the_others_refuse_it() {
+    let network = MemoryNetwork::default();
+    let nodes = [start(&network, 0, 2).await, start(&network, 1, 2).await];
+    assert_eq!(nodes[1].status().cluster, "notes-1-of-2");
+    let near = Groups::of(nodes.iter().map(Node::handle)).unwrap();
+    let far = Groups::of([client(&network, 0, 2), client(&network, 1, 2)]).unwrap();
+    for (round, groups) in [(1, &near), (2, &far)] {
+        let written = groups.write_many((0..40).map(note).chain([(None, "x".into())])).await;
+        assert!(
+            written[..40].iter().all(|length| *length == Ok(round)) && written[40].is_err(),
+            "{written:?}"
+        );
+        assert_eq!(groups.read(Some(7)).await, Ok(round));
+        let keys = groups.read_all(None).await.unwrap();
+        assert!(keys.iter().sum::<usize>() == 40 && !keys.contains(&0), "{keys:?}");
+        assert!(groups.read(None).await.is_err() && groups.read_all(Some(7)).await.is_err());
+        let other = &groups.all()[1 - Notes::group_of(&7, 2).unwrap() as usize];
+        let refused = [
+            other.write(note(7)).await,
+            other.read(Some(7)).await,
+            other.read_local(Some(7)).await,
+            other.watch(Some(7)).next().await,
+        ];
+        assert_eq!(
+            refused.map(|done| done.unwrap_err().refusal()),
+            [Some(Refusal::Misconfigured); 4]
+        );
+        assert_eq!(other.write((None, "for each".into())).await, Ok(0));
+    }
+    for wrong in [&[1, 0][..], &[0], &[0, 0], &[]] {
+        assert!(Groups::of(wrong.iter().map(|at| nodes[*at].handle())).is_err(), "{wrong:?}");
+    }
+    let miscounted = client(&network, 0, 4).write(note(7)).await.unwrap_err();
+    assert!(miscounted.to_string().contains("notes-0-of-2"), "{miscounted}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_command_that_is_too_large_costs_no_other_its_turn() {
+    let network = MemoryNetwork::default();
+    let node = start(&network, 0, 1).await;
+    for (key, handle) in [(1, node.handle()), (2, client(&network, 0, 1).into())] {
+        let commands = (0..1_500)
+            .map(|nth| if nth == 700 { (Some(key), "x".repeat(2_000)) } else { note(key) });
+        let mut written = handle.write_many(commands).await;
+        assert!(matches!(written.remove(700), Err(Error::TooLarge(_))));
+        assert_eq!(written, (1..1_500).map(Ok).collect::<Vec<_>>());
+        assert!(handle.write_many([]).await.is_empty());
+    }
+}
+
+/// The network hands each request over twice, and the leader dies in between.
+#[tokio::test(start_paused = true)]
+async fn many_commands_run_once_and_in_their_order_in_few_entries() {
+    let (mut cluster, record) = (Cluster::new(3, Config::default()), Record::default());
+    cluster.wrap_transport =
+        Arc::new(move |_, inner| Arc::new(Tap::new(inner, &record, Some(Kind::Admin))));
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    let follower = cluster.others(leader)[0];
+    cluster.network.delay(Duration::from_millis(2));
+    let handle: sixbells::Handle<Ledger> = cluster.node(follower).handle();
+    let written = handle.write_many((0..5_000).map(|_| Command::Add(7, 1)));
+    let crash = async {
+        while handle.read_local(7).await == Ok(0) {
+            TokioRuntime::sleep(Duration::from_millis(1)).await;
+        }
+        assert!(handle.read_local(7).await.unwrap() < 5_000);
+        cluster.crash(leader).await;
+    };
+    assert_eq!(tokio::join!(written, crash).0, (1..=5_000).map(Ok).collect::<Vec<_>>());
+    assert_eq!(cluster.agree(7).await, 5_000);
+    assert!(cluster.status(follower).last_log_index < Some(50));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_command_is_sent_after_one_that_may_still_run() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.add(leader, 7, 1).await.unwrap();
+    cluster.isolate(leader);
+    let written =
+        cluster.node(leader).handle().write_many((0..600).map(|_| Command::Add(7, 1))).await;
+    let definite: Vec<bool> =
+        written.iter().map(|done| done.as_ref().unwrap_err().is_definite()).collect();
+    assert_eq!(definite, [vec![false; 512], vec![true; 88]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_commands_run_in_their_order_in_eventual_mode_too() {
+    let trio = Trio::start_paused().await;
+    assert_eq!(
+        trio.nodes[&1].handle().write_many([1, 2, 3]).await,
+        [99, 97, 94].map(|left| Ok(Ok(left)))
+    );
+}
