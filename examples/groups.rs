@@ -201,6 +201,16 @@ async fn start(
     try_join_all(nodes).await
 }
 
+/// The books of all groups, once each has a leader.
+async fn books(bank: &Groups<Bank>) -> Vec<Answer> {
+    loop {
+        sleep(Duration::from_millis(100)).await;
+        if let Ok(books) = bank.read_all(Query::Books).await {
+            return books;
+        }
+    }
+}
+
 /// Pays while machines are killed. Returns the cents that were paid in, and those that are there in the end.
 async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
     let dir = tempfile::tempdir()?;
@@ -229,6 +239,7 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
     ensure!(opened.iter().all(|done| *done == Ok(true)), "{opened:?}");
     println!("{ACCOUNTS} accounts in {GROUPS} groups");
     for _ in 0..kills {
+        books(&bank).await;
         // Some of the receivers have no account.
         let payments = (0..400).map(|n| Command::Pay {
             from: n % ACCOUNTS,
@@ -236,7 +247,7 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
             cents: 1 + n % 50,
         });
         let kill = async {
-            sleep(Duration::from_millis(30)).await;
+            sleep(Duration::from_millis(40)).await;
             let leads = |at: &usize| {
                 machines[*at]
                     .iter()
@@ -263,7 +274,7 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
     // The groups have no common moment. So the books count only if no message is under way, twice in a row.
     let mut before = Vec::new();
     loop {
-        let books = bank.read_all(Query::Books).await?;
+        let books = books(&bank).await;
         let at_rest = |books: &Answer| {
             if let Answer::Books { cents, under_way: 0 } = books { Some(*cents) } else { None }
         };
@@ -273,7 +284,6 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
             return Ok((ACCOUNTS * 10_000, cents));
         }
         before = books;
-        sleep(Duration::from_millis(100)).await;
     }
 }
 

@@ -487,6 +487,7 @@ mod tests {
             endings += plan.calm.iter().filter(|fault| newer(fault.kind())).count();
             plan.steps.retain(|step| !newer(step.fault.kind()));
             plan.calm.retain(|fault| !newer(fault.kind()));
+            plan.prefers.clear();
             assert_eq!(plan, Plan::draw(seed, &before), "{seed}");
         }
         assert!(endings > 20, "{endings}");
