@@ -357,7 +357,7 @@ async fn carry_out(cluster: &AdminClient, change: &Change) -> anyhow::Result<Str
         Change::Remove { id } => {
             let warning = last_writes(cluster, *id).await;
             cluster.remove_member(*id).await?;
-            format!("node {id} is not a member{warning}")
+            format!("node {id} is no longer a member{warning}")
         }
         Change::Replace { lost, id, addr } => {
             eprintln!("this may take a while: a new node first receives the whole state");

@@ -61,7 +61,7 @@ use crate::{
         news::{Applied, News, Seen},
         status::Status,
     },
-    handle::engine::{Aged, Engine, Responses, first_that_fit, no_age},
+    handle::engine::{Aged, Engine, Responses, Timed, first_that_fit, no_age, timed},
     serve::{backup::Progress, places::Places},
     storage::Backup,
     transport::{
@@ -232,7 +232,7 @@ impl<R: Runtime> Remote<R> {
                 };
                 let (kind, aim, waits) = (Kind::Admin, Aim::Within(cluster), Waits::WhileItLeads);
                 let request = Request { kind, id, aim, body, answer: &rpc::read_reply, waits };
-                self.slot.responses(&tickets, self.carry_out(&request, deadline).await?)
+                self.slot.responses(&tickets, id, self.carry_out(&request, deadline).await)
             };
             match written.await {
                 // They had no effect, and another cluster has taken this one's place.
@@ -415,12 +415,9 @@ impl<R: Runtime> Engine for Remote<R> {
         })
     }
 
-    fn write_together<'a>(
-        &'a self,
-        commands: &'a [&'a dyn Payload],
-    ) -> Option<BoxFuture<'a, Result<Responses, Error>>> {
+    fn write_together<'a>(&'a self, commands: &'a [&'a dyn Payload]) -> Option<Timed<'a>> {
         let work = async move |id, deadline| self.write_in_one_entry(id, commands, deadline).await;
-        (self.config.mode == Mode::Strong).then(|| Box::pin(self.admitted("write_many", work)) as _)
+        (self.config.mode == Mode::Strong).then(|| timed::<R>(self.admitted("write_many", work)))
     }
 
     fn cluster_name(&self) -> &str {

@@ -125,12 +125,19 @@ impl SessionSlot {
         opened.unwrap_or_else(|_| Err(Error::Unavailable("the caller's runtime has ended".into())))
     }
 
-    /// The responses of the commands with these tickets, which were proposed together.
+    /// The responses of the commands with these tickets, which were proposed together. An error says that none of them ran.
     pub(crate) fn responses(
         &self,
         tickets: &[Ticket],
-        (first, others): (Outcome, Vec<Outcome>),
+        request: RequestId,
+        outcomes: Result<(Outcome, Vec<Outcome>), Error>,
     ) -> Result<Vec<Result<Bytes, Error>>, Error> {
+        let (first, others) = match outcomes {
+            Err(error) if !error.is_definite() => {
+                return Ok(vec![Err(error.of_request(request)); tickets.len()]);
+            }
+            outcomes => outcomes?,
+        };
         if tickets.len() != 1 + others.len() {
             return Err(Error::Unknown(format!(
                 "{} commands had {} outcomes",

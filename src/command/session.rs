@@ -547,10 +547,11 @@ mod tests {
             new(Some("x".into())),
             of(&Old::Lock(0)),
             of(&Old::Open(0)),
+            new(Some(String::new())),
         ];
         assert_eq!(
             std::collections::BTreeSet::from_iter(others.into_iter().chain([new(None)])).len(),
-            7
+            8
         );
     }
 

@@ -239,7 +239,10 @@ impl Replica {
                         })
                     }
                 };
-                let same = now.filter(is_same).map(Answer::of);
+                let same = now.filter(is_same).map(|now| match given.answer {
+                    Answer::Checked(_) => Answer::Checked(Box::new(Answer::of(now))),
+                    _ => Answer::of(now),
+                });
                 let same = same.map(|answer| Given { answer, release: Some(release) });
                 replica.answers.insert((author, sequence), same.unwrap_or(given));
             }

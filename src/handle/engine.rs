@@ -5,6 +5,7 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
+use openraft::async_runtime::Instant;
 use serde::de::DeserializeOwned;
 
 use crate::{
@@ -13,6 +14,7 @@ use crate::{
         error::Error,
         fact::Fact,
         payload::{self, Command, Encoding, Payload},
+        runtime::Runtime,
     },
     command::proposal::Key,
     facts::news::{Applied, News, Seen},
@@ -33,6 +35,19 @@ pub struct Aged<A> {
 /// What became of each of several commands.
 pub(crate) type Responses = Vec<Result<Bytes, Error>>;
 
+/// Yields the responses, and how long they took.
+pub(crate) type Timed<'a> = BoxFuture<'a, (Result<Responses, Error>, Duration)>;
+
+/// Measures how long the responses take.
+pub(crate) fn timed<'a, R: Runtime>(
+    responses: impl Future<Output = Result<Responses, Error>> + Send + 'a,
+) -> Timed<'a> {
+    Box::pin(async {
+        let begun = R::Instant::now();
+        (responses.await, R::Instant::now() - begun)
+    })
+}
+
 /// Carries out the methods of a [`Handle`], on bytes.
 pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Runs a command, under the engine's session or the application's `key`.
@@ -44,10 +59,7 @@ pub(crate) trait Engine: Send + Sync + fmt::Debug + 'static {
 
     /// Runs the first of these commands in their order, in one entry of the log: one at least, and as many as fit. A definite error says that
     /// none ran. `None` if this engine cannot.
-    fn write_together<'a>(
-        &'a self,
-        _commands: &'a [&'a dyn Payload],
-    ) -> Option<BoxFuture<'a, Result<Responses, Error>>> {
+    fn write_together<'a>(&'a self, _commands: &'a [&'a dyn Payload]) -> Option<Timed<'a>> {
         None
     }
 

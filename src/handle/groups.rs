@@ -62,8 +62,8 @@ impl<S: Grouped> Groups<S> {
             let own = name.strip_suffix(&suffix);
             if own.is_none() || own != *service.get_or_insert(own) {
                 return Err(StartError::Config(format!(
-                    "groups: the cluster {name:?} stands where group {index} of {count} belongs; give one handle or client for each group \
-                     of one service, in their order, with `group({index}, {count})` for this one"
+                    "groups: the cluster {name:?} stands where group {index} of {count} belongs; {count} handles were given, and each group \
+                     of one service needs one, in their order"
                 )));
             }
         }

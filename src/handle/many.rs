@@ -5,34 +5,57 @@
 //! Invariants
 //! - The commands that run do so in their order. So none is sent after one that may still run.
 //! - A command that is refused costs no other its turn: its part is halved until it is alone.
+//! - The commands of a part share one deadline and one reply. So parts begin small, and grow only while they are quick and their
+//!   responses are short.
 //!
 //! Does not: retry, or number commands; the engine does.
 
+use std::time::Duration;
+
 use super::engine::{Engine, Responses};
-use crate::base::{error::Error, payload::Payload};
+use crate::base::{error::Error, fact::Fact, payload::Payload};
 
 /// Commands in one part. Their headers fit beside the longest command into a client's frame.
 const TOGETHER_MAX: usize = 512;
 
+/// Commands in the first part. Time alone makes no part smaller: the members may just be far apart.
+const FIRST: usize = 16;
+
+/// How long a part should take, and how long its responses should be together.
+const PART_TIME: Duration = Duration::from_millis(500);
+const PART_BYTES: usize = 4 << 20;
+
 /// Whether the commands behind this one may still be sent.
 fn concerns_one(error: &Error) -> bool {
-    matches!(error, Error::Refused(_) | Error::TooLarge(_)) || error.is_final()
+    is_refusal_of_one(error) || error.is_final()
+}
+
+fn is_refusal_of_one(error: &Error) -> bool {
+    matches!(error, Error::Refused(_) | Error::TooLarge(_)) && error.fact() != Fact::Forbidden
+}
+
+/// The size of the next part, after `count` commands took so long, and had responses of so many bytes.
+fn next_size(count: usize, took: Duration, bytes: usize) -> usize {
+    let in_time = count as u128 * PART_TIME.as_micros() / took.as_micros().max(1);
+    let in_time = usize::try_from(in_time).unwrap_or(usize::MAX).max(FIRST);
+    let in_reply = count.saturating_mul(PART_BYTES) / bytes.max(1);
+    (4 * count).min(in_time).min(in_reply).clamp(1, TOGETHER_MAX)
 }
 
 /// What became of each command.
 pub(super) async fn write(engine: &dyn Engine, commands: &[&dyn Payload]) -> Responses {
-    let (mut responses, mut size) = (Responses::with_capacity(commands.len()), TOGETHER_MAX);
+    let (mut responses, mut size) = (Responses::with_capacity(commands.len()), FIRST);
     while let rest @ [first, ..] = &commands[responses.len()..] {
         let part = &rest[..rest.len().min(size)];
-        let done = match (part.len() > 1).then(|| engine.write_together(part)).flatten() {
-            None => vec![engine.write(None, *first).await],
+        let (done, took) = match (part.len() > 1).then(|| engine.write_together(part)).flatten() {
+            None => (vec![engine.write(None, *first).await], Duration::ZERO),
             Some(together) => match together.await {
-                Ok(done) => done,
-                Err(Error::Refused(_) | Error::TooLarge(_)) => {
+                (Ok(done), took) => (done, took),
+                (Err(error), _) if is_refusal_of_one(&error) => {
                     size = part.len() / 2;
                     continue;
                 }
-                Err(error) => vec![Err(error); part.len()],
+                (Err(error), took) => (vec![Err(error); part.len()], took),
             },
         };
         let failed = done
@@ -40,7 +63,16 @@ pub(super) async fn write(engine: &dyn Engine, commands: &[&dyn Payload]) -> Res
             .filter_map(|one| one.as_ref().err())
             .find(|error| !concerns_one(error))
             .cloned();
-        size = if done.iter().all(Result::is_ok) { TOGETHER_MAX.min(2 * size) } else { size };
+        if done.iter().all(Result::is_ok) {
+            size = next_size(
+                done.len(),
+                took,
+                done.iter().flatten().map(|response| response.len()).sum(),
+            );
+        } else if done.iter().any(|one| one.as_ref().is_err_and(Error::is_final)) {
+            // The responses may have been too long for one reply.
+            size = 1;
+        }
         responses.extend(done.into_iter().map(|one| one.map_err(|error| engine.explained(error))));
         if let Some(error) = failed {
             let why = engine.explained(error).explained();
@@ -51,4 +83,26 @@ pub(super) async fn write(engine: &dyn Engine, commands: &[&dyn Payload]) -> Res
         }
     }
     responses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_grow_only_while_they_are_quick_and_their_responses_are_short() {
+        let ms = Duration::from_millis;
+        assert_eq!(next_size(16, ms(1), 0), 64);
+        assert_eq!(next_size(512, Duration::ZERO, 512), 512);
+        assert_eq!(next_size(16, ms(16 * 12), 16), 41, "each command takes 12 ms");
+        assert_eq!(next_size(16, ms(2_000), 16), 16, "the members are far apart");
+        assert_eq!(next_size(64, ms(1), 64 * 70_000), 59, "each response has 70 kB");
+        assert_eq!(next_size(2, ms(1), 30 << 20), 1);
+    }
+
+    #[test]
+    fn a_caller_without_the_right_to_write_is_refused_once() {
+        assert!(!concerns_one(&Error::refused(Fact::Forbidden, "it may only read")));
+        assert!(concerns_one(&Error::invalid("it cannot be read")));
+    }
 }

@@ -119,7 +119,8 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// It is no transaction. Other callers' commands may come between. A command that is refused or too large is left out, and the rest
     /// goes on. After any other error, the remaining commands are not sent, and are `Unavailable`. Each result says whether its command
-    /// may have run, as that of `write` does.
+    /// may have run, as that of `write` does. It begins with 16 commands, and takes more at once while they are quick and their responses
+    /// are short. Commands that go together share one deadline, and 32 MiB for their responses.
     pub fn write_many<I: IntoIterator<Item = S::Command>>(
         &self,
         commands: I,
@@ -163,7 +164,7 @@ impl<S: StateMachine> Handle<S> {
     /// As [`write_once`](Self::write_once), but refuses a key that was used for another command.
     ///
     /// A retry must be the same command. One with a new date, or with a `HashSet` in another order, is refused although the first one
-    /// ran. The order of fields and of maps does not count, nor does a new field that is `None`, 0 or empty.
+    /// ran. The order of fields and of maps does not count, nor does a new field that is `None`. Any other new field does.
     ///
     /// A key without a hash gets the first response: one that an older build of sixbells has saved, or a restore into another encoding.
     /// A leader of an older build refuses the call. In eventual mode, two nodes may both accept a key. The later command is then

@@ -91,6 +91,27 @@ impl Group {
         }
     }
 
+    /// Refuses the backup of a cluster that lacks some of this group's keys.
+    pub(crate) fn takes_backup(&self, cluster: &str) -> Result<(), String> {
+        let numbers = || {
+            let (name, count) = cluster.rsplit_once("-of-")?;
+            Some((name.rsplit_once('-')?.1.parse::<u32>().ok()?, count.parse::<u32>().ok()?))
+        };
+        match numbers().filter(|(index, count)| index < count) {
+            Some((_, count)) if !self.count.is_multiple_of(count) => Err(format!(
+                "the backup is of {cluster:?}; {count} groups can only become a multiple of {count}, not {}",
+                self.count
+            )),
+            Some((index, count)) if self.index % count != index => Err(format!(
+                "the backup is of {cluster:?}; the keys of group {} of {} are in the backup of group {} of {count}",
+                self.index,
+                self.count,
+                self.index % count
+            )),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn takes_command(&self, command: &[u8]) -> Result<(), Error> {
         self.takes("command", (self.of_command)(command, self.count))
     }

@@ -127,7 +127,7 @@ pub(super) fn no_majority(view: &View<'_>) -> Vec<Finding> {
     let (summary, start) = match view.is_formed() {
         true => (
             format!(
-                "{} of {all} members do not answer: {}. {needed} are needed to read and write.",
+                "{} of {all} voters do not answer: {}. {needed} are needed to read and write.",
                 missing.len(),
                 nodes(&missing)
             ),
@@ -149,7 +149,7 @@ pub(super) fn no_majority(view: &View<'_>) -> Vec<Finding> {
 /// How a survivor goes on without the others, as the one says that has most of the log.
 fn recipe(view: &View<'_>) -> Option<String> {
     let offers = view.reports.iter().filter_map(|report| Some((report.status.id, report.offer()?)));
-    let (node, order) = offers.max_by_key(|(_, order)| order.last)?;
+    let (node, order) = offers.max_by_key(|(node, order)| (order.last, !view.is_reader(*node)))?;
     Some(format!("if their disks are lost for good: {RECOVER}{order}, at node {node}"))
 }
 

@@ -162,6 +162,10 @@ fn lost_disk(view: &View<'_>) -> Vec<Finding> {
         }
     };
     let lost = view.lost.iter().map(|(node, said)| {
+        let next = match view.is_reader(*node) {
+            true => "If its old disk still exists, start it with that. Otherwise add a reader with a new id, and remove this one.",
+            false => next,
+        };
         finding(
             Cause::LostDisk,
             format!("Node {node} came back without its data, so the others refuse it."),
@@ -278,7 +282,7 @@ fn election_storm(view: &View<'_>) -> Vec<Finding> {
         Cause::ElectionStorm,
         format!("There were {most} elections in the last two minutes."),
         vec!["writes wait during each of them".into()],
-        "If nothing above explains it, look for members whose processor is busy, or that are paused, for as long as \
+        "Each transfer counts as one. If nothing above explains the others, look for members whose processor is busy, or that are paused, for as long as \
          `Config::election_timeout`.",
     )]
 }
@@ -294,12 +298,11 @@ fn no_leader(view: &View<'_>) -> Finding {
              `peers`. If it was a member and has lost its disk, replace it under a new id.",
         );
     }
-    finding(
-        Cause::NoLeader,
-        "There is no leader at the moment.".into(),
-        said.collect(),
-        "An election takes about a second. Ask again.",
-    )
+    let next = match view.reports.iter().any(|report| report.status.restoring.is_some()) {
+        true => "A backup is being restored. The cluster forms when that is done.",
+        false => "An election takes about a second. Ask again.",
+    };
+    finding(Cause::NoLeader, "There is no leader at the moment.".into(), said.collect(), next)
 }
 
 fn snapshot_stuck(view: &View<'_>) -> Vec<Finding> {

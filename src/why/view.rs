@@ -34,6 +34,10 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    pub(super) fn is_reader(&self, node: u64) -> bool {
+        self.reports.iter().any(|report| report.status.readers.contains(&node))
+    }
+
     pub(super) fn new(reports: &'a [Report], silent: &'a BTreeMap<u64, Silent>) -> Self {
         let newest = reports.iter().max_by_key(|report| report.status.applied);
         let all =

@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Client, ClientConfig, Config, Environment, Error, Grouped, Groups, Node, Refusal, StateMachine,
+    Builder, Client, ClientConfig, Config, Environment, Error, Grouped, Groups, Node, Refusal,
+    StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{Kind, memory::MemoryNetwork},
 };
@@ -52,7 +53,7 @@ impl Grouped for Notes {
     }
 }
 
-async fn start(network: &MemoryNetwork, index: u32, count: u32) -> Node<Notes> {
+fn prepared(network: &MemoryNetwork, index: u32, count: u32) -> (Builder<Notes>, Environment) {
     let (network, remains, at) = (network.clone(), Remains::default(), addr(index.into()));
     let config = Config { command_bytes_max: 1_000, ..Config::default() };
     let builder = Node::builder(1)
@@ -65,6 +66,11 @@ async fn start(network: &MemoryNetwork, index: u32, count: u32) -> Node<Notes> {
         log: Arc::new(remains.log),
         transport: Box::new(move |who| network.node::<TokioRuntime>(&at, who)),
     };
+    (builder, environment)
+}
+
+async fn start(network: &MemoryNetwork, index: u32, count: u32) -> Node<Notes> {
+    let (builder, environment) = prepared(network, index, count);
     builder.start_on(environment).await.unwrap()
 }
 
@@ -175,7 +181,7 @@ async fn no_command_is_sent_after_one_that_may_still_run() {
         cluster.node(leader).handle().write_many((0..600).map(|_| Command::Add(7, 1))).await;
     let definite: Vec<bool> =
         written.iter().map(|done| done.as_ref().unwrap_err().is_definite()).collect();
-    assert_eq!(definite, [vec![false; 512], vec![true; 88]].concat());
+    assert_eq!(definite, [vec![false; 16], vec![true; 584]].concat());
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,4 +191,29 @@ async fn many_commands_run_in_their_order_in_eventual_mode_too() {
         trio.nodes[&1].handle().write_many([1, 2, 3]).await,
         [99, 97, 94].map(|left| Ok(Ok(left)))
     );
+}
+
+/// The backups of two groups were swapped. Each group dropped the keys of the other, and none was left.
+#[tokio::test]
+async fn a_group_refuses_a_backup_that_lacks_its_keys() {
+    let (network, folder) = (MemoryNetwork::default(), tempfile::tempdir().unwrap());
+    let (node, backup) = (start(&network, 1, 2).await, folder.path().join("backup"));
+    node.handle().write((None, String::new())).await.unwrap();
+    node.backup(&backup).await.unwrap();
+    for (index, count, fits) in
+        [(0, 2, false), (2, 4, false), (1, 3, false), (1, 2, true), (3, 4, true)]
+    {
+        let (builder, environment) = prepared(&MemoryNetwork::default(), index, count);
+        let refusal = builder
+            .restore(&backup)
+            .start_on(environment)
+            .await
+            .err()
+            .map(|error| error.to_string());
+        assert_eq!(
+            refusal.as_ref().map(|text| text.contains("notes-1-of-2")),
+            (!fits).then_some(true),
+            "{index} of {count}: {refusal:?}"
+        );
+    }
 }

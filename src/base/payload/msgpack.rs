@@ -81,8 +81,8 @@ pub(super) fn extends(new: &[u8], old: &[u8]) -> bool {
     }
 }
 
-/// A hash of the first value, and what follows it. The order of a map does not count, nor does an entry that is empty, unless it is
-/// the only one. So the hash stays when fields change places, or when a field is added and has its default.
+/// A hash of the first value, and what follows it. The order of a map does not count, nor does an entry that is nil, unless it is
+/// the only one. So the hash stays when fields change places, or when a field is added that is `None`.
 pub(super) fn loose_hash(bytes: &[u8], levels: usize) -> Option<(u64, &[u8])> {
     let mix =
         |hash: u64, more: u64| (hash.rotate_left(23) ^ more).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -93,13 +93,7 @@ pub(super) fn loose_hash(bytes: &[u8], levels: usize) -> Option<(u64, &[u8])> {
         Some(hash)
     };
     let hash = match first {
-        Token::Nil
-        | Token::Bool(false)
-        | Token::Int(0)
-        | Token::Text([])
-        | Token::Bytes([])
-        | Token::List(0)
-        | Token::Map(0) => 0,
+        Token::Nil => 0,
         Token::List(count) => (0..count).try_fold(1, |hash, _| Some(mix(hash, next()?) | 1))?,
         Token::Map(count) => (0..count).try_fold(2_u64, |sum, _| {
             let (name, value) = (next()?, next()?);

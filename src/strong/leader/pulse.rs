@@ -53,7 +53,10 @@ impl<R: Runtime> Pulse<R> {
 
     /// The leader, if it is alive.
     pub(in crate::strong) fn leader(&self, metrics: &RaftMetrics<Types<R>>) -> Option<u64> {
-        let leader = metrics.current_leader?;
+        // A restore votes for a node that does not exist.
+        let leader = metrics.current_leader.filter(|leader| {
+            *leader != u64::MAX || metrics.membership_config.membership().get_node(leader).is_some()
+        })?;
         let felt = self.felt();
         // A leader that was elected a moment ago has not been checked yet. It counts as alive.
         let felt = felt.as_ref().filter(|f| (f.leader, f.term) == (leader, metrics.current_term));

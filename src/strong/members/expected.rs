@@ -47,16 +47,16 @@ impl Expected {
             format!("the members are {now:?}, not {before:?}; look at them, and decide anew"),
         ))
     }
-}
 
-/// An order has added this node, and then found other members. So it is no longer true that nothing was executed.
-pub(super) fn half_done(error: Error, node: u64) -> Error {
-    match error.fact() {
-        Fact::OtherMembers => Error::Unknown(format!(
-            "node {node} has caught up and has no vote, because another order came between: {}",
-            error.explained()
-        )),
-        _ => error,
+    /// An order has added this node, and cannot take its last step. So it is no longer true that nothing was executed.
+    pub(super) fn half_done(&self, error: Error, node: u64) -> Error {
+        match error.is_definite() && !self.is_any() {
+            true => Error::Unknown(format!(
+                "node {node} has caught up, and has no vote yet: {}",
+                error.explained()
+            )),
+            false => error,
+        }
     }
 }
 

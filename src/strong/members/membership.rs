@@ -19,11 +19,7 @@ use openraft::{
     errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError},
 };
 
-use super::{
-    expected::{Expected, half_done},
-    forming::POLL,
-    joining::Joins,
-};
+use super::{expected::Expected, forming::POLL, joining::Joins};
 use crate::{
     base::{
         codec,
@@ -99,11 +95,11 @@ impl<R: Runtime> Strong<R> {
         order: Admin,
         deadline: R::Instant,
     ) -> Result<(), Error> {
+        let _no_handover = self.orders.read().await;
         if !matches!(self.leader(), Leader::Here) {
             return Err(Error::NotLeader { leader: None });
         }
         let soon = self.soon(deadline);
-        let _no_handover = self.orders.read().await;
         // A new leader may not have applied the last removals yet. An old leader does not know about the new one.
         self.barrier(request_id::<R>(), soon).await?;
         tracing::info!(?order, "carrying out an order");
@@ -116,7 +112,7 @@ impl<R: Runtime> Strong<R> {
                     let voters = ChangeMembers::AddVoterIds([node].into());
                     self.change(voters, true, expected, deadline)
                         .await
-                        .map_err(|e| half_done(e, node))?;
+                        .map_err(|e| expected.half_done(e, node))?;
                 }
                 Ok(())
             }
@@ -184,7 +180,7 @@ impl<R: Runtime> Strong<R> {
                 let join = ChangeMembers::AddVoterIds([node].into());
                 self.change(ChangeMembers::Batch(vec![join, leave]), false, expected, deadline)
                     .await
-                    .map_err(|e| half_done(e, node))
+                    .map_err(|e| expected.half_done(e, node))
             }
             Admin::TransferLeadership { to } => self.hand_over(to, soon).await,
             Admin::Recover { .. } => Err(Error::refused(

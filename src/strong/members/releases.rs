@@ -37,6 +37,7 @@ use crate::{
         proposal::{Origin, Proposal},
         version::ClusterVersion,
     },
+    serve::warnings::Cause,
     strong::{Leader, Strong},
     transport::{Kind, Message, rpc::Admin},
 };
@@ -84,9 +85,10 @@ impl<R: Runtime> Strong<R> {
             (*node, probe.ok().and_then(Result::ok).and_then(|probe| probe.release))
         });
         let (said, readers) = (join_all(asked).await, self.reader_ids());
-        said.into_iter()
-            .filter(|(node, release)| release.is_some() || !readers.contains(node))
-            .collect()
+        // One slow answer does not show that a reader is away.
+        let is_away =
+            |node| readers.contains(&node) && self.warnings.sentence(Cause::Silent(node)).is_some();
+        said.into_iter().filter(|(node, release)| release.is_some() || !is_away(*node)).collect()
     }
 
     /// Another node's program is of this release, as it says.

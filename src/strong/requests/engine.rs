@@ -14,7 +14,7 @@ use crate::{
     },
     command::proposal::Key,
     facts::news::{Applied, News, Seen},
-    handle::engine::{Aged, Engine, Responses, encode_query},
+    handle::engine::{Aged, Engine, Timed, encode_query, timed},
     strong::Strong,
 };
 
@@ -41,12 +41,9 @@ impl<R: Runtime> Engine for Strong<R> {
         Box::pin(self.write_named(request, key, command).instrument(self.span("write", request)))
     }
 
-    fn write_together<'a>(
-        &'a self,
-        commands: &'a [&'a dyn Payload],
-    ) -> Option<BoxFuture<'a, Result<Responses, Error>>> {
+    fn write_together<'a>(&'a self, commands: &'a [&'a dyn Payload]) -> Option<Timed<'a>> {
         let request = new_request::<R>();
-        Some(Box::pin(
+        Some(timed::<R>(
             self.write_together_here(request, commands)
                 .instrument(self.span("write many", request)),
         ))

@@ -9,6 +9,7 @@
 //! Does not: cut many commands into parts; the handle does.
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use openraft::async_runtime::Instant;
 
 use super::{propose::expired, serve::refused};
@@ -41,10 +42,13 @@ impl<R: Runtime> Strong<R> {
             }
             let attempt =
                 || self.route_together(Ticket::proposals(&tickets, request, &commands), deadline);
-            self.slot.responses(&tickets, self.until_answered(attempt, deadline).await?)
+            self.slot.responses(&tickets, request, self.until_answered(attempt, deadline).await)
         };
         let written = written.await;
-        audit::own_write(request, &written);
+        audit::own_write(
+            request,
+            &written.as_ref().map_err(Error::clone).and_then(|all| all[0].clone()),
+        );
         written.map_err(|error| error.of_request(request))
     }
 
@@ -94,15 +98,19 @@ impl<R: Runtime> Strong<R> {
             return Err(Error::invalid(format!("an entry holds 1 to {PROPOSALS_MAX} commands")));
         }
         let version = self.version_to_propose(deadline).await?;
-        let _permit = self.admission.admit(sent.iter().map(Bytes::len).sum())?;
-        let mut proposals = Vec::with_capacity(sent.len());
-        for proposal in sent {
-            let proposal = Proposal::from_bytes(proposal).map_err(|error| refused(&error))?;
-            let (proposal, _) = self.take_on(proposal, version)?;
-            if self.is_mixed() && !proposal.command().is_empty() {
-                self.is_read_by_all(&Bytes::copy_from_slice(proposal.command()), deadline).await?;
-            }
-            proposals.push(proposal);
+        let take_on = |sent| {
+            Ok(self
+                .take_on(Proposal::from_bytes(sent).map_err(|error| refused(&error))?, version)?
+                .0)
+        };
+        let proposals = sent.into_iter().map(take_on).collect::<Result<Vec<Proposal>, Error>>()?;
+        let commands =
+            || proposals.iter().map(Proposal::command).filter(|command| !command.is_empty());
+        let _permit = self.admission.admit(commands().map(<[u8]>::len).sum())?;
+        if self.is_mixed() {
+            let commands: Vec<Bytes> = commands().map(Bytes::copy_from_slice).collect();
+            try_join_all(commands.iter().map(|command| self.is_read_by_all(command, deadline)))
+                .await?;
         }
         if R::Instant::now() >= deadline {
             return Err(expired());

@@ -61,6 +61,11 @@ pub(super) struct Read {
 impl Read {
     pub(super) fn of(machine: Erased, path: &Path) -> Result<Self, StartError> {
         let opened = backup::open(path)?;
+        if let Some(group) = machine.group {
+            group
+                .takes_backup(&opened.info.cluster)
+                .map_err(|why| StartError::Config(format!("restore: {why}")))?;
+        }
         let (last, mut bytes) = (opened.info.last, 0);
         tracing::info!(path = %path.display(), backup = %opened.info, "restoring");
         let mut applier = Applier::new((machine.boxed)());
