@@ -5,7 +5,6 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use openraft::async_runtime::Instant;
 use serde::de::DeserializeOwned;
 
 use crate::{
@@ -14,7 +13,7 @@ use crate::{
         error::Error,
         fact::Fact,
         payload::{self, Command, Encoding, Payload},
-        runtime::Runtime,
+        runtime::{Instant, Runtime},
     },
     command::proposal::Key,
     facts::news::{Applied, News, Seen},

@@ -280,7 +280,8 @@ fn names(text: &str, name: &str) -> bool {
 const READS_ERRORS: [&str; 2] = ["src/base/fact/words.rs", "src/base/fact/code.rs"];
 
 /// Files that look into text which is no error, each with what that is.
-const READS_TEXT: [(&str, &str); 15] = [
+const READS_TEXT: [(&str, &str); 16] = [
+    ("src/machine/group.rs", "names of clusters"),
     ("src/storage/identity.rs", "names of log engines"),
     ("src/base/schema/probe.rs", "names of types"),
     ("src/base/schema/trace.rs", "names of types"),
