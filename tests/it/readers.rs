@@ -110,3 +110,13 @@ async fn of_two_orders_that_expect_the_same_members_one_is_refused() {
     let late = cluster.node(1).if_members([1, 2, 3]).remove(2).await.unwrap_err();
     assert!(late.to_string().contains(&format!("the members are {{1, 2, {winner}}}")), "{late}");
 }
+
+/// A script replaced a member, and asked for the members at once. It got an answer that was kept from before its order.
+#[tokio::test(start_paused = true)]
+async fn why_shows_the_new_members_right_after_an_order() {
+    let cluster = with_a_reader().await;
+    let leader = cluster.node(cluster.leader().await);
+    assert_eq!(leader.why().await.reports.len(), 4);
+    leader.remove(4).await.unwrap();
+    assert_eq!(leader.why().await.reports.len(), 3);
+}

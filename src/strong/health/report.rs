@@ -44,7 +44,7 @@ const HERE_WAIT: Duration = Duration::from_millis(700);
 /// How long a member may take for its report: it asks the others whether they are there.
 pub(super) const REPORT_WAIT: Duration = Duration::from_secs(3);
 
-/// An answer that is this old is given again: reports make all members talk to each other.
+/// An answer that is this old is given again, unless the members have changed: reports make all members talk to each other.
 const FRESH: Duration = Duration::from_millis(500);
 
 /// How long a member waits for a message of a leader that it cannot call.
@@ -62,12 +62,19 @@ impl<R: Runtime> Strong<R> {
         let mut last = self.asked.report.lock().await;
         if let Some((at, report)) = last.as_ref()
             && R::Instant::now() - *at < FRESH
+            && self.has_members_of(report)
         {
             return Report { date_ms: date_ms::<R>(), ..report.clone() };
         }
         let report = self.look_at_itself().await;
         *last = Some((R::Instant::now(), report.clone()));
         report
+    }
+
+    /// Whether the members are still those in this report.
+    fn has_members_of(&self, Report { status: then, .. }: &Report) -> bool {
+        let now = self.status();
+        now.voters == then.voters && now.learners == then.learners
     }
 
     async fn look_at_itself(&self) -> Report {
@@ -176,6 +183,11 @@ impl<R: Runtime> Strong<R> {
         let mut last = self.asked.why.lock().await;
         if let Some((at, why)) = last.as_ref()
             && R::Instant::now() - *at < FRESH
+            && why
+                .reports
+                .iter()
+                .filter(|report| report.status.id == self.identity.node)
+                .all(|own| self.has_members_of(own))
         {
             return why.clone();
         }
