@@ -171,6 +171,8 @@ pub enum Bug {
     RivalKeptQuiet,
     /// The members that an order expects are compared when it arrives, and not at its steps.
     ExpectedOnce,
+    /// The log does not note that a new member is a reader.
+    ReaderUnnoted,
     /// A new cluster on empty disks serves, although a member that has the data calls it.
     EmptyServes,
     /// A client that cannot reach the leader does not ask another node to pass its command on.

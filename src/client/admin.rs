@@ -44,7 +44,7 @@ use crate::{
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
         versioned,
     },
-    why::{Silent, Why},
+    why::{Silent, Why, of_one_cluster},
 };
 
 /// How long a member may take to say what is wrong: it asks the others.
@@ -147,12 +147,13 @@ impl AdminClient {
             })
         }));
         let (mut answers, mut reasons) = (Vec::new(), Vec::new());
-        for answer in asked.await {
+        for (addr, answer) in self.addrs.iter().zip(asked.await) {
             match answer {
-                Ok(why) => answers.push(why),
+                Ok(why) => answers.push((addr, why)),
                 Err(reason) => reasons.push(reason),
             }
         }
+        let (answers, strangers) = of_one_cluster(answers);
         let Some(why) = answers.into_iter().reduce(Why::and) else {
             return Err(Error::Unavailable(reasons.join("; ")));
         };
@@ -160,7 +161,11 @@ impl AdminClient {
         let silent: Vec<String> = why.silent.values().map(|silent| silent.addr.clone()).collect();
         let silent = silent.into_iter().filter(|addr| !self.addrs.contains(addr));
         let others = join_all(silent.map(|addr| async move { self.why_at(&addr).await.ok() }));
-        Ok(others.await.into_iter().flatten().fold(why, Why::and))
+        let mut others: Vec<Why> = others.await.into_iter().flatten().collect();
+        others.retain(|other| other.cluster() == why.cluster());
+        let mut why = others.into_iter().fold(why, Why::and);
+        why.findings.extend(strangers);
+        Ok(why)
     }
 
     async fn why_at(&self, addr: &str) -> Result<Why, Error> {

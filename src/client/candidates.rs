@@ -9,12 +9,13 @@
 //! Invariants
 //! - There is always an address to ask. Breakers only change the order; if all are open, the
 //!   address that failed least recently is next.
-//! - Within a round, no address is asked twice, except the leader's after a node has named it. A node that takes requests and
-//!   does not answer is asked last, but for one request now and then.
+//! - Within a round, no address is asked twice, except the leader's after a node has named it, and as said below. A node that takes
+//!   requests and does not answer is asked last, but for one request now and then.
 //! - A request follows at most [`REDIRECTS_MAX`] such hints: two nodes that name each other must not
 //!   keep it going.
 //! - The addresses that the user gave come first. Those of other members may mean nothing here.
 //! - If the leader's address has never answered and no given one leads to it, the nodes at the given ones pass commands on.
+//! - If members seem to be hidden, a given address that has lost a call is asked again before each of them.
 //! - What is remembered is bounded, though nodes may name any number of addresses.
 //!
 //! Does not: send, sleep or read a clock; or decide what the caller is told.
@@ -96,6 +97,11 @@ pub(super) struct Course {
     hopeless: BTreeSet<String>,
     /// Whether an address led to another cluster, and this request has not looked into that yet.
     misled: bool,
+    /// The given address that has last lost a call, although it has answered before.
+    lost_at: Option<String>,
+    /// A given address to ask again next, and whether this request has ever gone back to one.
+    back_to: Option<String>,
+    went_back: bool,
     /// Whether the current attempt asks a node to pass a command on.
     pub(super) is_passed_on: bool,
 }
@@ -134,6 +140,9 @@ impl Course {
             foreign,
             hopeless,
             misled,
+            lost_at: None,
+            back_to: None,
+            went_back: false,
             is_passed_on: false,
         }
     }
@@ -195,13 +204,14 @@ impl Candidates {
 
     /// The address for a request's next attempt.
     pub(super) fn pick(&mut self, course: &mut Course, now: Duration) -> String {
-        if self.unasked(course, now).is_none() {
+        let chosen = course.back_to.take().or_else(|| self.unasked(course, now).map(str::to_owned));
+        let addr = chosen.unwrap_or_else(|| {
             course.asked.clear();
             course.first_round = false;
-        }
-        let longest_ago = || self.breakers.least_recently_failed(self.order(course));
-        let addr = self.unasked(course, now).or_else(longest_ago);
-        let addr = addr.expect("invariant: there is an address").to_owned();
+            let longest_ago = || self.breakers.least_recently_failed(self.order(course));
+            let addr = self.unasked(course, now).or_else(longest_ago);
+            addr.expect("invariant: there is an address").to_owned()
+        });
         self.breakers.dial(&addr, now);
         self.silent.dial(&addr, now);
         course.began = now;
@@ -421,10 +431,13 @@ impl Candidates {
             }
             return match course.foreign.take() {
                 Some((node, hint)) if hint == addr => Next::Identify(node, hint),
-                _ => self.first_try(course, now),
+                _ => self.after_silence(course, addr, now),
             };
         }
         self.breakers.worked(addr);
+        if self.heard.contains_key(addr) && self.addrs.iter().any(|given| given == addr) {
+            course.lost_at = Some(addr.to_owned());
+        }
         if self.heard.get(addr).is_some_and(|heard| *heard > course.began) {
             // It has answered others meanwhile, so it is slow: load for the others would not help.
             return Next::Pause;
@@ -435,11 +448,26 @@ impl Candidates {
             Some((node, hint)) if hint == addr && self.is_out_of_reach(addr) => {
                 Next::Identify(node, hint)
             }
-            _ => self.first_try(course, now),
+            _ => self.after_silence(course, addr, now),
         }
     }
 
-    fn first_try(&self, course: &Course, now: Duration) -> Next {
+    /// Whether the next address is likely out of reach. Behind a load balancer, each such address takes an attempt's whole time.
+    fn is_next_hidden(&self, course: &Course, now: Duration) -> bool {
+        let is_hidden = |addr| self.may_be_hidden(addr) && self.is_out_of_reach(addr);
+        self.unasked(course, now).is_some_and(|next| self.may_be_hidden(next))
+            && self.given_and_learned().any(is_hidden)
+    }
+
+    fn after_silence(&self, course: &mut Course, addr: &str, now: Duration) -> Next {
+        // The given address may hang, so the others have their turns.
+        if (!course.went_back || self.may_be_hidden(addr)) && self.is_next_hidden(course, now) {
+            course.back_to = course.lost_at.take();
+        }
+        if course.back_to.is_some() {
+            course.went_back = true;
+            return Next::AtOnce;
+        }
         match self.others_first(course, now) {
             Next::AtOnce if self.unasked(course, now).is_some_and(|next| self.is_fine(next)) => {
                 Next::First
@@ -549,6 +577,27 @@ mod tests {
         assert!(all.follow(&mut course, "b", 2, "b", ms(0)) && all.passes_on(ms(0)));
         assert_eq!(all.pick(&mut course, ms(0)), "a");
         (all, course)
+    }
+
+    /// A connection to the balancer broke. The client then waited for each of six members that a firewall hides.
+    #[test]
+    fn a_balancer_that_lost_a_call_is_asked_again_before_each_hidden_member() {
+        let (mut all, mut course) = (Candidates::new(vec!["a".into()]), Course::new(Aim::Leader));
+        all.members.know_for_test(&["b", "c", "d"]);
+        all.reached("a", ms(0));
+        all.breakers.failed("d", ms(0));
+        let lost = Failure::Call(Unanswered::lost(&peer("a"), String::new()));
+        let asked = [(); 6].map(|()| {
+            let addr = all.pick(&mut course, ms(1));
+            all.next(
+                &mut course,
+                &addr,
+                &if addr == "a" { lost.clone() } else { not_sent() },
+                ms(1),
+            );
+            addr
+        });
+        assert_eq!(asked, ["a", "a", "b", "a", "c", "a"]);
     }
 
     /// The leader may only have been restarting.

@@ -177,6 +177,13 @@ fn mixed_up(led: &BTreeMap<u64, &str>) -> String {
 }
 
 #[cfg(test)]
+impl Members {
+    pub(super) fn know_for_test(&mut self, addrs: &[&str]) {
+        self.others = (1..).zip(addrs.iter().map(|addr| (*addr).to_owned())).collect();
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -121,6 +121,8 @@ pub struct Second {
     pub term: u64,
     /// The leader that it knew.
     pub leader: Option<u64>,
+    /// Whether the term began because a leader handed over, as far as this member knows.
+    pub is_handed_over: bool,
     /// Commands that it applied.
     pub commands: u64,
     /// Retries among them, and commands whose key was used before.

@@ -77,6 +77,13 @@ pub(crate) fn suffix(index: u32, count: u32) -> String {
     format!("-{index}-of-{count}")
 }
 
+/// The group's number and the number of groups, if this is the name of a group.
+pub(crate) fn in_name(cluster: &str) -> Option<(u32, u32)> {
+    let (name, count) = cluster.rsplit_once("-of-")?;
+    let (index, count) = (name.rsplit_once('-')?.1.parse().ok()?, count.parse().ok()?);
+    (index < count).then_some((index, count))
+}
+
 impl Group {
     pub(crate) fn of<S: Grouped>(index: u32, count: u32) -> Self {
         Self {
@@ -93,11 +100,7 @@ impl Group {
 
     /// Refuses the backup of a cluster that lacks some of this group's keys.
     pub(crate) fn takes_backup(&self, cluster: &str) -> Result<(), String> {
-        let numbers = || {
-            let (name, count) = cluster.rsplit_once("-of-")?;
-            Some((name.rsplit_once('-')?.1.parse::<u32>().ok()?, count.parse::<u32>().ok()?))
-        };
-        match numbers().filter(|(index, count)| index < count) {
+        match in_name(cluster) {
             Some((_, count)) if !self.count.is_multiple_of(count) => Err(format!(
                 "the backup is of {cluster:?}; {count} groups can only become a multiple of {count}, not {}",
                 self.count

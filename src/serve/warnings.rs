@@ -62,13 +62,15 @@ pub(crate) enum Cause {
     Damaged,
     /// The cluster's time is ahead of the members' dates.
     TimeAhead,
+    /// The member that this leader prefers cannot get the leadership.
+    Preference,
 }
 
 impl From<Cause> for why::Cause {
     fn from(cause: Cause) -> Self {
         match cause {
             Cause::NoRoom => Self::FullDisk,
-            Cause::Unfit => Self::Other,
+            Cause::Unfit | Cause::Preference => Self::Other,
             Cause::Unread => Self::ReleasesDiffer,
             Cause::NoLeader => Self::NoMajority,
             Cause::LongWay => Self::SlowNetwork,
@@ -172,11 +174,11 @@ impl<R: Runtime> Warnings<R> {
         gone.into_iter().for_each(|cause| self.clear(cause));
     }
 
-    /// Ends the warnings about members that do not answer: only their leader knows.
-    pub(crate) fn forget_silent(&self) {
-        let silent = |cause: &Cause| matches!(cause, Cause::Silent(_));
-        let silent: Vec<Cause> = self.lock().keys().copied().filter(silent).collect();
-        silent.into_iter().for_each(|cause| self.clear(cause));
+    /// Ends the warnings of which only a leader knows.
+    pub(crate) fn forget_leading(&self) {
+        let of_leader = |cause: &Cause| matches!(cause, Cause::Silent(_) | Cause::Preference);
+        let of_leader: Vec<Cause> = self.lock().keys().copied().filter(of_leader).collect();
+        of_leader.into_iter().for_each(|cause| self.clear(cause));
     }
 
     /// The sentence for this cause, if there is one, without the advice for operators.

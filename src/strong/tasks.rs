@@ -102,7 +102,7 @@ impl<R: Runtime> Strong<R> {
                 Some(leader) if leader != self.identity.node => {
                     leads_since = None;
                     self.look_at_leader(false);
-                    self.warnings.forget_silent();
+                    self.warnings.forget_leading();
                 }
                 Some(_) => {
                     self.look_at_leader(true);

@@ -24,7 +24,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::facts::eventual::EventualStatus;
+use crate::{facts::eventual::EventualStatus, machine::group};
 
 pub use self::finding::{Finding, Silent};
 pub(crate) use self::rules::{BEHIND, CHANGE_MS};
@@ -95,6 +95,15 @@ impl Why {
         }
     }
 
+    /// The name of the cluster.
+    pub(crate) fn cluster(&self) -> &str {
+        let strong = self.reports.iter().map(|report| &report.status.cluster);
+        strong
+            .chain(self.replicas.iter().map(|replica| &replica.cluster))
+            .next()
+            .map_or("", |name| name)
+    }
+
     /// The leader that a majority answers, if there is one. If the leader cannot be asked: the one that a member still hears.
     pub fn leader(&self) -> Option<u64> {
         view::View::new(&self.reports, &self.silent).leads
@@ -116,10 +125,33 @@ impl Why {
     }
 }
 
+/// Keeps the answers of the cluster that most addresses lead to, and names the other addresses. The ids of two clusters must not mix.
+pub(crate) fn of_one_cluster(answers: Vec<(&String, Why)>) -> (Vec<Why>, Option<Finding>) {
+    let names = || answers.iter().map(|(_, why)| why.cluster());
+    let most = names().rev().max_by_key(|name| names().filter(|other| other == name).count());
+    let name = most.unwrap_or_default().to_owned();
+    let (own, others): (Vec<_>, Vec<_>) =
+        answers.into_iter().partition(|(_, why)| why.cluster() == name);
+    let others = others.iter().map(|(addr, why)| format!("{addr} is in {:?}", why.cluster()));
+    let others: Vec<String> = others.collect();
+    let strangers = (!others.is_empty()).then(|| {
+        view::finding(
+            Cause::NotAMember,
+            format!("The addresses lead to several clusters, and only {name:?} is shown."),
+            others,
+            "Ask each cluster or group by itself. If such a node is meant to be in this one, correct its name or its group.",
+        )
+    });
+    (own.into_iter().map(|(_, why)| why).collect(), strangers)
+}
+
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let there = self.reports.len() + self.replicas.len();
         let all = there + self.silent.len();
+        if let Some((index, count)) = group::in_name(self.cluster()) {
+            write!(f, "Group {index} of {count}: ")?;
+        }
         writeln!(f, "{}, and {there} of {all} members answer.", self.who_leads())?;
         if self.findings.is_empty() {
             return writeln!(f, "Nothing is wrong.");

@@ -9,7 +9,7 @@
 //!
 //! Does not: know what a member told the one before. Each question is answered anew.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     advice,
@@ -151,7 +151,27 @@ fn stopped(view: &View<'_>) -> Vec<Finding> {
     faults.collect()
 }
 
+/// Readers that take a leader for a node without its data, although a majority follows it. They are of an earlier cluster.
+fn leftover_readers(view: &View<'_>) -> Option<Finding> {
+    view.leader.filter(|leader| view.lost.contains_key(&leader.status.id))?;
+    let misses_disks =
+        |report: &&Report| report.failed_ways().any(|(_, reason)| reason.fact == Fact::OtherDisk);
+    let ids: Vec<u64> = view.reports.iter().filter(misses_disks).map(|r| r.status.id).collect();
+    (!ids.is_empty() && ids.iter().all(|node| view.is_reader(*node))).then(|| {
+        finding(
+            Cause::TwoClusters,
+            format!("A reader of an earlier cluster still runs: {}.", nodes(&ids)),
+            vec!["the voters that it calls have formed another cluster, on other disks".into()],
+            "If the new cluster is to stay, stop that reader, and add one with a new id and an empty disk. Otherwise keep its disk: \
+             see docs/recovery.md.",
+        )
+    })
+}
+
 fn lost_disk(view: &View<'_>) -> Vec<Finding> {
+    if let Some(leftover) = leftover_readers(view) {
+        return vec![leftover];
+    }
     let next = match view.working() >= view.majority() {
         true => {
             "If its old disk still exists, start it with that. Otherwise stop it, start a new node on an empty disk under a new \
@@ -269,10 +289,12 @@ fn slow_network(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn election_storm(view: &View<'_>) -> Vec<Finding> {
+    let seconds = view.reports.iter().flat_map(|report| &report.seconds);
+    let wanted: BTreeSet<u64> = seconds.filter(|s| s.is_handed_over).map(|s| s.term).collect();
     let elections = view.reports.iter().map(|report| {
         // Changes are counted, not terms: a member that was away for long jumps to a much later term at once.
         let changes = report.seconds.windows(2).filter(|pair| pair[0].term != pair[1].term);
-        changes.count()
+        changes.filter(|pair| !wanted.contains(&pair[1].term)).count()
     });
     let most = elections.max().unwrap_or(0);
     if most < ELECTIONS {
@@ -282,7 +304,7 @@ fn election_storm(view: &View<'_>) -> Vec<Finding> {
         Cause::ElectionStorm,
         format!("There were {most} elections in the last two minutes."),
         vec!["writes wait during each of them".into()],
-        "Each transfer counts as one. If nothing above explains the others, look for members whose processor is busy, or that are paused, for as long as \
+        "If nothing above explains them, look for members whose processor is busy, or that are paused, for as long as \
          `Config::election_timeout`.",
     )]
 }

@@ -245,8 +245,48 @@ fn a_member_without_its_data_is_not_taken_for_a_broken_link() {
     assert_eq!(causes(&reports, &[]), [Cause::LostDisk]);
 }
 
+/// An operator gave the addresses of two groups. `why` showed a mixture, and did not say of what.
 #[test]
-fn whoever_comes_back_after_many_version_tells_of_no_storm() {
+fn answers_of_two_groups_do_not_mix() {
+    let of = |name: &str| {
+        let mut reports = healthy();
+        reports.iter_mut().for_each(|report| report.status.cluster = name.into());
+        why(&reports, &[])
+    };
+    let (first, second) = (of("bank-0-of-2"), of("bank-1-of-2"));
+    let [a, b, c] = ["a:1", "b:1", "c:1"].map(String::from);
+    let answers = vec![(&a, first.clone()), (&b, second.clone()), (&c, second.clone())];
+    let (kept, strangers) = crate::why::of_one_cluster(answers);
+    assert_eq!(kept, [second.clone(), second.clone()]);
+    assert_eq!(strangers.unwrap().evidence, [r#"a:1 is in "bank-0-of-2""#]);
+    assert!(second.to_string().starts_with("Group 1 of 2: Node 1 leads"), "{second}");
+    assert_eq!(crate::why::of_one_cluster(vec![(&a, first.clone())]), (vec![first], None));
+}
+
+#[test]
+fn handovers_are_no_storm_if_one_member_knows_of_them() {
+    let mut reports = healthy();
+    for report in &mut reports {
+        (0..).zip(&mut report.seconds).for_each(|(at, second)| second.term = at / 10);
+    }
+    assert_eq!(causes(&reports, &[]), [Cause::ElectionStorm]);
+    reports[1].seconds.iter_mut().for_each(|second| second.is_handed_over = true);
+    assert_eq!(causes(&reports, &[]), []);
+}
+
+/// A reader was left running during a restore. `why` told the operator to replace the restored members.
+#[test]
+fn a_reader_of_an_earlier_cluster_does_not_make_the_voters_lose_their_disks() {
+    let mut reader = report(4);
+    unled(std::slice::from_mut(&mut reader));
+    reader.status.readers = [4].into();
+    fails(&mut reader, &PEERS, Fact::OtherDisk);
+    let reports = [healthy(), vec![reader]].concat();
+    assert_eq!(causes(&reports, &[]), [Cause::TwoClusters]);
+}
+
+#[test]
+fn a_member_that_comes_back_after_many_terms_tells_of_no_storm() {
     let mut reports = healthy();
     reports[2].seconds.iter_mut().take(30).for_each(|second| second.term = 1);
     reports[2].seconds.iter_mut().skip(30).for_each(|second| second.term = 90);

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join;
-use sixbells::{Config, Error, Refusal};
+use sixbells::{
+    Config, Error, Refusal,
+    runtime::{AsyncRuntime, TokioRuntime},
+};
 
 use crate::cluster::{Cluster, addr, eventually, pass};
 
@@ -84,6 +87,47 @@ async fn members_that_prefer_each_other_do_not_hand_over() {
     let term = cluster.status(cluster.leader().await).term;
     pass(120).await;
     assert_eq!(cluster.status(1).term, term);
+    let why = cluster.node(1).why().await.to_string();
+    assert!(why.contains("The preferred leader, node ") && why.contains("prefers node"), "{why}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn why_tells_that_the_preferred_leader_was_removed() {
+    let mut cluster = Cluster::new(3, Config::default());
+    cluster.prefers = [(1, 2), (2, 2), (3, 2)].into();
+    cluster.start_all().await;
+    pass(30).await;
+    assert_eq!(cluster.node(1).why().await.findings, []);
+    cluster.node(1).remove(2).await.unwrap();
+    pass(10).await;
+    let why = cluster.node(1).why().await.to_string();
+    assert!(why.contains("The preferred leader, node 2, is no voter"), "{why}");
+}
+
+/// An operator moved the leadership a few times, and `why` spoke of a storm of elections.
+#[tokio::test(start_paused = true)]
+async fn handovers_are_no_storm_of_elections() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    for _ in 0..6 {
+        let leader = cluster.leader().await;
+        cluster.node(leader).transfer_leadership(cluster.others(leader)[0]).await.unwrap();
+        pass(3).await;
+    }
+    assert_eq!(cluster.node(1).why().await.findings, []);
+}
+
+/// One message to the leader was lost. A read at a follower waited for its whole deadline, and failed.
+#[tokio::test(start_paused = true)]
+async fn a_read_at_a_reader_survives_a_lost_question_to_the_leader() {
+    let cluster = with_a_reader().await;
+    let leader = cluster.leader().await;
+    cluster.add(leader, 7, 5).await.unwrap();
+    cluster.network.cut(&addr(4), &addr(leader));
+    let heals = async {
+        TokioRuntime::sleep(Duration::from_millis(10)).await;
+        cluster.network.heal();
+    };
+    assert_eq!(join(cluster.node(4).handle().read(7), heals).await.0, Ok(5));
 }
 
 /// Two scripts noticed the same lost node. Each put a node in its place, and the cluster had four voters.

@@ -70,6 +70,8 @@ pub(crate) struct Vitals<R: Runtime> {
     last_words: Mutex<BTreeMap<u64, Explained>>,
     /// When each other member last asked whether this one is there.
     heard: Mutex<BTreeMap<u64, u64>>,
+    /// The term that the last handover of the leadership was to begin, or 0.
+    handed_term: AtomicU64,
     /// Since when a change of the members is half done, or 0.
     changing_us: AtomicU64,
     /// Room on the disk, or [`UNKNOWN`].
@@ -126,6 +128,7 @@ impl<R: Runtime> Vitals<R> {
             sending: Mutex::default(),
             last_words: Mutex::default(),
             heard: Mutex::default(),
+            handed_term: AtomicU64::new(0),
             changing_us: AtomicU64::new(0),
             disk_free: AtomicU64::new(UNKNOWN),
             flight: Flight::default(),
@@ -205,6 +208,11 @@ impl<R: Runtime> Vitals<R> {
 
     pub(super) fn disk_fault(&self) -> Option<Fact> {
         self.disk_fault.get().copied()
+    }
+
+    /// The leader of this term hands over.
+    pub(in crate::strong) fn hands_over(&self, term: u64) {
+        self.handed_term.store(term + 1, Relaxed);
     }
 
     /// Counts a command whose outcome is unknown.
@@ -320,6 +328,7 @@ impl<R: Runtime> Vitals<R> {
         let second = Second {
             term,
             leader,
+            is_handed_over: term > 0 && term == self.handed_term.load(Relaxed),
             commands: self.commands.swap(0, Relaxed),
             repeated: repeated.saturating_sub(seconds.repeated),
             refused: refused.saturating_sub(seconds.refused),

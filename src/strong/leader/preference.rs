@@ -24,6 +24,18 @@ pub(super) struct Heir {
     pub(super) prefers: Option<u64>,
 }
 
+/// Why the preferred member will never lead, unless an operator acts.
+pub(super) fn obstacle(node: u64, is_voter: bool, heir: Option<Heir>) -> Option<String> {
+    let why = match heir.and_then(|heir| heir.prefers) {
+        _ if !is_voter => "is no voter".to_owned(),
+        Some(other) if other != node => format!("prefers node {other}"),
+        _ => return None,
+    };
+    Some(format!(
+        "the preferred leader, node {node}, {why}; give all members the same voter as `prefer_leader`"
+    ))
+}
+
 /// See the module. Times count from any one moment.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct Preference {

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
 use super::{
-    preference::{Heir, Preference},
+    preference::{Heir, Preference, obstacle},
     pulse::patience,
 };
 use crate::{
@@ -54,6 +54,8 @@ impl<R: Runtime> Strong<R> {
             is_ready,
             prefers,
         });
+        let obstacle = obstacle(node, self.is_voter(node), heir);
+        self.warnings.set(Cause::Preference, obstacle);
         let term = self.raft.metrics().borrow_watched().current_term;
         let leads = self.living_leader() == Some(self.identity.node);
         if preference.is_due(

@@ -13,7 +13,13 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 
 use crate::{
-    base::{error::Error, fact::Fact, ids::request_id, runtime::Runtime},
+    base::{
+        error::Error,
+        fact::Fact,
+        ids::request_id,
+        plant::{Bug, planted},
+        runtime::Runtime,
+    },
     command::proposal::{Origin, Proposal},
     strong::Strong,
 };
@@ -39,7 +45,7 @@ impl<R: Runtime> Strong<R> {
         // Without this lock, a member of an older build could be added meanwhile.
         let _alone = self.changes.lock().await;
         let noted = self.state.facts(|state| state.readers.clone())?;
-        if noted.contains(&node) {
+        if noted.contains(&node) || planted(Bug::ReaderUnnoted) {
             return Ok(());
         }
         if noted.is_empty() {

@@ -47,6 +47,7 @@ impl<R: Runtime> Strong<R> {
             Kind::Append => rpc::reply(0, &self.append(body, held).await),
             Kind::Vote | Kind::PreVote => rpc::reply(0, &self.vote(kind, body).await),
             Kind::Transfer => {
+                self.vitals.hands_over(self.raft.metrics().borrow_watched().current_term);
                 let taken = async {
                     let taken = self.raft.handle_transfer_leader(decode(body)?).await;
                     taken.map_err(|e| self.last_word(&e))

@@ -31,6 +31,7 @@ use crate::{
         runtime::Runtime,
         spare::Place,
     },
+    facts::status::Member,
     handle::engine::Aged,
     strong::{
         Leader, Strong,
@@ -211,6 +212,26 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
+    /// Asks the leader what a read has to wait for. The question has no effect, so a lost one is asked again before the deadline.
+    async fn ask_read_point(
+        &self,
+        leader: u64,
+        member: &Member,
+        request: RequestId,
+        deadline: R::Instant,
+    ) -> Result<LogId, Error> {
+        let mut patience = self.config.election_timeout.end;
+        loop {
+            let until = deadline.min(R::Instant::now() + patience);
+            let question = Message { kind: Kind::ReadIndex, request, body: Bytes::new() };
+            match self.ask_leader(leader, member, question, until).await {
+                // The leader may only be slow.
+                Err(_) if (until..deadline).contains(&R::Instant::now()) => patience *= 2,
+                answer => return answer,
+            }
+        }
+    }
+
     /// Waits until the state holds what the leader, wherever it is, had committed when asked.
     pub(in crate::strong) async fn barrier(
         &self,
@@ -221,8 +242,7 @@ impl<R: Runtime> Strong<R> {
         let point = match self.leader() {
             Leader::Here => self.read_point(deadline).await?,
             Leader::There(id, member) => {
-                let request = Message { kind: Kind::ReadIndex, request, body: Bytes::new() };
-                self.ask_leader(id, &member, request, deadline).await?
+                self.ask_read_point(id, &member, request, deadline).await?
             }
             Leader::Unknown => return Err(Error::NotLeader { leader: None }),
         };

@@ -36,6 +36,10 @@ fn recovered_while_cut_off(plan: &mut Plan) {
     night(plan, &[Order::Cut(0), Order::Recover(0), Order::Add]);
 }
 
+fn a_reader(plan: &mut Plan) {
+    night(plan, &[Order::AddReader]);
+}
+
 fn two_removals(plan: &mut Plan) {
     night(plan, &[Order::RemoveTwo(0)]);
 }
@@ -283,6 +287,8 @@ bugs! { STRONG Strong:
         "a follower finds the former cluster, and its leader accepts writes";
     "expected-once" Bug::Library(Lib::ExpectedOnce), 10, &[5], &[Kind::Order], two_removals,
         "two orders that expect the same members are both carried out";
+    "reader-unnoted" Bug::Library(Lib::ReaderUnnoted), 10, &[3], &[Kind::Order], a_reader,
+        "a reader looks like a member whose addition broke off";
     "empty-serves" Bug::Library(Lib::EmptyServes), 100, &[3], &[Kind::Order], brief,
         "an empty cluster serves beside a member that has the data";
     "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Order], brief,

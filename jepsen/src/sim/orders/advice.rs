@@ -63,7 +63,12 @@ impl<S: StateMachine> Night<'_, S> {
         for node in self.members().into_iter().filter(|node| self.is_current(*node)) {
             answers.extend(self.cluster.ask(node, |node| async move { node.why().await }).await);
         }
-        answers.into_iter().reduce(Why::and)
+        // A node that never joined knows no member, so it cannot say which ones to start.
+        let knows_members = |why: &Why| {
+            !why.silent.is_empty() || why.reports.iter().any(|one| !one.status.voters.is_empty())
+        };
+        let are_all_here = answers.len() == self.members().len();
+        answers.into_iter().reduce(Why::and).filter(|why| are_all_here || knows_members(why))
     }
 
     async fn follow(&mut self, why: &Why, finding: &Finding) {

@@ -132,6 +132,7 @@ impl<S: StateMachine> Night<'_, S> {
         self.check_former().await?;
         self.conduct.borrow().so_far()?;
         let Some(leader) = self.serving().await else { return Ok(()) };
+        self.check_readers(leader)?;
         if let (Some(token), Some((_, position))) =
             (self.token_at(leader).await, self.state_at(leader).await)
         {
@@ -149,6 +150,17 @@ impl<S: StateMachine> Night<'_, S> {
         match outside.is_err() && self.serving().await.is_none() {
             true => Ok(()),
             false => outside,
+        }
+    }
+
+    /// A node that was added as a reader is still one. No order of a night gives it a vote, or removes it.
+    fn check_readers(&self, leader: Host) -> Result<(), String> {
+        let Some(status) = self.cluster.status(leader) else { return Ok(()) };
+        let conduct = self.conduct.borrow();
+        let mut added = conduct.readers.iter().filter(|(_, cluster)| **cluster == self.current);
+        match added.find(|(node, _)| !status.readers.contains(node)) {
+            Some((node, _)) => Err(format!("node {node} was added as a reader, and is none")),
+            None => Ok(()),
         }
     }
 

@@ -19,6 +19,8 @@ use crate::sim::{Host, Observation};
 pub(super) struct Conduct {
     /// The cluster of each machine's disk. A machine that is being recovered has none.
     pub(super) disks: BTreeMap<Host, Id>,
+    /// The nodes that were added as readers, and to which cluster.
+    pub(super) readers: BTreeMap<Host, Id>,
     /// The nodes that have stopped by themselves.
     pub(super) stopped: BTreeSet<Host>,
     leaders: BTreeMap<(Id, u64), Host>,

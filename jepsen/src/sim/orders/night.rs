@@ -320,7 +320,12 @@ impl<S: StateMachine> Night<'_, S> {
         let (conduct, current) = (self.conduct.clone(), self.current);
         let (done, is_done) = tokio::sync::oneshot::channel::<()>();
         world::spawn_on(world::HARNESS, async move {
+            let reader =
+                fresh.as_ref().map(|(node, _)| *node).filter(|_| order == Order::AddReader);
             let given = cluster.ask(leader, move |node| give_to(node, order, member, fresh)).await;
+            if let (Some(Ok(())), Some(node)) = (&given, reader) {
+                conduct.borrow_mut().readers.insert(node, current);
+            }
             // A later order may have given the machine another disk.
             let is_same = |node: &Host| conduct.borrow().disks.get(node) == Some(&current);
             let left = member.filter(is_same).filter(|_| !matches!(order, Order::Transfer(_)));
