@@ -13,13 +13,17 @@
 //! - Each attempt gets what is left of the deadline, at most `ClientConfig::attempt_timeout`. A node that has a command or a query is waited
 //!   for longer: see [`Waits`].
 //! - The first attempt is free. Every other one is paid for from the budget, but for following a node's
-//!   word on who leads, and for the first at each other node after one that did not answer.
+//!   word on who leads, and for the first at each other node after one that did not answer. A return to a load balancer costs what the
+//!   attempt after it costs.
 //!
 //! Does not: know sessions or commands; `Candidates` knows whom to ask.
 
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::{
+    TryFutureExt,
+    future::{Either, select},
+};
 
 use super::{
     candidates::{Course, Next},
@@ -29,7 +33,7 @@ use super::{
 };
 use crate::{
     base::{
-        BoxFuture, codec,
+        BoxFuture,
         error::{Error, overloaded},
         fact::Fact,
         ids::RequestId,
@@ -37,7 +41,7 @@ use crate::{
         rare::{self, Branch},
         runtime::{Instant, Runtime},
     },
-    transport::{Kind, Lane, Message, Peer, Unanswered, rpc::Admin, versioned},
+    transport::{Kind, Lane, Message, Peer, Unanswered, versioned},
 };
 
 /// How the reason of an attempt begins for which there was too little time.
@@ -93,11 +97,10 @@ impl Account {
     }
 }
 
-/// What is kept of a request from attempt to attempt.
+/// What is kept of a request once an attempt has failed.
 struct Tries {
     id: RequestId,
     account: Account,
-    course: Course,
     backoff: Backoff,
     /// Whether a retry costs nothing: a request that waits for news is no load.
     free: bool,
@@ -106,12 +109,12 @@ struct Tries {
 impl<R: Runtime> Remote<R> {
     /// Asks until there is an answer, an error that asking again cannot cure, or no time or budget
     /// left.
-    pub(super) async fn carry_out<T>(
+    pub(super) fn carry_out<T>(
         &self,
         request: &Request<'_, T>,
         deadline: R::Instant,
-    ) -> Result<T, Error> {
-        self.find(request, deadline).await.map(|(answer, _)| answer)
+    ) -> impl Future<Output = Result<T, Error>> {
+        self.find(request, deadline).map_ok(|(answer, _)| answer)
     }
 
     /// As [`carry_out`](Self::carry_out), but also returns the address that answered.
@@ -120,10 +123,8 @@ impl<R: Runtime> Remote<R> {
         request: &Request<'_, T>,
         deadline: R::Instant,
     ) -> Result<(T, String), Error> {
-        let (account, course) = (Account::default(), Course::new(request.aim));
-        let backoff = Backoff::new(&self.config);
-        let (id, free) = (request.id, request.waits == Waits::ForNews);
-        let mut tries = Tries { id, account, course, backoff, free };
+        let mut course = Course::new(request.aim);
+        let mut tries: Option<Box<Tries>> = None;
         loop {
             let now = R::Instant::now();
             if now >= deadline {
@@ -131,34 +132,40 @@ impl<R: Runtime> Remote<R> {
             }
             let (to, cluster) = {
                 let mut candidates = self.candidates();
-                let to = peer(candidates.pick(&mut tries.course, self.age(now)));
-                tries.course.is_passed_on =
+                let to = peer(candidates.pick(&mut course, self.age(now)));
+                course.is_passed_on =
                     request.kind == Kind::Propose && candidates.passes_on(self.age(now));
                 (to, candidates.cluster(request.aim))
             };
-            let attempt =
-                self.send(&to, cluster, request, tries.course.is_passed_on, (now, deadline));
+            let attempt = self.send(&to, cluster, request, course.is_passed_on, (now, deadline));
             let failure = match attempt.await {
                 Ok(answer) => return Ok((answer, to.addr)),
                 Err(failure) => failure,
             };
             // Seldom, so it is not to make every request's future larger.
-            if !Box::pin(self.goes_on(&mut tries, &to.addr, failure, deadline)).await {
+            let tries = tries.get_or_insert_with(|| Box::new(self.tries(request)));
+            if !Box::pin(self.goes_on(tries, &mut course, &to.addr, failure, deadline)).await {
                 break;
             }
         }
-        Err(tries.account.close())
+        Err(tries.map(|tries| tries.account).unwrap_or_default().close())
+    }
+
+    fn tries<T>(&self, request: &Request<'_, T>) -> Tries {
+        let (account, backoff) = (Account::default(), Backoff::new(&self.config));
+        Tries { id: request.id, account, backoff, free: request.waits == Waits::ForNews }
     }
 
     /// Learns from an attempt at `addr` that failed, and pauses before the next one. `false` if it was the last.
     async fn goes_on(
         &self,
         tries: &mut Tries,
+        course: &mut Course,
         addr: &str,
         failure: Failure,
         deadline: R::Instant,
     ) -> bool {
-        let Tries { id, account, course, backoff, free } = tries;
+        let Tries { id, account, backoff, free } = tries;
         let free = *free;
         tracing::debug!(request = format_args!("{id:032x}"), addr, ?failure, "attempt failed");
         let age = || self.age(R::Instant::now());
@@ -219,37 +226,32 @@ impl<R: Runtime> Remote<R> {
         is_passed_on: bool,
         (now, deadline): (R::Instant, R::Instant),
     ) -> Result<T, Failure> {
-        let (kind, body) = match (is_passed_on, (request.body)()) {
-            (true, proposal) => (Kind::Admin, codec::encode(&Admin::PassOn { proposal }).into()),
-            (false, body) => (request.kind, body),
-        };
-        let message = Message { kind, request: request.id, body };
         let remaining = deadline.saturating_duration_since(now);
         let (whole, attempt) = (self.config.deadline, self.config.attempt_timeout);
-        // If the client cannot reach the leader, it waits for this node.
-        let is_hidden =
-            || request.kind != Kind::Propose && self.candidates().passes_on(self.age(now));
         let timeout = match request.waits {
             Waits::ForNews => remaining.min(whole),
             Waits::WhileItLeads | Waits::WhileItLives => remaining,
             Waits::Briefly => remaining.min(attempt),
         };
         let timeout = rare::early::<R>(Branch::ClientGivesUp, timeout);
+        let message = request.message(is_passed_on);
         let mut call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
         let reply = match request.waits {
             Waits::Briefly => call.await.map_err(Failure::Call),
-            Waits::ForNews => self.if_it_lives(to, call).await.map_err(Failure::Call),
-            waits => match R::timeout(attempt / 2, &mut call).await {
-                Ok(reply) => reply.map_err(Failure::Call),
-                Err(_elapsed) => {
-                    let waits =
-                        if is_passed_on || is_hidden() { Waits::WhileItLives } else { waits };
-                    match select(call, self.until_it_fails(to, request.kind, waits)).await {
-                        Either::Left((reply, _)) => reply.map_err(Failure::Call),
-                        Either::Right((failure, _)) => Err(failure),
-                    }
+            Waits::ForNews => Box::pin(self.if_it_lives(to, call)).await.map_err(Failure::Call),
+            Waits::WhileItLeads | Waits::WhileItLives => 'reply: {
+                if let Ok(reply) = R::timeout_at(now + attempt / 2, &mut call).await {
+                    break 'reply reply.map_err(Failure::Call);
                 }
-            },
+                // If the client cannot reach the leader, it waits for this node.
+                let is_hidden = is_passed_on
+                    || request.kind != Kind::Propose && self.candidates().passes_on(self.age(now));
+                let waits = if is_hidden { Waits::WhileItLives } else { request.waits };
+                match select(call, self.until_it_fails(to, request.kind, waits)).await {
+                    Either::Left((reply, _)) => reply.map_err(Failure::Call),
+                    Either::Right((failure, _)) => Err(failure),
+                }
+            }
         };
         let reply = reply.map_err(|failure| match failure {
             Failure::Call(error) if R::Instant::now() >= now + timeout => {

@@ -137,15 +137,15 @@ impl<R: Runtime> Remote<R> {
         op: &'static str,
         work: impl AsyncFnOnce(RequestId, R::Instant) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let _permit = self.in_flight.take(1);
-        self.counted(op, async |id, deadline| match _permit {
-            Some(_) => work(id, deadline).await,
-            None => Err(overloaded(
-                "client",
-                format!("{} requests under way", self.config.in_flight_max),
-            )),
-        })
-        .await
+        let (id, began) = self.begin();
+        let done = match self.in_flight.take(1) {
+            Some(_permit) => work(id, began + self.config.deadline).await,
+            None => {
+                let most = self.config.in_flight_max;
+                Err(overloaded("client", format!("{most} requests under way")))
+            }
+        };
+        self.end(op, id, began, done)
     }
 
     /// Runs a request that may wait long. It is counted like any other, but `in_flight_max` does not bound it.
@@ -154,26 +154,37 @@ impl<R: Runtime> Remote<R> {
         op: &'static str,
         work: impl AsyncFnOnce(RequestId, R::Instant) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        let (id, began) = self.begin();
+        self.end(op, id, began, work(id, began + self.config.deadline).await)
+    }
+
+    /// Names a request that begins now, and lets it add to the budget.
+    fn begin(&self) -> (RequestId, R::Instant) {
         let began = R::Instant::now();
-        let result = async {
-            self.budget().deposit(self.age(began));
-            let id = match self.config.mode {
-                Mode::Strong => new_request::<R>(),
-                Mode::Eventual => request_id::<R>(),
-            };
-            let done = work(id, began + self.config.deadline).await;
-            // Only what is in a log leaves a way to look at.
-            if self.config.mode == Mode::Eventual || !op.starts_with("write") {
-                return done;
-            }
+        self.budget().deposit(self.age(began));
+        match self.config.mode {
+            Mode::Strong => (new_request::<R>(), began),
+            Mode::Eventual => (request_id::<R>(), began),
+        }
+    }
+
+    /// Counts how a request has ended.
+    fn end<T>(
+        &self,
+        op: &'static str,
+        id: RequestId,
+        began: R::Instant,
+        mut result: Result<T, Error>,
+    ) -> Result<T, Error> {
+        // Only what is in a log leaves a way to look at.
+        if self.config.mode == Mode::Strong && op.starts_with("write") {
             let took = R::Instant::now() - began;
             if took >= SLOW {
                 let request = format_args!("{id:032x}");
                 tracing::info!(%request, op, took_ms = took.as_millis(), "slow");
             }
-            done.map_err(|error| error.of_request(id))
-        };
-        let result = result.await;
+            result = result.map_err(|error| error.of_request(id));
+        }
         let outcome = match &result {
             Ok(_) => "ok",
             Err(error) if error.is_definite() => "definite",

@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use crate::{
     base::{
-        address,
+        address, codec,
         error::{Error, StartError, overloaded},
         fact::Fact,
         ids::RequestId,
     },
-    transport::{Kind, Message, Peer, Unanswered},
+    transport::{Kind, Message, Peer, Unanswered, rpc::Admin},
 };
 
 /// The peer at this address, whatever its node id and its disk.
@@ -68,6 +68,17 @@ pub(super) struct Request<'a, T> {
     /// Reads a reply.
     pub(super) answer: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
     pub(super) waits: Waits,
+}
+
+impl<T> Request<'_, T> {
+    /// The message of the next attempt. With `is_passed_on`, it asks the node to take a command to the leader.
+    pub(super) fn message(&self, is_passed_on: bool) -> Message {
+        let (kind, body) = match (is_passed_on, (self.body)()) {
+            (true, proposal) => (Kind::Admin, codec::encode(&Admin::PassOn { proposal }).into()),
+            (false, body) => (self.kind, body),
+        };
+        Message { kind, request: self.id, body }
+    }
 }
 
 /// How long an attempt waits for its answer. A node that works on a request is slow, and the same request again would make it slower.

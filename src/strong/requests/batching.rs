@@ -104,10 +104,10 @@ impl<R: Runtime> Strong<R> {
                 continue;
             }
             let is_wanted = if now < one.deadline { ready.clone() } else { Err(expired()) };
-            if let Some(answer) = alone(|| is_wanted.and_then(|()| self.evaluate(&query))) {
-                one.reply(&answer);
+            match alone(|| is_wanted.and_then(|()| self.evaluate_from(&mut now, &query))) {
+                Some(answer) => one.reply(&answer),
+                None => now = R::Instant::now(),
             }
-            now = R::Instant::now();
             if now - turn >= TURN {
                 yield_now().await;
                 turn = R::Instant::now();

@@ -2,6 +2,7 @@
 //!
 //! `engine` takes the requests of this process, and `serve` those of others.
 
+mod again;
 pub(super) mod batching;
 pub(super) mod changes;
 mod engine;

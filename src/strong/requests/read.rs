@@ -20,7 +20,7 @@ use openraft::{
     errors::{LinearizableReadError, RaftError},
 };
 
-use super::recency::Moment;
+use super::{again::until_answered, recency::Moment};
 use crate::{
     base::{
         error::Error,
@@ -220,16 +220,11 @@ impl<R: Runtime> Strong<R> {
         request: RequestId,
         deadline: R::Instant,
     ) -> Result<LogId, Error> {
-        let mut patience = self.config.election_timeout.end;
-        loop {
-            let until = deadline.min(R::Instant::now() + patience);
+        let ask = |until| {
             let question = Message { kind: Kind::ReadIndex, request, body: Bytes::new() };
-            match self.ask_leader(leader, member, question, until).await {
-                // The leader may only be slow.
-                Err(_) if (until..deadline).contains(&R::Instant::now()) => patience *= 2,
-                answer => return answer,
-            }
-        }
+            self.ask_leader(leader, member, question, until)
+        };
+        until_answered::<R, _, _>(self.config.election_timeout.end, deadline, ask).await
     }
 
     /// Waits until the state holds what the leader, wherever it is, had committed when asked.
@@ -276,9 +271,14 @@ impl<R: Runtime> Strong<R> {
 
     /// Runs a query on the state as it is here.
     pub(super) fn evaluate(&self, query: &[u8]) -> Result<Bytes, Error> {
-        let began = R::Instant::now();
+        self.evaluate_from(&mut R::Instant::now(), query)
+    }
+
+    /// As [`evaluate`](Self::evaluate), for a caller that has just read the clock. It advances `now`.
+    pub(super) fn evaluate_from(&self, now: &mut R::Instant, query: &[u8]) -> Result<Bytes, Error> {
         let answer = self.state.query(query);
-        let took = R::Instant::now() - began;
+        let began = std::mem::replace(now, R::Instant::now());
+        let took = *now - began;
         if took >= slow::SLOW {
             slow::queried(&self.warnings, query, took);
         }
