@@ -9,13 +9,13 @@
 //! Invariants
 //! - There is always an address to ask. Breakers only change the order; if all are open, the
 //!   address that failed least recently is next.
-//! - Within a round, no address is asked twice, except the leader's after a node has named it, and as said below. A node that takes
-//!   requests and does not answer is asked last, but for one request now and then.
+//! - Within a round, no address is asked twice, except the leader's after a node has named it, and a load balancer's. A node that
+//!   takes requests and does not answer is asked last, but for one request now and then.
 //! - A request follows at most [`REDIRECTS_MAX`] such hints: two nodes that name each other must not
 //!   keep it going.
 //! - The addresses that the user gave come first. Those of other members may mean nothing here.
 //! - If the leader's address has never answered and no given one leads to it, the nodes at the given ones pass commands on.
-//! - If members seem to be hidden, a given address that has lost a call is asked again before each of them.
+//! - If all members seem to be hidden, a given address is a load balancer's. Once it has lost a call, it is asked again before each of them.
 //! - What is remembered is bounded, though nodes may name any number of addresses.
 //!
 //! Does not: send, sleep or read a clock; or decide what the caller is told.
@@ -99,8 +99,7 @@ pub(super) struct Course {
     misled: bool,
     /// The given address that has last lost a call, although it has answered before.
     lost_at: Option<String>,
-    /// A given address to ask again next, and whether this request has ever gone back to one.
-    back_to: Option<String>,
+    /// Whether the current attempt has gone back to it.
     went_back: bool,
     /// Whether the current attempt asks a node to pass a command on.
     pub(super) is_passed_on: bool,
@@ -141,7 +140,6 @@ impl Course {
             hopeless,
             misled,
             lost_at: None,
-            back_to: None,
             went_back: false,
             is_passed_on: false,
         }
@@ -204,7 +202,13 @@ impl Candidates {
 
     /// The address for a request's next attempt.
     pub(super) fn pick(&mut self, course: &mut Course, now: Duration) -> String {
-        let chosen = course.back_to.take().or_else(|| self.unasked(course, now).map(str::to_owned));
+        // The given address may hang, so the others have their turns.
+        let back = course
+            .lost_at
+            .clone()
+            .filter(|_| !course.went_back && self.is_next_hidden(course, now));
+        course.went_back = back.is_some();
+        let chosen = back.or_else(|| self.unasked(course, now).map(str::to_owned));
         let addr = chosen.unwrap_or_else(|| {
             course.asked.clear();
             course.first_round = false;
@@ -431,7 +435,7 @@ impl Candidates {
             }
             return match course.foreign.take() {
                 Some((node, hint)) if hint == addr => Next::Identify(node, hint),
-                _ => self.after_silence(course, addr, now),
+                _ => self.first_try(course, now),
             };
         }
         self.breakers.worked(addr);
@@ -448,26 +452,20 @@ impl Candidates {
             Some((node, hint)) if hint == addr && self.is_out_of_reach(addr) => {
                 Next::Identify(node, hint)
             }
-            _ => self.after_silence(course, addr, now),
+            _ => self.first_try(course, now),
         }
     }
 
     /// Whether the next address is likely out of reach. Behind a load balancer, each such address takes an attempt's whole time.
     fn is_next_hidden(&self, course: &Course, now: Duration) -> bool {
         let is_hidden = |addr| self.may_be_hidden(addr) && self.is_out_of_reach(addr);
-        self.unasked(course, now).is_some_and(|next| self.may_be_hidden(next))
+        let is_unnamed = |next: &str| self.leader.as_deref() != Some(next);
+        self.unasked(course, now).is_some_and(|next| self.may_be_hidden(next) && is_unnamed(next))
             && self.given_and_learned().any(is_hidden)
+            && self.heard.keys().all(|heard| self.addrs.contains(heard))
     }
 
-    fn after_silence(&self, course: &mut Course, addr: &str, now: Duration) -> Next {
-        // The given address may hang, so the others have their turns.
-        if (!course.went_back || self.may_be_hidden(addr)) && self.is_next_hidden(course, now) {
-            course.back_to = course.lost_at.take();
-        }
-        if course.back_to.is_some() {
-            course.went_back = true;
-            return Next::AtOnce;
-        }
+    fn first_try(&self, course: &Course, now: Duration) -> Next {
         match self.others_first(course, now) {
             Next::AtOnce if self.unasked(course, now).is_some_and(|next| self.is_fine(next)) => {
                 Next::First
@@ -579,25 +577,58 @@ mod tests {
         (all, course)
     }
 
-    /// A connection to the balancer broke. The client then waited for each of six members that a firewall hides.
-    #[test]
-    fn a_balancer_that_lost_a_call_is_asked_again_before_each_hidden_member() {
-        let (mut all, mut course) = (Candidates::new(vec!["a".into()]), Course::new(Aim::Leader));
+    /// A client that was given `a` and has learned of three members, of which `d` did not answer.
+    fn with_hidden_members() -> Candidates {
+        let mut all = Candidates::new(vec!["a".into()]);
         all.members.know_for_test(&["b", "c", "d"]);
         all.reached("a", ms(0));
         all.breakers.failed("d", ms(0));
+        all
+    }
+
+    /// The attempts of a request that `a` loses, and then fails with `later`.
+    fn after_a_lost_call<const N: usize>(
+        mut all: Candidates,
+        later: Option<Failure>,
+    ) -> [(String, Next); N] {
         let lost = Failure::Call(Unanswered::lost(&peer("a"), String::new()));
-        let asked = [(); 6].map(|()| {
+        let (mut course, mut first) = (Course::new(Aim::Leader), Some(lost.clone()));
+        [(); N].map(|()| {
             let addr = all.pick(&mut course, ms(1));
-            all.next(
-                &mut course,
-                &addr,
-                &if addr == "a" { lost.clone() } else { not_sent() },
-                ms(1),
-            );
-            addr
-        });
-        assert_eq!(asked, ["a", "a", "b", "a", "c", "a"]);
+            let failure = match addr.as_str() {
+                "a" => first.take().or(later.clone()).unwrap_or(lost.clone()),
+                _ => not_sent(),
+            };
+            let next = all.next(&mut course, &addr, &failure, ms(1));
+            (addr, next)
+        })
+    }
+
+    /// A connection to the balancer broke. The client then waited for each of six members that a firewall hides.
+    #[test]
+    fn a_balancer_that_lost_a_call_is_asked_again_before_each_hidden_member() {
+        let no_leader = Failure::Answer(Error::NotLeader { leader: None });
+        for later in [None, Some(not_sent()), Some(no_leader)] {
+            let asked = after_a_lost_call(with_hidden_members(), later).map(|(addr, _)| addr);
+            assert_eq!(asked, ["a", "a", "b", "a", "c", "a"]);
+        }
+    }
+
+    /// The only given node died with a thousand requests. Each had to pay for going back to it, and most never asked another member.
+    #[test]
+    fn going_back_does_not_make_a_failover_cost_more() {
+        let nexts =
+            after_a_lost_call(with_hidden_members(), Some(not_sent())).map(|(_, next)| next);
+        assert_eq!(nexts, [Next::First, Next::First]);
+    }
+
+    #[test]
+    fn a_given_address_is_no_balancer_if_a_member_has_answered_at_its_own() {
+        let mut all = with_hidden_members();
+        all.reached("c", ms(0));
+        all.preferred("a", ms(0));
+        let asked: [_; 3] = after_a_lost_call(all, None).map(|(addr, _)| addr);
+        assert!(asked[0] == "a" && asked[1..].iter().all(|addr| addr != "a"), "{asked:?}");
     }
 
     /// The leader may only have been restarting.

@@ -92,7 +92,7 @@ causes! {
     ClocksApart "clocks-apart";
     /// The cluster's time is ahead of the members' dates, and runs at half speed.
     TimeAhead "time-ahead";
-    /// A newer release of sixbells has found it.
+    /// None of these, or a cause that only a newer release of sixbells knows.
     #[serde(other)]
     Other "other";
 }

@@ -151,19 +151,25 @@ fn stopped(view: &View<'_>) -> Vec<Finding> {
     faults.collect()
 }
 
-/// Readers that take a leader for a node without its data, although a majority follows it. They are of an earlier cluster.
+/// Finds readers of an earlier cluster. They expect the leader to have another disk.
 fn leftover_readers(view: &View<'_>) -> Option<Finding> {
     view.leader.filter(|leader| view.lost.contains_key(&leader.status.id))?;
     let misses_disks =
         |report: &&Report| report.failed_ways().any(|(_, reason)| reason.fact == Fact::OtherDisk);
     let ids: Vec<u64> = view.reports.iter().filter(misses_disks).map(|r| r.status.id).collect();
     (!ids.is_empty() && ids.iter().all(|node| view.is_reader(*node))).then(|| {
+        // The voters know whether their cluster is empty.
+        let warnings = view.reports.iter().flat_map(|report| {
+            let troubles = report.troubles.iter().filter(|it| it.cause == Cause::TwoClusters);
+            troubles.map(|it| format!("node {} says: {}", report.status.id, it.text))
+        });
+        let formed = "the voters that it calls have formed another cluster, on other disks";
         finding(
             Cause::TwoClusters,
             format!("A reader of an earlier cluster still runs: {}.", nodes(&ids)),
-            vec!["the voters that it calls have formed another cluster, on other disks".into()],
-            "If the new cluster is to stay, stop that reader, and add one with a new id and an empty disk. Otherwise keep its disk: \
-             see docs/recovery.md.",
+            [formed.to_owned()].into_iter().chain(warnings).collect(),
+            "Keep that reader's disk: it may have the only copy of the data; see docs/recovery.md. If the new cluster has all that \
+             you need, stop that reader, and add one with a new id and an empty disk.",
         )
     })
 }
@@ -316,8 +322,8 @@ fn no_leader(view: &View<'_>) -> Finding {
             Cause::NotAMember,
             "This node belongs to no cluster yet.".into(),
             said.collect(),
-            "Add it through a member: `sixbells members add ID HOST:PORT --at MEMBER`. If it is to form a cluster, start it with \
-             `peers`. If it was a member and has lost its disk, replace it under a new id.",
+            "Add it through a member: `sixbells members add ID HOST:PORT --at MEMBER`. If no member runs, start the members first. If it \
+             is to form a cluster, start it with `peers`. If it was a member and has lost its disk, replace it under a new id.",
         );
     }
     let next = match view.reports.iter().any(|report| report.status.restoring.is_some()) {

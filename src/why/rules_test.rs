@@ -281,8 +281,14 @@ fn a_reader_of_an_earlier_cluster_does_not_make_the_voters_lose_their_disks() {
     unled(std::slice::from_mut(&mut reader));
     reader.status.readers = [4].into();
     fails(&mut reader, &PEERS, Fact::OtherDisk);
-    let reports = [healthy(), vec![reader]].concat();
+    let mut reports = [healthy(), vec![reader]].concat();
     assert_eq!(causes(&reports, &[]), [Cause::TwoClusters]);
+
+    // The voters had lost their disks. `why` dropped their warning, and told the operator to give up the only copy.
+    let text = "this cluster has formed on empty disks, and node 4 has the data";
+    reports[0].troubles.push(Trouble { cause: Cause::TwoClusters, text: text.into() });
+    let said = why(&reports, &[]).to_string();
+    assert!(said.contains(text) && said.contains("Keep that reader's disk"), "{said}");
 }
 
 #[test]

@@ -47,15 +47,18 @@ impl<R: Runtime> Strong<R> {
             None => None,
         };
         let no_orders = self.orders.try_write();
-        let probe = probe.and_then(Result::ok).filter(|_| no_orders.is_ok() && !self.is_changing());
+        let is_calm = no_orders.is_ok() && !self.is_changing();
+        let probe = probe.and_then(Result::ok).filter(|_| is_calm);
         let heir = probe.map(|Probe { start, is_ready, prefers, .. }| Heir {
             node,
             start,
             is_ready,
             prefers,
         });
-        let obstacle = obstacle(node, self.is_voter(node), heir);
-        self.warnings.set(Cause::Preference, obstacle);
+        // A member that is silent, or an order that is under way, says nothing about that.
+        if is_calm && (heir.is_some() || !self.is_voter(node)) {
+            self.warnings.set(Cause::Preference, obstacle(node, self.is_voter(node), heir));
+        }
         let term = self.raft.metrics().borrow_watched().current_term;
         let leads = self.living_leader() == Some(self.identity.node);
         if preference.is_due(

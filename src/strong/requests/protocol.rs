@@ -15,7 +15,10 @@ use futures_util::future::{Either, select};
 use openraft::{
     alias::VoteOf,
     async_runtime::{Instant, watch::WatchReceiver},
-    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
+    raft::{
+        AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
+        VoteResponse,
+    },
 };
 
 use super::serve::decode;
@@ -47,9 +50,10 @@ impl<R: Runtime> Strong<R> {
             Kind::Append => rpc::reply(0, &self.append(body, held).await),
             Kind::Vote | Kind::PreVote => rpc::reply(0, &self.vote(kind, body).await),
             Kind::Transfer => {
-                self.vitals.hands_over(self.raft.metrics().borrow_watched().current_term);
                 let taken = async {
-                    let taken = self.raft.handle_transfer_leader(decode(body)?).await;
+                    let order: TransferLeaderRequest<Types<R>> = decode(body)?;
+                    self.vitals.hands_over(order.from_leader().leader_id.term);
+                    let taken = self.raft.handle_transfer_leader(order).await;
                     taken.map_err(|e| self.last_word(&e))
                 };
                 rpc::reply(0, &taken.await)

@@ -63,7 +63,7 @@ impl<S: StateMachine> Night<'_, S> {
         for node in self.members().into_iter().filter(|node| self.is_current(*node)) {
             answers.extend(self.cluster.ask(node, |node| async move { node.why().await }).await);
         }
-        // A node that never joined knows no member, so it cannot say which ones to start.
+        // A node that never joined knows no member. It says to start the members, and the operator does so.
         let knows_members = |why: &Why| {
             !why.silent.is_empty() || why.reports.iter().any(|one| !one.status.voters.is_empty())
         };

@@ -159,7 +159,9 @@ impl<S: StateMachine> Night<'_, S> {
         let conduct = self.conduct.borrow();
         let mut added = conduct.readers.iter().filter(|(_, cluster)| **cluster == self.current);
         match added.find(|(node, _)| !status.readers.contains(node)) {
-            Some((node, _)) => Err(format!("node {node} was added as a reader, and is none")),
+            Some((node, _)) => {
+                Err(format!("node {node} was added as a reader, but is no longer a reader"))
+            }
             None => Ok(()),
         }
     }
