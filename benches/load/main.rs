@@ -9,6 +9,7 @@
 //! cargo bench -p sixbells-gauge --bench load -- --mode eventual --svg load.svg
 //! cargo bench -p sixbells-gauge --bench load -- --quick --tls         with encrypted connections
 //! cargo bench -p sixbells-gauge --bench load -- --groups 1,4,8        only what groups cost
+//! cargo bench -p sixbells-gauge --bench load -- --cores               only what holds a cluster back on many cores
 //! ```
 //! Without `--rate` the loop is closed: each client sends its next request when the last one was answered,
 //! and a latency counts from when it was sent. With `--rate` it is open: requests are due at fixed moments, and
@@ -29,6 +30,7 @@
 )]
 
 mod arguments;
+mod cores;
 mod groups;
 
 use std::{path::Path, time::Duration};
@@ -36,8 +38,8 @@ use std::{path::Path, time::Duration};
 use clap::Parser;
 use sixbells::Mode;
 use sixbells_gauge::{
-    Keys, Line, Plan, Row, Setup, Sixbells, System, Until, Verb, bare, failover, first_write,
-    measure, preload, quorum, serve, svg, transfer, unless_told,
+    Keys, Line, Places, Plan, Row, Setup, Sixbells, System, Until, Verb, bare, failover,
+    first_write, measure, pin, preload, quorum, serve, svg, transfer, unless_told,
 };
 
 use crate::arguments::{Arguments, Matrix};
@@ -46,13 +48,20 @@ use crate::arguments::{Arguments, Matrix};
 const STATE_BYTES_MAX: usize = 16 << 20;
 const KEYS_MAX: usize = 10_000;
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
+fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.enable_all();
     if let Some(spec) = &arguments.node {
-        return serve(spec).await;
+        return runtime.build()?.block_on(serve(spec));
     }
-    unless_told(run(&arguments)).await
+    if arguments.cores {
+        let (places, time) = (Places::here()?, Duration::from_secs_f64(arguments.seconds()));
+        pin(std::process::id(), &places.clients)?;
+        let runtime = runtime.worker_threads(places.clients.len()).build()?;
+        return runtime.block_on(unless_told(cores::run(&places, time)));
+    }
+    runtime.build()?.block_on(unless_told(run(&arguments)))
 }
 
 async fn run(arguments: &Arguments) -> anyhow::Result<()> {

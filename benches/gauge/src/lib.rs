@@ -2,10 +2,11 @@
 //!
 //! | where | what |
 //! |---|---|
-//! | `system` | the two environment: a [`System`] under test and a [`Connection`] to it |
+//! | `system` | the two interfaces: a [`System`] under test and a [`Connection`] to it |
 //! | `sixbells`, `node`, `machine` | the system of this repository, and one node of it in a process |
 //! | `limits` | what of a node's configuration is not the default |
 //! | `process`, `room` | processes by seat, and what the kernel says they used; what the machine has left |
+//! | `cores` | which process runs on which cores, and how busy its threads are |
 //! | `load` | closed and open loop, latencies |
 //! | `row` | one cell: load between two readings of the counters, alone or while something happens |
 //! | `outage` | spawn to first write, failover, transfer of the leadership |
@@ -25,6 +26,7 @@
 )]
 
 mod baseline;
+mod cores;
 mod floor;
 mod limits;
 mod load;
@@ -40,6 +42,7 @@ mod system;
 
 pub use self::{
     baseline::{Baseline, Count, Report},
+    cores::{Busy, Places, Threads, pin},
     floor::{bare, quorum},
     limits::Limits,
     load::{Keys, Load, LoadResult, Plan, Until, Verb, drive, drive_on},

@@ -121,8 +121,8 @@ impl Processes {
     /// zero, for a process may end at any moment.
     pub fn used(&self) -> Used {
         let mut used = Used { stolen_seconds: stolen_seconds().unwrap_or(0.0), ..Used::default() };
-        for pid in self.0.iter().flatten().filter_map(Child::id) {
-            used.cpu_seconds += cpu_seconds(pid).unwrap_or(0.0);
+        for pid in self.pids() {
+            used.cpu_seconds += cpu_seconds(&pid.to_string()).unwrap_or(0.0);
             used.write_bytes += field(pid, "io", "write_bytes:").unwrap_or(0);
             used.resident_bytes_max = used.resident_bytes_max.max(memory(pid).resident);
         }
@@ -154,6 +154,11 @@ impl Processes {
         Ok(std::fs::read_dir(format!("/proc/{}/fd", self.pid(seat)?))?.count())
     }
 
+    /// The ids of those that run, in the order of their seats.
+    pub fn pids(&self) -> Vec<u32> {
+        self.0.iter().flatten().filter_map(Child::id).collect()
+    }
+
     fn pid(&self, seat: usize) -> anyhow::Result<u32> {
         let child = self.0.get(seat).and_then(Option::as_ref);
         child.and_then(Child::id).with_context(|| format!("nothing runs on seat {seat}"))
@@ -178,9 +183,9 @@ pub async fn unless_told(work: impl Future<Output = anyhow::Result<()>>) -> anyh
 /// In a second, as the kernel counts processors' time.
 const TICKS: f64 = 100.0;
 
-/// User and system time of a process.
-fn cpu_seconds(pid: u32) -> Option<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+/// User and system time of the process or thread that has this directory in `/proc`.
+pub(crate) fn cpu_seconds(dir: &str) -> Option<f64> {
+    let stat = std::fs::read_to_string(format!("/proc/{dir}/stat")).ok()?;
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let ticks: u32 = fields.get(11)?.parse::<u32>().ok()? + fields.get(12)?.parse::<u32>().ok()?;
     Some(f64::from(ticks) / TICKS)

@@ -1,0 +1,176 @@
+//! Cores: which process gets which, and how busy their threads are.
+//!
+//! Owns [`Places`], the division of a machine between three nodes and their clients, and [`Threads`], what the kernel says of
+//! the threads of processes.
+//!
+//! Invariant: clients share no core with a node, unless the machine has only one.
+//!
+//! Does not: know which cores are two halves of one. Those count as two.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use anyhow::Context;
+use rustix::{
+    io::Errno,
+    process::Pid,
+    thread::{CpuSet, sched_getaffinity, sched_setaffinity},
+};
+
+use crate::process::cpu_seconds;
+
+/// The cores of each process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Places {
+    /// By seat.
+    pub nodes: [Vec<usize>; 3],
+    /// Of the process that measures.
+    pub clients: Vec<usize>,
+}
+
+impl Places {
+    /// Divides the cores on which this process may run.
+    ///
+    /// # Errors
+    /// When the kernel does not name them.
+    pub fn here() -> anyhow::Result<Self> {
+        let allowed = sched_getaffinity(None)?;
+        let cores: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).collect();
+        Self::of(&cores).context("this process may run on no core")
+    }
+
+    /// Each node gets a quarter, and the clients get the rest. With fewer than four cores, the clients get the last one.
+    fn of(cores: &[usize]) -> Option<Self> {
+        let (last, others) = cores.split_last()?;
+        Some(match cores.len() / 4 {
+            0 => {
+                let shared = if others.is_empty() { cores } else { others };
+                Self { nodes: std::array::from_fn(|_| shared.to_vec()), clients: vec![*last] }
+            }
+            each => Self {
+                nodes: std::array::from_fn(|seat| cores[seat * each..][..each].to_vec()),
+                clients: cores[3 * each..].to_vec(),
+            },
+        })
+    }
+
+    /// Whether the nodes share their cores.
+    pub fn is_crowded(&self) -> bool {
+        self.nodes[0] == self.nodes[1]
+    }
+}
+
+/// Keeps all threads of a process on these cores. Threads that they start inherit that.
+///
+/// # Errors
+/// When the process has ended, or the kernel refuses.
+pub fn pin(pid: u32, cores: &[usize]) -> anyhow::Result<()> {
+    let mut set = CpuSet::new();
+    cores.iter().for_each(|core| set.set(*core));
+    for thread in threads(pid)? {
+        match sched_setaffinity(Pid::from_raw(thread.try_into()?), &set) {
+            // It has ended since it was listed.
+            Ok(()) | Err(Errno::SRCH) => {}
+            Err(error) => return Err(error).context(format!("cannot pin to cores {cores:?}")),
+        }
+    }
+    Ok(())
+}
+
+fn threads(pid: u32) -> anyhow::Result<Vec<u32>> {
+    let listed = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    Ok(listed.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+}
+
+/// The processor time of each thread of some processes, at a moment.
+#[derive(Debug)]
+pub struct Threads {
+    at: Instant,
+    /// By process and thread.
+    seconds: BTreeMap<(u32, u32), f64>,
+}
+
+/// How busy processes were. 1 is a whole core.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Busy {
+    /// The busiest thread.
+    pub thread: f64,
+    /// The busiest process.
+    pub process: f64,
+    /// All processes together.
+    pub all: f64,
+}
+
+impl Threads {
+    /// Reads them now.
+    ///
+    /// # Errors
+    /// When a process has ended.
+    pub fn of(pids: &[u32]) -> anyhow::Result<Self> {
+        let mut seconds = BTreeMap::new();
+        for pid in pids {
+            let used =
+                |thread| Some(((*pid, thread), cpu_seconds(&format!("{pid}/task/{thread}"))?));
+            seconds.extend(threads(*pid)?.into_iter().filter_map(used));
+        }
+        Ok(Self { at: Instant::now(), seconds })
+    }
+
+    /// How busy they were since an earlier reading.
+    pub fn since(&self, earlier: &Self) -> Busy {
+        let passed = (self.at - earlier.at).as_secs_f64();
+        let (mut busy, mut processes) = (Busy::default(), BTreeMap::<u32, f64>::new());
+        for (ids @ (pid, _), seconds) in &self.seconds {
+            let share = (seconds - earlier.seconds.get(ids).unwrap_or(&0.0)) / passed;
+            let process = processes.entry(*pid).or_default();
+            *process += share;
+            busy = Busy {
+                thread: busy.thread.max(share),
+                process: busy.process.max(*process),
+                all: busy.all + share,
+            };
+        }
+        busy
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn clients_and_nodes_get_cores_of_their_own() {
+        let of = |count| Places::of(&(10..).take(count).collect::<Vec<_>>()).unwrap();
+        let nodes = [vec![10, 11], vec![12, 13], vec![14, 15]];
+        assert_eq!(of(9), Places { nodes, clients: vec![16, 17, 18] });
+        for count in 2..=64 {
+            let places = of(count);
+            assert!(places.nodes.iter().flatten().all(|core| !places.clients.contains(core)));
+            assert!(!places.clients.is_empty() && !places.nodes[2].is_empty());
+            assert_eq!(places.is_crowded(), count < 4);
+        }
+        assert_eq!((of(1).nodes[0].clone(), of(1).clients), (vec![10], vec![10]));
+        assert_eq!(Places::of(&[]), None);
+    }
+
+    #[test]
+    fn a_thread_that_is_new_counts_from_nothing() {
+        let at = Instant::now();
+        let before = Threads { at, seconds: [((1, 1), 5.0), ((2, 3), 1.0)].into() };
+        let seconds = [((1, 1), 6.0), ((1, 2), 1.0), ((2, 3), 2.5)].into();
+        let busy = Threads { at: at + Duration::from_secs(2), seconds }.since(&before);
+        assert_eq!((busy.thread, busy.process, busy.all), (0.75, 1.0, 1.75));
+    }
+
+    #[tokio::test]
+    async fn a_pinned_process_stays_on_its_core() {
+        let core = Places::here().unwrap().clients[0];
+        let mut waits = tokio::process::Command::new("cat");
+        let child = waits.stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let pid = child.id().unwrap();
+        pin(pid, &[core]).unwrap();
+        let allowed = sched_getaffinity(Pid::from_raw(pid.try_into().unwrap())).unwrap();
+        assert!(allowed.is_set(core) && allowed.count() == 1);
+    }
+}
