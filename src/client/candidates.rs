@@ -589,14 +589,14 @@ mod tests {
     /// The attempts of a request that `a` loses, and then fails with `later`.
     fn after_a_lost_call<const N: usize>(
         mut all: Candidates,
-        later: Option<Failure>,
+        later: Option<&Failure>,
     ) -> [(String, Next); N] {
         let lost = Failure::Call(Unanswered::lost(&peer("a"), String::new()));
         let (mut course, mut first) = (Course::new(Aim::Leader), Some(lost.clone()));
         [(); N].map(|()| {
             let addr = all.pick(&mut course, ms(1));
             let failure = match addr.as_str() {
-                "a" => first.take().or(later.clone()).unwrap_or(lost.clone()),
+                "a" => first.take().or(later.cloned()).unwrap_or(lost.clone()),
                 _ => not_sent(),
             };
             let next = all.next(&mut course, &addr, &failure, ms(1));
@@ -609,7 +609,8 @@ mod tests {
     fn a_balancer_that_lost_a_call_is_asked_again_before_each_hidden_member() {
         let no_leader = Failure::Answer(Error::NotLeader { leader: None });
         for later in [None, Some(not_sent()), Some(no_leader)] {
-            let asked = after_a_lost_call(with_hidden_members(), later).map(|(addr, _)| addr);
+            let asked =
+                after_a_lost_call(with_hidden_members(), later.as_ref()).map(|(addr, _)| addr);
             assert_eq!(asked, ["a", "a", "b", "a", "c", "a"]);
         }
     }
@@ -618,7 +619,7 @@ mod tests {
     #[test]
     fn going_back_does_not_make_a_failover_cost_more() {
         let nexts =
-            after_a_lost_call(with_hidden_members(), Some(not_sent())).map(|(_, next)| next);
+            after_a_lost_call(with_hidden_members(), Some(&not_sent())).map(|(_, next)| next);
         assert_eq!(nexts, [Next::First, Next::First]);
     }
 

@@ -60,7 +60,9 @@ mod tests {
             let nth = asked.replace(asked.get() + 1);
             let takes = ms(takes_ms.get(nth).copied().unwrap_or(60_000));
             let answer = R::timeout_at(until, R::sleep(takes));
-            async move { answer.await.map(|()| nth).map_err(|_| Error::Unavailable("silent".into())) }
+            async move {
+                answer.await.map(|()| nth).map_err(|_elapsed| Error::Unavailable("silent".into()))
+            }
         };
         let answer = until_answered::<R, _, _>(ms(400), began + ms(5_000), ask).await;
         (answer.ok(), (Moment::now() - began).as_millis())
