@@ -13,8 +13,8 @@
 //! - Each attempt gets what is left of the deadline, at most `ClientConfig::attempt_timeout`. A node that has a command or a query is waited
 //!   for longer: see [`Waits`].
 //! - The first attempt is free. Every other one is paid for from the budget, but for following a node's
-//!   word on who leads, and for the first at each other node after one that did not answer. A return to a load balancer costs what the
-//!   attempt after it costs.
+//!   word on who leads, and for the first at each other node after one that did not answer. A return to a load balancer is free if the
+//!   attempt after it would be free.
 //!
 //! Does not: know sessions or commands; `Candidates` knows whom to ask.
 

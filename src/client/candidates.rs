@@ -419,6 +419,10 @@ impl Candidates {
             if led {
                 self.members.look_soon();
             }
+            if matches!(error.fact, Fact::Unknown | Fact::Deadline) {
+                // Its machine may be off, and then each return would take an attempt's whole time.
+                course.lost_at.take_if(|lost_at| lost_at == addr);
+            }
             course.misled |= error.fact == Fact::OtherCluster;
             let needs_leader = matches!(course.aim, Aim::Leader | Aim::Within(_));
             if led && needs_leader && error.fact == Fact::Full {
@@ -563,6 +567,10 @@ mod tests {
         Failure::Call(Unanswered::not_sent(&peer("a"), Fact::Unknown.because("")))
     }
 
+    fn hung_up() -> Failure {
+        Failure::Call(Unanswered::not_sent(&peer("a"), Fact::HungUp.because("")))
+    }
+
     fn hint(node: u64, addr: &str) -> Failure {
         Failure::Answer(Error::NotLeader { leader: Some((node, addr.to_owned())) })
     }
@@ -608,7 +616,7 @@ mod tests {
     #[test]
     fn a_balancer_that_lost_a_call_is_asked_again_before_each_hidden_member() {
         let no_leader = Failure::Answer(Error::NotLeader { leader: None });
-        for later in [None, Some(not_sent()), Some(no_leader)] {
+        for later in [None, Some(hung_up()), Some(no_leader)] {
             let asked =
                 after_a_lost_call(with_hidden_members(), later.as_ref()).map(|(addr, _)| addr);
             assert_eq!(asked, ["a", "a", "b", "a", "c", "a"]);
@@ -619,8 +627,14 @@ mod tests {
     #[test]
     fn going_back_does_not_make_a_failover_cost_more() {
         let nexts =
-            after_a_lost_call(with_hidden_members(), Some(&not_sent())).map(|(_, next)| next);
+            after_a_lost_call(with_hidden_members(), Some(&hung_up())).map(|(_, next)| next);
         assert_eq!(nexts, [Next::First, Next::First]);
+    }
+
+    #[test]
+    fn a_given_address_whose_machine_is_silent_gets_one_return() {
+        let asked = after_a_lost_call(with_hidden_members(), Some(&not_sent()));
+        assert_eq!(asked.map(|(addr, _)| addr), ["a", "a", "b", "c"]);
     }
 
     #[test]

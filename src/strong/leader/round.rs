@@ -55,7 +55,7 @@ impl<R: Runtime> Strong<R> {
             is_ready,
             prefers,
         });
-        // A member that is silent, or an order that is under way, says nothing about that.
+        // The warning stays as it is while the member is silent, or an order runs.
         if is_calm && (heir.is_some() || !self.is_voter(node)) {
             self.warnings.set(Cause::Preference, obstacle(node, self.is_voter(node), heir));
         }

@@ -3,10 +3,11 @@
 //! Owns [`until_answered`]. The question or its answer may be lost, or the other side may only be slow.
 //!
 //! Invariants
-//! - The first question stays open until the deadline, so a slow answer counts.
+//! - The first question stays open until the deadline, so a slow answer counts. Only the transport ends it earlier, with a connection
+//!   on which nothing arrives.
 //! - Each further question waits twice as long as the one before it.
 //!
-//! Does not: ask again after a refusal.
+//! Does not: ask again after a refusal, or after an error that is no timeout.
 
 use std::{pin::pin, time::Duration};
 
@@ -17,7 +18,7 @@ use crate::base::{
     runtime::{Instant, Runtime},
 };
 
-/// Returns the first answer. `ask` sends the question, and fails at the moment that it is given.
+/// Returns the first answer. `ask(until)` sends the question, and fails at `until`.
 pub(super) async fn until_answered<R: Runtime, T, F: Future<Output = Result<T, Error>> + Send>(
     mut patience: Duration,
     deadline: R::Instant,
