@@ -5,9 +5,12 @@
 //!
 //! Invariant: clients share no core with a node, unless the machine has only one.
 //!
-//! Does not: know which cores are two halves of one. Those count as two.
+//! Does not: weigh cores. Two hyper-threads count as two, and go to the same process where the numbers allow it.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
 
 use anyhow::Context;
 use rustix::{
@@ -18,23 +21,28 @@ use rustix::{
 
 use crate::process::cpu_seconds;
 
+/// A thread or a core is full from this share on.
+const FULL: f64 = 0.85;
+
 /// The cores of each process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Places {
-    /// By seat.
+    /// The leader's first.
     pub nodes: [Vec<usize>; 3],
     /// Of the process that measures.
     pub clients: Vec<usize>,
 }
 
 impl Places {
-    /// Divides the cores on which this process may run.
+    /// Divides the cores on which this process may run. Under a container's quota, it takes only as many as that pays for.
     ///
     /// # Errors
     /// When the kernel does not name them.
     pub fn here() -> anyhow::Result<Self> {
         let allowed = sched_getaffinity(None)?;
-        let cores: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).collect();
+        let mut cores: Vec<_> = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core)).collect();
+        cores.sort_by_cached_key(|core| physical(*core));
+        cores.truncate(std::thread::available_parallelism()?.get());
         Self::of(&cores).context("this process may run on no core")
     }
 
@@ -53,10 +61,42 @@ impl Places {
         })
     }
 
+    /// How many physical cores these are.
+    pub fn physical(&self) -> usize {
+        let all = self.nodes.iter().flatten().chain(&self.clients);
+        all.map(|core| physical(*core)).collect::<BTreeSet<_>>().len()
+    }
+
     /// Whether the nodes share their cores.
     pub fn is_crowded(&self) -> bool {
         self.nodes[0] == self.nodes[1]
     }
+
+    /// How busy the cores of the busiest node were.
+    pub fn of_a_node(&self, nodes: Busy) -> f64 {
+        if self.is_crowded() { nodes.all } else { nodes.process }
+    }
+
+    /// What was full, where each node has so many threads.
+    pub fn full(&self, threads: u32, nodes: Busy, clients: Busy) -> Vec<&'static str> {
+        // Tasks move between several threads, so one that is busy says nothing.
+        let threads = if threads == 1 { nodes.thread } else { nodes.process / f64::from(threads) };
+        let shares = [
+            ("threads", threads),
+            ("node", self.of_a_node(nodes) / self.nodes[0].len() as f64),
+            ("clients", clients.all / self.clients.len() as f64),
+        ];
+        shares.into_iter().filter(|(_, share)| *share >= FULL).map(|(what, _)| what).collect()
+    }
+}
+
+/// The socket of a core, and the first hyper-thread of its physical core.
+fn physical(core: usize) -> (usize, usize) {
+    let first = |file| {
+        let path = format!("/sys/devices/system/cpu/cpu{core}/topology/{file}");
+        std::fs::read_to_string(path).ok()?.split([',', '-', '\n']).next()?.parse().ok()
+    };
+    (first("physical_package_id").unwrap_or(0), first("thread_siblings_list").unwrap_or(core))
 }
 
 /// Keeps all threads of a process on these cores. Threads that they start inherit that.
@@ -66,12 +106,14 @@ impl Places {
 pub fn pin(pid: u32, cores: &[usize]) -> anyhow::Result<()> {
     let mut set = CpuSet::new();
     cores.iter().for_each(|core| set.set(*core));
-    for thread in threads(pid)? {
+    let mut pinned = BTreeSet::new();
+    // A thread may start another one before its own turn has come.
+    while let Some(thread) = threads(pid)?.into_iter().find(|thread| !pinned.contains(thread)) {
         match sched_setaffinity(Pid::from_raw(thread.try_into()?), &set) {
             // It has ended since it was listed.
-            Ok(()) | Err(Errno::SRCH) => {}
+            Ok(()) | Err(Errno::SRCH) => pinned.insert(thread),
             Err(error) => return Err(error).context(format!("cannot pin to cores {cores:?}")),
-        }
+        };
     }
     Ok(())
 }
@@ -152,6 +194,17 @@ mod tests {
         }
         assert_eq!((of(1).nodes[0].clone(), of(1).clients), (vec![10], vec![10]));
         assert_eq!(Places::of(&[]), None);
+    }
+
+    #[test]
+    fn what_is_full_is_named() {
+        let places = Places::of(&(0..16).collect::<Vec<_>>()).unwrap();
+        let busy = |thread, process| Busy { thread, process, all: process };
+        let idle = busy(0.1, 0.4);
+        assert_eq!(places.full(1, busy(0.95, 1.2), idle), ["threads"]);
+        assert_eq!(places.full(4, busy(0.9, 3.8), idle), ["threads", "node"]);
+        assert_eq!(places.full(4, busy(0.9, 1.2), busy(0.9, 3.6)), ["clients"]);
+        assert!(places.full(2, busy(0.5, 1.1), idle).is_empty());
     }
 
     #[test]
