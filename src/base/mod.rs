@@ -7,7 +7,7 @@
 //! | `schema/` | what the user's types consist of, and what a change of them would lose |
 //! | `error`, `fact/` | what went wrong, as a value |
 //! | `ids`, `within`, `otel` | the names of entries and requests, and of requests in a trace |
-//! | `config`, `mode`, `address` | a node's settings |
+//! | `config`, `mode`, `address`, `group_name` | a node's settings |
 //! | `time`, `offset` | the cluster's time, and how far another clock is |
 //! | `metric`, `process` | what Prometheus reads |
 //! | `plant`, `rare` | the test kit's switches: planted bugs, a wrong date, rare branches |
@@ -18,6 +18,7 @@ pub(crate) mod codec;
 pub(crate) mod config;
 pub(crate) mod error;
 pub(crate) mod fact;
+pub(crate) mod group_name;
 pub(crate) mod ids;
 pub(crate) mod metric;
 pub(crate) mod mode;

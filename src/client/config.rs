@@ -99,7 +99,7 @@ impl ClientConfig {
     /// [`cluster`](Self::cluster), as in `bank-3-of-8`. So set that name first, and call this once.
     #[must_use]
     pub fn group(mut self, index: u32, count: u32) -> Self {
-        self.cluster += &crate::machine::group::suffix(index, count);
+        self.cluster += &crate::base::group_name::suffix(index, count);
         self
     }
 

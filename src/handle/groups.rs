@@ -12,8 +12,11 @@ use futures_util::future::{join_all, try_join_all};
 
 use super::{Handle, engine::Aged, watch::Watch};
 use crate::{
-    base::error::{Error, StartError},
-    machine::group::{Grouped, suffix},
+    base::{
+        error::{Error, StartError},
+        group_name::suffix,
+    },
+    machine::group::Grouped,
 };
 
 /// Reads and writes a machine that runs as several clusters. Each method goes to the group of its key, and promises there what the

@@ -9,7 +9,7 @@
 use serde::Serialize;
 
 use super::StateMachine;
-use crate::base::{error::Error, fact::Fact, payload};
+use crate::base::{error::Error, fact::Fact, group_name, payload};
 
 /// A state machine that runs as several clusters, each with a part of the keys. `docs/groups.md` says when that pays.
 ///
@@ -72,18 +72,6 @@ pub(crate) struct Group {
     of_query: Find,
 }
 
-/// What follows the cluster's name in the name of a group.
-pub(crate) fn suffix(index: u32, count: u32) -> String {
-    format!("-{index}-of-{count}")
-}
-
-/// The group's number and the number of groups, if this is the name of a group.
-pub(crate) fn in_name(cluster: &str) -> Option<(u32, u32)> {
-    let (name, count) = cluster.rsplit_once("-of-")?;
-    let (index, count) = (name.rsplit_once('-')?.1.parse().ok()?, count.parse().ok()?);
-    (index < count).then_some((index, count))
-}
-
 impl Group {
     pub(crate) fn of<S: Grouped>(index: u32, count: u32) -> Self {
         Self {
@@ -100,7 +88,7 @@ impl Group {
 
     /// Refuses the backup of a cluster that lacks some of this group's keys.
     pub(crate) fn takes_backup(&self, cluster: &str) -> Result<(), String> {
-        match in_name(cluster) {
+        match group_name::numbers(cluster) {
             Some((_, count)) if !self.count.is_multiple_of(count) => Err(format!(
                 "the backup is of {cluster:?}; {count} groups can only become a multiple of {count}, not {}",
                 self.count

@@ -16,11 +16,11 @@ use super::{
     setup::{Environment, Lost, Setup},
 };
 use crate::{
-    base::{config::Config, error::StartError, mode::Mode, runtime::Runtime},
+    base::{config::Config, error::StartError, group_name::suffix, mode::Mode, runtime::Runtime},
     machine::{
         StateMachine,
         erased::{Erased, Typed},
-        group::{Group, Grouped, suffix},
+        group::{Group, Grouped},
     },
     storage::LogEngine,
 };

@@ -24,7 +24,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{facts::eventual::EventualStatus, machine::group};
+use crate::{base::group_name, facts::eventual::EventualStatus};
 
 pub use self::finding::{Finding, Silent};
 pub(crate) use self::rules::{BEHIND, CHANGE_MS};
@@ -149,7 +149,7 @@ impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let there = self.reports.len() + self.replicas.len();
         let all = there + self.silent.len();
-        if let Some((index, count)) = group::in_name(self.cluster()) {
+        if let Some((index, count)) = group_name::numbers(self.cluster()) {
             write!(f, "Group {index} of {count}: ")?;
         }
         writeln!(f, "{}, and {there} of {all} members answer.", self.who_leads())?;
