@@ -281,7 +281,7 @@ const READS_ERRORS: [&str; 2] = ["src/base/fact/words.rs", "src/base/fact/code.r
 
 /// Files that look into text which is no error, each with what that is.
 const READS_TEXT: [(&str, &str); 16] = [
-    ("src/machine/group.rs", "names of clusters"),
+    ("src/base/group_name.rs", "names of clusters"),
     ("src/storage/identity.rs", "names of log engines"),
     ("src/base/schema/probe.rs", "names of types"),
     ("src/base/schema/trace.rs", "names of types"),
