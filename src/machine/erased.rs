@@ -321,3 +321,12 @@ pub(super) fn check_of<S: Serialize + DeserializeOwned>(
         })
     }))
 }
+
+/// Runs the user's code, and says what a panic in it has said.
+pub(crate) fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).map_err(|panic| {
+        let said = panic.downcast_ref::<String>().map(String::as_str);
+        let said = said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+        format!("the state machine panicked: {said}")
+    })
+}

@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - Each is answered once: with what all of them waited for, or that it was late.
-//! - A panic of the user's code loses the reply of its own request, and of no other ([`alone`]).
+//! - A panic of the user's code at admission loses the reply of its own request, and of no other ([`alone`]).
 //!
 //! Does not: know what is waited for.
 
@@ -67,7 +67,7 @@ pub(crate) fn admitted<'a, R: Runtime, T>(
 }
 
 /// Runs the user's code for one request. After a panic, which the program's hook has told of, there is no reply.
-pub(crate) fn alone<T>(work: impl FnOnce() -> T) -> Option<T> {
+fn alone<T>(work: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(work)).ok()
 }
 

@@ -282,7 +282,7 @@ pub(super) fn member_down(view: &View<'_>) -> Vec<Finding> {
             Fact::NotListening if !view.voters.contains(&node) => "Start it again. If its disk is lost: `sixbells members remove`.",
             Fact::NotListening => "Start it again. If its disk is lost, replace it: `sixbells members replace`.",
             fact => advice::for_call(fact).unwrap_or(
-                "See whether its machine runs and can be reached. If its process runs, it hangs or is paused: restart it.",
+                "See whether its machine runs and can be reached. If its process runs, it hangs or is paused: let it go on, or restart it.",
             ),
         };
         Some(finding(Cause::MemberDown, summary, evidence, next))

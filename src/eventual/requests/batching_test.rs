@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::{
-    Config,
+    Config, StateMachine,
     base::{codec, runtime::TokioRuntime},
     command::{proposal::Origin, sum::Sum},
     eventual::{replica::stamp::Stamp, requests::serve::Server},
@@ -37,11 +37,15 @@ fn sum(n: u64) -> Outcome {
 }
 
 async fn start(config: Config) -> Arc<Eventual<TokioRuntime>> {
+    start_with::<Sum>(config).await
+}
+
+async fn start_with<S: StateMachine<Command = u64>>(config: Config) -> Arc<Eventual<TokioRuntime>> {
     let who = Identity { cluster: "c".into(), node: 1, disk: 1, engine: "memory".into() };
     let transport = MemoryNetwork::default().node::<TokioRuntime>("a", &who);
     let (peers, config) = (BTreeMap::from([(1, "a".into())]), Arc::new(config));
     let stored = (Arc::new(MemoryLog::new()) as _, Arc::new(MemoryDisk::default()) as _);
-    let opened = Eventual::open(Typed::<Sum>::ERASED, who, config, peers, stored, transport);
+    let opened = Eventual::open(Typed::<S>::ERASED, who, config, peers, stored, transport);
     let eventual = opened.unwrap();
     eventual.speak("a:1".into());
     // The ceiling of the clock is durable from here on.
@@ -132,5 +136,37 @@ async fn a_session_that_is_opened_comes_after_the_commands_beside_it() {
         serve(&eventual, vec![open(9), command]).await.into_iter().collect();
     assert_eq!(replies[&2].clone().unwrap().0, sum(5));
     assert!(matches!(&replies[&1], Ok((Outcome::Opened(_), _))), "{replies:?}");
+    eventual.stop().await;
+}
+
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Touchy;
+
+impl StateMachine for Touchy {
+    type Command = u64;
+    type Response = ();
+    type Query = u64;
+    type Answer = u64;
+
+    fn apply(&mut self, _: u64) {}
+
+    fn query(&self, n: u64) -> u64 {
+        assert_ne!(n, 13, "on purpose");
+        n
+    }
+}
+
+/// A client asked one node after the other with a query that panics. Each of them stopped.
+#[tokio::test(start_paused = true)]
+async fn a_query_that_panics_is_refused_and_the_node_goes_on() {
+    let eventual = start_with::<Touchy>(Config::default()).await;
+    let (bad, good) = (codec::encode(&13_u64), codec::encode(&12_u64));
+    for answer in [eventual.read_local(&bad), eventual.read_stable(&bad)] {
+        assert!(
+            matches!(&answer, Err(Error::Refused(why)) if why.contains("on purpose")),
+            "{answer:?}"
+        );
+    }
+    assert_eq!(eventual.read_local(&good).unwrap(), good);
     eventual.stop().await;
 }

@@ -22,6 +22,7 @@ use crate::{
     },
     eventual::{Eventual, replica::tail::State},
     handle::engine::{Engine, encode_query, no_age},
+    machine::erased::caught,
     transport::audit,
 };
 
@@ -121,7 +122,8 @@ impl<R: Runtime> Eventual<R> {
 }
 
 pub(super) fn answer(state: &State, query: &[u8]) -> Result<Bytes, Error> {
-    let answer = state.applier.query(query);
+    // A query changes nothing, so its panic need not stop the node.
+    let answer = caught(|| state.applier.query(query)).map_err(Error::invalid)?;
     answer.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
 }
 

@@ -48,7 +48,12 @@ impl<R: Runtime> Strong<R> {
         let peers = self.belonging.peers.keys().map(|node| Cause::Peers(*node));
         let mut known = [Cause::NoLeader, Cause::LongWay, Cause::Mute].into_iter().chain(peers);
         let reason = known.find_map(|cause| self.warnings.sentence(cause));
-        reason.unwrap_or_else(|| "no leader has a majority".into())
+        reason.unwrap_or_else(|| match self.living_leader() {
+            Some(leader) if leader != self.identity.node => {
+                format!("node {leader} seems to lead, but this node has no answer from it")
+            }
+            _ => "no leader has a majority".into(),
+        })
     }
 
     /// With a living leader, no member is missed. The leader warns if its round trips are too long.

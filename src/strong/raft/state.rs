@@ -370,7 +370,8 @@ impl<R: Runtime> SharedState<R> {
     }
 
     pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, Error> {
-        let answer = self.ask_disk(|_, applier| applier.query(query))?;
+        let answer = caught(|| Ok(self.ask_disk(|_, applier| applier.query(query))));
+        let answer = answer.map_err(Error::invalid)??;
         answer.map_err(|e| Error::refused(Fact::Unreadable, format!("not a query: {e}")))
     }
 
@@ -543,11 +544,7 @@ fn panicked() -> Error {
 /// Makes an error of a panic in the user's code. openraft would not notice that the task which
 /// applies is gone, and the node would neither go on nor stop.
 fn caught<T>(run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        let said = panic.downcast_ref::<String>().map(String::as_str);
-        let said = said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-        Err(io::Error::other(format!("the state machine panicked: {said}")))
-    })
+    crate::machine::erased::caught(run).map_err(io::Error::other)?
 }
 
 impl<R: Runtime> State<R> {

@@ -23,7 +23,7 @@ use crate::{
     },
     command::proposal::Proposal,
     serve::{
-        pending::{self, Pending, alone},
+        pending::{self, Pending},
         warnings::Cause,
     },
     strong::Strong,
@@ -104,10 +104,12 @@ impl<R: Runtime> Strong<R> {
                 continue;
             }
             let is_wanted = if now < one.deadline { ready.clone() } else { Err(expired()) };
-            match alone(|| is_wanted.and_then(|()| self.evaluate_from(&mut now, &query))) {
-                Some(answer) => one.reply(&answer),
-                None => now = R::Instant::now(),
-            }
+            let answer;
+            (answer, now) = match is_wanted {
+                Ok(()) => self.evaluate_until(&query),
+                Err(error) => (Err(error), R::Instant::now()),
+            };
+            one.reply(&answer);
             if now - turn >= TURN {
                 yield_now().await;
                 turn = R::Instant::now();

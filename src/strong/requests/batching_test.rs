@@ -294,15 +294,21 @@ impl StateMachine for Touchy {
     }
 }
 
+/// Its client got no reply, and waited for its whole deadline.
 #[tokio::test(start_paused = true)]
-async fn a_query_that_panics_loses_its_own_reply_alone() {
+async fn a_query_that_panics_is_refused_alone() {
     let (node, shown) = alone::<Touchy>().await;
     node.handle().write(()).await.unwrap();
     let seen = Seen::default();
     let asked = (10..16).map(|n: u64| read(n.into(), codec::encode(&n), 5_000, &seen));
     shown.serve(asked).await;
     let answered: Vec<u128> = seen.lock().unwrap().iter().map(|(id, _)| *id).collect();
-    assert_eq!(answered, [10, 11, 12, 14, 15]);
+    assert_eq!(answered, [10, 11, 12, 13, 14, 15]);
+    let refused = node.handle().read(13).await;
+    assert!(
+        matches!(&refused, Err(Error::Refused(why)) if why.contains("on purpose")),
+        "{refused:?}"
+    );
     node.shutdown().await;
 }
 

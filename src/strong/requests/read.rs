@@ -271,18 +271,19 @@ impl<R: Runtime> Strong<R> {
 
     /// Runs a query on the state as it is here.
     pub(super) fn evaluate(&self, query: &[u8]) -> Result<Bytes, Error> {
-        self.evaluate_from(&mut R::Instant::now(), query)
+        self.evaluate_until(query).0
     }
 
-    /// As [`evaluate`](Self::evaluate), for a caller that has just read the clock. It advances `now`.
-    pub(super) fn evaluate_from(&self, now: &mut R::Instant, query: &[u8]) -> Result<Bytes, Error> {
+    /// As [`evaluate`](Self::evaluate), but also returns when the query ended.
+    pub(super) fn evaluate_until(&self, query: &[u8]) -> (Result<Bytes, Error>, R::Instant) {
+        let began = R::Instant::now();
         let answer = self.state.query(query);
-        let began = std::mem::replace(now, R::Instant::now());
-        let took = *now - began;
+        let ended = R::Instant::now();
+        let took = ended - began;
         if took >= slow::SLOW {
             slow::queried(&self.warnings, query, took);
         }
-        answer
+        (answer, ended)
     }
 }
 
