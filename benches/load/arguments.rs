@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
     /// Numbers of groups. Then only their writes are compared.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=32))]
     pub(crate) groups: Vec<u32>,
-    /// Pin each node and the clients to cores of their own, and show what is full.
+    /// Divide the cores between the nodes and the clients, and show what is full. It takes no other option but `--quick`.
     #[arg(long, conflicts_with_all = ["full", "only", "log", "mode", "tls", "nodes", "groups", "value", "clients", "rate", "kills", "svg"])]
     pub(crate) cores: bool,
     /// Bytes of a value.

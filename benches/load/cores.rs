@@ -1,6 +1,6 @@
 //! What holds a cluster back on this machine, when each node and the clients have cores of their own.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sixbells::{LogEngine, Mode};
 use sixbells_gauge::{
@@ -21,9 +21,9 @@ pub(crate) async fn run(places: &Places, time: Duration) -> anyhow::Result<()> {
     println!("{}; physical cores in use: {}", processor(), places.physical());
     let ([one, two, three], clients) = (&places.nodes, &places.clients);
     let (nodes, node) = match places.is_crowded() {
-        true => (format!("all nodes on {one:?}"), "all nodes"),
+        true => (format!("all nodes on cores {one:?}"), "all nodes"),
         false => (
-            format!("the leader on {one:?}, followers on {two:?} and {three:?}"),
+            format!("the leader on cores {one:?}, followers on {two:?} and {three:?}"),
             "the busiest node",
         ),
     };
@@ -33,10 +33,10 @@ pub(crate) async fn run(places: &Places, time: Duration) -> anyhow::Result<()> {
         floor.p50_ms
     );
     println!(
-        "in cores: `thread` is the busiest thread of a node, `node` is {node}, `callers` are the clients\n"
+        "cores used by: `thread`, the busiest thread of a node; `node`, {node}; `clients`. Full is 85 % or more.\n"
     );
     println!(
-        "threads  what    clients    ops/s   p99 ms  errors  thread  node  callers  steal %  full"
+        "threads  what    at once    ops/s   p99 ms  errors  thread  node  clients  steal %  full"
     );
     for threads in THREADS.into_iter().filter(|threads| *threads as usize <= one.len()) {
         rows(places, threads, time).await?;
@@ -66,12 +66,13 @@ async fn rows(places: &Places, threads: u32, time: Duration) -> anyhow::Result<(
     let read = || anyhow::Ok((Threads::of(&pids)?, Threads::of(&[std::process::id()])?));
     for verb in [Verb::Write, Verb::Read] {
         for clients in CLIENTS {
-            let before = read()?;
+            let (before, began, idle) = (read()?, Instant::now(), places.idle_seconds()?);
             let row =
                 measure_on(&mut cluster, &connections, &Plan { verb, clients, ..plan }).await?;
             let after = read()?;
+            let idle = (places.idle_seconds()? - idle) / began.elapsed().as_secs_f64();
             let (nodes, callers) = (after.0.since(&before.0), after.1.since(&before.1));
-            let full = places.full(threads, nodes, callers);
+            let full = places.full(threads, nodes, callers, idle);
             println!(
                 "{threads:>7}  {verb:<6}  {clients:>7}  {:>7.0}  {:>7.2}  {:>6}  {:>6.2}  {:>4.2}  {:>7.2}  {:>7.1}  {}",
                 row.ops_per_second,
@@ -81,7 +82,7 @@ async fn rows(places: &Places, threads: u32, time: Duration) -> anyhow::Result<(
                 places.of_a_node(nodes),
                 callers.all,
                 row.stolen_percent,
-                if full.is_empty() { "not found".into() } else { full.join(", ") }
+                if full.is_empty() { "nothing seen".into() } else { full.join(", ") }
             );
         }
     }

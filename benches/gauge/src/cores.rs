@@ -19,7 +19,7 @@ use rustix::{
     thread::{CpuSet, sched_getaffinity, sched_setaffinity},
 };
 
-use crate::process::cpu_seconds;
+use crate::process::{TICKS, cpu_seconds};
 
 /// A thread or a core is full from this share on.
 const FULL: f64 = 0.85;
@@ -77,14 +77,32 @@ impl Places {
         if self.is_crowded() { nodes.all } else { nodes.process }
     }
 
-    /// What was full, where each node has so many threads.
-    pub fn full(&self, threads: u32, nodes: Busy, clients: Busy) -> Vec<&'static str> {
+    /// How long these cores have been idle since the machine started, in seconds, on average.
+    ///
+    /// # Errors
+    /// When the kernel does not say.
+    pub fn idle_seconds(&self) -> anyhow::Result<f64> {
+        let stat = std::fs::read_to_string("/proc/stat")?;
+        let idle = |core: &usize| {
+            let line = stat.lines().find_map(|line| line.strip_prefix(&format!("cpu{core} ")))?;
+            // After user, nice and system come idle and iowait.
+            let ticks = line.split_whitespace().skip(3).take(2);
+            ticks.map(|ticks| ticks.parse::<f64>().ok()).sum::<Option<f64>>()
+        };
+        let cores: BTreeSet<_> = self.nodes.iter().flatten().chain(&self.clients).collect();
+        let ticks = cores.iter().copied().map(idle).sum::<Option<f64>>();
+        Ok(ticks.context("/proc/stat lacks a core")? / TICKS / cores.len() as f64)
+    }
+
+    /// What was full, where each node has so many threads, and all cores were `idle` for this share of the time.
+    pub fn full(&self, threads: u32, nodes: Busy, clients: Busy, idle: f64) -> Vec<&'static str> {
         // Tasks move between several threads, so one that is busy says nothing.
         let threads = if threads == 1 { nodes.thread } else { nodes.process / f64::from(threads) };
         let shares = [
-            ("threads", threads),
+            ("thread", threads),
             ("node", self.of_a_node(nodes) / self.nodes[0].len() as f64),
             ("clients", clients.all / self.clients.len() as f64),
+            ("machine", 1.0 - idle),
         ];
         shares.into_iter().filter(|(_, share)| *share >= FULL).map(|(what, _)| what).collect()
     }
@@ -201,10 +219,11 @@ mod tests {
         let places = Places::of(&(0..16).collect::<Vec<_>>()).unwrap();
         let busy = |thread, process| Busy { thread, process, all: process };
         let idle = busy(0.1, 0.4);
-        assert_eq!(places.full(1, busy(0.95, 1.2), idle), ["threads"]);
-        assert_eq!(places.full(4, busy(0.9, 3.8), idle), ["threads", "node"]);
-        assert_eq!(places.full(4, busy(0.9, 1.2), busy(0.9, 3.6)), ["clients"]);
-        assert!(places.full(2, busy(0.5, 1.1), idle).is_empty());
+        assert_eq!(places.full(1, busy(0.95, 1.2), idle, 0.5), ["thread"]);
+        assert_eq!(places.full(4, busy(0.9, 3.8), idle, 0.5), ["thread", "node"]);
+        assert_eq!(places.full(4, busy(0.9, 1.2), busy(0.9, 3.6), 0.5), ["clients"]);
+        assert!(places.full(2, busy(0.5, 1.1), idle, 0.5).is_empty());
+        assert_eq!(places.full(1, idle, idle, 0.05), ["machine"], "other programs have the cores");
     }
 
     #[test]

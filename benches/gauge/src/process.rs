@@ -172,8 +172,10 @@ impl Processes {
 pub async fn unless_told(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
+    let mut hangup = signal(SignalKind::hangup())?;
     tokio::select! {
         biased;
+        _ = hangup.recv() => anyhow::bail!("the terminal was closed"),
         _ = interrupt.recv() => anyhow::bail!("interrupted"),
         _ = terminate.recv() => anyhow::bail!("told to end"),
         done = work => done,
@@ -181,7 +183,7 @@ pub async fn unless_told(work: impl Future<Output = anyhow::Result<()>>) -> anyh
 }
 
 /// In a second, as the kernel counts processors' time.
-const TICKS: f64 = 100.0;
+pub(crate) const TICKS: f64 = 100.0;
 
 /// User and system time of the process or thread that has this directory in `/proc`.
 pub(crate) fn cpu_seconds(dir: &str) -> Option<f64> {
