@@ -14,7 +14,7 @@ use openraft::async_runtime::Instant;
 use super::{
     Strong,
     health::{metrics, vitals},
-    leader::{preference::Preference, pulse::patience},
+    leader::{dates::CatchingUp, preference::Preference, pulse::patience},
 };
 use crate::base::runtime::{Runtime, spawn};
 
@@ -76,7 +76,7 @@ impl<R: Runtime> Strong<R> {
         let mut leads_since = None;
         // Since when no call to the leader has left this node.
         let mut mute_since = None;
-        let mut time_ahead = Duration::ZERO;
+        let mut time_ahead = CatchingUp::default();
         let mut preference = Preference::default();
         while !self.end_if_broken() {
             // First at once: a member that was declared lost while it was down must not vote.

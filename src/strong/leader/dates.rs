@@ -18,6 +18,25 @@ use crate::{
 /// How far the time may be ahead of the dates without a warning.
 const AHEAD_MAX: Duration = Duration::from_secs(5);
 
+/// In how many rounds in a row the dates must have caught up for a warning.
+const ROUNDS: u8 = 3;
+
+/// Whether the dates catch up with the time. Where a test lets time race, they only do so while its process stands still.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct CatchingUp {
+    ahead: Duration,
+    rounds: u8,
+}
+
+impl CatchingUp {
+    /// Takes note of how far the time is ahead in this round. Returns whether that is worth a warning.
+    fn warns(&mut self, ahead: Duration) -> bool {
+        let rounds = if ahead < self.ahead { self.rounds.saturating_add(1) } else { 0 };
+        *self = Self { ahead, rounds };
+        ahead > AHEAD_MAX && rounds >= ROUNDS
+    }
+}
+
 impl<R: Runtime> Strong<R> {
     /// The time for the next entry, if that is known without asking the other members.
     pub(in crate::strong) fn time_at_hand(&self) -> Option<Time> {
@@ -67,12 +86,10 @@ impl<R: Runtime> Strong<R> {
         all
     }
 
-    /// Warns while the time runs at half speed. `before` is how far it was ahead at the last call.
-    pub(in crate::strong) fn warn_of_time_ahead(&self, before: &mut Duration) {
+    /// Warns while the time runs at half speed.
+    pub(in crate::strong) fn warn_of_time_ahead(&self, dates: &mut CatchingUp) {
         let ahead = self.clock.ahead(self.vitals.now_us());
-        // Where a test lets time race, the dates stand still, and nothing catches up.
-        let catches_up = ahead < std::mem::replace(before, ahead);
-        let text = (ahead > AHEAD_MAX && catches_up).then(|| {
+        let text = dates.warns(ahead).then(|| {
             let seconds = ahead.as_secs();
             format!(
                 "the cluster's time is {seconds} s ahead of most members' clocks, so it runs at half speed for the next {} s",
@@ -96,5 +113,22 @@ impl<R: Runtime> Strong<R> {
         if matches!(R::timeout(self.config.request_timeout, written).await, Ok(Ok(Ok(_)))) {
             tracing::info!("every member knows time from now on");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warnings<const N: usize>(seconds_ahead: [u64; N]) -> [bool; N] {
+        let mut dates = CatchingUp::default();
+        seconds_ahead.map(|seconds| dates.warns(Duration::from_secs(seconds)))
+    }
+
+    /// A test with a paused clock stood still for a moment on a busy machine. `why` then said that the time was ahead.
+    #[test]
+    fn only_dates_that_keep_catching_up_are_worth_a_warning() {
+        assert_eq!(warnings([6, 7, 6, 7, 8]), [false; 5]);
+        assert_eq!(warnings([10, 9, 8, 7, 6, 5]), [false, false, false, true, true, false]);
     }
 }

@@ -3,7 +3,7 @@
 //! `round` lists what the leader does regularly.
 
 pub(super) mod clock;
-mod dates;
+pub(super) mod dates;
 pub(super) mod duty;
 pub(super) mod handover;
 pub(super) mod heartbeat;
