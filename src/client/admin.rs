@@ -5,6 +5,7 @@
 //! Invariants
 //! - One address is enough: members name each other.
 //! - No order is given if the addresses lead to two clusters that have a leader.
+//! - A question is repeated if its connection breaks. Its error is the last one that names a cause.
 //! - An order that may have been carried out is never given again. Its error is `Unknown`.
 //!
 //! Does not: know the types of the machine, so it can neither read nor write.
@@ -30,14 +31,14 @@ use crate::{
         codec,
         error::{Error, StartError},
         fact::Fact,
-        runtime::{AsyncRuntime, TokioRuntime},
+        runtime::{AsyncRuntime, Instant as _, TokioRuntime},
         within,
     },
     facts::{eventual::EventualStatus, report::Report, status::Status, trace::Trace},
     storage::Backup,
     strong::or_nothing,
     transport::{
-        CallError, Kind, Lane, Message, Peer, Transport,
+        CallError, Kind, Lane, Message, Peer, Transport, Unanswered,
         encryption::Encryption,
         may_be_one,
         rpc::{self, Admin, Question, read_named},
@@ -62,6 +63,12 @@ const ORDER_WAIT: Duration = Duration::from_secs(15 * 60);
 /// How often, and how long apart, a leader is looked for.
 const ATTEMPTS: usize = 20;
 const PAUSE: Duration = Duration::from_millis(300);
+
+/// How often, and how long apart, a question is repeated. After a failure, a link waits a little before it dials again.
+const REPEATS: usize = 2;
+const REPEAT_PAUSE: Duration = Duration::from_millis(100);
+
+type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
 /// Operates a cluster: says what is wrong, and changes its members. It needs no types, so it works for every state machine.
 /// The command `sixbells` is made of it.
@@ -395,16 +402,62 @@ impl AdminClient {
         }
     }
 
+    /// A question has no effect. So it is asked again if its connection broke: a load balancer may choose a better node next time.
     async fn ask(&self, addr: &str, question: &Question, wait: Duration) -> Result<Message, Error> {
         let body = codec::encode(question).into();
         let request = Message { kind: Kind::Status, request: versioned::ASK, body };
-        let reply =
-            self.transport.call_explained(0, &there(addr), Lane::Client, request, wait).await;
-        // A question has no effect, so it does not matter whether it was asked.
+        let (to, began) = (there(addr), Instant::now());
+        let call =
+            |wait| self.transport.call_explained(0, &to, Lane::Client, request.clone(), wait);
+        let mut reply = call(wait).await;
+        for _ in 0..REPEATS {
+            let left = wait.saturating_sub(Instant::now() - began + REPEAT_PAUSE);
+            if left.is_zero() || !reply.as_ref().is_err_and(has_broken) {
+                break;
+            }
+            TokioRuntime::sleep(REPEAT_PAUSE).await;
+            reply = after(reply, call(left).await);
+        }
         reply.map_err(|error| Error::of(Error::Unavailable, error.reason()))
     }
 }
 
+/// Whether a connection was made, and gave no answer.
+fn has_broken(call: &Unanswered) -> bool {
+    call.was_sent() || call.fact == Fact::HungUp
+}
+
+/// What stands after a repeat. A repeat has less time, and its timeout says less than the first error.
+fn after<T>(first: Result<T, Unanswered>, repeat: Result<T, Unanswered>) -> Result<T, Unanswered> {
+    if repeat.as_ref().is_err_and(|call| call.fact == Fact::Unknown) { first } else { repeat }
+}
+
 fn there(addr: &str) -> Peer {
     Peer { addr: addr.to_owned(), node: None, disk: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn not_sent(fact: Fact) -> Unanswered {
+        Unanswered::not_sent(&there("a"), fact.because(""))
+    }
+
+    #[test]
+    fn a_question_is_not_repeated_where_the_answer_would_be_the_same() {
+        assert!(
+            has_broken(&not_sent(Fact::HungUp)) && has_broken(&Unanswered::lost(&there("a"), ""))
+        );
+        let lasting = [Fact::NotListening, Fact::OtherSecret, Fact::Full, Fact::Unknown];
+        assert!(!lasting.map(not_sent).iter().any(has_broken));
+    }
+
+    #[test]
+    fn a_repeat_that_times_out_does_not_hide_the_cause() {
+        let failed = |fact| Err::<(), _>(not_sent(fact));
+        assert_eq!(after(failed(Fact::HungUp), failed(Fact::Unknown)), failed(Fact::HungUp));
+        assert_eq!(after(failed(Fact::HungUp), failed(Fact::Full)), failed(Fact::Full));
+        assert_eq!(after(failed(Fact::HungUp), Ok(())), Ok(()));
+    }
 }

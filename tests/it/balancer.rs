@@ -1,8 +1,14 @@
 //! Clients that reach one node, and not the addresses by which the members know each other.
 
-use sixbells::{Client, ClientConfig, runtime::TokioRuntime};
+use sixbells::{AdminClient, Client, ClientConfig, runtime::TokioRuntime};
+use tempfile::TempDir;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+};
 
 use crate::{
+    admin,
     cluster::{Command, Ledger, eventually},
     site::Site,
 };
@@ -34,4 +40,24 @@ async fn a_follower_passes_on_the_commands_of_a_client_that_cannot_reach_the_lea
     for _ in 0..2 {
         assert_eq!(client.write_once("ninth", Command::Add(1, 1)).await, Ok(9));
     }
+}
+
+/// A balancer still had a dead node in its list, and closed the connection that it gave to that node. `why` said that no member
+/// can be reached.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_gets_an_answer_from_a_balancer_that_closes_a_connection() {
+    let dir = TempDir::new().unwrap();
+    let admin::Seen { node, addr, .. } = admin::start(&dir, 1).await.remove(0);
+    let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let cluster = AdminClient::connect([balancer.local_addr().unwrap().to_string()], "").unwrap();
+    let balances = async {
+        drop(balancer.accept().await.unwrap());
+        let (mut caller, _) = balancer.accept().await.unwrap();
+        copy_bidirectional(&mut caller, &mut TcpStream::connect(&addr).await.unwrap()).await
+    };
+    tokio::select! {
+        why = cluster.why() => assert_eq!(why.unwrap().leader(), Some(1)),
+        ended = balances => panic!("the connection ended before the answer: {ended:?}"),
+    }
+    node.shutdown().await;
 }
