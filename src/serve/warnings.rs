@@ -164,14 +164,18 @@ impl<R: Runtime> Warnings<R> {
         }
     }
 
-    /// Ends the warnings about nodes that are no longer members.
-    pub(crate) fn keep_members(&self, is_member: impl Fn(u64) -> bool) {
-        let gone = |cause: &Cause| match cause {
-            Cause::Lost(member) | Cause::Silent(member) => !is_member(*member),
+    /// Ends the warnings about members that have left. Also ends "is no member" once both that node and `me` are members.
+    pub(crate) fn keep_members(&self, me: u64, is_member: impl Fn(u64) -> bool) {
+        let is_over = |(cause, warning): &(&Cause, &Warning<R>)| match **cause {
+            Cause::Lost(member) | Cause::Silent(member) => !is_member(member),
+            Cause::Peers(node) => {
+                warning.about == why::Cause::NotAMember && is_member(node) && is_member(me)
+            }
             _ => false,
         };
-        let gone: Vec<Cause> = self.lock().keys().copied().filter(gone).collect();
-        gone.into_iter().for_each(|cause| self.clear(cause));
+        let over: Vec<Cause> =
+            self.lock().iter().filter(is_over).map(|(cause, _)| *cause).collect();
+        over.into_iter().for_each(|cause| self.clear(cause));
     }
 
     /// Ends the warnings of which only a leader knows.

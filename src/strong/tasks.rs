@@ -13,7 +13,7 @@ use openraft::async_runtime::Instant;
 
 use super::{
     Strong,
-    health::{metrics, vitals},
+    health::{metrics, reach::Mute, vitals},
     leader::{dates::CatchingUp, preference::Preference, pulse::patience},
 };
 use crate::base::runtime::{Runtime, spawn};
@@ -74,8 +74,7 @@ impl<R: Runtime> Strong<R> {
     async fn make_rounds(self: &Arc<Self>) {
         let fresh_until = R::Instant::now() + FRESH;
         let mut leads_since = None;
-        // Since when no call to the leader has left this node.
-        let mut mute_since = None;
+        let mut mute = Mute::default();
         let mut time_ahead = CatchingUp::default();
         let mut preference = Preference::default();
         while !self.end_if_broken() {
@@ -91,9 +90,7 @@ impl<R: Runtime> Strong<R> {
             self.forget_programs();
             let all_know_time = self.look_at_clocks(false).await;
             self.warn_of_time_ahead(&mut time_ahead);
-            let asked = self.ask_leader_whether_it_leads().await;
-            let hears = self.vitals.catching_up.messages() > messages;
-            self.warn_if_mute(asked, hears, &mut mute_since);
+            self.call_leader(messages, &mut mute).await;
             match self.living_leader() {
                 None => {
                     leads_since = None;

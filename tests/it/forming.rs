@@ -147,3 +147,20 @@ async fn who_is_missing_at_the_first_start_is_named() {
     let warns = |site: &Site| site.nodes.values().any(|node| !node.status().warnings.is_empty());
     eventually("it is over", || !warns(&site)).await;
 }
+
+/// A fourth node was started with all four as its `peers`, and then added. Each node called it no member for ten more seconds.
+#[tokio::test(start_paused = true)]
+async fn no_node_warns_of_a_stranger_that_was_added() {
+    let peers = [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4")];
+    let mut site = Site::default();
+    for (id, at) in &peers[..3] {
+        site.start(*id, at, &peers[..3]).await;
+    }
+    eventually("they are ready", || site.nodes.values().all(|node| node.ready().is_ok())).await;
+    site.start(4, "n4", &peers).await;
+    let warns = |(_, at): &(u64, &str)| site.warns(at, "a different `peers` list");
+    eventually("all warn", || peers.iter().all(warns)).await;
+    site.nodes["n1"].add(4, "n4").await.unwrap();
+    pass(3).await;
+    assert!(!peers.iter().any(warns));
+}

@@ -42,6 +42,36 @@ const OWN_WAIT: Duration = Duration::from_millis(500);
 /// The round trip to a member, or why it cannot be reached.
 type Way = Result<Duration, Explained>;
 
+/// Whether a node hears its leader, and cannot call it. That lasts until a call succeeds, whichever node leads.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct Mute {
+    /// When the first call could not be sent.
+    since: Option<Duration>,
+    shown_by: Option<Unanswered>,
+}
+
+impl Mute {
+    /// Takes a call to the leader, if a leader is known. Returns the call that shows this node to be mute.
+    fn after(
+        &mut self,
+        asked: Option<Result<(), Unanswered>>,
+        hears: bool,
+        now: Duration,
+    ) -> Option<&Unanswered> {
+        match asked {
+            Some(Err(call)) if hears && !call.was_sent() => {
+                if now.saturating_sub(*self.since.get_or_insert(now)) >= MUTE {
+                    self.shown_by = Some(call);
+                }
+            }
+            // A call that was sent may only have met a busy leader. All followers would then leave their balancer.
+            Some(Err(_)) | None if hears => {}
+            _ => *self = Self::default(),
+        }
+        self.shown_by.as_ref()
+    }
+}
+
 impl<R: Runtime> Strong<R> {
     /// Why an order that needs a majority cannot be carried out.
     pub(in crate::strong) fn why_unled(&self) -> String {
@@ -60,7 +90,7 @@ impl<R: Runtime> Strong<R> {
     pub(in crate::strong) fn look_at_leader(&self, leads: bool) {
         self.warnings.clear(Cause::NoLeader);
         let membership = self.membership();
-        self.warnings.keep_members(|node| membership.get_node(&node).is_some());
+        self.warnings.keep_members(self.identity.node, |node| membership.get_node(&node).is_some());
         self.warn_of_long_way(self.pulse.slow_for(SLOW).filter(|_| leads));
     }
 
@@ -121,29 +151,15 @@ impl<R: Runtime> Strong<R> {
         self.warnings.raise_advising(Cause::NoLeader, text, advice);
     }
 
-    /// Warns while this node `hears` its leader, and cannot connect to it. That lasts until a call succeeds, whichever node leads.
-    pub(in crate::strong) fn warn_if_mute(
-        &self,
-        asked: Option<Result<(), Unanswered>>,
-        hears: bool,
-        since: &mut Option<R::Instant>,
-    ) {
-        match asked {
-            Some(Err(call)) if hears && !call.was_sent() => {
-                let now = R::Instant::now();
-                if now - *since.get_or_insert(now) >= MUTE {
-                    self.warnings.raise(
-                        Cause::Mute,
-                        format!("this node hears its leader, but cannot call it: {call}"),
-                    );
-                }
-            }
-            Some(Err(_)) | None if hears => {}
-            _ => {
-                *since = None;
-                self.warnings.clear(Cause::Mute);
-            }
-        }
+    /// Asks the leader whether it leads. Warns while this node hears that leader, and cannot connect to it. `messages` is the
+    /// count of the leader's messages at the start of the round.
+    pub(in crate::strong) async fn call_leader(&self, messages: u64, mute: &mut Mute) {
+        let asked = self.ask_leader_whether_it_leads().await;
+        let hears = self.vitals.catching_up.messages() > messages;
+        let text = mute.after(asked, hears, Duration::from_micros(self.vitals.now_us()));
+        let text =
+            text.map(|call| format!("this node hears its leader, but cannot call it: {call}"));
+        self.warnings.set(Cause::Mute, text);
     }
 
     /// Whether this node's address in the membership surely does not lead to it. A node that listens on all addresses cannot tell
@@ -222,6 +238,35 @@ fn lost(ways: &BTreeMap<u64, Way>, has_moved: bool) -> Option<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A call fails at this second. Says whether the node is mute then.
+    fn fails(mute: &mut Mute, was_sent: bool, hears: bool, second: u64) -> bool {
+        let leader = Peer { addr: "n1".into(), node: Some(1), disk: None };
+        let call = match was_sent {
+            true => Unanswered::lost(&leader, ""),
+            false => Unanswered::not_sent(&leader, Fact::Unknown.because("")),
+        };
+        mute.after(Some(Err(call)), hears, Duration::from_secs(second)).is_some()
+    }
+
+    #[test]
+    fn a_node_that_cannot_connect_for_long_is_mute_until_a_call_succeeds() {
+        let mut mute = Mute::default();
+        assert!(!fails(&mut mute, false, true, 0));
+        assert!(fails(&mut mute, false, true, 3));
+        assert!(fails(&mut mute, true, true, 4));
+        assert!(mute.after(None, true, Duration::from_secs(5)).is_some());
+        assert!(mute.after(Some(Ok(())), true, Duration::from_secs(6)).is_none());
+        assert!(!fails(&mut mute, false, true, 7), "it counts anew");
+    }
+
+    #[test]
+    fn a_leader_that_is_busy_and_then_restarts_makes_no_node_mute() {
+        let mut mute = Mute::default();
+        assert!(!(0..10).any(|second| fails(&mut mute, true, true, second)));
+        assert!(!fails(&mut mute, false, true, 10));
+        assert!(!(11..20).any(|second| fails(&mut mute, false, false, second)));
+    }
 
     /// All members had moved, and each log offered to go on without the other two.
     #[test]
