@@ -104,6 +104,7 @@ impl<R: Runtime> Service for Server<R> {
 }
 
 impl<R: Runtime> Eventual<R> {
+    /// Each message pays for the size of this future. So the rare kinds, whose futures are large, are boxed.
     async fn answer(self: &Arc<Self>, request: Message, deadline: R::Instant) -> Message {
         let Message { kind, request: id, body } = request;
         match kind {
@@ -126,15 +127,28 @@ impl<R: Runtime> Eventual<R> {
             Kind::ReadLocal => {
                 rpc::reply(id, &self.takes_query(&body).and_then(|()| self.read_local(&body)))
             }
+            Kind::ReadStable => {
+                rpc::reply(id, &self.takes_query(&body).and_then(|()| self.read_stable(&body)))
+            }
+            Kind::Sync => rpc::reply(id, &self.take(id, &body).await),
+            _ => Box::pin(self.answer_rare(kind, id, body, deadline)).await,
+        }
+    }
+
+    async fn answer_rare(
+        self: &Arc<Self>,
+        kind: Kind,
+        id: u128,
+        body: Bytes,
+        deadline: R::Instant,
+    ) -> Message {
+        match kind {
             Kind::Status => match rpc::asks_for(Mode::Eventual, &body) {
                 Ok(Question::Outline) => rpc::reply(id, &self.outline().await),
                 Ok(Question::Types) => rpc::reply(id, &Ok(self.programs.told())),
                 Ok(Question::Why) => named(id, &self.why().await),
                 asked => versioned::reply(id, &asked.map(|_| self.status())),
             },
-            Kind::ReadStable => {
-                rpc::reply(id, &self.takes_query(&body).and_then(|()| self.read_stable(&body)))
-            }
             Kind::Snapshot => {
                 let taken = async { self.take_chunk(decode(&body)?).await };
                 rpc::reply(id, &taken.await)
@@ -168,7 +182,6 @@ impl<R: Runtime> Eventual<R> {
                 }
                 _ => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
             },
-            Kind::Sync => rpc::reply(id, &self.take(id, &body).await),
             _ => rpc::reply::<()>(id, &Err(rpc::other_mode(Mode::Eventual, kind))),
         }
     }

@@ -36,6 +36,7 @@ use crate::{
 };
 
 impl<R: Runtime> Strong<R> {
+    /// All but appends are rare. They are boxed, so that this future stays small.
     pub(super) async fn answer_member(
         self: &Arc<Self>,
         kind: Kind,
@@ -48,7 +49,7 @@ impl<R: Runtime> Strong<R> {
         }
         match kind {
             Kind::Append => rpc::reply(0, &self.append(body, held).await),
-            Kind::Vote | Kind::PreVote => rpc::reply(0, &self.vote(kind, body).await),
+            Kind::Vote | Kind::PreVote => rpc::reply(0, &Box::pin(self.vote(kind, body)).await),
             Kind::Transfer => {
                 let taken = async {
                     let order: TransferLeaderRequest<Types<R>> = decode(body)?;
@@ -56,11 +57,11 @@ impl<R: Runtime> Strong<R> {
                     let taken = self.raft.handle_transfer_leader(order).await;
                     taken.map_err(|e| self.last_word(&e))
                 };
-                rpc::reply(0, &taken.await)
+                rpc::reply(0, &Box::pin(taken).await)
             }
             _ => {
                 let taken = async { self.take_chunk(decode(body)?).await };
-                rpc::reply(0, &taken.await)
+                rpc::reply(0, &Box::pin(taken).await)
             }
         }
     }

@@ -98,6 +98,7 @@ impl<R: Runtime> Service for Server<R> {
 }
 
 impl<R: Runtime> Strong<R> {
+    /// Each message pays for the size of this future. So the kinds whose futures are large are boxed.
     pub(super) async fn answer(
         self: &Arc<Self>,
         request: Message,
@@ -125,35 +126,11 @@ impl<R: Runtime> Strong<R> {
                 rpc::reply(id, &point.map_err(rpc::not_me))
             }
             Kind::Status => match rpc::asks_for(Mode::Strong, &body) {
-                Ok(question) => self.say(id, question, deadline).await,
+                Ok(question) => Box::pin(self.say(id, question, deadline)).await,
                 Err(error) => versioned::reply::<Status>(id, &Err(error)),
             },
-            Kind::Probe => versioned::reply(id, &self.say_who(&body).await),
-            Kind::Admin => match decode(&body) {
-                Ok(Admin::Backup { id: backup, offset }) => {
-                    rpc::reply(id, &self.piece(backup, offset, None).await)
-                }
-                Ok(Admin::Lend { id: backup, offset, entry }) => {
-                    rpc::reply(id, &self.piece(backup, offset, Some(entry)).await)
-                }
-                Ok(Admin::Reread { command, here: true }) => {
-                    rpc::reply(id, &self.reread_here(&command))
-                }
-                Ok(Admin::Reread { command, here: false }) => {
-                    rpc::reply(id, &self.reread(command, deadline).await)
-                }
-                Ok(Admin::PassOn { proposal }) => {
-                    rpc::reply(id, &self.pass_on(proposal, deadline).await)
-                }
-                Ok(Admin::Together { proposals, passed_on }) => {
-                    rpc::reply(id, &self.together_for_another(proposals, passed_on, deadline).await)
-                }
-                Ok(Admin::Snapshot) => rpc::reply(id, &self.snapshot().await.map_err(rpc::unknown)),
-                order => {
-                    let done = async { self.administer(order?, deadline).await };
-                    rpc::reply(id, &done.await)
-                }
-            },
+            Kind::Probe => versioned::reply(id, &Box::pin(self.say_who(&body)).await),
+            Kind::Admin => Box::pin(self.obey(id, decode(&body), deadline)).await,
             Kind::Append | Kind::Vote | Kind::PreVote | Kind::Transfer | Kind::Snapshot => {
                 self.answer_member(kind, id, &body).await
             }
@@ -162,6 +139,39 @@ impl<R: Runtime> Strong<R> {
             }
             Kind::Hello | Kind::Welcome | Kind::Refused | Kind::Reply => {
                 rpc::reply::<()>(id, &Err(Error::invalid(format!("{kind:?} is not a request"))))
+            }
+        }
+    }
+
+    async fn obey(
+        self: &Arc<Self>,
+        id: RequestId,
+        order: Result<Admin, Error>,
+        deadline: R::Instant,
+    ) -> Message {
+        match order {
+            Ok(Admin::Backup { id: backup, offset }) => {
+                rpc::reply(id, &self.piece(backup, offset, None).await)
+            }
+            Ok(Admin::Lend { id: backup, offset, entry }) => {
+                rpc::reply(id, &self.piece(backup, offset, Some(entry)).await)
+            }
+            Ok(Admin::Reread { command, here: true }) => {
+                rpc::reply(id, &self.reread_here(&command))
+            }
+            Ok(Admin::Reread { command, here: false }) => {
+                rpc::reply(id, &self.reread(command, deadline).await)
+            }
+            Ok(Admin::PassOn { proposal }) => {
+                rpc::reply(id, &self.pass_on(proposal, deadline).await)
+            }
+            Ok(Admin::Together { proposals, passed_on }) => {
+                rpc::reply(id, &self.together_for_another(proposals, passed_on, deadline).await)
+            }
+            Ok(Admin::Snapshot) => rpc::reply(id, &self.snapshot().await.map_err(rpc::unknown)),
+            order => {
+                let done = async { self.administer(order?, deadline).await };
+                rpc::reply(id, &done.await)
             }
         }
     }
