@@ -3,7 +3,7 @@
 use sixbells::{Node, StartError};
 
 use crate::{
-    cluster::{Ledger, eventually, pass},
+    cluster::{Command, Ledger, eventually, pass},
     site::Site,
 };
 
@@ -163,4 +163,19 @@ async fn no_node_warns_of_a_stranger_that_was_added() {
     site.nodes["n1"].add(4, "n4").await.unwrap();
     pass(3).await;
     assert!(!peers.iter().any(warns));
+}
+
+/// An addition had failed. The operator asked the new node for a backup, and was told that no leader has a majority.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_was_never_added_says_so() {
+    let mut site = Site::default();
+    site.start(4, "n4", &[]).await;
+    let (node, dir) = (&site.nodes["n4"], tempfile::TempDir::new().unwrap());
+    let said = [
+        node.backup(dir.path().join("backup")).await.unwrap_err().to_string(),
+        node.handle().write(Command::Add(1, 1)).await.unwrap_err().to_string(),
+        node.remove(1).await.unwrap_err().to_string(),
+        node.ready().to_string(),
+    ];
+    assert!(said.iter().all(|text| text.contains("no member of a cluster yet")), "{said:#?}");
 }

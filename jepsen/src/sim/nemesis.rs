@@ -97,6 +97,14 @@ pub(super) fn target<S: StateMachine>(cluster: &Cluster<S>, whom: Whom) -> Optio
     }
 }
 
+/// The target, unless the leader knows it to be no member: its addition may have failed.
+fn member<S: StateMachine>(cluster: &Cluster<S>, whom: Whom) -> Option<Host> {
+    let status = cluster.leader().and_then(|leader| cluster.status(leader));
+    target(cluster, whom).filter(|node| {
+        status.is_none_or(|it| it.voters.contains_key(node) || it.learners.contains_key(node))
+    })
+}
+
 /// `None` if the fault found no target, or was not carried out.
 async fn carry_out<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
@@ -459,7 +467,7 @@ pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) 
             Some(false) => Attempt::Failed,
             None => Attempt::Pointless,
         },
-        Fault::Backup(whom) => match target(cluster, whom).or_else(|| cluster.leader()) {
+        Fault::Backup(whom) => match member(cluster, whom).or_else(|| cluster.leader()) {
             Some(node) if cluster.back_up(node).await => Attempt::Done,
             _ => Attempt::Failed,
         },

@@ -71,7 +71,9 @@ impl<R: Runtime> Strong<R> {
         let (status, catching_up) = (self.status(), &self.vitals.catching_up);
         let member = status.voters.contains_key(&status.id) || status.readers.contains(&status.id);
         let unled = match self.living_leader() {
-            None if status.voters.is_empty() => Some("the cluster has not formed yet".into()),
+            None if status.voters.is_empty() && !self.waits_to_be_added() => {
+                Some("the cluster has not formed yet".into())
+            }
             None => Some(self.why_unled()),
             Some(leader) if leader == status.id => {
                 catching_up.leads(status.committed.map_or(0, |id| id.index));

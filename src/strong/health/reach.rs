@@ -82,8 +82,16 @@ impl<R: Runtime> Strong<R> {
             Some(leader) if leader != self.identity.node => {
                 format!("node {leader} seems to lead, but this node has no answer from it")
             }
+            _ if self.waits_to_be_added() => {
+                "this node is no member of a cluster yet; add it, or ask a member".into()
+            }
             _ => "no leader has a majority".into(),
         })
+    }
+
+    /// Whether this node knows no members, and forms no cluster either.
+    pub(super) fn waits_to_be_added(&self) -> bool {
+        self.belonging.peers.is_empty() && self.membership().nodes().next().is_none()
     }
 
     /// With a living leader, no member is missed. The leader warns if its round trips are too long.
