@@ -395,6 +395,12 @@ impl Replica {
         })
     }
 
+    /// Whether a snapshot of so many operations is to be installed. A replica that holds them all makes them final by itself. Only
+    /// then does it learn which of its answers were revoked.
+    pub(crate) fn gains_by(&self, count: u64, base: &Base) -> bool {
+        self.tail.stable() < count && !covers(&self.have, &base.covered)
+    }
+
     /// Takes over a final state that another replica reached, if it is further than the own.
     pub(crate) fn install(&mut self, state: State, base: Base) -> Result<(), Fault> {
         let covered = base.covered.clone();

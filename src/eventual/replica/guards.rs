@@ -308,6 +308,19 @@ fn a_snapshot_that_leaves_out_what_comes_before_its_end_is_refused() {
     one.install(State { count: 2, ..empty() }, base).unwrap();
 }
 
+/// An old message made a member believe that this one lacks operations. Its snapshot covered an answer that this replica had given, and
+/// the customer was never told that the answer was revoked.
+#[test]
+fn a_snapshot_of_what_a_replica_holds_is_not_installed() {
+    let [mut one, _] = replicas::<2>(10);
+    let written = accept(&mut one, NOW).unwrap();
+    let frontier = Some((written.stamp, written.author));
+    let mut base = Base { frontier, covered: [(written.author, 1)].into() };
+    assert!(!one.gains_by(1, &base));
+    base.covered.insert(Author { node: 2, incarnation: 1 }, 1);
+    assert!(one.gains_by(2, &base));
+}
+
 /// One command of a new release stopped every node that was not upgraded yet.
 #[test]
 fn a_command_that_cannot_be_read_is_kept_and_passed_on() {

@@ -7,6 +7,7 @@
 //! - A snapshot holds a final state alone: nothing in it will ever be revoked.
 //! - An operation is forgotten only once it is part of a durable snapshot and every other member has
 //!   said that it has it. So only a newcomer, or one that lost its disk, needs a snapshot.
+//! - A member that holds all operations of a snapshot does not install it.
 //!
 //! Does not: resume a broken transfer; the next begins from the start.
 
@@ -154,8 +155,7 @@ impl<R: Runtime> Eventual<R> {
             .and_then(|loaded| loaded);
         let (state, base) =
             loaded.map_err(|e| Error::refused(Fact::Unreadable, format!("snapshot: {e}")))?;
-        let count = state.count;
-        let wanted = self.with(|replica| Ok(replica.tail().stable() < count))?;
+        let wanted = self.with(|replica| Ok(replica.gains_by(state.count, &base)))?;
         let store = snapshots.clone();
         let published = R::blocking(move || match wanted {
             true => store.publish(file).map(Some),
