@@ -416,7 +416,7 @@ impl AdminClient {
                 break;
             }
             TokioRuntime::sleep(REPEAT_PAUSE).await;
-            reply = after(reply, call(left).await);
+            reply = more_telling(reply, call(left).await);
         }
         reply.map_err(|error| Error::of(Error::Unavailable, error.reason()))
     }
@@ -427,8 +427,11 @@ fn has_broken(call: &Unanswered) -> bool {
     call.was_sent() || call.fact == Fact::HungUp
 }
 
-/// What stands after a repeat. A repeat has less time, and its timeout says less than the first error.
-fn after<T>(first: Result<T, Unanswered>, repeat: Result<T, Unanswered>) -> Result<T, Unanswered> {
+/// A repeat has less time, so its timeout says less than the first error.
+fn more_telling<T>(
+    first: Result<T, Unanswered>,
+    repeat: Result<T, Unanswered>,
+) -> Result<T, Unanswered> {
     if repeat.as_ref().is_err_and(|call| call.fact == Fact::Unknown) { first } else { repeat }
 }
 
@@ -456,8 +459,8 @@ mod tests {
     #[test]
     fn a_repeat_that_times_out_does_not_hide_the_cause() {
         let failed = |fact| Err::<(), _>(not_sent(fact));
-        assert_eq!(after(failed(Fact::HungUp), failed(Fact::Unknown)), failed(Fact::HungUp));
-        assert_eq!(after(failed(Fact::HungUp), failed(Fact::Full)), failed(Fact::Full));
-        assert_eq!(after(failed(Fact::HungUp), Ok(())), Ok(()));
+        assert_eq!(more_telling(failed(Fact::HungUp), failed(Fact::Unknown)), failed(Fact::HungUp));
+        assert_eq!(more_telling(failed(Fact::HungUp), failed(Fact::Full)), failed(Fact::Full));
+        assert_eq!(more_telling(failed(Fact::HungUp), Ok(())), Ok(()));
     }
 }

@@ -395,8 +395,8 @@ impl Replica {
         })
     }
 
-    /// Whether a snapshot of so many operations is to be installed. A replica that holds them all makes them final by itself. Only
-    /// then does it learn which of its answers were revoked.
+    /// Whether a snapshot of so many operations is to be installed. A replica that holds them all makes them final by itself. A
+    /// snapshot would not tell it which of its answers were revoked.
     pub(crate) fn gains_by(&self, count: u64, base: &Base) -> bool {
         self.tail.stable() < count && !covers(&self.have, &base.covered)
     }

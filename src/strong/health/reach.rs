@@ -64,7 +64,7 @@ impl Mute {
                     self.shown_by = Some(call);
                 }
             }
-            // A call that was sent may only have met a busy leader. All followers would then leave their balancer.
+            // A call that was sent may only have met a busy leader. If it counted, all followers would leave their balancer.
             Some(Err(_)) | None if hears => {}
             _ => *self = Self::default(),
         }
