@@ -43,12 +43,16 @@ impl Offset {
 
     /// Which of the two to go by: the more exact one, or the newer if they contradict each other.
     pub(crate) fn or(self, newer: Self) -> Self {
-        let error_ms = self.error_at(newer.at_ms);
-        let apart_ms = self.ahead_ms.saturating_sub(newer.ahead_ms).saturating_abs();
-        match apart_ms <= error_ms + newer.error_ms && error_ms < newer.error_ms {
+        match self.surely_apart_ms(newer) <= 0 && self.error_at(newer.at_ms) < newer.error_ms {
             true => Self { read_ms: newer.read_ms, ..self },
             false => newer,
         }
+    }
+
+    /// By how much the two differ beyond their errors. If that is more than 0, a clock was set between them.
+    pub(crate) fn surely_apart_ms(self, newer: Self) -> i64 {
+        let apart_ms = self.ahead_ms.saturating_sub(newer.ahead_ms).saturating_abs();
+        apart_ms - self.error_at(newer.at_ms) - newer.error_ms
     }
 
     /// The least that this can be.

@@ -1,6 +1,6 @@
 //! What a replica knows of the other members, apart from their operations.
 //!
-//! Owns who they are, whether they answer, how far their clocks are off, and whom this replica listens to.
+//! Owns who they are, whether they answer, and whom this replica listens to.
 //!
 //! Invariant: the replica refuses a member that goes by another list of members, and a process that another one has replaced.
 //!
@@ -21,7 +21,6 @@ use crate::{
             Fact,
             words::{REPLACED, TOO_LATE},
         },
-        offset::Offset,
         plant::{Bug, planted},
     },
     eventual::{log::Operation, members::ballot::decides},
@@ -325,37 +324,6 @@ impl Replica {
     /// Whether a member reads this format.
     pub(crate) fn reads(&self, node: u64, format: u16) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.reads >= format)
-    }
-
-    /// Takes note of a clock that was read between two moments of the own one.
-    pub(crate) fn measure(&mut self, node: u64, theirs_ms: u64, asked_ms: u64, answered_ms: u64) {
-        let measured = Offset::measured(theirs_ms, asked_ms, answered_ms);
-        if let (Some(peer), Some(new)) = (self.peers.get_mut(&node), measured) {
-            peer.clock = Some(peer.clock.map_or(new, |old| old.or(new)));
-            self.measured += 1;
-        }
-    }
-
-    /// Whether to go by this clock, if it `was_set` by so much. Forward only once another member's was read since: what is known of
-    /// theirs may be older than their own mistakes, or nothing yet.
-    pub(crate) fn is_to_follow(&mut self, was_set: Option<i64>) -> Option<i64> {
-        let Some(by_ms) = was_set.filter(|by_ms| *by_ms > 0 && !self.peers.is_empty()) else {
-            self.measured_before = None;
-            return was_set;
-        };
-        let before = *self.measured_before.get_or_insert(self.measured);
-        (self.measured > before).then(|| {
-            self.measured_before = None;
-            by_ms
-        })
-    }
-
-    /// This clock was set forward by so much, or back.
-    pub(crate) fn clock_was_set(&mut self, by_ms: i64) {
-        self.peers
-            .values_mut()
-            .filter_map(|peer| peer.clock.as_mut())
-            .for_each(|o| o.own_was_set(by_ms));
     }
 
     /// Refuses what comes from a replica that waits for other members than this one, for one of the two would make final

@@ -344,8 +344,8 @@ fn a_clock_that_jumps_ahead_does_not_take_the_stamps_along() {
     let mut world = World::new(1, 3);
     world.heal();
     let node = world.nodes.get_mut(&2).unwrap();
+    node.replica.clock_was_set((world.now_ms + node.skew_ms).cast_unsigned(), hour);
     node.skew_ms += hour;
-    node.replica.clock_was_set(hour);
     world.pay(2, 1);
     let stamp = world.nodes[&2].disk.unsynced[0].stamp;
     let lead = stamp.wall_ms().cast_signed() - world.now_ms;

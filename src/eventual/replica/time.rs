@@ -1,6 +1,6 @@
 //! The time that stamps follow.
 //!
-//! Owns three corrections of this node's clock. They apply when a command is accepted, and never later.
+//! Owns what is known of the other clocks, and three corrections of this node's clock. They apply when a command is accepted, and never later.
 //! - A clock that is far from most others, ahead or behind, goes by those.
 //! - A node that has read no other clock since its start doubts its own, if that has gone back or has leapt by a year. Its time
 //!   then goes on from its last stamp.
@@ -8,13 +8,17 @@
 //!   the order on, stamps follow the clocks plus the lead, and [`At::time`](crate::At::time) is the stamp minus the lead.
 //!
 //! Invariants
+//! - A clock that most others contradicted does not vouch for a later jump of another clock, until it was read again.
 //! - The lead only grows, and ever more rarely. So clocks that stay wrong do not use the stamps up.
 //! - A member proposes a lead only while most members' clocks agree with its time, and every member can read the proposal.
 //!
 //! Does not: read a clock.
 
 use super::{Replica, peer::Peer};
-use crate::base::plant::{Bug, planted};
+use crate::base::{
+    offset::Offset,
+    plant::{Bug, planted},
+};
 
 /// Stamps that are ahead by less are left alone: each restart after a crash adds a second.
 const FAR_MS: i64 = 10_000;
@@ -68,10 +72,7 @@ impl Replica {
 
     /// How far this clock is ahead of most others', at least.
     pub(crate) fn ahead_ms(&self, wall_ms: u64) -> i64 {
-        let clocks = self.peers.values().filter_map(|peer| peer.clock.as_ref());
-        let offsets = clocks.map(|clock| clock.surely_ahead_ms(wall_ms));
-        let mut offsets: Vec<i64> = offsets.chain([0]).collect();
-        offsets.sort_unstable();
+        let offsets = self.offsets(wall_ms);
         // Of an even number, the earlier half counts, unless time would then stand still.
         let (earlier, later) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
         let last_ms = self.clock.last().wall_ms().saturating_sub(self.lead_ms());
@@ -80,6 +81,66 @@ impl Replica {
             && !is_past(later.saturating_add(FAR_MS), last_ms);
         let has_no_battery = is_past(earlier, EARLIEST_MS) && !is_past(later, EARLIEST_MS);
         if has_gone_back || has_no_battery { -later } else { -earlier }
+    }
+
+    /// Takes note of a clock that was read between two moments of the own one.
+    pub(crate) fn measure(&mut self, node: u64, theirs_ms: u64, asked_ms: u64, answered_ms: u64) {
+        let Some(new) = Offset::measured(theirs_ms, asked_ms, answered_ms) else { return };
+        let Some(old) = self.peers.get(&node).map(|peer| peer.clock) else { return };
+        if old.is_some_and(|old| old.surely_apart_ms(new) > self.limits.ahead_max_ms) {
+            self.forget_outvoted(answered_ms);
+        }
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.clock = Some(old.map_or(new, |old| old.or(new)));
+        }
+        self.measured += 1;
+    }
+
+    /// Whether to go by this clock, if it `was_set` by so much. Forward only once another member's was read since: what is known of
+    /// theirs may be older than their own mistakes, or nothing yet.
+    pub(crate) fn is_to_follow(&mut self, was_set: Option<i64>) -> Option<i64> {
+        let Some(by_ms) = was_set.filter(|by_ms| *by_ms > 0 && !self.peers.is_empty()) else {
+            self.measured_before = None;
+            return was_set;
+        };
+        let before = *self.measured_before.get_or_insert(self.measured);
+        (self.measured > before).then(|| {
+            self.measured_before = None;
+            by_ms
+        })
+    }
+
+    /// This clock showed `before_ms`, and was set forward by so much, or back.
+    pub(crate) fn clock_was_set(&mut self, before_ms: u64, by_ms: i64) {
+        if by_ms.saturating_abs() > self.limits.ahead_max_ms {
+            self.forget_outvoted(before_ms);
+        }
+        self.peers
+            .values_mut()
+            .filter_map(|peer| peer.clock.as_mut())
+            .for_each(|o| o.own_was_set(by_ms));
+    }
+
+    /// Forgets the clocks that most others contradict, because another clock was set. They may have been corrected since they were
+    /// read, and two mistakes that never met would be a majority. A member that answers is read again within a heartbeat.
+    fn forget_outvoted(&mut self, wall_ms: u64) {
+        let (ahead_ms, max_ms) = (self.ahead_ms(wall_ms), self.limits.ahead_max_ms.unsigned_abs());
+        let is_far = |offset: i64| offset.abs_diff(-ahead_ms) > max_ms;
+        let offsets = self.offsets(wall_ms);
+        if 2 * offsets.iter().filter(|offset| is_far(**offset)).count() < offsets.len() {
+            for peer in self.peers.values_mut() {
+                peer.clock.take_if(|clock| is_far(clock.surely_ahead_ms(wall_ms)));
+            }
+        }
+    }
+
+    /// How far each clock that was read is ahead of this one, which is among them. The earliest comes first.
+    fn offsets(&self, wall_ms: u64) -> Vec<i64> {
+        let clocks = self.peers.values().filter_map(|peer| peer.clock.as_ref());
+        let offsets = clocks.map(|clock| clock.surely_ahead_ms(wall_ms));
+        let mut offsets: Vec<i64> = offsets.chain([0]).collect();
+        offsets.sort_unstable();
+        offsets
     }
 
     /// Compares the clock with the last stamp, after a start or after the clock was set. Returns whether the clock is doubted.

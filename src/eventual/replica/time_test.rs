@@ -177,3 +177,36 @@ fn of_two_clocks_the_earlier_counts_unless_it_has_gone_back() {
         assert!(one.ahead_ms(NOW).abs_diff(ahead_ms) < 10, "{theirs_ms}: {}", one.ahead_ms(NOW));
     }
 }
+
+/// Node 2 was an hour off, was corrected, and fell silent before its clock was read again. Then another clock was set wrong. The
+/// old reading and the new mistake were a majority, and stamps were an hour off.
+#[test]
+fn a_mistake_that_may_be_over_does_not_vouch_for_the_next_one() {
+    for wrong_ms in [NOW + HOUR, NOW - HOUR] {
+        let after_the_first_mistake = || {
+            let mut replica = started(NOW);
+            compare(&mut replica, NOW, NOW);
+            replica.measure(2, wrong_ms, NOW, NOW);
+            replica
+        };
+        let mut witness = after_the_first_mistake();
+        witness.measure(3, wrong_ms, NOW, NOW);
+        assert_eq!(witness.fair_ms(NOW), NOW, "the clock of node 3 was set");
+
+        let mut set = after_the_first_mistake();
+        set.clock_was_set(NOW, wrong_ms.cast_signed() - NOW.cast_signed());
+        assert!(set.fair_ms(wrong_ms).abs_diff(NOW) <= 500, "its own clock was set");
+
+        witness.measure(2, wrong_ms, NOW, NOW);
+        assert!(witness.fair_ms(NOW).abs_diff(wrong_ms) <= 500, "most clocks show that date now");
+    }
+}
+
+#[test]
+fn no_clock_is_forgotten_unless_most_agree_on_another_date() {
+    let mut replica = started(NOW);
+    replica.measure(2, NOW - HOUR, NOW, NOW);
+    replica.measure(3, NOW + HOUR, NOW, NOW);
+    replica.clock_was_set(NOW, YEAR.cast_signed());
+    assert!(replica.fair_ms(NOW + YEAR).abs_diff(NOW + HOUR) <= 500);
+}

@@ -189,8 +189,8 @@ impl<R: Runtime> Eventual<R> {
         let mut wanted = || {
             self.with(|replica| {
                 if let Some(by_ms) = replica.is_to_follow(self.wall.was_set()) {
+                    replica.clock_was_set(self.wall.now_ms(), by_ms);
                     self.wall.follow(by_ms);
-                    replica.clock_was_set(by_ms);
                     replica.check_clock(self.wall.now_ms());
                 }
                 let now_ms = self.wall.now_ms();
