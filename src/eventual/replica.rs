@@ -401,6 +401,14 @@ impl Replica {
         self.tail.stable() < count && !covers(&self.have, &base.covered)
     }
 
+    /// The last operations of this node that a snapshot holds, and that are not final here.
+    pub(crate) fn hidden_by(&self, base: &Base) -> Vector {
+        let own = self.arrivals.iter().filter(|o| o.author.node == self.me.node);
+        let open = own.filter(|o| !self.tail.is_final(o.stamp, o.author));
+        let hidden = open.filter(|o| holds(&base.covered, o.author, o.sequence));
+        hidden.map(|o| (o.author, o.sequence)).collect()
+    }
+
     /// Takes over a final state that another replica reached, if it is further than the own.
     pub(crate) fn install(&mut self, state: State, base: Base) -> Result<(), Fault> {
         let covered = base.covered.clone();

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use sixbells::{ClientConfig, Config, Error, Mode, Settled};
+use sixbells::{
+    ClientConfig, Config, Error, Mode, Settled,
+    runtime::{AsyncRuntime, TokioRuntime},
+    storage::{Disk, LogStore},
+};
 
 use crate::{
-    cluster::Remains,
+    cluster::{Remains, eventually},
     trio::{IDS, Trio},
 };
 
@@ -76,6 +80,46 @@ async fn receipts_outlive_restarts() {
     trio.start_node(3).await;
     let lost = trio.nodes[&3].settled(told).await.unwrap_err();
     assert!(matches!(&lost, Error::Refused(_)), "nobody can know any more: {lost}");
+}
+
+/// A firewall let no call through to node 3, and the others made its answer untrue. Node 2 got a new disk, was let through, and had
+/// only a snapshot to send. The caller at node 3 waited on, and node 3 took the answer for true.
+#[tokio::test]
+async fn an_answer_that_a_snapshot_hides_is_not_taken_for_true() {
+    let mut trio = Trio::start(Config { snapshot_entries: 20, ..Config::default() }).await;
+    pay_until_a_snapshot(&trio).await;
+    trio.agree().await;
+    eventually("the log is purged", || trio.remains[&1].log.state().purged.is_some()).await;
+    trio.record.barred.lock().unwrap().extend([(1, 3), (2, 3)]);
+    trio.pay(1, 80).await.unwrap();
+    let receipt = trio.nodes[&3].write_with_receipt(70).await.unwrap();
+    assert_eq!(receipt.response, Ok(30));
+    pay_until_a_snapshot(&trio).await;
+
+    trio.nodes.remove(&2).unwrap().shutdown().await;
+    trio.remains.insert(2, Remains::default());
+    trio.record.barred.lock().unwrap().insert((3, 2));
+    trio.start_node(2).await;
+    eventually("node 2 has the snapshot of node 1", || trio.stable(2) > 0).await;
+    *trio.record.barred.lock().unwrap() = [(1, 3)].into();
+    let hidden = TokioRuntime::timeout(Duration::from_secs(60), receipt.settled()).await.unwrap();
+    assert!(matches!(&hidden, Err(Error::Refused(why)) if why.contains("snapshot")), "{hidden:?}");
+
+    trio.record.barred.lock().unwrap().clear();
+    let later = trio.nodes[&3].write_with_receipt(0).await.unwrap();
+    assert_eq!(later.settled().await, Ok(Settled::Final));
+    trio.agree().await;
+}
+
+/// Pays nothing at node 1, until a snapshot there holds all that came before.
+async fn pay_until_a_snapshot(trio: &Trio) {
+    for _ in 0..400 {
+        trio.pay(1, 0).await.unwrap();
+    }
+    let wanted = trio.nodes[&1].status().have.values().sum::<u64>() - 20;
+    let holds = |name: &String| u64::from_str_radix(name.split('-').nth(2)?, 16).ok();
+    let names = || trio.remains[&1].disk.names().unwrap();
+    eventually("a snapshot", || names().iter().filter_map(holds).max() >= Some(wanted)).await;
 }
 
 /// Strong mode never revokes anything.

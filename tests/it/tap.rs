@@ -1,6 +1,7 @@
-//! A transport that remembers what was sent through it and may send some of it twice.
+//! A transport that remembers what was sent through it. It may send some of it twice, or lose it.
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -12,11 +13,15 @@ use sixbells::{
 
 /// What passed the taps of a cluster. Clones are the same record.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Record(Arc<Mutex<Vec<Message>>>);
+pub(crate) struct Record {
+    sent: Arc<Mutex<Vec<Message>>>,
+    /// The callers and the nodes that their calls do not reach. Calls in the other direction are answered, as behind a firewall.
+    pub(crate) barred: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+}
 
 impl Record {
     pub(crate) fn of(&self, kind: Kind) -> Vec<Message> {
-        let all = self.0.lock().unwrap();
+        let all = self.sent.lock().unwrap();
         all.iter().filter(|message| message.kind == kind).cloned().collect()
     }
 }
@@ -26,11 +31,17 @@ pub(crate) struct Tap {
     inner: Arc<dyn Transport>,
     record: Record,
     twice: Option<Kind>,
+    caller: Option<u64>,
 }
 
 impl Tap {
     pub(crate) fn new(inner: Arc<dyn Transport>, record: &Record, twice: Option<Kind>) -> Self {
-        Self { inner, record: record.clone(), twice }
+        Self { inner, record: record.clone(), twice, caller: None }
+    }
+
+    /// Names the node that calls through this tap.
+    pub(crate) fn of_node(self, node: u64) -> Self {
+        Self { caller: Some(node), ..self }
     }
 }
 
@@ -42,7 +53,12 @@ impl Transport for Tap {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
-        self.record.0.lock().unwrap().push(request.clone());
+        self.record.sent.lock().unwrap().push(request.clone());
+        let way = self.caller.zip(to.node);
+        if way.is_some_and(|way| self.record.barred.lock().unwrap().contains(&way)) {
+            let (to, reason) = (to.addr.clone(), "a firewall bars the call".to_owned());
+            return Box::pin(async { Err(CallError::NotSent { to, reason }) });
+        }
         Box::pin(async move {
             if self.twice != Some(request.kind) {
                 return self.inner.call(to, lane, request, timeout).await;

@@ -120,7 +120,7 @@ impl Trio {
             disk: Arc::new(remains.disk),
             log: Arc::new(remains.log),
             transport: Box::new(move |who| {
-                Arc::new(Tap::new(network.node::<R>(addr, who), &record, None))
+                Arc::new(Tap::new(network.node::<R>(addr, who), &record, None).of_node(id))
             }),
         };
         let builder =

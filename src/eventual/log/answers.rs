@@ -72,6 +72,16 @@ impl OperationLog {
         self.note(|held| held.letters.cannot_tell(upto));
     }
 
+    /// Saves that a snapshot hides what became of this node's own answers up to here.
+    pub(crate) fn save_hidden(&self, upto: Vector, done: Done) {
+        let estate = {
+            let letters = &mut self.held().letters;
+            letters.hide(upto);
+            letters.estate.clone()
+        };
+        self.push(&[Entry::Estate(estate)], done);
+    }
+
     /// Saves what became final, and which answers were revoked by that.
     pub(crate) fn save_finality(&self, finality: Finality, verdicts: Verdicts, done: Done) {
         let mut entries = self.change(|held| {

@@ -133,6 +133,11 @@ impl Letters {
         raise(&mut self.estate.unknown, others.map(|(author, sequence)| (*author, *sequence)));
     }
 
+    /// A snapshot hides what became of this node's own answers up to here.
+    pub(super) fn hide(&mut self, upto: Vector) {
+        raise(&mut self.estate.unknown, upto);
+    }
+
     /// What became of an answer that is final, if it was revoked.
     pub(crate) fn of(&self, author: Author, sequence: u64) -> Option<&Revoked> {
         self.untrue.get(&(author, sequence)).map(|untrue| &untrue.revoked)

@@ -139,7 +139,7 @@ impl<S: StateMachine> Receipt<S> {
     ///
     /// # Errors
     /// After an error, it is safe to ask again. [`Error::Refused`] if the node can no longer tell: its disk was lost,
-    /// or it has revoked 100,000 other answers since.
+    /// it has revoked 100,000 other answers since, or it had to catch up by another member's snapshot.
     pub async fn settled(&self) -> Result<Settled<S::Response>, Error> {
         Self::settle(&*self.engine, self.id).await
     }
@@ -292,7 +292,7 @@ impl<R: Runtime> Eventual<R> {
                 )))
             }
             None if is_own && (own.forgotten(node, stamp) || all.is_unknown(author, sequence)) => {
-                refused("has revoked too many answers since")
+                refused("has revoked too many answers since, or has caught up by a snapshot")
             }
             None => Ok(Some(None)),
         })

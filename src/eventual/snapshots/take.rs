@@ -8,6 +8,7 @@
 //! - An operation is forgotten only once it is part of a durable snapshot and every other member has
 //!   said that it has it. So only a newcomer, or one that lost its disk, needs a snapshot.
 //! - A member that holds all operations of a snapshot does not install it.
+//! - An answer that a snapshot hides is never taken for true.
 //!
 //! Does not: resume a broken transfer; the next begins from the start.
 
@@ -156,6 +157,9 @@ impl<R: Runtime> Eventual<R> {
         let (state, base) =
             loaded.map_err(|e| Error::refused(Fact::Unreadable, format!("snapshot: {e}")))?;
         let wanted = self.with(|replica| Ok(replica.gains_by(state.count, &base)))?;
+        if wanted {
+            self.give_up_answers(&base).await?;
+        }
         let store = snapshots.clone();
         let published = R::blocking(move || match wanted {
             true => store.publish(file).map(Some),
@@ -172,8 +176,22 @@ impl<R: Runtime> Eventual<R> {
                 }
                 replica.install(state, base)
             })?;
+            self.settled.notify_waiters();
         }
         Ok(SnapshotReply::Done(()))
+    }
+
+    /// A snapshot does not say which answers were revoked. So this node writes down which of its own it can no longer judge.
+    async fn give_up_answers(&self, base: &Base) -> Result<(), Error> {
+        let hidden = self.with(|replica| Ok(replica.hidden_by(base)))?;
+        if hidden.is_empty() {
+            return Ok(());
+        }
+        tracing::warn!(
+            node = self.identity.node,
+            "a snapshot holds writes of this node that were not final here; if their answers were revoked, they get no letters"
+        );
+        self.save(|log, done| log.save_hidden(hidden, done)).await.map_err(stopped)
     }
 }
 
