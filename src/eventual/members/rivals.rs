@@ -55,6 +55,9 @@ use crate::{
 /// How long a node that gives way waits for one step: an answer to its operations, or its removal.
 const STEP: Duration = Duration::from_secs(20);
 
+/// How long that node tries without progress. A lost answer takes a whole [`STEP`], and must not end the last try.
+const TRIES_FOR: Duration = STEP.saturating_mul(3);
+
 /// What becomes of members that a `recover` has given up.
 #[derive(Debug, PartialEq, Eq)]
 enum Claim {
@@ -137,10 +140,10 @@ impl<R: Runtime> Eventual<R> {
         let me = self.identity.node;
         let mut is_removed = false;
         if let Some(found) = self.whole_log().await {
-            let mut deadline = R::Instant::now() + STEP;
+            let mut deadline = R::Instant::now() + TRIES_FOR;
             let others: Vec<_> = peers(&winners).filter(|(node, _)| *node != me).collect();
             for (_, peer) in others.iter().cycle() {
-                let mut took = || deadline = R::Instant::now() + STEP;
+                let mut took = || deadline = R::Instant::now() + TRIES_FOR;
                 match self.hand_to(peer, &found, &mut took).await {
                     Err(_) if R::Instant::now() < deadline && self.works().is_ok() => {}
                     done => {
