@@ -153,6 +153,8 @@ pub(crate) struct Replica {
     measured: u64,
     /// The value of `measured` when this clock was set forward. `None` unless the replica has yet to follow such a jump.
     measured_before: Option<u64>,
+    /// From where to where this clock was last set, if that was forward.
+    skipped_ms: Option<(u64, u64)>,
     /// What is added to a doubted clock until another member's was read.
     doubt_ms: i64,
     growth: Growth,
@@ -197,6 +199,7 @@ impl Replica {
             peers: others.map(|member| (*member, Peer::default())).collect(),
             measured: 0,
             measured_before: None,
+            skipped_ms: None,
             doubt_ms: 0,
             growth: Growth::default(),
         };
@@ -407,6 +410,12 @@ impl Replica {
         let open = own.filter(|o| !self.tail.is_final(o.stamp, o.author));
         let hidden = open.filter(|o| holds(&base.covered, o.author, o.sequence));
         hidden.map(|o| (o.author, o.sequence)).collect()
+    }
+
+    /// Whether a snapshot holds operations that this node accepted on another disk, or on a later state of this one.
+    pub(crate) fn lacks_own_of(&self, base: &Base) -> bool {
+        let mut own = base.covered.iter().filter(|(author, _)| author.node == self.me.node);
+        own.any(|(author, sequence)| *sequence > 0 && !holds(&self.have, *author, *sequence))
     }
 
     /// Takes over a final state that another replica reached, if it is further than the own.

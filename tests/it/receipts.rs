@@ -109,6 +109,12 @@ async fn an_answer_that_a_snapshot_hides_is_not_taken_for_true() {
     let later = trio.nodes[&3].write_with_receipt(0).await.unwrap();
     assert_eq!(later.settled().await, Ok(Settled::Final));
     trio.agree().await;
+
+    trio.nodes.remove(&3).unwrap().shutdown().await;
+    let crashed = trio.remains[&3].crash();
+    trio.remains.insert(3, crashed);
+    trio.start_node(3).await;
+    assert_eq!(trio.nodes[&3].settled(receipt.id()).await, hidden, "also after a restart");
 }
 
 /// Pays nothing at node 1, until a snapshot there holds all that came before.

@@ -63,20 +63,16 @@ impl OperationLog {
     /// The replica has started with these operations. An earlier build did not hear the answers to them.
     pub(crate) fn starts_with(&self, have: &Vector) {
         if !self.held().hears {
-            self.cannot_tell(have);
+            self.note(|held| held.letters.cannot_tell(have));
         }
     }
 
-    /// These operations have come without their answers.
-    pub(crate) fn cannot_tell(&self, upto: &Vector) {
-        self.note(|held| held.letters.cannot_tell(upto));
-    }
-
-    /// Saves that a snapshot hides what became of this node's own answers up to here.
-    pub(crate) fn save_hidden(&self, upto: Vector, done: Done) {
+    /// Saves that a snapshot hides what became of the answers of other nodes up to `covered`, and of this node's up to `own`.
+    pub(crate) fn save_hidden(&self, covered: &Vector, own: Vector, done: Done) {
         let estate = {
             let letters = &mut self.held().letters;
-            letters.hide(upto);
+            letters.cannot_tell(covered);
+            letters.hide(own);
             letters.estate.clone()
         };
         self.push(&[Entry::Estate(estate)], done);

@@ -126,8 +126,9 @@ fn a_token_does_not_carry_a_clock_that_is_far_ahead() {
 /// The clock of the second of three is ahead of most others', and its stamps no further than they may be.
 #[test]
 fn a_stamp_is_ahead_up_to_a_limit() {
-    let [_, mut ahead, _] = replicas(100);
     for (by_ms, stamped_ms) in [(400, 400), (500, 500), (3_600_000, 500)] {
+        let [_, mut ahead, _] = replicas(100);
+        ahead.clock_was_set(NOW, u64::cast_signed(by_ms));
         for node in [1, 3] {
             ahead.measure(node, NOW, NOW + by_ms, NOW + by_ms);
         }

@@ -85,13 +85,17 @@ impl Replica {
 
     /// Takes note of a clock that was read between two moments of the own one.
     pub(crate) fn measure(&mut self, node: u64, theirs_ms: u64, asked_ms: u64, answered_ms: u64) {
+        // This clock leapt while the answer was under way. The reading would be so vague that it agrees with the leap.
+        if self.skipped_ms.is_some_and(|(from, to)| asked_ms <= from && to <= answered_ms) {
+            return;
+        }
         let Some(new) = Offset::measured(theirs_ms, asked_ms, answered_ms) else { return };
         let Some(old) = self.peers.get(&node).map(|peer| peer.clock) else { return };
         if old.is_some_and(|old| old.surely_apart_ms(new) > self.limits.ahead_max_ms) {
-            self.forget_outvoted(answered_ms);
+            self.presume_corrected(answered_ms);
         }
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.clock = Some(old.map_or(new, |old| old.or(new)));
+            (peer.clock, peer.presumed_ms) = (Some(old.map_or(new, |old| old.or(new))), 0);
         }
         self.measured += 1;
     }
@@ -112,8 +116,9 @@ impl Replica {
 
     /// This clock showed `before_ms`, and was set forward by so much, or back.
     pub(crate) fn clock_was_set(&mut self, before_ms: u64, by_ms: i64) {
+        self.skipped_ms = (by_ms > 0).then(|| (before_ms, before_ms.saturating_add_signed(by_ms)));
         if by_ms.saturating_abs() > self.limits.ahead_max_ms {
-            self.forget_outvoted(before_ms);
+            self.presume_corrected(before_ms);
         }
         self.peers
             .values_mut()
@@ -121,23 +126,25 @@ impl Replica {
             .for_each(|o| o.own_was_set(by_ms));
     }
 
-    /// Forgets the clocks that most others contradict, because another clock was set. They may have been corrected since they were
-    /// read, and two mistakes that never met would be a majority. A member that answers is read again within a heartbeat.
-    fn forget_outvoted(&mut self, wall_ms: u64) {
-        let (ahead_ms, max_ms) = (self.ahead_ms(wall_ms), self.limits.ahead_max_ms.unsigned_abs());
-        let is_far = |offset: i64| offset.abs_diff(-ahead_ms) > max_ms;
+    /// A clock was set. Clocks that most others contradicted may be right by now, so they count as right until they are read again.
+    /// Otherwise, an old mistake and the new one would be a majority.
+    fn presume_corrected(&mut self, wall_ms: u64) {
+        let (most_ms, max_ms) = (-self.ahead_ms(wall_ms), self.limits.ahead_max_ms.unsigned_abs());
+        let is_far = |offset: &i64| offset.abs_diff(most_ms) > max_ms;
         let offsets = self.offsets(wall_ms);
-        if 2 * offsets.iter().filter(|offset| is_far(**offset)).count() < offsets.len() {
-            for peer in self.peers.values_mut() {
-                peer.clock.take_if(|clock| is_far(clock.surely_ahead_ms(wall_ms)));
+        if 2 * offsets.iter().filter(|offset| is_far(offset)).count() >= offsets.len() {
+            return;
+        }
+        for peer in self.peers.values_mut() {
+            if let Some(offset) = peer.ahead_ms(wall_ms).filter(is_far) {
+                peer.presumed_ms = peer.presumed_ms.saturating_add(most_ms.saturating_sub(offset));
             }
         }
     }
 
     /// How far each clock that was read is ahead of this one, which is among them. The earliest comes first.
     fn offsets(&self, wall_ms: u64) -> Vec<i64> {
-        let clocks = self.peers.values().filter_map(|peer| peer.clock.as_ref());
-        let offsets = clocks.map(|clock| clock.surely_ahead_ms(wall_ms));
+        let offsets = self.peers.values().filter_map(|peer| peer.ahead_ms(wall_ms));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
         offsets

@@ -203,10 +203,29 @@ fn a_mistake_that_may_be_over_does_not_vouch_for_the_next_one() {
 }
 
 #[test]
-fn no_clock_is_forgotten_unless_most_agree_on_another_date() {
+fn no_clock_counts_as_corrected_unless_most_agree_on_another_date() {
     let mut replica = started(NOW);
     replica.measure(2, NOW - HOUR, NOW, NOW);
     replica.measure(3, NOW + HOUR, NOW, NOW);
     replica.clock_was_set(NOW, YEAR.cast_signed());
     assert!(replica.fair_ms(NOW + YEAR).abs_diff(NOW + HOUR) <= 500);
+}
+
+#[test]
+fn a_clock_that_is_ahead_does_not_let_one_that_is_set_back_decide() {
+    let mut replica = started(NOW);
+    compare(&mut replica, NOW, NOW);
+    replica.measure(2, NOW + HOUR, NOW, NOW);
+    replica.measure(3, NOW - 5_000, NOW, NOW);
+    assert_eq!(replica.fair_ms(NOW), NOW);
+}
+
+/// The answer was under way while this clock leapt by an hour. It seemed to have taken that hour, and so agreed with any date in it.
+#[test]
+fn a_reading_across_a_leap_does_not_count() {
+    let mut replica = started(NOW);
+    replica.measure(3, NOW, NOW, NOW);
+    replica.clock_was_set(NOW, HOUR.cast_signed());
+    replica.measure(2, NOW + 5, NOW, NOW + HOUR + 10);
+    assert!(replica.fair_ms(NOW + HOUR + 10).abs_diff(NOW) <= 510);
 }

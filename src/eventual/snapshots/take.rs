@@ -168,30 +168,29 @@ impl<R: Runtime> Eventual<R> {
         if let Some(file) = published.await.and_then(|file| file).map_err(stopped)? {
             self.keep(file);
             snapshots.tidy::<R>();
-            // Some of what it holds may have been answered here.
-            self.with(|replica| {
-                if let Some(log) = self.log() {
-                    log.lacks_answers();
-                    log.cannot_tell(&base.covered);
-                }
-                replica.install(state, base)
-            })?;
+            self.with(|replica| replica.install(state, base))?;
             self.settled.notify_waiters();
         }
         Ok(SnapshotReply::Done(()))
     }
 
-    /// A snapshot does not say which answers were revoked. So this node writes down which of its own it can no longer judge.
+    /// A snapshot does not say which answers were revoked. So this node first writes down which ones it can no longer judge.
     async fn give_up_answers(&self, base: &Base) -> Result<(), Error> {
-        let hidden = self.with(|replica| Ok(replica.hidden_by(base)))?;
-        if hidden.is_empty() {
-            return Ok(());
+        let (hidden, lacks_own) =
+            self.with(|replica| Ok((replica.hidden_by(base), replica.lacks_own_of(base))))?;
+        if !hidden.is_empty() {
+            tracing::warn!(
+                node = self.identity.node,
+                "a snapshot holds writes of this node that were not final here; if their answers were revoked, they get no letters"
+            );
         }
-        tracing::warn!(
-            node = self.identity.node,
-            "a snapshot holds writes of this node that were not final here; if their answers were revoked, they get no letters"
-        );
-        self.save(|log, done| log.save_hidden(hidden, done)).await.map_err(stopped)
+        let saved = self.save(|log, done| {
+            if lacks_own {
+                log.lacks_answers();
+            }
+            log.save_hidden(&base.covered, hidden, done);
+        });
+        saved.await.map_err(stopped)
     }
 }
 
