@@ -43,10 +43,15 @@ impl Offset {
 
     /// Which of the two to go by: the more exact one, or the newer if they contradict each other.
     pub(crate) fn or(self, newer: Self) -> Self {
-        match self.surely_apart_ms(newer) <= 0 && self.error_at(newer.at_ms) < newer.error_ms {
+        match self.outweighs(newer) {
             true => Self { read_ms: newer.read_ms, ..self },
             false => newer,
         }
+    }
+
+    /// Whether the newer one is vaguer, and does not contradict this one.
+    pub(crate) fn outweighs(self, newer: Self) -> bool {
+        self.surely_apart_ms(newer) <= 0 && self.error_at(newer.at_ms) < newer.error_ms
     }
 
     /// By how much the two differ beyond their errors. If that is more than 0, a clock was set between them.

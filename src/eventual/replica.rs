@@ -153,8 +153,6 @@ pub(crate) struct Replica {
     measured: u64,
     /// The value of `measured` when this clock was set forward. `None` unless the replica has yet to follow such a jump.
     measured_before: Option<u64>,
-    /// From where to where this clock was last set, if that was forward.
-    skipped_ms: Option<(u64, u64)>,
     /// What is added to a doubted clock until another member's was read.
     doubt_ms: i64,
     growth: Growth,
@@ -199,7 +197,6 @@ impl Replica {
             peers: others.map(|member| (*member, Peer::default())).collect(),
             measured: 0,
             measured_before: None,
-            skipped_ms: None,
             doubt_ms: 0,
             growth: Growth::default(),
         };

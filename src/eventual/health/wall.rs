@@ -28,8 +28,13 @@ impl<R: Runtime> Wall<R> {
 
     /// In milliseconds since 1970.
     pub(in crate::eventual) fn now_ms(&self) -> u64 {
-        let now = self.began_ms.load(Ordering::Relaxed).saturating_add(self.age_ms());
-        u64::try_from(now).unwrap_or(0)
+        self.date_ms(self.age_ms())
+    }
+
+    /// The date at which this node had that age, as the clock is set now. Two dates on both sides of a jump would not compare.
+    pub(in crate::eventual) fn date_ms(&self, age_ms: i64) -> u64 {
+        let date = self.began_ms.load(Ordering::Relaxed).saturating_add(age_ms);
+        u64::try_from(date).unwrap_or(0)
     }
 
     /// By how much the clock was set, if it was since the last time.
@@ -50,5 +55,24 @@ impl<R: Runtime> Wall<R> {
     pub(in crate::eventual) fn age_ms(&self) -> i64 {
         let age = R::Instant::now().saturating_duration_since(self.born);
         i64::try_from(age.as_millis()).unwrap_or(i64::MAX >> 16)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::runtime::TokioRuntime;
+
+    /// The clock leapt by an hour while a member's answer was under way, or just after it. The member's clock then seemed to agree
+    /// with the leap.
+    #[tokio::test]
+    async fn a_moment_before_a_jump_moves_with_it() {
+        for by_ms in [3_600_000, -3_600_000] {
+            let wall = Wall::<TokioRuntime>::new();
+            let asked = wall.age_ms();
+            let before_ms = wall.date_ms(asked);
+            wall.follow(by_ms);
+            assert_eq!(wall.date_ms(asked), before_ms.saturating_add_signed(by_ms));
+        }
     }
 }

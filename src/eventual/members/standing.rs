@@ -176,7 +176,7 @@ impl<R: Runtime> Eventual<R> {
         node: u64,
         peer: &Peer,
     ) -> Result<(), Error> {
-        let asked_ms = self.wall.now_ms();
+        let asked = self.wall.age_ms();
         let Some(there) = self.greet(peer, PATIENCE).await? else {
             return Ok(());
         };
@@ -236,7 +236,7 @@ impl<R: Runtime> Eventual<R> {
             })?;
         }
         self.with(|replica| {
-            replica.measure(node, there.wall_ms, asked_ms, self.wall.now_ms());
+            replica.measure(node, there.wall_ms, self.wall.date_ms(asked), self.wall.now_ms());
             replica.observe(there.promised);
             Ok(())
         })

@@ -56,8 +56,8 @@ pub(in crate::eventual) struct Peer {
     pub(in crate::eventual) counted: u64,
     /// Where its clock is, once it was asked.
     pub(in crate::eventual) clock: Option<Offset>,
-    /// By how much its clock is presumed to have been corrected since it was read.
-    pub(super) presumed_ms: i64,
+    /// Where its clock is presumed to be, if it may have been corrected since it was read.
+    pub(super) presumed: Option<Offset>,
     /// The first arrival that it may lack.
     pub(in crate::eventual) cursor: u64,
     /// How often it has not answered since it last did. `None` if it was never called.
@@ -79,7 +79,7 @@ pub(in crate::eventual) struct Peer {
 impl Peer {
     /// How far its clock is taken to be ahead of this one.
     pub(super) fn ahead_ms(&self, wall_ms: u64) -> Option<i64> {
-        Some(self.clock?.surely_ahead_ms(wall_ms).saturating_add(self.presumed_ms))
+        Some(self.presumed.or(self.clock)?.surely_ahead_ms(wall_ms))
     }
 
     /// Whether this author is a process that ended, or a copy: another one has answered at the member's address since.

@@ -83,19 +83,16 @@ impl Replica {
         if has_gone_back || has_no_battery { -later } else { -earlier }
     }
 
-    /// Takes note of a clock that was read between two moments of the own one.
+    /// Takes note of a clock that was read between two moments. Both are dated as this clock is set now.
     pub(crate) fn measure(&mut self, node: u64, theirs_ms: u64, asked_ms: u64, answered_ms: u64) {
-        // This clock leapt while the answer was under way. The reading would be so vague that it agrees with the leap.
-        if self.skipped_ms.is_some_and(|(from, to)| asked_ms <= from && to <= answered_ms) {
-            return;
-        }
         let Some(new) = Offset::measured(theirs_ms, asked_ms, answered_ms) else { return };
         let Some(old) = self.peers.get(&node).map(|peer| peer.clock) else { return };
         if old.is_some_and(|old| old.surely_apart_ms(new) > self.limits.ahead_max_ms) {
             self.presume_corrected(answered_ms);
         }
         if let Some(peer) = self.peers.get_mut(&node) {
-            (peer.clock, peer.presumed_ms) = (Some(old.map_or(new, |old| old.or(new))), 0);
+            peer.clock = Some(old.map_or(new, |old| old.or(new)));
+            peer.presumed = peer.presumed.filter(|presumed| presumed.outweighs(new));
         }
         self.measured += 1;
     }
@@ -116,13 +113,12 @@ impl Replica {
 
     /// This clock showed `before_ms`, and was set forward by so much, or back.
     pub(crate) fn clock_was_set(&mut self, before_ms: u64, by_ms: i64) {
-        self.skipped_ms = (by_ms > 0).then(|| (before_ms, before_ms.saturating_add_signed(by_ms)));
         if by_ms.saturating_abs() > self.limits.ahead_max_ms {
             self.presume_corrected(before_ms);
         }
         self.peers
             .values_mut()
-            .filter_map(|peer| peer.clock.as_mut())
+            .flat_map(|peer| peer.clock.iter_mut().chain(&mut peer.presumed))
             .for_each(|o| o.own_was_set(by_ms));
     }
 
@@ -136,8 +132,9 @@ impl Replica {
             return;
         }
         for peer in self.peers.values_mut() {
-            if let Some(offset) = peer.ahead_ms(wall_ms).filter(is_far) {
-                peer.presumed_ms = peer.presumed_ms.saturating_add(most_ms.saturating_sub(offset));
+            if peer.ahead_ms(wall_ms).as_ref().is_some_and(is_far) {
+                let date_ms = wall_ms.saturating_add_signed(most_ms);
+                peer.presumed = Offset::measured(date_ms, wall_ms, wall_ms);
             }
         }
     }

@@ -220,12 +220,28 @@ fn a_clock_that_is_ahead_does_not_let_one_that_is_set_back_decide() {
     assert_eq!(replica.fair_ms(NOW), NOW);
 }
 
-/// The answer was under way while this clock leapt by an hour. It seemed to have taken that hour, and so agreed with any date in it.
-#[test]
-fn a_reading_across_a_leap_does_not_count() {
+/// Node 1 has read node 2 as far behind, and then the clock of node 3 was set an hour ahead.
+fn between_two_mistakes(behind_ms: u64) -> Replica {
     let mut replica = started(NOW);
-    replica.measure(3, NOW, NOW, NOW);
-    replica.clock_was_set(NOW, HOUR.cast_signed());
-    replica.measure(2, NOW + 5, NOW, NOW + HOUR + 10);
-    assert!(replica.fair_ms(NOW + HOUR + 10).abs_diff(NOW) <= 510);
+    compare(&mut replica, NOW, NOW);
+    replica.measure(2, NOW - behind_ms, NOW, NOW);
+    replica.measure(3, NOW + HOUR, NOW, NOW);
+    replica
+}
+
+/// Node 2 stayed away. Its old reading became vaguer, and its correction did not, so stamps gained 86 s a day.
+#[test]
+fn a_clock_that_counts_as_corrected_does_not_drift() {
+    let tomorrow = NOW + 24 * HOUR;
+    assert_eq!(between_two_mistakes(HOUR).fair_ms(tomorrow), tomorrow);
+}
+
+/// An answer took 8 s, so it fitted both the old mistake and the right date. It brought the mistake back.
+#[test]
+fn a_vague_reading_does_not_say_that_a_clock_is_still_wrong() {
+    let mut replica = between_two_mistakes(3_000);
+    replica.measure(2, NOW + 4_000, NOW, NOW + 8_000);
+    assert_eq!(replica.peers[&2].ahead_ms(NOW + 8_000), Some(0));
+    replica.measure(2, NOW + HOUR - 3_000, NOW + HOUR, NOW + HOUR);
+    assert_eq!(replica.peers[&2].ahead_ms(NOW + HOUR), Some(-3_000), "an exact one does");
 }

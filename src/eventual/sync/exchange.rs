@@ -126,7 +126,7 @@ impl<R: Runtime> Eventual<R> {
         }
         let bytes_max = usize::try_from(self.config.append_bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if rare(Branch::SmallBatch) { 1 } else { bytes_max };
-        let asked_ms = self.wall.now_ms();
+        let asked = self.wall.age_ms();
         let (news, beside, leaves) = self.with(|replica| {
             let operations = match there {
                 true => replica.lacking(node, bytes_max),
@@ -147,7 +147,7 @@ impl<R: Runtime> Eventual<R> {
         }
         let patience = rare::early::<R>(Branch::MemberGivesUp, self.config.append_timeout);
         let reply = self.call(peer, request, patience).await?;
-        let answered_ms = self.wall.now_ms();
+        let answered = self.wall.age_ms();
         let digest: Digest = rpc::read_reply(&reply)?;
         if self.with(|replica| Ok(replica.is_stranger(node, digest.own.0)))? {
             self.meet(node, peer).await?;
@@ -156,6 +156,7 @@ impl<R: Runtime> Eventual<R> {
             if let Err(refused) = replica.same_members(&digest) {
                 return Ok(Err(refused));
             }
+            let [asked_ms, answered_ms] = [asked, answered].map(|age| self.wall.date_ms(age));
             replica.measure(node, digest.wall_ms, asked_ms, answered_ms);
             replica.hear_answer(digest)?;
             if replica.is_inside()
