@@ -28,6 +28,7 @@ use futures_util::{
 use super::{
     candidates::{Course, Next},
     engine::{Remote, STATUS},
+    patience::Sign,
     request::{Aim, Failure, Request, Waits, peer},
     retry::Backoff,
 };
@@ -313,8 +314,14 @@ impl<R: Runtime> Remote<R> {
                 return false;
             }
             let now = R::Instant::now();
-            let status = self.attempt(to, 0, &STATUS, now, now + self.config.attempt_timeout).await;
-            let is_silent = matches!(status, Err(Failure::Call(_)));
+            let deadline = now + self.config.attempt_timeout;
+            let status = async {
+                match self.attempt(to, 0, &STATUS, now, deadline).await {
+                    Err(Failure::Call(unanswered)) => Err(unanswered),
+                    _ => Ok(()),
+                }
+            };
+            let is_silent = self.answer_or_sign(to, deadline, status).await == Err(Sign::Silent);
             *silent = is_silent.then(|| (to.addr.clone(), R::Instant::now()));
             is_silent
         })

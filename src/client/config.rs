@@ -35,8 +35,9 @@ pub struct ClientConfig {
 
     /// The longest time for one attempt. The node is told how much time it has. An attempt is shorter if the deadline
     /// is nearer. Default 1 s, at most `deadline`. A watch gives each node the whole `deadline`. So does a query, and a write in strong
-    /// mode, as long as the node says within half of this time that it still leads, or for a local query that it lives. The node is
-    /// slow then, and the same request again would make it slower. The queries of a session in eventual mode get this time alone.
+    /// mode, as long as the node says within half of this time that it still leads, or for a local query that it lives. So they do
+    /// while its replies keep arriving. The node is slow then, and the same request again would make it slower. In eventual mode, writes
+    /// and the queries of a session get this time alone.
     ///
     /// Too small: a slow answer comes too late, and another node is asked in vain. Too large: one node that hangs uses up the whole
     /// deadline.

@@ -276,6 +276,12 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
         0
     }
 
+    /// A number that grows whenever bytes arrive from a node on [`Lane::Client`], also in the middle of a reply. It lets a client tell a
+    /// node that sends a long reply from a silent one. A network that delivers replies whole and side by side can leave it at 0.
+    fn reads_from(&self, _node: &Peer) -> u64 {
+        0
+    }
+
     /// Takes the address, but serves nothing yet. A node calls this before it writes anything. An address that is
     /// already taken often means that the node was started under a wrong id.
     ///

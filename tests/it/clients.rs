@@ -6,13 +6,17 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream};
 use serde::{Deserialize, Serialize};
 use sixbells::{
     AdminClient, Builder, Client, ClientConfig, Config, Error, Node, Role, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 use tempfile::TempDir;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, copy},
+    net::{TcpListener, TcpStream},
+};
 
 use crate::{cluster::patiently, real::free_ports};
 
@@ -23,7 +27,7 @@ const TOO_LONG: usize = 40 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Talker(usize);
 
-/// Answers that were built, in this process.
+/// Answers of that length that were built, in this process.
 static ANSWERS: AtomicUsize = AtomicUsize::new(0);
 
 impl StateMachine for Talker {
@@ -41,7 +45,7 @@ impl StateMachine for Talker {
 
     fn query(&self, length: Option<usize>) -> String {
         let Some(length) = length else { return self.0.to_string() };
-        ANSWERS.fetch_add(1, Relaxed);
+        ANSWERS.fetch_add(usize::from(length == TOO_LONG), Relaxed);
         "x".repeat(length)
     }
 }
@@ -105,6 +109,49 @@ async fn what_is_too_long_is_told_at_once() {
     let here = cluster.one_that(true).handle().write((TOO_LONG, String::new())).await;
     assert_eq!(here.unwrap().len(), TOO_LONG, "and on the leader, no message is needed");
     assert_eq!(client.read(None).await.unwrap(), "4", "each once");
+}
+
+/// Passes calls on to a node, and at most 1.6 MB of replies a second back on each connection.
+async fn narrow_line(line: TcpListener, node: &str) {
+    let callers = stream::repeat(()).then(|()| line.accept());
+    let carry = async |caller: TcpStream| -> std::io::Result<()> {
+        let (mut requests, mut caller) = caller.into_split();
+        let (mut replies, mut node) = TcpStream::connect(node).await?.into_split();
+        let back = async {
+            let mut piece = vec![0; 16 << 10];
+            while let length @ 1.. = replies.read(&mut piece).await? {
+                caller.write_all(&piece[..length]).await?;
+                TokioRuntime::sleep(Duration::from_millis(10)).await;
+            }
+            Ok(())
+        };
+        tokio::try_join!(copy(&mut requests, &mut node), back).map(drop)
+    };
+    callers.for_each_concurrent(None, async |caller| drop(carry(caller.unwrap().0).await)).await;
+}
+
+/// An answer took two seconds on the line. The client asked the node how it was, and that reply waited behind the answer. So the
+/// client took the node for silent, and asked for the answer again until its deadline.
+#[tokio::test]
+async fn a_node_that_sends_a_long_answer_is_not_silent() {
+    const LONG: usize = 3 << 20;
+    let (dir, inner) = (TempDir::new().unwrap(), free_ports(1).remove(0));
+    let line = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addrs = [line.local_addr().unwrap().to_string()];
+    let asks = async {
+        let node = builder(1, &dir).peers([(1, addrs[0].clone())]).listen(&inner);
+        let node = node.start().await.unwrap();
+        let client = patient(&addrs).await;
+        assert_eq!(client.read(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
+        assert_eq!(client.read_local(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
+        let (long, short) = tokio::join!(client.write((LONG, String::new())), client.read(Some(1)));
+        assert_eq!((long.map(|it| it.len()), short), (Ok(LONG), Ok("x".into())));
+        node.shutdown().await;
+    };
+    tokio::select! {
+        () = asks => {}
+        () = narrow_line(line, &inner) => panic!("the line has ended"),
+    }
 }
 
 /// The first address takes connections and says nothing, as a hung process does. A new service with a thousand requests

@@ -90,6 +90,8 @@ struct Open {
     /// Since when the other side owes an answer to anything and has not sent a byte.
     owed_since: Option<Instant>,
     is_silent: bool,
+    /// How often bytes have arrived.
+    reads: u64,
     /// To which cluster the connection leads, as far as the other side says that.
     cluster: u64,
 }
@@ -220,6 +222,12 @@ impl Calls {
     pub(super) fn heard(&self) {
         let mut open = self.lock();
         open.owed_since = open.owed_since.map(|_| Instant::now());
+        open.reads += 1;
+    }
+
+    /// See [`Transport::reads_from`](crate::transport::Transport::reads_from).
+    pub(super) fn reads(&self) -> u64 {
+        self.lock().reads
     }
 
     /// Hands a reply to its caller; false if the caller has stopped waiting.

@@ -348,10 +348,11 @@ impl Transport for TcpTransport {
     }
 
     fn cluster_of(&self, node: &Peer) -> u64 {
-        let links = self.links.lock();
-        let calls =
-            links.get(node).and_then(|lanes| lanes[usize::from(Lane::Client.byte())].as_ref());
-        calls.map_or(0, |calls| calls.cluster())
+        self.links.of_clients(node).map_or(0, |calls| calls.cluster())
+    }
+
+    fn reads_from(&self, node: &Peer) -> u64 {
+        self.links.of_clients(node).map_or(0, |calls| calls.reads())
     }
 
     fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {
@@ -400,6 +401,11 @@ impl Links {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Peer, [Option<Arc<Calls>>; 4]>> {
         // Each change is one assignment: there is no half of it to see.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The link that clients' requests to a node take, if there is one.
+    fn of_clients(&self, node: &Peer) -> Option<Arc<Calls>> {
+        self.lock().get(node)?[usize::from(Lane::Client.byte())].clone()
     }
 
     /// Ends an unused link. It holds the lock meanwhile, so that no caller finds an ended link here.
