@@ -28,7 +28,6 @@ use futures_util::{
 use super::{
     candidates::{Course, Next},
     engine::{Remote, STATUS},
-    patience::Sign,
     request::{Aim, Failure, Request, Waits, peer},
     retry::Backoff,
 };
@@ -314,14 +313,8 @@ impl<R: Runtime> Remote<R> {
                 return false;
             }
             let now = R::Instant::now();
-            let deadline = now + self.config.attempt_timeout;
-            let status = async {
-                match self.attempt(to, 0, &STATUS, now, deadline).await {
-                    Err(Failure::Call(unanswered)) => Err(unanswered),
-                    _ => Ok(()),
-                }
-            };
-            let is_silent = self.answer_or_sign(to, deadline, status).await == Err(Sign::Silent);
+            let status = self.attempt(to, 0, &STATUS, now, now + self.config.attempt_timeout).await;
+            let is_silent = matches!(status, Err(Failure::Call(_)));
             *silent = is_silent.then(|| (to.addr.clone(), R::Instant::now()));
             is_silent
         })

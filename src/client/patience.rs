@@ -33,8 +33,6 @@ use crate::{
 pub(super) enum Sign {
     /// It does not answer in time.
     Silent,
-    /// It does not answer in time, but bytes arrive: its answer waits behind other replies.
-    Sends,
     /// It leads a majority.
     Leads,
     /// It follows, and has applied all that its leader has committed.
@@ -55,17 +53,12 @@ impl Sign {
         }
     }
 
-    /// Of a node that gave no status. A refusal or a broken connection ends the question before its time is over.
-    fn unanswered(is_time_over: bool, have_bytes_arrived: bool) -> Self {
-        if is_time_over && have_bytes_arrived { Self::Sends } else { Self::Silent }
-    }
-
     /// Why a request of this kind waits no longer. `None` if it does wait.
     fn ends(&self, to: &Peer, kind: Kind, waits: Waits) -> Option<Failure> {
         let lost = |reason: String| Some(Failure::Call(Unanswered::lost(to, reason)));
         match self {
             Self::Silent => lost(format!("{LATE}attempt_timeout")),
-            Self::Leads | Self::Sends => None,
+            Self::Leads => None,
             Self::KeepsUp if kind != Kind::Propose => None,
             _ if waits == Waits::WhileItLives => None,
             // The query has not begun there. It goes to the leader at once.
@@ -145,26 +138,13 @@ impl<R: Runtime> Remote<R> {
         })
     }
 
-    /// Waits for a node's answer to a question that has time until `deadline`. Without one, returns what that means.
-    pub(super) async fn answer_or_sign<T, E>(
-        &self,
-        to: &Peer,
-        deadline: R::Instant,
-        question: impl Future<Output = Result<T, E>>,
-    ) -> Result<T, Sign> {
-        let reads = self.transport.reads_from(to);
-        question.await.map_err(|_| {
-            Sign::unanswered(R::Instant::now() >= deadline, self.transport.reads_from(to) > reads)
-        })
-    }
-
     async fn sign(&self, to: &Peer, deadline: R::Instant) -> Sign {
         if self.config.mode == Mode::Eventual {
-            let status = self.attempt(to, 0, &EVENTUAL_STATUS, R::Instant::now(), deadline);
-            return self.answer_or_sign(to, deadline, status).await.err().unwrap_or(Sign::Lives);
+            let status = self.attempt(to, 0, &EVENTUAL_STATUS, R::Instant::now(), deadline).await;
+            return status.map_or(Sign::Silent, |_| Sign::Lives);
         }
-        let status = self.answer_or_sign(to, deadline, self.status_from(&to.addr, deadline)).await;
-        let sign = status.map_or_else(|sign| sign, |status| Sign::of(&status));
+        let status = self.status_from(&to.addr, deadline).await;
+        let sign = status.map_or(Sign::Silent, |status| Sign::of(&status));
         match &sign {
             Sign::Follows(Some((_, leader))) if self.keeps_up(&to.addr, leader, deadline).await => {
                 Sign::KeepsUp
@@ -194,22 +174,15 @@ mod tests {
     fn a_request_waits_for_a_node_that_can_answer_it() {
         let follows = Sign::Follows(Some((2, "b".into())));
         let waits = |sign: &Sign, waits| sign.ends(&peer("a"), Kind::Read, waits).is_none();
-        let signs = [Sign::Leads, Sign::Sends, Sign::KeepsUp, follows, Sign::Lives, Sign::Silent];
+        let signs = [Sign::Leads, Sign::KeepsUp, follows, Sign::Lives, Sign::Silent];
         assert_eq!(
             signs.each_ref().map(|sign| waits(sign, Waits::WhileItLeads)),
-            [true, true, true, false, false, false]
+            [true, true, false, false, false]
         );
         assert_eq!(
             signs.each_ref().map(|sign| waits(sign, Waits::WhileItLives)),
-            [true, true, true, true, true, false]
+            [true, true, true, true, false]
         );
-    }
-
-    #[test]
-    fn only_a_node_whose_answer_may_be_under_way_is_not_silent() {
-        assert_eq!(Sign::unanswered(true, true), Sign::Sends);
-        assert_eq!(Sign::unanswered(true, false), Sign::Silent, "nothing has arrived");
-        assert_eq!(Sign::unanswered(false, true), Sign::Silent, "the bytes were a refusal");
     }
 
     /// The node may have carried the command out before it lost the leadership.

@@ -8,7 +8,7 @@
 //!   the order on, stamps follow the clocks plus the lead, and [`At::time`](crate::At::time) is the stamp minus the lead.
 //!
 //! Invariants
-//! - A clock that most others contradicted does not vouch for a later jump of another clock, until it was read again.
+//! - A clock that most others contradicted does not vouch for a later jump of another clock, until a new reading shows that it is still wrong.
 //! - The lead only grows, and ever more rarely. So clocks that stay wrong do not use the stamps up.
 //! - A member proposes a lead only while most members' clocks agree with its time, and every member can read the proposal.
 //!
@@ -122,7 +122,7 @@ impl Replica {
             .for_each(|o| o.own_was_set(by_ms));
     }
 
-    /// A clock was set. Clocks that most others contradicted may be right by now, so they count as right until they are read again.
+    /// A clock was set. Clocks that most others contradicted may be right by now, so they count as right until a reading says otherwise.
     /// Otherwise, an old mistake and the new one would be a majority.
     fn presume_corrected(&mut self, wall_ms: u64) {
         let (most_ms, max_ms) = (-self.ahead_ms(wall_ms), self.limits.ahead_max_ms.unsigned_abs());
