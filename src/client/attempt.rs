@@ -230,7 +230,7 @@ impl<R: Runtime> Remote<R> {
         let (whole, attempt) = (self.config.deadline, self.config.attempt_timeout);
         let timeout = match request.waits {
             Waits::ForNews => remaining.min(whole),
-            Waits::WhileItLeads | Waits::WhileItLives => remaining,
+            Waits::WhileItLeads | Waits::WhileItLives | Waits::WhileItSends => remaining,
             Waits::Briefly => remaining.min(attempt),
         };
         let timeout = rare::early::<R>(Branch::ClientGivesUp, timeout);
@@ -238,6 +238,9 @@ impl<R: Runtime> Remote<R> {
         let mut call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
         let reply = match request.waits {
             Waits::Briefly => call.await.map_err(Failure::Call),
+            Waits::WhileItSends => {
+                Box::pin(self.while_it_sends(to, call)).await.map_err(Failure::Call)
+            }
             Waits::ForNews => Box::pin(self.if_it_lives(to, call)).await.map_err(Failure::Call),
             Waits::WhileItLeads | Waits::WhileItLives => 'reply: {
                 if let Ok(reply) = R::timeout_at(now + attempt / 2, &mut call).await {
@@ -312,8 +315,7 @@ impl<R: Runtime> Remote<R> {
             if self.candidates().has_answered_since(&to.addr, since) {
                 return false;
             }
-            let now = R::Instant::now();
-            let status = self.attempt(to, 0, &STATUS, now, now + self.config.attempt_timeout).await;
+            let status = self.ask_beside(to, &STATUS, self.config.attempt_timeout).await;
             let is_silent = matches!(status, Err(Failure::Call(_)));
             *silent = is_silent.then(|| (to.addr.clone(), R::Instant::now()));
             is_silent

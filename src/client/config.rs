@@ -35,12 +35,12 @@ pub struct ClientConfig {
 
     /// The longest time for one attempt. The node is told how much time it has. An attempt is shorter if the deadline
     /// is nearer. Default 1 s, at most `deadline`. A watch gives each node the whole `deadline`. So does a query, and a write in strong
-    /// mode, as long as the node says within half of this time that it still leads, or for a local query that it lives. So they do
-    /// while its replies keep arriving. The node is slow then, and the same request again would make it slower. In eventual mode, writes
-    /// and the queries of a session get this time alone.
+    /// mode, as long as the node says within half of this time that it still leads, or for a local query that it lives. The node is
+    /// slow then, and the same request again would make it slower. The client also waits for that word while other replies arrive from
+    /// the node. In eventual mode, writes and the queries of a session get this time alone.
     ///
-    /// Too small: a slow answer comes too late, and another node is asked in vain. Too large: one node that hangs uses up the whole
-    /// deadline.
+    /// Too small: a slow answer comes too late, and another node is asked in vain. A command that takes longer than this to reach
+    /// the node is sent again. Too large: one node that hangs uses up the whole deadline.
     pub attempt_timeout: Duration,
 
     /// Requests under way at once, from all clones together. Beyond it, a request is `Overloaded`. Default 1,024.

@@ -2,20 +2,23 @@
 //!
 //! Owns [`Sign`], what that node says of itself meanwhile, and what follows from it.
 //!
-//! Invariant: one question serves all requests that wait for the same node, whether or not it is answered.
+//! Invariants
+//! - One question serves all requests that wait for the same node, whether or not it is answered.
+//! - A node is not silent while bytes arrive from it.
 //!
 //! Does not: send the request again. `attempt` does.
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use super::{
     attempt::LATE,
-    engine::Remote,
+    engine::{Remote, STATUS},
     following::EVENTUAL_STATUS,
-    request::{Failure, Waits},
+    request::{Failure, Request, Waits, peer},
 };
 use crate::{
     base::{
@@ -25,7 +28,7 @@ use crate::{
         runtime::{Instant, Runtime},
     },
     facts::status::{CUT_OFF, Role, Status},
-    transport::{Kind, Peer, Unanswered},
+    transport::{Kind, Message, Peer, Unanswered},
 };
 
 /// What a slow node says of itself.
@@ -124,7 +127,7 @@ impl<R: Runtime> Remote<R> {
                     Some(last) => last.sign.clone(),
                     None => {
                         let asked = R::Instant::now();
-                        let sign = self.sign(to, asked + pause).await;
+                        let sign = self.sign(to, pause).await;
                         let found = R::Instant::now();
                         last.insert(LastSign { asked, found, sign }).sign.clone()
                     }
@@ -138,15 +141,58 @@ impl<R: Runtime> Remote<R> {
         })
     }
 
-    async fn sign(&self, to: &Peer, deadline: R::Instant) -> Sign {
+    /// Asks a node how it is, beside requests that wait for it. The answer may wait behind their replies. So if only other bytes
+    /// arrive in time, the client asks once more, and waits as long as the node sends.
+    pub(super) async fn ask_beside<T>(
+        &self,
+        to: &Peer,
+        question: &Request<'_, T>,
+        patience: Duration,
+    ) -> Result<T, Failure> {
+        let (asked, reads) = (R::Instant::now(), self.transport.reads_from(to));
+        let failure = match self.attempt(to, 0, question, asked, asked + patience).await {
+            Err(failure @ Failure::Call(_)) => failure,
+            answer => return answer,
+        };
+        let now = R::Instant::now();
+        if now < asked + patience || self.transport.reads_from(to) <= reads {
+            return Err(failure);
+        }
+        let question = Request { waits: Waits::WhileItSends, ..*question };
+        self.attempt(to, 0, &question, now, now + self.config.deadline).await
+    }
+
+    pub(super) async fn while_it_sends(
+        &self,
+        to: &Peer,
+        mut call: BoxFuture<'_, Result<Message, Unanswered>>,
+    ) -> Result<Message, Unanswered> {
+        loop {
+            let reads = self.transport.reads_from(to);
+            if let Ok(reply) = R::timeout(self.config.attempt_timeout / 2, &mut call).await {
+                return reply;
+            }
+            if self.transport.reads_from(to) <= reads {
+                return Err(Unanswered::lost(to, format!("{LATE}attempt_timeout")));
+            }
+        }
+    }
+
+    async fn status_beside(&self, addr: &str, patience: Duration) -> Option<Status> {
+        let status = self.ask_beside(&peer(addr), &STATUS, patience).await.ok()?;
+        self.candidates().identified(addr, status.id);
+        Some(status)
+    }
+
+    async fn sign(&self, to: &Peer, patience: Duration) -> Sign {
         if self.config.mode == Mode::Eventual {
-            let status = self.attempt(to, 0, &EVENTUAL_STATUS, R::Instant::now(), deadline).await;
+            let status = self.ask_beside(to, &EVENTUAL_STATUS, patience).await;
             return status.map_or(Sign::Silent, |_| Sign::Lives);
         }
-        let status = self.status_from(&to.addr, deadline).await;
+        let status = self.status_beside(&to.addr, patience).await;
         let sign = status.map_or(Sign::Silent, |status| Sign::of(&status));
         match &sign {
-            Sign::Follows(Some((_, leader))) if self.keeps_up(&to.addr, leader, deadline).await => {
+            Sign::Follows(Some((_, leader))) if self.keeps_up(&to.addr, leader, patience).await => {
                 Sign::KeepsUp
             }
             _ => sign,
@@ -154,11 +200,11 @@ impl<R: Runtime> Remote<R> {
     }
 
     /// A follower that is far behind does not know that itself. So its leader is asked first.
-    async fn keeps_up(&self, follower: &str, leader: &str, deadline: R::Instant) -> bool {
-        match self.status_from(leader, deadline).await {
-            Ok(leader) if leader.leads_a_quorum(CUT_OFF) => {
-                let follower = self.status_from(follower, deadline).await;
-                follower.is_ok_and(|follower| follower.applied >= leader.applied)
+    async fn keeps_up(&self, follower: &str, leader: &str, patience: Duration) -> bool {
+        match self.status_beside(leader, patience).await {
+            Some(leader) if leader.leads_a_quorum(CUT_OFF) => {
+                let follower = self.status_beside(follower, patience).await;
+                follower.is_some_and(|follower| follower.applied >= leader.applied)
             }
             _ => false,
         }
@@ -168,7 +214,6 @@ impl<R: Runtime> Remote<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::request::peer;
 
     #[test]
     fn a_request_waits_for_a_node_that_can_answer_it() {

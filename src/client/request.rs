@@ -90,6 +90,8 @@ pub(super) enum Waits {
     WhileItLeads,
     /// As long as the node answers at all: a query of its own state, or a request that it passes on.
     WhileItLives,
+    /// As long as bytes arrive from the node: a question whose answer waits behind other replies.
+    WhileItSends,
     /// As long as a whole request may take: the node waits for something to happen.
     ForNews,
 }

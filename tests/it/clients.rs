@@ -135,8 +135,8 @@ async fn narrow_line(line: TcpListener, node: &str) {
 #[tokio::test]
 async fn a_node_that_sends_a_long_answer_is_not_silent() {
     const LONG: usize = 3 << 20;
-    let (dir, inner) = (TempDir::new().unwrap(), free_ports(1).remove(0));
     let line = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (dir, inner) = (TempDir::new().unwrap(), free_ports(1).remove(0));
     let addrs = [line.local_addr().unwrap().to_string()];
     let asks = async {
         let node = builder(1, &dir).peers([(1, addrs[0].clone())]).listen(&inner);

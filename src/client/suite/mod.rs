@@ -92,13 +92,15 @@ struct Inner {
     applied: u64,
     /// To which cluster a node belongs, and its status, where a story says that.
     nodes: BTreeMap<String, (u64, Status)>,
+    /// Until then, the bytes of long replies arrive.
+    sends_until: Duration,
 }
 
 impl Net {
     fn new(script: impl FnMut(&Sent) -> Fate + Send + 'static) -> Arc<Self> {
         let applier = Applier::new(Typed::<Sum>::boxed());
         let (script, sent, nodes) = (Box::new(script), Vec::new(), BTreeMap::new());
-        let inner = Inner { script, sent, applier, applied: 0, nodes };
+        let inner = Inner { script, sent, applier, applied: 0, nodes, sends_until: ms(0) };
         let start = <TokioRuntime as AsyncRuntime>::Instant::now();
         Arc::new(Self { start, inner: Mutex::new(inner) })
     }
@@ -290,6 +292,10 @@ impl Transport for Net {
 
     fn cluster_of(&self, node: &Peer) -> u64 {
         self.inner.lock().unwrap().nodes.get(&node.addr).map_or(0, |(cluster, _)| *cluster)
+    }
+
+    fn reads_from(&self, _node: &Peer) -> u64 {
+        self.elapsed().min(self.inner.lock().unwrap().sends_until).as_millis().try_into().unwrap()
     }
 
     fn listen(&self, _service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {

@@ -278,6 +278,26 @@ async fn a_leader_that_is_cut_off_is_not_waited_for() {
     assert!(net.elapsed() < ms(1_500), "{:?}", net.elapsed());
 }
 
+/// Long replies fill the line from a node that holds a command for good. The client still leaves it: when its late status says that
+/// it is cut off, or when the bytes stop.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_sends_is_waited_for_until_its_status_or_its_silence() {
+    for (status_fate, sends_until, left) in
+        [(Fate::Late(ms(800)), ms(9_000), ms(1_800)), (Fate::Hang, ms(2_200), ms(3_000))]
+    {
+        let net = Net::new(move |sent| match (sent.kind, sent.to.as_str()) {
+            (Kind::Propose, "a") => Fate::Hang,
+            (Kind::Status, "a") => status_fate.clone(),
+            _ => Fate::Serve,
+        });
+        let cut_off = Status { role: Role::Leader, quorum_ack_age_ms: Some(9_000), ..status("a") };
+        net.inner.lock().unwrap().nodes.insert("a".into(), (0, cut_off));
+        net.inner.lock().unwrap().sends_until = sends_until;
+        assert_eq!(net.client().write(5).await, Ok(5));
+        assert!((left..left + ms(100)).contains(&net.elapsed()), "{:?}", net.elapsed());
+    }
+}
+
 /// A client waited for its whole deadline, and heard "not the leader".
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_a_place_for_this_client_says_so_at_once() {
