@@ -58,6 +58,8 @@ pub(in crate::eventual) struct Peer {
     pub(in crate::eventual) clock: Option<Offset>,
     /// Where its clock is presumed to be, if it may have been corrected since it was read.
     pub(super) presumed: Option<Offset>,
+    /// Whether its last reading agreed with most clocks when another clock was set.
+    pub(super) was_right: bool,
     /// The first arrival that it may lack.
     pub(in crate::eventual) cursor: u64,
     /// How often it has not answered since it last did. `None` if it was never called.

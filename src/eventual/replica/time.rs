@@ -93,6 +93,7 @@ impl Replica {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.clock = Some(old.map_or(new, |old| old.or(new)));
             peer.presumed = peer.presumed.filter(|presumed| presumed.outweighs(new));
+            peer.was_right = false;
         }
         self.measured += 1;
     }
@@ -123,7 +124,7 @@ impl Replica {
     }
 
     /// A clock was set. Clocks that most others contradicted may be right by now, so they count as right until a reading says otherwise.
-    /// Otherwise, an old mistake and the new one would be a majority.
+    /// Otherwise, an old mistake and the new one would be a majority. A clock that only later jumps outvoted keeps its reading.
     fn presume_corrected(&mut self, wall_ms: u64) {
         let (most_ms, max_ms) = (-self.ahead_ms(wall_ms), self.limits.ahead_max_ms.unsigned_abs());
         let is_far = |offset: &i64| offset.abs_diff(most_ms) > max_ms;
@@ -132,7 +133,9 @@ impl Replica {
             return;
         }
         for peer in self.peers.values_mut() {
-            if peer.ahead_ms(wall_ms).as_ref().is_some_and(is_far) {
+            let Some(offset) = peer.ahead_ms(wall_ms) else { continue };
+            peer.was_right |= !is_far(&offset);
+            if !peer.was_right {
                 let date_ms = wall_ms.saturating_add_signed(most_ms);
                 peer.presumed = Offset::measured(date_ms, wall_ms, wall_ms);
             }

@@ -202,6 +202,17 @@ fn a_mistake_that_may_be_over_does_not_vouch_for_the_next_one() {
     }
 }
 
+/// This clock was an hour behind, and node 3 was away. While this node was paused, its clock was corrected, and that of node 2 was set
+/// an hour back. It read node 2 before it followed its own clock, and so took node 3 for wrong.
+#[test]
+fn a_clock_that_only_a_later_mistake_outvoted_still_counts() {
+    let mut replica = started(NOW - HOUR);
+    compare(&mut replica, NOW, NOW - HOUR);
+    replica.measure(2, NOW - HOUR, NOW - HOUR, NOW - HOUR);
+    replica.clock_was_set(NOW - HOUR, HOUR.cast_signed());
+    assert_eq!(replica.ahead_ms(NOW), 0);
+}
+
 #[test]
 fn no_clock_counts_as_corrected_unless_most_agree_on_another_date() {
     let mut replica = started(NOW);
