@@ -40,7 +40,7 @@ pub struct ClientConfig {
     /// the node. In eventual mode, writes and the queries of a session get this time alone.
     ///
     /// Too small: a slow answer comes too late, and another node is asked in vain. A command that takes longer than this to reach
-    /// the node is sent again. Too large: one node that hangs uses up the whole deadline.
+    /// the node is sent again and again, and ends as `Unknown`. Too large: one node that hangs uses up the whole deadline.
     pub attempt_timeout: Duration,
 
     /// Requests under way at once, from all clones together. Beyond it, a request is `Overloaded`. Default 1,024.
