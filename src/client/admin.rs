@@ -152,8 +152,7 @@ impl AdminClient {
                         error.to_coded()
                     )
                 }
-                error if error.is_definite() => format!("{addr}: {}", error.to_coded()),
-                error => format!("{addr}: {error}"),
+                error => format!("{addr}: {}", error.nested_message()),
             })
         }));
         let (mut responses, mut reasons) = (Vec::new(), Vec::new());

@@ -166,6 +166,14 @@ impl Error {
         self.code().because(text)
     }
 
+    /// Describes this error for use in a log line or inside another message.
+    ///
+    /// Unlike `Display`, this does not say that the request was not executed. The reader did not
+    /// send that request, and could mistake the statement for the outcome of their own.
+    pub(crate) fn nested_message(&self) -> String {
+        if self.is_definite() { self.to_coded().text } else { self.to_string() }
+    }
+
     fn raw_message(&self) -> Option<&str> {
         match self {
             Error::NotLeader { .. } | Error::SessionExpired => None,
@@ -467,6 +475,15 @@ mod tests {
         assert_eq!(unavailable(ErrorCode::NotListening), None);
         assert_eq!(unavailable(ErrorCode::ShutOut), Some(Refusal::Forbidden));
         assert_eq!(unavailable(ErrorCode::OtherSecret), Some(Refusal::Misconfigured));
+    }
+
+    #[test]
+    fn nested_message_omits_the_outcome_of_a_definite_failure() {
+        assert_eq!(Error::invalid("no such node").nested_message(), "no such node");
+        assert_eq!(
+            Error::Unknown("timed out".into()).nested_message(),
+            "outcome unknown: timed out"
+        );
     }
 
     #[test]

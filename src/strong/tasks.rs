@@ -39,7 +39,7 @@ impl<R: Runtime> Strong<R> {
         let node = self.clone();
         spawn::<R>(async move {
             if let Err(error) = node.bootstrap.run().await {
-                tracing::error!(%error, "cluster bootstrap failed");
+                tracing::error!(error = error.nested_message(), "cluster bootstrap failed");
             }
         });
     }

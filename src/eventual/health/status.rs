@@ -51,7 +51,7 @@ impl EventualStatus {
             tentative_max: 0,
             number: 0,
             waits: BlockedOn::longest_stall(stalled).filter(|_| tail.len() > 0),
-            outdated: replica.upgrade_required_error().map(|error| error.to_string()),
+            outdated: replica.upgrade_required_error().map(|error| error.nested_message()),
             warnings: Vec::new(),
             warning_facts: Vec::new(),
             left: replica.drained_peers(),

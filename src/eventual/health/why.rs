@@ -44,7 +44,7 @@ impl<R: Runtime> HealthReporter<R> {
             );
             let status = call.await.map_err(RpcError::reason).and_then(|reply| {
                 let status = versioned::read_reply::<EventualStatus>(&reply);
-                status.map_err(|error| ErrorCode::Refused.because(error.to_string()))
+                status.map_err(|error| ErrorCode::Refused.because(error.nested_message()))
             });
             (replicator.node, replicator.peer.addr.clone(), status)
         });

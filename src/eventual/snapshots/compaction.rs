@@ -77,9 +77,10 @@ impl<R: Runtime> SnapshotService<R> {
             }
             let tried_before = last_attempt;
             if let Err(error) = self.compact_once(&mut last_attempt).await {
-                return self
-                    .context
-                    .halt(ErrorCode::Unknown.because(format!("snapshot failed: {error}")));
+                return self.context.halt(
+                    ErrorCode::Unknown
+                        .because(format!("snapshot failed: {}", error.nested_message())),
+                );
             }
             if last_attempt != tried_before {
                 retry_at = R::Instant::now() + RETRY_INTERVAL;

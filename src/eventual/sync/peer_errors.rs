@@ -42,7 +42,12 @@ impl<R: Runtime> PeerErrorLog<R> {
             return false;
         }
         if has_persisted(&mut self.failing_since) && self.last_logged.as_ref() != Some(error) {
-            tracing::warn!(node, peer, %error, "failed to replicate to peer");
+            tracing::warn!(
+                node,
+                peer,
+                error = error.nested_message(),
+                "failed to replicate to peer"
+            );
             self.last_logged = Some(error.clone());
         }
         true

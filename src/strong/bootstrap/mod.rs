@@ -139,7 +139,10 @@ impl<R: Runtime> Bootstrap<R> {
                             Err(error) => {
                                 self.warn_bootstrap_blocked(
                                     node_id,
-                                    &format!("cannot restore: {error}"),
+                                    &format!(
+                                        "cannot restore the backup. Cause: {}",
+                                        error.nested_message()
+                                    ),
                                 );
                             }
                         }
@@ -319,7 +322,9 @@ impl<R: Runtime> Bootstrap<R> {
             let info = self.prober.probe_node(node, addr).await;
             let info = info.map_err(|e| {
                 Error::invalid(format!(
-                    "expects node {node} at {addr}, but could not confirm that address ({e})"
+                    "expects node {node} at {addr}, but could not confirm that address. Cause: \
+                     {}",
+                    e.nested_message()
                 ))
             })?;
             if info.disk != disk {

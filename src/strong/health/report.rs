@@ -228,7 +228,7 @@ impl<R: Runtime> HealthMonitor<R> {
             }
             report => report,
         };
-        report.map_err(|error| ErrorCode::Refused.because(error.to_string()))
+        report.map_err(|error| ErrorCode::Refused.because(error.nested_message()))
     }
 }
 

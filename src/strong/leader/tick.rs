@@ -76,7 +76,11 @@ impl<R: Runtime> LeaderService<R> {
             {
                 Ok(()) => tracing::info!(node, "transferred leadership to the preferred leader"),
                 Err(error) => {
-                    tracing::info!(node, %error, "leadership transfer to the preferred leader failed");
+                    tracing::info!(
+                        node,
+                        error = error.nested_message(),
+                        "leadership transfer to the preferred leader failed"
+                    );
                 }
             }
         }

@@ -183,10 +183,16 @@ impl<R: Runtime> LeaderService<R> {
         while let (Leader::Local, Some(to)) = (self.ctx.leader(), targets.pop()) {
             match self.transfer_leader(to, deadline).await {
                 Err(error @ Error::Refused(_)) if R::Instant::now() < deadline => {
-                    tracing::debug!(%error, "leadership transfer rejected; trying another voter");
+                    tracing::debug!(
+                        error = error.nested_message(),
+                        "leadership transfer rejected; trying another voter"
+                    );
                 }
                 Err(error) => {
-                    return tracing::info!(%error, "shutting down without transferring leadership");
+                    return tracing::info!(
+                        error = error.nested_message(),
+                        "shutting down without transferring leadership"
+                    );
                 }
                 Ok(()) => return,
             }

@@ -154,7 +154,12 @@ impl<R: Runtime> AddressTracker<R> {
             }
             Ok(_) => None,
             Err(error) => {
-                tracing::debug!(node, addr, %error, "failed to announce this node's address");
+                tracing::debug!(
+                    node,
+                    addr,
+                    error = error.nested_message(),
+                    "failed to announce this node's address"
+                );
                 None
             }
         }

@@ -206,7 +206,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 {
                     shared.stats.record_snapshot_failure(
                         self.target,
-                        error.code().because(error.to_string()),
+                        error.code().because(error.nested_message()),
                     );
                 }
             }
@@ -225,8 +225,11 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
             Select2::Second(Err(error)) => {
-                let reason =
-                    AnyError::error(format!("cannot send a snapshot to {}: {error}", self.peer));
+                let reason = AnyError::error(format!(
+                    "cannot send a snapshot to {}: {}",
+                    self.peer,
+                    error.nested_message()
+                ));
                 Err(StreamingError::Network(NetworkError::new(&reason)))
             }
         }

@@ -294,7 +294,7 @@ impl<R: Runtime> Strong<R> {
     /// Decides whether to accept an incoming connection. An uninitialized node joins the cluster of
     /// the first caller that addresses it as a member.
     async fn admit_connection(&self, caller: Caller) -> Result<(), CodedError> {
-        let reject = |error: &dyn fmt::Display| ErrorCode::Refused.because(error.to_string());
+        let reject = |error: &Error| ErrorCode::Refused.because(error.nested_message());
         let caller_cluster = caller.passport.cluster;
         if caller.knows_disk
             && caller_cluster != 0

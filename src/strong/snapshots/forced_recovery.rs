@@ -137,7 +137,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     cluster_meta
         .set_previous_cluster::<R>(original)
         .await
-        .map_err(|e| StartError::Config(e.to_string()))?;
+        .map_err(|e| StartError::Config(e.nested_message()))?;
     let written =
         R::blocking(move || store.publish(store.build_as_received(recovered.meta(), recovered)?));
     let file = written.await.map_err(io_error)?.map_err(io_error)?;
@@ -162,7 +162,7 @@ pub(crate) async fn finish_recovery<R: Runtime>(
     if !cluster_meta.is_recovery_pending() {
         return Ok(());
     }
-    let write_error = |e: Error| StartError::Config(e.to_string());
+    let write_error = |e: Error| StartError::Config(e.nested_message());
     if !is_sole_voter.unwrap_or(false) {
         // The recovery was interrupted before its snapshot was durable, so stay in the original
         // cluster.

@@ -154,7 +154,7 @@ impl SnapshotFetcher {
             for (node, member) in members.nodes().filter(|(node, _)| **node != self.node) {
                 match self.fetch::<R>(snapshots, (0, &to_peer(*node, member)), entry).await {
                     Ok(file) => return Ok(file),
-                    Err(error) => reason = format!("node {node}: {error}"),
+                    Err(error) => reason = format!("node {node}: {}", error.nested_message()),
                 }
             }
             if R::Instant::now() >= deadline {

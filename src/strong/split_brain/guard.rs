@@ -153,7 +153,10 @@ impl<R: Runtime> SplitBrainGuard<R> {
             && let Err(error) =
                 self.ctx.cluster_meta.set_previous_cluster::<R>(original.clone()).await
         {
-            tracing::debug!(%error, "failed to persist the pre-recovery membership");
+            tracing::debug!(
+                error = error.nested_message(),
+                "failed to persist the pre-recovery membership"
+            );
         }
         if let Some(from) = probe.disk_mismatch_from
             && cluster_id != 0
