@@ -151,7 +151,7 @@ function judge(view) {
   const leads = view.leader ? `node ${visible(view.leader.status.id)} is the leader`
     : view.heard && `node ${visible(view.heard.id)} is the leader according to other members`;
   const isAlone = answering * 2 <= members.length;
-  const standing = leads ? `${capital(leads)}, and ${answers}.`
+  const standing = leads ? `${capital(leads)}. Members responding: ${answering} of ${members.length}.`
     : isAlone ? `Node ${view.from} sees no leader, and only ${answers}. The rest of the cluster may be healthy; check another member's admin page.`
     : `Writes and linearizable reads are unavailable until a leader is elected. ${capital(answers)}.`;
   const tone = leads ? "trouble" : "down";

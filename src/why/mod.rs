@@ -168,7 +168,7 @@ impl fmt::Display for Why {
         if let Some((index, count)) = shard_name::parse(self.cluster_name()) {
             write!(f, "Group {index} of {count}: ")?;
         }
-        writeln!(f, "{}, and {responded} of {total} members responded.", self.who_leads())?;
+        writeln!(f, "{}. Members responding: {responded} of {total}.", self.who_leads())?;
         if self.findings.is_empty() {
             return writeln!(f, "No problems found.");
         }

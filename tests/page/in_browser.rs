@@ -115,7 +115,7 @@ fn eventual_mode_does_not_report_missing_leader() {
 fn likeliest_cause_is_shown_first_with_evidence_and_remedy() {
     let mut page = open(&fixtures::one_down(), false);
     assert_eq!(page.tab.text("#verdict"), "Node 3 does not run, or its machine is down.");
-    assert_eq!(page.tab.text("#standing"), "Node 1 is the leader, and 2 of 3 members responded.");
+    assert_eq!(page.tab.text("#standing"), "Node 1 is the leader. Members responding: 2 of 3.");
     let first = page.tab.text(".finding");
     for part in [
         "Start node 3 again.",
