@@ -19,7 +19,7 @@ use crate::{
     machine::StateMachine,
     status::watch::{AppliedCommand, WatchCursor},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::time::Time,
+    types::{text::format_list, time::Time},
 };
 
 /// A subscription to a query's result, returned by [`Handle::watch`](crate::Handle::watch).
@@ -198,15 +198,16 @@ pub(crate) fn check_same_cluster(issuer: u64, current: u64) -> Result<(), Error>
 /// return. Otherwise it is retryable, because the caller itself may be partitioned.
 pub(crate) fn missing_changes_error(
     reason: &str,
-    unreachable: &[impl fmt::Debug],
+    unreachable: &[impl fmt::Display],
     member_count: usize,
 ) -> Error {
     if unreachable.is_empty() {
         return Error::refused(ErrorCode::NoLongerKept, reason);
     }
     let text = format!(
-        "{reason}. Note that nodes {unreachable:?} may still have the missing changes, but are \
-         not responding"
+        "{reason}. The following nodes may still have the missing changes, but are not \
+         responding: {}",
+        format_list(unreachable)
     );
     if unreachable.len() * 2 < member_count {
         Error::refused(ErrorCode::NoLongerKept, text)

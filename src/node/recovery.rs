@@ -23,7 +23,7 @@ use crate::{
     strong::{self, SharedState},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::Transport,
-    types::ids::LogId,
+    types::{ids::LogId, text::format_optional},
 };
 
 /// Batch size for scanning the log.
@@ -236,7 +236,7 @@ pub(crate) async fn truncate_conflicting_entries<R: Runtime>(
         Some(index) => log_id_at(index).await?.or(log.state().purged),
         None => None,
     };
-    tracing::warn!(kept = %snapshot_last, ?before, "truncating the log, because it conflicts with a received snapshot");
+    tracing::warn!(kept = %snapshot_last, before = %format_optional(before), "truncating the log, because it conflicts with a received snapshot");
     // Do not block the thread: in simulation, the log runs on it too.
     strong::wait_durable(|done| log.truncate_after(before, done)).await
 }

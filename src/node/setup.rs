@@ -56,7 +56,7 @@ use crate::{
         encryption::{Encryption, member_name},
         tcp::{NodeOptions, TcpTransport},
     },
-    types::ids::LogId,
+    types::{ids::LogId, text::format_optional},
     why::warnings::WarningKind,
 };
 
@@ -289,7 +289,12 @@ impl NodeSetup {
             None => None,
         };
         let last_included = snapshot.as_ref().and_then(|file| file.meta.last);
-        tracing::info!(%identity, log = ?log.state(), snapshot = ?last_included, "start");
+        tracing::info!(
+            %identity,
+            last_entry = %format_optional(log.state().last),
+            snapshot = %format_optional(last_included),
+            "starting in strong mode"
+        );
         self.check_initial_state(machine, is_new)?;
         let transport = RedirectingTransport::new(transport(&identity));
         let restore_from = restore_from.map(|path| path.display().to_string());

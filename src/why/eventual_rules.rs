@@ -19,6 +19,7 @@ use crate::{
         eventual::{EventualStatus, have_different_backups},
         report::with_code_or_infer,
     },
+    types::text::format_list,
 };
 
 /// The tolerated clock skew relative to most other members, in milliseconds.
@@ -165,7 +166,7 @@ fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
         "The nodes disagree about the membership, so writes cannot become final.".into(),
         lists
             .iter()
-            .map(|(node, members)| format!("node {node} lists members {members:?}"))
+            .map(|(node, members)| format!("node {node} lists members {}", format_list(members)))
             .collect(),
         "If the membership has just changed, check again shortly. If `recover` was run on a \
          node, repair the network and do not restart any node. The majority can override a \

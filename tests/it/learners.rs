@@ -158,7 +158,7 @@ async fn only_one_of_two_conditional_membership_changes_succeeds() {
     let status = cluster.status(cluster.leader().await);
     assert!(status.voters.into_keys().eq([1, 2, winner]) && status.learners.is_empty());
     let stale = cluster.node(1).if_members([1, 2, 3]).remove(2).await.unwrap_err();
-    assert!(stale.to_string().contains(&format!("the members are {{1, 2, {winner}}}")), "{stale}");
+    assert!(stale.to_string().contains(&format!("the members are 1, 2 and {winner},")), "{stale}");
 }
 
 /// `why` must not return a report that was cached before the membership change.

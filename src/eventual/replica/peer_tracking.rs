@@ -18,6 +18,7 @@ use crate::{
     eventual::{log::Operation, members::paxos::is_quorum},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::text::format_list,
 };
 
 /// The parts of a handshake response that the replica records.
@@ -378,8 +379,9 @@ impl Replica {
             return Ok(());
         }
         Err(Error::invalid(format!(
-            "membership mismatch: the `peers` of node {node} are {theirs:?}, but this node has \
-             {ours:?}"
+            "membership mismatch: the `peers` of node {node} are {}, but this node has {}",
+            format_list(theirs),
+            format_list(&ours)
         )))
     }
 

@@ -44,7 +44,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     storage::lock,
-    types::ids::LogId,
+    types::{ids::LogId, text::format_optional},
 };
 
 /// The maximum size of a sled value. A sled leaf holds up to 17 values and is rewritten as a whole.
@@ -115,8 +115,8 @@ pub(in crate::storage) fn open(
         if found < watermark {
             let reason = format!(
                 "acknowledged data is missing. The log was acknowledged up to write batch \
-                 {watermark}, but ends at batch {found} (last entry: {:?})",
-                index.meta.last
+                 {watermark}, but ends at batch {found} (last entry: {})",
+                format_optional(index.meta.last)
             );
             return Err(corrupt(reason).into());
         }

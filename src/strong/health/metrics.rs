@@ -21,6 +21,7 @@ use crate::{
         raft::{errors, types::TypeConfig},
     },
     telemetry::metric,
+    types::text::format_optional,
 };
 
 /// The minimum interval between updates. openraft's metrics change several times per write, and
@@ -101,7 +102,10 @@ fn log_state_change(node: u64, previous: Option<&LoggedRaftState>, current: &Log
     match stopped {
         Some(RaftStop::Fault(reason)) => tracing::error!(node, term, reason, "stopped"),
         Some(RaftStop::Shutdown) => tracing::info!(node, term, "shut down"),
-        None => tracing::info!(node, term, ?leader, ?voters, "Raft state changed"),
+        None => {
+            let leader = format_optional(*leader);
+            tracing::info!(node, term, %leader, ?voters, "Raft state changed");
+        }
     }
 }
 

@@ -37,7 +37,7 @@ use crate::{
         injected_bugs::{Bug, bug_injected},
     },
     transport::{Kind, Message, rpc::AdminRequest},
-    types::ids::random_request_id,
+    types::{ids::random_request_id, text::format_list},
 };
 
 /// Treats the removal of a node that was never a member as a success.
@@ -238,7 +238,7 @@ impl<R: Runtime> MembershipService<R> {
         let members: Vec<u64> = membership.nodes().map(|(member, _)| *member).collect();
         Err(Error::refused(
             ErrorCode::NeverMember,
-            format!("node {node} {NOT_A_MEMBER} {members:?}"),
+            format!("node {node} {NOT_A_MEMBER} {}", format_list(members)),
         ))
     }
 
@@ -255,9 +255,10 @@ impl<R: Runtime> MembershipService<R> {
                 return Err(Error::refused(
                     ErrorCode::NotNow,
                     format!(
-                        "cannot remove node {node}, because the cluster would lose quorum. With \
-                         nodes {missing:?} not responding, the rest would be no majority. \
-                         Restart or replace the unresponsive nodes first"
+                        "cannot remove node {node}, because the cluster would lose quorum. Some \
+                         voters are not responding, and the rest would be no majority. First \
+                         restart or replace the unresponsive nodes: {}",
+                        format_list(&missing)
                     ),
                 ));
             }

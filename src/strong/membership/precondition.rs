@@ -7,7 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{error::Error, error_code::ErrorCode, transport::rpc::AdminRequest};
+use crate::{
+    error::Error, error_code::ErrorCode, transport::rpc::AdminRequest, types::text::format_list,
+};
 
 /// The accepted member sets: before the operation, after adding its new node, and after completion.
 /// `None` accepts any membership.
@@ -44,8 +46,10 @@ impl MembershipPrecondition {
         Err(Error::refused(
             ErrorCode::OtherMembers,
             format!(
-                "the members are {current:?}, not {before:?} as expected. Review the current \
-                 membership before retrying"
+                "the members are {}, but the request expected {}. Review the current membership \
+                 before retrying",
+                format_list(current),
+                format_list(before)
             ),
         ))
     }

@@ -43,5 +43,10 @@ pub(crate) fn raft_config(
         ..openraft::Config::default()
     }
     .validate()
-    .map_err(|e| StartError::Config(e.to_string()))
+    .map_err(|_| {
+        StartError::Config(
+            "Raft cannot run with these settings; check election_timeout and append_entries_max"
+                .into(),
+        )
+    })
 }

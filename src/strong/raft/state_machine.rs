@@ -57,7 +57,7 @@ use crate::{
         injected_bugs::{Bug, bug_injected},
     },
     transfer::snapshot_sender::{RebuildThrottle, warn_corrupt_snapshot},
-    types::ids::LogId,
+    types::{ids::LogId, text::format_optional},
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -302,7 +302,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let checkpoint = (file.meta, file.origin);
         let written = R::aside(move || snapshots.export(captured.meta(), WithTableRows(captured)));
         let file = written.await.and_then(|written| written)?;
-        tracing::info!(last = ?file.meta.last, bytes = file.bytes, "snapshot written for transfer");
+        tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot written for transfer");
         self.replace_current(&file);
         let current = Arc::downgrade(&self.current);
         let last = file.meta.last;
@@ -526,7 +526,7 @@ impl<R: Runtime> StateMachineStore<R> {
             }
             Ok(file) => file,
         };
-        tracing::info!(last = ?file.meta.last, bytes = file.bytes, "snapshot taken");
+        tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot taken");
         let elapsed = R::Instant::now() - started;
         checkpoint.is_durable = true;
         metric::SNAPSHOT.record(elapsed.as_secs_f64());
@@ -674,7 +674,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             io::Result::Ok((file, next))
         });
         let (file, next) = read.await?.map_err(|error| self.stats.record_disk_error(error))?;
-        tracing::info!(last = ?file.meta.last, bytes = file.bytes, "snapshot installed");
+        tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot installed");
         if let Some(next) = next {
             self.replace_state(&file, next, 0)?;
         }

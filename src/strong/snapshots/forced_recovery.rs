@@ -41,7 +41,7 @@ use crate::{
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Kind, Lane, Message, Peer, Transport, rpc::NodeInfo, versioned},
-    types::ids::LogId,
+    types::{ids::LogId, text::format_list},
 };
 
 /// The timeout and number of attempts for probing a lost member, which may only be slow.
@@ -90,9 +90,11 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         let remaining: Vec<_> = voters.difference(lost).collect();
         if remaining.len() * 2 > voters.len() {
             return Err(StartError::Config(format!(
-                "recover: nodes {remaining:?} are a majority of the voters {voters:?}, so forced \
-                 recovery is not needed. Start those nodes normally, and replace the lost \
-                 members with `Node::replace`"
+                "recover: the remaining nodes ({}) are a majority of the {} voters, so forced \
+                 recovery is not needed. Start those nodes normally, and replace the lost members \
+                 with `Node::replace`",
+                format_list(remaining),
+                voters.len()
             )));
         }
     }
@@ -127,7 +129,9 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     let last = first_index_after_restore(ended, replayed.time(), wall_clock_ms::<R>());
     let membership = vec![BTreeSet::from([identity.node])];
     let membership = Membership::new(membership, BTreeMap::from([(identity.node, local)]));
-    let membership = membership.map_err(|e| StartError::Config(e.to_string()))?;
+    let membership = membership.map_err(|_| {
+        StartError::Config("recover: failed to make this node the only voter".into())
+    })?;
     let membership =
         StoredMembershipOf::<TypeConfig<R>>::new(Some(log_id_to_raft::<R>(last)), membership);
     let original = PreviousCluster { cluster: cluster_meta.cluster_id(), members: members.clone() };

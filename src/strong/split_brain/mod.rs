@@ -53,6 +53,7 @@ use crate::{
         rpc::{self, NodeInfo, StatusRequest},
         versioned,
     },
+    types::text::format_list,
     why::warnings::WarningKind,
 };
 
@@ -128,7 +129,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                     self.addresses.announce_address_to(*node, &original.members[node], addr).await;
                 }
             }
-            let responders: Vec<u64> = polled.keys().copied().collect();
+            let responders = format_list(polled.keys());
             let voters = self.ctx.membership().voter_ids().count();
             let reports = polled.into_iter().map(|(node, polled)| (node, polled.report)).collect();
             match original.split_brain_action(self.ctx.cluster_meta.cluster_id(), &reports, voters)
@@ -137,17 +138,16 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 SplitBrainAction::Stop => {
                     return self.lifecycle.fail_stop(ErrorCode::OtherCluster.because(format!(
                         "this node was force-recovered, but the original cluster is still \
-                         serving, with nodes {responders:?} as a majority. Writes accepted here \
-                         since the recovery exist only in this data directory. Copy the \
-                         directory if you need those writes. Then start a new node with an empty \
-                         data directory and a new ID"
+                         serving on nodes {responders}. Writes accepted here since the recovery \
+                         exist only in this data directory. Copy the directory if you need those \
+                         writes. Then start a new node with an empty data directory and a new ID"
                     )));
                 }
                 SplitBrainAction::FenceWrites => {
                     self.fence.record_original_serving(self.ctx.stats.now_us());
                     return self.split_brain_guard.fence_writes_and_warn(&format!(
                         "this cluster was force-recovered, but the original cluster is still \
-                         serving on nodes {responders:?}"
+                         serving on nodes {responders}"
                     ));
                 }
             }

@@ -274,7 +274,7 @@ fn digest_with_different_membership_is_rejected() {
     let [mut one, _] = replicas::<2>(10);
     let [_, mut two, mut three] = replicas::<3>(10);
     let error = one.check_same_members(&two.next_digest(NOW)).unwrap_err().to_string();
-    assert!(error.contains("node 2 are {1, 2, 3}, but this node has {1, 2}"), "{error}");
+    assert!(error.contains("node 2 are 1, 2 and 3, but this node has 1 and 2"), "{error}");
     assert!(
         one.check_same_members(&three.next_digest(NOW)).is_err(),
         "node 3 is not a member here"
