@@ -128,9 +128,10 @@ impl<R: Runtime> EventualContext<R> {
             .values()
             .filter_map(|replicator| replicator.last_error.lock().clone());
         match (error, peer_errors.next()) {
-            (Error::Unavailable(reason), Some(peer_error)) => {
-                Error::Unavailable(format!("{reason} ({peer_error})"))
-            }
+            (Error::Unavailable(reason), Some(peer_error)) => Error::Unavailable(format!(
+                "{reason}. Last replication error: {}",
+                peer_error.nested_message()
+            )),
             (error, _) => error,
         }
     }

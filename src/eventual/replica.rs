@@ -69,9 +69,7 @@ use crate::{
 /// definite, because no timestamp was assigned. The node waits and retries, so it is not counted in
 /// the overload metric.
 pub(super) fn ceiling_reached_error() -> Error {
-    Error::Overloaded(
-        "writes are paused until the node has saved its timestamp upper bound to disk".into(),
-    )
+    Error::Overloaded("writes are paused until the node has saved its clock state to disk".into())
 }
 
 /// A fatal error that stops the replica.
@@ -681,7 +679,7 @@ impl Replica {
         self.tentative.undecodable().map(|(author, reason)| {
             Error::Unavailable(format!(
                 "this node must be upgraded. It runs application version {}, which cannot decode \
-                 an operation from node {} ({reason})",
+                 an operation from node {}. Cause: {reason}",
                 self.tentative.current().applier.binary_release(),
                 author.node
             ))

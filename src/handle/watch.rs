@@ -163,8 +163,8 @@ impl<S: StateMachine> Changes<S> {
                 Err(Error::refused(
                     ErrorCode::NoLongerKept,
                     format!(
-                        "the next change cannot be decoded: {}. To skip this change, read the \
-                         current state and resume from the position of that read",
+                        "the next change cannot be decoded. To skip this change, read the \
+                         current state and resume from the position of that read. Cause: {}",
                         error.to_coded()
                     ),
                 ))

@@ -360,7 +360,8 @@ impl NodeSetup {
             config: config.clone(),
         });
         if let Some(corruption) = &self.repaired {
-            let text = format!("corrupt data was repaired at startup ({corruption})");
+            let text =
+                format!("corrupt data was repaired at startup. The node had found {corruption}");
             store.warnings.raise(WarningKind::Corruption, text);
         }
         let networks = RaftClientFactory::new(

@@ -277,7 +277,8 @@ impl Repair {
             if R::Instant::now() >= deadline {
                 let reasons = reasons.join("; ");
                 return Err(format!(
-                    "no member provided the data within {timeout:.0?} ({reasons}). {advice}"
+                    "no member provided the data within {timeout:.0?}. {advice}. Members tried: \
+                     {reasons}"
                 ));
             }
             R::sleep(RETRY_INTERVAL).await;

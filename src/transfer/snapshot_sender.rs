@@ -66,8 +66,8 @@ impl<E: Into<Error>> From<E> for SnapshotSendError {
 /// Warns that this node's snapshot is corrupt and is being rebuilt.
 pub(crate) fn warn_corrupt_snapshot<R: Runtime>(warnings: &Warnings<R>, corruption: &CodedError) {
     let text = format!(
-        "this node's snapshot is corrupt on disk ({corruption}). The node is writing a new one \
-         from its current state"
+        "this node's snapshot is corrupt on disk. The node is writing a new one from its current \
+         state. Cause: {corruption}"
     );
     warnings.raise(WarningKind::Corruption, text);
 }

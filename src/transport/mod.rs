@@ -96,7 +96,7 @@ pub struct Message {
 pub enum CallError {
     /// The message was not sent, for example because the connection was rejected or reached the
     /// wrong node. **Definitely not served.**
-    #[error("a request to {to} was not sent: {reason}")]
+    #[error("failed to send a request to {to}: {reason}")]
     NotSent {
         /// The peer's address and ID.
         to: String,

@@ -238,8 +238,8 @@ fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
             Cause::Overload,
             format!("Node {id} will soon reject writes because too many operations are tentative."),
             vec![format!("{tentative} operations are tentative; the limit is {tentative_max}")],
-            "Bring back or remove the member that is blocking finality. Operations stay \
-             tentative while any member is unreachable.",
+            "Bring back or remove the member that prevents writes from becoming final. \
+             Operations stay tentative while any member is unreachable.",
         )
     });
     findings.collect()

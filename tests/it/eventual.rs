@@ -326,7 +326,7 @@ async fn writes_beyond_tentative_limit_are_rejected() {
     loop {
         let Err(rejected) = handle.write(1).await else { continue };
         assert!(rejected.is_definite(), "{rejected}");
-        if rejected.to_string().contains("until node 3") {
+        if rejected.to_string().contains("check that node 3 is reachable") {
             break;
         }
         TokioRuntime::sleep(Duration::from_millis(5)).await;

@@ -65,7 +65,7 @@ pub(crate) fn healthy() -> ClusterFixture {
 /// Node 3 was the leader until 40 s ago and is now down. As a lesser problem, node 1 is out of disk
 /// space.
 pub(crate) fn one_down() -> ClusterFixture {
-    let reason = "cannot connect: Connection refused (os error 111)";
+    let reason = "Connection refused (os error 111)";
     let mut reports = [1, 2].map(|id| report(id, 1, 3));
     for report in &mut reports {
         for sample in &mut report["seconds"].as_array_mut().unwrap()[..80] {

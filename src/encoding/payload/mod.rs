@@ -176,7 +176,7 @@ fn write_nested<T: Serialize + DeserializeOwned>(
     }
     let decoded = read_with_limits(&bytes, STACK_BYTES, nesting);
     let decoded: T =
-        decoded.map_err(|e| to_error(format!("the serialized value cannot be read back ({e})")))?;
+        decoded.map_err(|e| to_error(format!("the serialized value cannot be read back: {e}")))?;
     let hash = |value: &T| digest(value, ListOrder::Ignored, usize::MAX).ok();
     if hash(&decoded) == hash(value) {
         return Ok(bytes);

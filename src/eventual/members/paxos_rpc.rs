@@ -97,9 +97,9 @@ impl<R: Runtime> PaxosService<R> {
             if !has_quorum && !bug_injected(Bug::OneSidedList) {
                 let reason = format!(
                     "only {} of {} members agree to the membership change, which is too few. A \
-                     member that cannot be reached counts as a missing vote. Missing votes: {}. \
-                     Make sure that those members are running and reachable, then retry the \
-                     change. Use `recover` only if the other members are permanently lost",
+                     member that cannot be reached counts as a missing vote. Make sure that the \
+                     members are running and reachable, then retry the change. Use `recover` only \
+                     if the other members are permanently lost. Missing votes: {}",
                     agreed.len(),
                     all.len(),
                     failures.join("; ")

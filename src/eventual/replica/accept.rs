@@ -97,7 +97,10 @@ impl Replica {
         let tentative = self.tentative.len() + batched as u64;
         if tentative >= self.config.tentative_max as u64 {
             let blocker = self.slowest_peer().map_or(String::new(), |(node, _)| {
-                format!("; none can become final until node {node} is reachable")
+                format!(
+                    ". A write becomes final only after every member has received it, so check \
+                     that node {node} is reachable"
+                )
             });
             let reason =
                 format!("too many tentative writes: {tentative} are not final yet{blocker}");

@@ -164,8 +164,8 @@ impl<R: Runtime> SnapshotService<R> {
                     WarningKind::StateRoundTrip
                 };
                 let text = format!(
-                    "cannot take a snapshot ({error}). As a result, the log grows until a \
-                     snapshot succeeds"
+                    "cannot take a snapshot. As a result, the log grows until a snapshot \
+                     succeeds. Cause: {error}"
                 );
                 self.health.warnings.raise(cause, text);
             }
@@ -210,8 +210,8 @@ impl<R: Runtime> SnapshotService<R> {
         let refused = |error: io::Error| {
             if is_disk_full(&error) {
                 let text = format!(
-                    "not enough disk space for the snapshot from node {from} ({error}). This \
-                     node cannot catch up until space is freed"
+                    "not enough disk space for the snapshot from node {from}. This node cannot \
+                     catch up until space is freed. Cause: {error}"
                 );
                 self.health.warnings.raise(WarningKind::DiskFull, text);
             }
@@ -232,8 +232,8 @@ impl<R: Runtime> SnapshotService<R> {
             .and_then(|loaded| loaded);
         let (state, base) = loaded.map_err(|error| {
             let text = format!(
-                "cannot read the snapshot from node {from} ({error}). This node cannot catch up \
-                 until both nodes run the same application version"
+                "cannot read the snapshot from node {from}. This node cannot catch up until both \
+                 nodes run the same application version. Cause: {error}"
             );
             self.health.warnings.raise(WarningKind::Undecodable, text);
             Error::refused(ErrorCode::Unreadable, format!("failed to load the snapshot: {error}"))

@@ -72,7 +72,7 @@ impl SyncRequest {
 fn check_sync_request(replica: &Replica, sync_request: &SyncRequest) -> Result<(), Error> {
     if replica.awaits_first_handshake() {
         return Err(Error::Unavailable(
-            "this node is new and has not completed first contact with its peers".into(),
+            "this node is new and has not heard from its peers yet".into(),
         ));
     }
     replica.check_same_members(&sync_request.digest)?;

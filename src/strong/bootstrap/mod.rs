@@ -218,8 +218,8 @@ impl<R: Runtime> Bootstrap<R> {
                 Err(error) => {
                     let reason = failure_reason(&error);
                     let text = format!(
-                        "the cluster cannot form until node {node} at {addr} responds \
-                         ({reason}). Start that node, or correct `peers`"
+                        "the cluster cannot form until node {node} at {addr} responds. Start \
+                         that node, or correct `peers`. Cause: {reason}"
                     );
                     self.ctx.warnings.raise_with_diagnosis(
                         WarningKind::PeerMismatch(*node),
@@ -322,8 +322,7 @@ impl<R: Runtime> Bootstrap<R> {
             let info = self.prober.probe_node(node, addr).await;
             let info = info.map_err(|e| {
                 Error::invalid(format!(
-                    "expects node {node} at {addr}, but could not confirm that address. Cause: \
-                     {}",
+                    "expects node {node} at {addr}, but could not confirm that address: {}",
                     e.nested_message()
                 ))
             })?;
@@ -344,10 +343,11 @@ impl<R: Runtime> Bootstrap<R> {
     fn check_peer_list(&self, node: u64, theirs: &Peers) -> bool {
         match peer_list_mismatch(node, theirs, &self.ctx.cluster_meta.peers) {
             Some(mismatch) => {
-                let advice = "give all initial members the same list, then restart them";
+                let advice =
+                    "To fix this, give all initial members the same list, then restart them";
                 self.ctx
                     .warnings
-                    .raise(WarningKind::PeerMismatch(node), format!("{mismatch}; {advice}"));
+                    .raise(WarningKind::PeerMismatch(node), format!("{mismatch}. {advice}"));
                 false
             }
             None => true,

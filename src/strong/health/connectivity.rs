@@ -117,14 +117,14 @@ impl<R: Runtime> HealthMonitor<R> {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
         let missing = rtts.iter().filter_map(|(node, rtt)| {
-            Some(format!("node {node} at {} ({})", members[node].addr, rtt.as_ref().err()?))
+            Some(format!("node {node} at {}: {}", members[node].addr, rtt.as_ref().err()?))
         });
         let missing: Vec<String> = missing.collect();
         let text = format!(
-            "no leader: quorum lost, {} of {} voters cannot be reached: {}",
+            "no leader: quorum lost, {} of {} voters cannot be reached. Last errors: {}",
             missing.len(),
             rtts.len(),
-            missing.join(", ")
+            missing.join("; ")
         );
         let last = self.ctx.log.upgrade().and_then(|log| log.state().last);
         let has_moved = self.ctx.changed_address().is_some() || self.has_stale_address().await;
@@ -158,8 +158,8 @@ impl<R: Runtime> HealthMonitor<R> {
         let text = text.map(|error| {
             format!(
                 "this node receives messages from the leader, but cannot send requests to it. \
-                 Until the link is repaired, this node cannot forward writes. On the last \
-                 attempt, {error}"
+                 Until the link is repaired, this node cannot forward writes. Last error: \
+                 {error}"
             )
         });
         self.ctx.warnings.set(WarningKind::LeaderUnreachable, text);

@@ -196,9 +196,8 @@ impl<R: Runtime> AddressTracker<R> {
                 tracing::warn!(
                     node,
                     addr,
-                    "ignoring a member's new address. The process at that address either started \
-                     no later than the member's known process, or is running on a copied data \
-                     directory"
+                    "ignoring a member's new address. The process at that address is either \
+                     stale or running on a copied data directory"
                 );
             }
         }

@@ -140,7 +140,8 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         if self.shared.pre_vote_guard.is_suppressed() {
             let suppressed = AnyError::error(
-                "not campaigning: this node has just started, or an election is in progress",
+                "not starting an election, because this node has just started or another \
+                 election is in progress",
             );
             return Err(RPCError::Network(NetworkError::new(&suppressed)));
         }

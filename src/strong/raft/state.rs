@@ -501,7 +501,7 @@ impl<R: Runtime> SharedState<R> {
                 );
                 let error = io::Error::new(
                     error.kind(),
-                    format!("failed to process log entry {id} ({error})"),
+                    format!("failed to process log entry {id}: {error}"),
                 );
                 if !is_undecodable {
                     return Err(error);

@@ -204,13 +204,13 @@ impl<R: Runtime> StateMachineStore<R> {
         let text = match cause {
             WarningKind::DiskFull => {
                 format!(
-                    "not enough disk space for a snapshot ({error}). As a result, the log will \
-                     grow until space is freed"
+                    "not enough disk space for a snapshot. As a result, the log will grow until \
+                     space is freed. Cause: {error}"
                 )
             }
             _ => format!(
-                "cannot take a snapshot ({error}). As a result, the log will grow until a \
-                 snapshot succeeds"
+                "cannot take a snapshot. As a result, the log will grow until a snapshot \
+                 succeeds. Cause: {error}"
             ),
         };
         self.warnings.raise(cause, text);
@@ -237,18 +237,17 @@ impl<R: Runtime> StateMachineStore<R> {
              other members"
         );
         self.warnings.raise(WarningKind::Undecodable, text);
-        let stop = |failure: String| {
+        let stop = |failure: &str, cause: String| {
             let reason = ErrorCode::Unreadable.because(format!(
-                "{error}. {writer}. This node cannot skip the entry, because {failure}. To \
-                 recover, {}",
+                "{error}. {writer}. This node tried to skip the entry by loading a snapshot, but \
+                 {failure}. To recover, {}. Snapshot error: {cause}",
                 writer.advice()
             ));
             self.state.fail(reason.clone());
             io::Error::new(error.kind(), reason)
         };
         let fetched = fetcher.fetch_from_any::<R>(&self.snapshots, &members, id).await;
-        let file =
-            fetched.map_err(|reason| stop(format!("no member provided a snapshot ({reason})")))?;
+        let file = fetched.map_err(|reason| stop("no member provided a snapshot", reason))?;
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
         let read = R::blocking(move || {
@@ -259,7 +258,7 @@ impl<R: Runtime> StateMachineStore<R> {
         });
         let (file, next) = read.await?.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData if ErrorCode::from_io(&error) != ErrorCode::Damaged => {
-                stop(format!("another member's snapshot cannot be read either ({error})"))
+                stop("another member's snapshot cannot be read either", error.to_string())
             }
             _ => self.stats.record_disk_error(error),
         })?;

@@ -146,7 +146,7 @@ pub(in crate::strong) fn to_entry<R: Runtime>(
             EntryPayload::Normal(ProposalBatch::from_bytes(payload).map_err(|e: CodecError| {
                 io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("failed to process log entry {id} ({e})"),
+                    format!("failed to process log entry {id}: {e}"),
                 )
             })?)
         }

@@ -10,7 +10,7 @@
 //!   decode is rejected.
 //! - Raft RPCs bypass admission control, so that overload does not cause elections.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use openraft::async_runtime::Instant;
 use serde::de::DeserializeOwned;

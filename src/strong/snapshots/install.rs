@@ -71,8 +71,8 @@ impl<R: Runtime> SnapshotService<R> {
         let reject = |error: io::Error| {
             if is_disk_full(&error) {
                 let text = format!(
-                    "not enough disk space for the snapshot from node {from} ({error}). This \
-                     node cannot catch up until space is freed"
+                    "not enough disk space for the snapshot from node {from}. This node cannot \
+                     catch up until space is freed. Cause: {error}"
                 );
                 self.ctx.warnings.raise(WarningKind::DiskFull, text);
             }
@@ -120,8 +120,8 @@ impl<R: Runtime> SnapshotService<R> {
                 return Err(error);
             }
             let text = format!(
-                "the snapshot from node {from} cannot be read ({error}). This node cannot catch \
-                 up until both nodes run the same application version"
+                "the snapshot from node {from} cannot be read. This node cannot catch up until \
+                 both nodes run the same application version. Cause: {error}"
             );
             self.ctx.warnings.raise(WarningKind::Undecodable, text);
             return Err(io::Error::other(ErrorCode::Unreadable.because(error.to_string())));

@@ -155,7 +155,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         {
             tracing::debug!(
                 error = error.nested_message(),
-                "failed to persist the pre-recovery membership"
+                "failed to record the members from before the forced recovery"
             );
         }
         if let Some(from) = probe.disk_mismatch_from

@@ -247,7 +247,7 @@ async fn connect_tcp(target: &LinkTarget) -> Result<TcpStream, CodedError> {
     let failed = |error: io::Error| {
         let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
         let code = if is_refused { ErrorCode::NotListening } else { ErrorCode::Unknown };
-        code.because(format!("cannot connect: {error}"))
+        code.because(error.to_string())
     };
     let connect = TokioRuntime::timeout(CONNECT_TIMEOUT, TcpStream::connect(&addrs[..]));
     let Ok(connected) = connect.await else {

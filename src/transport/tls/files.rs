@@ -39,8 +39,8 @@ pub(super) fn read_error(path: &Path, error: &io::Error) -> String {
     if has_secret(&unknown) || name.contains("-----BEGIN") || name.starts_with("LS0tLS") {
         return format!(
             "expected a file name, but the value looks like a secret or key, so it is not shown. \
-             Opening it as a file failed ({error}). Store the value in a file, and pass the name \
-             of that file"
+             Store the value in a file, and pass the name of that file. Opening the value as a \
+             file failed: {error}"
         );
     }
     format!("cannot read {}: {error}", printable(&name))

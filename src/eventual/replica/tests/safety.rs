@@ -262,7 +262,7 @@ fn write_waits_for_ceiling() {
     let [mut one, _] = replicas::<2>(10);
     assert!(one.write_blocker(NOW).is_none());
     assert!(one.write_blocker(2 * NOW).is_some());
-    assert!(accept(&mut one, 2 * NOW).unwrap_err().to_string().contains("upper bound"));
+    assert!(accept(&mut one, 2 * NOW).unwrap_err().to_string().contains("clock state"));
     one.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW + 1_000));
     assert!(one.write_blocker(2 * NOW).is_none());
     accept(&mut one, 2 * NOW).unwrap();

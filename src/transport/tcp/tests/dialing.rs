@@ -115,7 +115,7 @@ async fn connection_refused_is_not_sent() {
     for _ in 0..20 {
         let reason =
             expect_not_sent(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await);
-        assert!(reason.starts_with("cannot connect"), "{reason}");
+        assert!(reason.starts_with("Connection refused"), "{reason}");
     }
 }
 
