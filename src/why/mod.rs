@@ -21,7 +21,10 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{config::shard_name, status::eventual::EventualStatus, types::text::printable};
+use crate::{
+    compat::legacy_display::reword, config::shard_name, status::eventual::EventualStatus,
+    types::text::printable,
+};
 
 pub use self::finding::{Finding, UnreachableMember};
 pub(crate) use self::strong_rules::{LAG_THRESHOLD, STALLED_CHANGE_MS};
@@ -175,7 +178,9 @@ impl fmt::Display for Why {
         for (number, finding) in (1..).zip(&self.findings) {
             let Finding { cause, summary, evidence, next } = finding;
             writeln!(f, "\n{number}. {}", printable(summary))?;
-            evidence.iter().try_for_each(|line| writeln!(f, "   - {}", printable(line)))?;
+            evidence
+                .iter()
+                .try_for_each(|line| writeln!(f, "   - {}", printable(&reword(line))))?;
             writeln!(f, "   Next: {}", printable(next))?;
             writeln!(f, "   More: docs/runbook.md#{cause}")?;
         }

@@ -27,6 +27,7 @@ use super::{
     stream::{self, FrameReader, StreamError},
 };
 use crate::{
+    compat::legacy_display::reword,
     error_code::{CodedError, ErrorCode},
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
     telemetry::metric,
@@ -170,7 +171,7 @@ async fn reconnect_loop(
             Err(reason) => reason,
         };
         if reason.text != last_logged {
-            tracing::warn!(%target, reason = reason.text, "failed to connect");
+            tracing::warn!(%target, reason = reword(&reason.text), "failed to connect");
             last_logged.clone_from(&reason.text);
         }
         calls.mark_down(&reason);
