@@ -31,7 +31,7 @@ pub enum Error {
     /// **Definitely not executed.** Retry on `leader`, or wait for an election if no leader is
     /// known.
     #[error("not the leader{}", match leader {
-        Some((id, addr)) => format!("; the leader is node {id} at {}", printable(addr)),
+        Some((id, addr)) => format!("; the last known leader is node {id} at {}", printable(addr)),
         None => "; no leader is known".into(),
     })]
     NotLeader {
