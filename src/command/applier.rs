@@ -1,9 +1,15 @@
-//! Applies proposals to the state machine, in both modes.
+//! Applies proposals to the state machine, in both strong (Raft) and eventual mode.
 //!
 //! [`Applier`] holds the state machine, the session table and the replicated cluster settings. They
 //! change together and are saved together. Otherwise, a node restored from a snapshot would apply a
 //! retry that the other nodes recognize as a duplicate. Ordering, locking and disk access are the
 //! caller's job.
+//!
+//! A *proposal* is an application command or an internal request, such as opening a session; its
+//! [`Origin`] says which. A *position* is a number that gives a proposal's place in the total
+//! order. *Cluster time* is the clock reading that the leader stores in log entries, so that all
+//! members apply them at the same time value. The *application version* is `StateMachine::RELEASE`,
+//! whereas a *build* is a version of sixbells itself.
 //!
 //! # Invariants
 //!
@@ -51,7 +57,7 @@ pub(crate) type IsLate = bool;
 pub(crate) enum Outcome {
     /// The state machine's response. For a duplicate, this is the original response.
     Response(Bytes),
-    /// The ID of a new session, or the fencing token of a new leader task.
+    /// The ID of a new session, or the fencing token of a new leader task (`Node::while_leading`).
     Opened(u64),
     /// Not applied: the session has expired.
     Expired,
@@ -74,7 +80,7 @@ pub(crate) fn key_reused() -> Error {
 }
 
 impl Outcome {
-    /// Returns the size of the response in bytes.
+    /// Returns the size in bytes of a `Response`, or 0 for any other variant.
     pub(crate) fn len(&self) -> usize {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
     }
@@ -89,7 +95,8 @@ impl Outcome {
         }
     }
 
-    /// Returns a hash for comparing outcomes.
+    /// Returns a hash for comparing outcomes: a response's length and CRC, or a distinct constant
+    /// for each other variant.
     pub(crate) fn digest(&self) -> u64 {
         match self {
             Outcome::Response(bytes) | Outcome::KeyReused(bytes) => {
@@ -141,6 +148,7 @@ const LEARNERS_TAG: [u8; 8] = *b"reads\xff\xff\xff";
 pub(crate) struct Applier {
     machine: Box<dyn DynStateMachine>,
     sessions: SessionTable,
+    /// The agreed encoding and application version, or `None` until the log has set them.
     version: Option<ClusterVersion>,
     /// The cluster time, or `None` until all members support it.
     time: Option<Time>,
@@ -149,7 +157,9 @@ pub(crate) struct Applier {
     key_expiry: ExpiryIndex,
     /// If the idempotency keys exceed their memory budget, the time at which some will expire.
     keys_full_until: Option<Time>,
+    /// The number of retries deduplicated since this process started. Not replicated.
     duplicates: u64,
+    /// The positions of the retries that the caller has not collected yet. Not replicated.
     duplicate_positions: Vec<u64>,
     /// The application version that is in effect until the members agree on one. Set only in
     /// eventual mode; see `eventual::members::version`.
@@ -157,7 +167,8 @@ pub(crate) struct Applier {
     /// How far the HLC runs ahead of the wall clock in eventual mode. See
     /// `eventual::replica::clock_skew`.
     hlc_offset_ms: u64,
-    /// All nodes ever added as permanent learners. Node IDs are not reused, so none is removed.
+    /// The IDs of all nodes ever added as permanent learners (read replicas that are not awaiting
+    /// promotion). Node IDs are not reused, so none is removed.
     learners: Arc<BTreeSet<u64>>,
     trailer: StateTrailer,
 }
@@ -168,6 +179,7 @@ impl Applier {
         Self { initial_release: Some(initial_release), ..Self::new(machine) }
     }
 
+    /// Creates an applier for strong mode.
     pub(crate) fn new(machine: Box<dyn DynStateMachine>) -> Self {
         let (sessions, duplicate_positions) = (SessionTable::default(), Vec::new());
         Self {
@@ -216,11 +228,13 @@ impl Applier {
         self.time
     }
 
-    /// Builds the context for applying a command whose position is final.
+    /// Builds the [`At`] that tells the state machine a command's application version, log index,
+    /// client and time. The position must be final.
     fn context(&self, position: u64, client: Option<&str>) -> At {
         let release = if !bug_injected(Bug::ReleaseAhead) {
             self.version.unwrap_or(ClusterVersion::LEGACY).release
         } else {
+            // Injected bug: uses this binary's version before the members have agreed on it.
             self.machine.release()
         };
         let time = self.time.unwrap_or_default();
@@ -249,9 +263,12 @@ impl Applier {
         })
     }
 
-    /// Like [`apply`](Self::apply), but allows a tentative position. If the proposal opens a
-    /// session, that session gets the stable ID `new_session_id`. `accepted_at` is when the
-    /// proposal was accepted.
+    /// Like [`apply`](Self::apply), but also supports eventual mode, where a position can still
+    /// change and so cannot serve as a session ID. If the proposal opens a session, that session
+    /// gets the ID `new_session_id`.
+    ///
+    /// `accepted_at` is when a node accepted the proposal in eventual mode. Strong mode passes
+    /// `None` to use the cluster time.
     pub(crate) fn apply_with(
         &mut self,
         position: u64,
@@ -260,6 +277,7 @@ impl Applier {
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
         let dedup = match self.sessions.check(position, proposal.origin()) {
+            // Injected bug: applies a retry a second time.
             DedupResult::Duplicate(_) if bug_injected(Bug::NoDedup) => DedupResult::Apply,
             dedup => dedup,
         };
@@ -277,7 +295,8 @@ impl Applier {
         self.execute(position, position, Some(accepted_at), proposal, dedup)
     }
 
-    /// Acts on the result of the duplicate check.
+    /// Applies the proposal if `dedup` says that it is new. Otherwise returns the cached response
+    /// or the rejection.
     fn execute(
         &mut self,
         position: u64,
@@ -324,8 +343,10 @@ impl Applier {
                         // Several members may propose an offset, so keep the largest.
                         if ms > self.hlc_offset_ms {
                             self.hlc_offset_ms = ms;
-                            // Positions may have reached their maximum and now restart lower, so
-                            // renumber the stored ones.
+                            // Eventual mode derives positions from timestamps. A clock far in the
+                            // future may have pushed them to their maximum, in which case they now
+                            // restart lower. Renumber the stored positions so that new ones sort
+                            // after them.
                             self.sessions = std::mem::take(&mut self.sessions).renumbered();
                         }
                         return Ok(Outcome::Nothing);
@@ -392,7 +413,7 @@ impl Applier {
     /// the same state, sessions and responses as if they had been applied in order.
     ///
     /// `before` is the state that precedes `order`, and `tentative_count` is the number of
-    /// tentative proposals.
+    /// proposals that can still be reordered.
     pub(crate) fn commutes(
         &self,
         order: &[(&Proposal, IsLate)],
@@ -412,6 +433,7 @@ impl Applier {
         }
     }
 
+    /// Records the cluster time at `position`, and returns which idempotency keys may be evicted.
     fn advance_key_expiry(&mut self, position: u64, retention: KeyRetention) -> KeyEviction {
         let retain_from =
             self.key_expiry.advance(position, self.time.unwrap_or_default(), retention.period);
@@ -432,7 +454,8 @@ impl Applier {
         self.machine.query(query)
     }
 
-    /// See [`DynStateMachine::query_if_changed`].
+    /// Evaluates a watched query. Returns the result's hash, and also the encoded result if
+    /// `wanted` accepts that hash. See [`DynStateMachine::query_if_changed`].
     pub(crate) fn poll_watch(
         &self,
         query: &[u8],
@@ -493,12 +516,14 @@ impl Applier {
 
     /// Returns the cluster version, or `None` before the first proposal.
     pub(crate) fn version(&self) -> Option<ClusterVersion> {
+        // Builds that predate cluster versions apply proposals without logging a version first.
         let has_applied = self.sessions.len() + self.sessions.key_count() > 0;
         self.version.or(has_applied.then_some(ClusterVersion::LEGACY))
     }
 
     /// Fails if this binary's application version is older than the cluster's.
     fn check_release(&self, version: ClusterVersion) -> Result<(), CodecError> {
+        // Strong mode (`None`) and eventual mode (`Some`) store the version differently.
         let agreed = match self.initial_release {
             None => version.release,
             Some(_) => version.agreed_release().unwrap_or(0),
@@ -534,6 +559,7 @@ impl Applier {
     /// Makes future fencing tokens exceed `floor`. A restored cluster needs this, because it does
     /// not know the last tokens that the old cluster issued.
     pub(crate) fn raise_fencing_token(&mut self, floor: u64) {
+        // Injected bug: a restored cluster can issue lower tokens than the old cluster did.
         if !bug_injected(Bug::TokenFalls) {
             self.fencing_token = self.fencing_token.max(floor);
         }
@@ -604,6 +630,7 @@ impl Applier {
         if !bug_injected(Bug::SnapshotWithoutSessions) {
             codec::write(&*self.canonical_sessions(), out)
         } else {
+            // Injected bug: omits the sessions, so retries are applied again after a restore.
             codec::write(&SessionTable::default(), out)
         }
     }
@@ -645,6 +672,7 @@ impl Applier {
         let mut path = String::new();
         // Keep the original error even if this second pass fails.
         let _ = reread(&mut |input| {
+            // Skip the IDs of removed nodes, which precede the state in the file.
             let _retired: BTreeSet<u64> = codec::read(input)?;
             let version = load_header(input)?.version.unwrap_or(ClusterVersion::LEGACY);
             path = self.machine.decode_error_path(version.encoding, input);
@@ -730,6 +758,8 @@ struct StateHeader {
     sessions: SessionTable,
 }
 
+/// Reads the output of [`Applier::save_header`]. The optional sections have a fixed order, so `tag`
+/// always holds the next eight bytes to interpret.
 fn load_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
     let (mut key_expiry, mut fencing_token, mut tag) =
         (ExpiryIndex::default(), 0, codec::read(input)?);

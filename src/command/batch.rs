@@ -14,6 +14,9 @@
 //!
 //! All external input goes through [`ProposalBatch::from_bytes`], so a `ProposalBatch` is always
 //! well formed.
+//!
+//! *Cluster time* is the clock reading that the leader stores in log entries, so that all members
+//! apply them at the same time value.
 
 use std::{fmt, ops::Range};
 
@@ -38,6 +41,7 @@ const KIND_BATCH: u8 = 3;
 /// The kind byte of a timed batch.
 const KIND_TIMED_BATCH: u8 = 5;
 
+/// The size of the length prefix before each proposal.
 const LENGTH_BYTES: usize = 4;
 
 /// The size of a timed batch's header.
@@ -111,6 +115,7 @@ impl ProposalBatch {
             count += 1;
             Proposal::validate(&batch.0[range])?;
         }
+        // Without a time, a single proposal is stored bare, so a batch needs at least two.
         let min_count = if batch.time().is_some() { 0 } else { 2 };
         match (min_count..=PROPOSALS_MAX).contains(&count) {
             true => Ok(batch),
@@ -138,6 +143,7 @@ impl ProposalBatch {
                 return None;
             }
             let range = match offset {
+                // There is no batch header, so the bytes are one bare proposal.
                 0 => 0..self.0.len(),
                 offset => self.proposal_range(offset).expect("invariant: a batch was checked"),
             };

@@ -5,6 +5,8 @@
 //! sequence number. Every attempt also carries the *floor*, the lowest sequence number still in
 //! flight, which lets the cluster discard older responses.
 //!
+//! An error is *definite* if the command is known not to have been applied.
+//!
 //! # Invariants
 //!
 //! - A sequence number is never reused within a session.
@@ -45,6 +47,7 @@ pub(crate) struct ClientSession {
     generation: Arc<AtomicU64>,
 }
 
+/// A session that the cluster has opened.
 #[derive(Debug)]
 struct ActiveSession {
     id: u64,
@@ -93,6 +96,8 @@ impl ClientSession {
         self.current.lock().as_ref().and_then(ActiveSession::try_reserve)
     }
 
+    /// Opens a session with `open`, unless a concurrent caller has just opened one, and reserves a
+    /// sequence number in it.
     async fn open_and_reserve<R: Runtime>(
         &self,
         open: impl Future<Output = Result<Outcome, Error>> + Send + 'static,
@@ -135,8 +140,8 @@ impl ClientSession {
         })
     }
 
-    /// Maps the outcomes of a batch to one result per command. A definite outer error means that
-    /// none of the commands was applied.
+    /// Maps the outcomes of a batch, given as `(first, rest)`, to one result per command. A
+    /// definite outer error means that none of the commands was applied.
     pub(crate) fn complete_batch(
         &self,
         guards: &[SequenceGuard],
@@ -204,11 +209,12 @@ impl SequenceGuard {
             .collect()
     }
 
-    /// Returns the origin for the next attempt, with the current floor.
+    /// Returns the session ID, sequence number and current floor to send with the next attempt.
     pub(crate) fn origin(&self) -> Origin<'static> {
         let mut sequencer = self.session.sequencer();
         let mut sequence = self.sequence;
         if bug_injected(Bug::FreshRetry) {
+            // Injected bug: each retry gets a new sequence number, so it is not deduplicated.
             sequence = sequencer.next;
             sequencer.next += 1;
         }

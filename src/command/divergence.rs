@@ -11,8 +11,8 @@ pub(crate) fn plurality_size(local_hash: u64, peer_hashes: &BTreeMap<u64, u64>) 
     all().map(|hash| all().filter(|other| *other == hash).count()).max().unwrap_or(0)
 }
 
-/// Returns a member whose hash beats the local one, if any. `wins_ties` is whether this node wins
-/// ties.
+/// Returns the ID of a member whose hash has more votes than the local one, if any. An equal number
+/// of votes is enough unless `wins_ties` is set. `peer_hashes` is keyed by node ID.
 pub(crate) fn outvoted_by(
     local_hash: u64,
     peer_hashes: &BTreeMap<u64, u64>,

@@ -5,6 +5,10 @@
 //! - A token is at least the cluster time in milliseconds. After a restore or forced recovery that
 //!   is not enough, because the old cluster's clocks may have been fast. Tokens then continue above
 //!   the new cluster's first log index, which is larger than any timestamp.
+//!
+//! The *leader task* is application code that runs only on the leader (`Node::while_leading`).
+//! External systems use its token to reject a deposed leader. *Cluster time* is the clock reading
+//! that the leader stores in log entries, so that all members apply them at the same time value.
 
 use crate::types::time::Time;
 

@@ -6,6 +6,9 @@
 //!
 //! Both the time and the retention policy ([`KeyRetention`]) come from the log, so all members
 //! evict the same keys.
+//!
+//! *Cluster time* is the clock reading that the leader stores in log entries, so that all members
+//! apply them at the same time value.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -27,13 +30,15 @@ pub(crate) struct KeyRetention {
 }
 
 impl KeyRetention {
-    /// Packs the policy into a proposal's header word. The result is never 0, which means "unset".
+    /// Packs the policy into a proposal's header word: the period in milliseconds in the low 32
+    /// bits, and the budget in KiB in the high 32 bits. The result is never 0, which means "unset".
     pub(crate) fn to_word(self) -> u64 {
         let ms = u32::try_from(self.period.as_millis()).unwrap_or(u32::MAX).max(1);
         let kib = u32::try_from(self.bytes_max >> 10).unwrap_or(u32::MAX).max(1);
         u64::from(ms) | u64::from(kib) << 32
     }
 
+    /// Unpacks the result of [`to_word`](Self::to_word). Returns `None` for 0.
     pub(crate) fn from_word(word: u64) -> Option<Self> {
         let (ms, kib) = (word & u64::from(u32::MAX), word >> 32);
         (word != 0).then_some(Self { period: Duration::from_millis(ms), bytes_max: kib << 10 })

@@ -1,4 +1,4 @@
-//! Command encoding, deduplication and application, shared by both modes.
+//! Command encoding, deduplication and application, shared by strong (Raft) and eventual mode.
 //!
 //! | Module | Purpose |
 //! |---|---|

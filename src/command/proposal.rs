@@ -1,4 +1,6 @@
-//! The wire and log format of a proposal: an opaque command, and the origin that identifies it.
+//! The wire and log format of a proposal: an opaque application command, or an internal request
+//! such as opening a session. Its [`Origin`] gives the kind, and identifies a command across
+//! retries.
 //!
 //! The command is encoded once by its sender, and those bytes pass unchanged through the network
 //! and the log to the state machine. The header may change until the proposal is logged. The node
@@ -22,6 +24,10 @@
 //! it. The top two bits of the kind byte are the flags [`FLAG_CLIENT_NAME`] and
 //! [`FLAG_REJECT_REUSE`].
 //!
+//! A session's *floor* is the lowest sequence number that its client may still retry. The *leader
+//! task* is application code that runs only on the leader (`Node::while_leading`). HLC is eventual
+//! mode's hybrid logical clock.
+//!
 //! # Invariants
 //!
 //! - All external input goes through [`Proposal::from_bytes`], so a `Proposal` is always well
@@ -41,6 +47,7 @@ use crate::{
     types::ids::RequestId,
 };
 
+/// The size of the fixed header: format (1), kind (1), request ID (16) and three words (24).
 const HEADER_BYTES: usize = 42;
 const KIND_OPEN_SESSION: u8 = 0;
 const KIND_SESSION: u8 = 1;
@@ -67,6 +74,7 @@ pub(crate) struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
+    /// Builds the proposal that submits `command` under this key.
     pub(crate) fn proposal(&self, request: RequestId, keys_max: u64, command: &[u8]) -> Proposal {
         let origin = Origin::Keyed { key: &self.bytes, keys_max };
         Proposal::new(request, origin, command).with_reject_reuse(self.rejects_reuse)
@@ -88,7 +96,7 @@ pub(crate) enum Origin<'a> {
     StartLeaderTask { term: u64 },
     /// Sets how far eventual mode's hybrid logical clock runs ahead of the wall clock.
     SetHlcOffset { ms: u64 },
-    /// Marks a node as a permanent learner.
+    /// Marks a node as a permanent learner: a read replica that is not awaiting promotion.
     MarkLearner { node: u64 },
 }
 
@@ -252,6 +260,7 @@ impl Proposal {
         self.0
     }
 
+    /// Returns the request ID, which follows the format and kind bytes.
     pub(crate) fn request(&self) -> RequestId {
         let bytes = self.0[2..18].try_into().expect("invariant: the header is complete");
         RequestId::from_le_bytes(bytes)
@@ -290,6 +299,7 @@ impl Proposal {
     /// Sets the key retention policy. Valid only for keyed commands.
     pub(crate) fn with_key_retention(self, retention: KeyRetention) -> Self {
         let mut bytes = self.0.to_vec();
+        // Overwrite `c`, the last header word.
         bytes[34..HEADER_BYTES].copy_from_slice(&retention.to_word().to_le_bytes());
         Self(bytes.into())
     }
@@ -300,6 +310,7 @@ impl Proposal {
     }
 }
 
+/// Returns the kind byte without its flags.
 fn kind(proposal: &[u8]) -> u8 {
     proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE)
 }
@@ -312,6 +323,8 @@ fn client_name(proposal: &[u8]) -> Option<Option<&[u8]>> {
     })
 }
 
+/// Returns header word `a`, `b` or `c` for `n` = 0, 1 or 2. The words follow the 18 bytes of
+/// format, kind and request ID.
 fn header_word(proposal: &[u8], n: usize) -> u64 {
     let offset = 18 + 8 * n;
     let bytes = proposal[offset..offset + 8].try_into().expect("invariant: the header is complete");
@@ -322,6 +335,7 @@ fn version(proposal: &[u8]) -> Option<ClusterVersion> {
     ClusterVersion::from_words((header_word(proposal, 0), header_word(proposal, 1)))
 }
 
+/// Returns the length of the idempotency key, or 0 if the proposal has none.
 fn key_len(proposal: &[u8]) -> usize {
     if kind(proposal) == KIND_KEYED {
         usize::try_from(header_word(proposal, 1)).unwrap_or(usize::MAX)

@@ -5,6 +5,11 @@
 //! follows section 6.3 of Ongaro's dissertation, with a window of sequence numbers so that a client
 //! can have many commands in flight. The client side is in `client_session`.
 //!
+//! A *position* is a number that gives a proposal's place in the total order. The table uses
+//! positions as its logical clock. A session's *floor* is the lowest sequence number that its
+//! client may still retry. A command's *fingerprint* is a hash that reveals when an idempotency key
+//! is reused for a different command.
+//!
 //! # Invariants
 //!
 //! - The table is a function of the log alone. It reads no clock, and its limits come from the
@@ -41,8 +46,8 @@ pub(crate) const WINDOW: u64 = 1_024;
 /// How many sessions one eviction may examine. This bounds the delay for other commands.
 const EVICTION_SCAN_MAX: usize = 1_000;
 
-/// If the search finds no idle session, eviction is deferred until the table exceeds its limit by
-/// the limit divided by this.
+/// If an eviction scan finds only recently used sessions, the table may exceed its limit by
+/// `limit / SLACK_DIVISOR` before one of those is evicted.
 const SLACK_DIVISOR: usize = 64;
 
 /// The result of checking a command for duplicates.
@@ -65,7 +70,9 @@ pub(crate) struct SessionTable {
     /// Session IDs in approximate LRU order, keyed by a position no later than their last use. It
     /// is updated lazily during eviction, not on every command.
     lru: OrdMap<u64, u64>,
+    /// The cached responses by idempotency key.
     keys: OrdMap<Bytes, KeyEntry>,
+    /// The idempotency keys by the position of their command, so the oldest comes first.
     keys_by_age: OrdMap<u64, Bytes>,
     /// The estimated memory use of the keys. Recomputed after deserialization.
     #[serde(skip)]
@@ -99,9 +106,12 @@ pub(crate) struct KeyEviction {
     pub(crate) bytes_max: u64,
 }
 
+/// The replicated state of one client session.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Session {
+    /// The position of the session's latest proposal.
     last_used: u64,
+    /// The lowest sequence number that the client may still retry.
     floor: u64,
     responses: Responses,
 }
@@ -128,6 +138,7 @@ impl SessionTable {
 
     /// Tries to evict the least recently used session, and returns whether one was evicted.
     fn evict_one(&mut self, max: usize) -> bool {
+        // The `(last_used, id)` of the least recently used session seen, as a fallback.
         let mut least_recent = None::<(u64, u64)>;
         for _ in 0..EVICTION_SCAN_MAX {
             let Some((indexed_at, id)) = self.lru.get_min().copied() else { return false };
@@ -163,6 +174,7 @@ impl SessionTable {
                     return if !bug_injected(Bug::ExpiredSessionApplies) {
                         DedupResult::Expired
                     } else {
+                        // Injected bug: applies a command that can no longer be deduplicated.
                         DedupResult::Apply
                     };
                 };
@@ -343,6 +355,7 @@ impl SessionTable {
 }
 
 impl Session {
+    /// Discards the responses below `floor`, which the client will never ask for again.
     fn raise_floor(&mut self, floor: u64) {
         if floor > self.floor {
             self.floor = floor;
@@ -352,6 +365,7 @@ impl Session {
 
     fn check(&mut self, sequence: u64, floor: u64) -> DedupResult {
         self.raise_floor(floor);
+        // Injected bug: applies a delayed duplicate whose response was already discarded.
         if sequence < self.floor && !bug_injected(Bug::FloorIgnored) {
             return DedupResult::Expired;
         }
@@ -387,6 +401,7 @@ impl Responses {
         }
     }
 
+    /// Binary-searches for `sequence`, with a fast path for a new highest number.
     fn search(&self, sequence: u64) -> Result<usize, usize> {
         match self.0.back() {
             Some((last, _)) if *last < sequence => Err(self.0.len()),

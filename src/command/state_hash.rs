@@ -45,6 +45,7 @@ pub(crate) struct StateHashes {
 struct StateHashesInner {
     /// Recent hashes by applied index.
     recent: BTreeMap<u64, u64>,
+    /// The last index at which the hash matched another member's.
     last_matched: Option<u64>,
     /// Whether a hash, or the pause after it, is in progress.
     busy: bool,
@@ -152,6 +153,7 @@ impl StateHashes {
         self.inner().last_matched
     }
 
+    /// Returns the latest hash as `(applied index, hash)`.
     pub(crate) fn newest(&self) -> Option<(u64, u64)> {
         self.inner().recent.last_key_value().map(|(index, hash)| (*index, *hash))
     }

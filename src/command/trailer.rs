@@ -5,6 +5,10 @@
 //!
 //! Sections are tagged and optional. An older build stops after the last section that it knows, and
 //! a state without a schema is loaded unchecked.
+//!
+//! The *data name* (`StateMachine::data_name`) identifies the application's state machine. A
+//! *command fingerprint* is the hash of the command that used an idempotency key. *Table rows* are
+//! the values of a disk-backed `Table`, which may have been written under earlier schemas.
 
 use std::{
     collections::BTreeSet,
@@ -42,6 +46,7 @@ impl StateTrailer {
         Self { removed_fields: self.removed_fields.clone(), row_schemas: Arc::default() }
     }
 
+    /// Writes the sections that follow the serialized `machine`.
     pub(super) fn write(
         &self,
         machine: &dyn DynStateMachine,

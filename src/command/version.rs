@@ -4,6 +4,9 @@
 //! proposed only once all members support it, which each mode determines in its own way. A new
 //! cluster logs its version first. A cluster bootstrapped by a build that predates cluster versions
 //! (`bff0375`) has none, and uses bincode.
+//!
+//! The *application version* is `StateMachine::RELEASE`, whereas a *build* is a version of sixbells
+//! itself.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +17,8 @@ use crate::encoding::payload::Encoding;
 pub(crate) struct ClusterVersion {
     /// The encoding of commands and states.
     pub(crate) encoding: Encoding,
-    /// The minimum application version of all members.
+    /// The minimum application version of all members. Eventual mode stores it plus one, so read it
+    /// there with [`agreed_release`](Self::agreed_release).
     pub(crate) release: u32,
 }
 
@@ -35,7 +39,8 @@ impl ClusterVersion {
         self.release.checked_sub(1)
     }
 
-    /// Packs the version into a non-zero integer.
+    /// Packs the version into a non-zero integer: bit 0 is always set, bit 1 is the encoding, and
+    /// the high 32 bits are the application version.
     pub(crate) fn to_bits(self) -> u64 {
         let (encoding, release) = self.to_words();
         1 | encoding << 1 | release << 32

@@ -4,6 +4,9 @@
 //! them avoids a rollback, but is correct only if the session table ends up as it would have in the
 //! proper order. This module checks that. The applier separately asks the state machine whether the
 //! commands commute.
+//!
+//! A session's *floor* is the lowest sequence number that its client may still retry. A write is
+//! *tentative* while it can still be reordered, and *final* once its position is fixed.
 
 use super::{DedupResult, Session, SessionTable, WINDOW};
 use crate::command::{
@@ -19,7 +22,8 @@ pub(crate) fn stable_session_id(proposal: &Proposal) -> u64 {
 }
 
 impl SessionTable {
-    /// Returns whether the late command at index `index` of `order` can be applied out of order.
+    /// Returns whether the late command `order[index]` can be applied out of order. `order` lists
+    /// proposals in their proper order, each with whether it is late.
     /// `before` is the table that precedes `order`, and `tentative_count` is the number of
     /// tentative commands.
     ///
@@ -39,6 +43,8 @@ impl SessionTable {
         let is_retry = |key| before.contains_key(key);
         match late.origin() {
             Origin::Session { session, sequence, floor } => {
+                // An applied command of the same session conflicts if it is a retry of this one, or
+                // if this one's floor would have rejected it.
                 let mut has_later_command = false;
                 others.all(|other| match other {
                     Origin::Session { session: other, sequence: next, .. } if other == session => {
@@ -55,6 +61,7 @@ impl SessionTable {
                     || self.would_apply_in_order((session, sequence), order, index, before))
             }
             Origin::Keyed { key, keys_max } => {
+                // Commands with the same key conflict, because only the first is applied.
                 (!is_full(keys_max) || keys_max > tentative_count && !is_retry(key))
                     && others.all(|other| match other {
                         Origin::Session { .. } => true,
