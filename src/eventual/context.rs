@@ -1,7 +1,12 @@
-//! The state that all components of a node share.
+//! The state that all components of an eventual-mode node share.
 //!
 //! The context holds no component, so depending on it gives access to no other part of the node.
 //! Components wake each other through its signals.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. The
+//! *ceiling* is a durable upper bound on the timestamps that the node's hybrid logical clock (HLC)
+//! may issue.
 
 use std::{
     any::Any,
@@ -33,6 +38,7 @@ use crate::{
 pub(crate) struct EventualContext<R: Runtime> {
     pub(crate) identity: Identity,
     pub(super) config: Arc<Config>,
+    /// The application's state machine, with its type erased.
     pub(super) machine: MachineVtable,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) schemas: Arc<SchemaRegistry>,
@@ -144,6 +150,7 @@ impl<R: Runtime> EventualContext<R> {
         request: Message,
         timeout: Duration,
     ) -> Result<Message, Error> {
+        // The 0 is the expected cluster ID, left unspecified because the peer handshake checks it.
         let reply = self.transport.call_explained(0, peer, Lane::Log, request, timeout).await;
         reply.map_err(|error| Error::from_coded(Error::Unavailable, error.to_coded_error()))
     }

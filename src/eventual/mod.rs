@@ -8,7 +8,7 @@
 //! # The life of a write
 //!
 //! 1. A node turns the command into an *operation* by assigning it a timestamp from its hybrid
-//!    logical clock (HLC). That node, in its current incarnation, is the operation's *author*.
+//!    logical clock (HLC). The node's current run, or *incarnation*, is the operation's *author*.
 //! 2. The node applies the operation, fsyncs it, and returns a *tentative* response.
 //! 3. Nodes compare version vectors and send each other missing operations. Each node applies them
 //!    in timestamp order, rolling back and replaying when one arrives late.
@@ -162,6 +162,7 @@ impl<R: Runtime> Eventual<R> {
                 .unwrap_or(i64::MAX),
             state_hash_entries: config.state_hash_entries,
         };
+        // Seeds the new incarnation, and must be below 2^63.
         let random = R::random_below(u64::MAX >> 1);
         let (log, mut recovered) = OperationLog::open(log, identity.node, random, machine.release)
             .map_err(|e| StartError::io("read the operation log", e))?;
@@ -206,6 +207,7 @@ impl<R: Runtime> Eventual<R> {
         };
         let (mut initial_release, mut first_mismatch) =
             (logged_release.unwrap_or(current_release), None);
+        // A logged state hash is comparable only if the state's schema is unchanged.
         let schema_fingerprint = (machine.app_schema)().fingerprints.1;
         let is_comparable = |state_hash: &FinalStateHash| {
             state_hash.schema_fingerprint == schema_fingerprint && config.state_hash_entries > 0

@@ -9,6 +9,13 @@
 //! its author had seen. This is Bayou's prefix property, and it provides causal delivery. An
 //! operation is never dropped for having a timestamp far in the future.
 //!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
+//! position is fixed. The *frontier* is the point in the order up to which operations are final. A
+//! *closed timestamp* is a node's promise to assign only higher timestamps from then on. A *digest*
+//! summarizes which operations a replica has, and carries its closed timestamp. The *ceiling* is a
+//! durable upper bound on the timestamps that the node's hybrid logical clock (HLC) may issue.
+//!
 //! # Invariants
 //!
 //! - Only durable operations are sent, so a crash never undoes something that a peer has seen.
@@ -65,9 +72,9 @@ use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
-/// The error for a write that must wait for a higher timestamp ceiling to become durable. It is
-/// definite, because no timestamp was assigned. The node waits and retries, so it is not counted in
-/// the overload metric.
+/// The error for a write that must wait for a higher timestamp ceiling to become durable. The write
+/// has had no effect, because no timestamp was assigned. The node waits and retries, so the error
+/// is not counted in the overload metric.
 pub(super) fn ceiling_reached_error() -> Error {
     Error::Overloaded("writes are paused until the node has saved its clock state to disk".into())
 }
@@ -123,8 +130,9 @@ pub(crate) struct ReplicaConfig {
 /// One node's protocol state: its operations, its HLC and its view of each peer.
 #[derive(Debug)]
 pub(crate) struct Replica {
+    /// This node's ID and current incarnation.
     author: ReplicaId,
-    /// This node's disk ID.
+    /// The random ID of this node's data directory.
     disk: u64,
     config: ReplicaConfig,
     clock: HybridClock,
@@ -143,9 +151,11 @@ pub(crate) struct Replica {
     durable_count: u64,
     /// The version vector of the durable operations.
     durable_vector: VersionVector,
-    /// Whether this node is draining and rejects writes.
+    /// Whether this node is leaving, and rejects writes while it replicates its remaining ones.
     draining: bool,
+    /// Set if writes are rejected because this node may no longer be a member.
     fence: Option<FenceReason>,
+    /// The latest durable record of how much of the order is final.
     finality: FinalityRecord,
     peer_hashes: PeerStateHashes,
     /// The previous incarnation according to this disk, or 0 on a new disk.
@@ -220,6 +230,7 @@ impl Replica {
         let last = operations.last().map(|last| (last.author, last.sequence));
         // Operations that are in both the snapshot and the log can still be sent individually. That
         // spares peers a snapshot, which would hide whether their responses were revoked.
+        // For each author, find the `(first, last)` sequence numbers of its last gapless run.
         let mut runs: BTreeMap<ReplicaId, (u64, u64)> = BTreeMap::new();
         for Operation { author, sequence, .. } in &operations {
             let run = runs.entry(*author).or_insert((*sequence, *sequence));
@@ -234,13 +245,15 @@ impl Replica {
         let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
         replica.insert_operations(operations, true, None)?;
         for (timestamp, author, sequence) in keys {
+            // Injected bug: forgets the logged responses, so their revocation goes unnoticed.
             if let Some(logged) = responses.remove(&(author, sequence))
                 && !bug_injected(Bug::AnswersForgotten)
             {
                 let replayed = replica.tentative.outcome(timestamp, author);
-                // Re-record responses that differ only because of a version change. Another version
-                // may add fields, which a hash cannot distinguish from a real change, so trust
-                // final hashes: they were verified under the version that wrote them.
+                // A response may differ from its replay only because another application version
+                // has other fields. Record the replayed response in that case, so that it is not
+                // revoked. A hash cannot distinguish this from a real change, so trust the hashes
+                // of final responses: they were verified under the version that wrote them.
                 let is_trusted = match logged.release {
                     Some(previous) => previous != release,
                     None => has_initial_release,
@@ -278,6 +291,7 @@ impl Replica {
             let release = replica.tentative.current().applier.effective_release();
             return Err(ReplicaError::FinalResponseChanged { author, sequence, release });
         }
+        // Insertion stops at a gap, in which case the last operation is missing.
         if let Some((author, sequence)) =
             last.filter(|last| !contains_op(&replica.version_vector, last.0, last.1))
         {
@@ -375,6 +389,7 @@ impl Replica {
         Ok(self.tentative.insert_with_replay(fresh, replayed)?)
     }
 
+    /// Adds an operation to the version vector, and queues it for peers.
     fn record_arrival(&mut self, operation: Operation) {
         self.version_vector.insert(operation.author, operation.sequence);
         self.arrivals.push_back(operation);
@@ -437,6 +452,7 @@ impl Replica {
     /// Returns whether a peer is missing operations that have been compacted here.
     pub(crate) fn needs_snapshot(&self, node: u64) -> bool {
         self.peers.get(&node).is_some_and(|peer| {
+            // The default author means that no digest has arrived from this peer yet.
             !peer.author.eq(&ReplicaId::default())
                 && !covers(&peer.version_vector, &self.compacted_vector)
         })
@@ -510,6 +526,7 @@ impl Replica {
         if too_high {
             self.clock.lower_ceiling(at(ahead_ms));
         }
+        // Renew the ceiling once half of its margin is used up, so that writes rarely wait.
         (too_high || at(ahead_ms / 2) >= self.clock.ceiling()).then(|| at(ahead_ms))
     }
 
@@ -554,6 +571,7 @@ impl Replica {
         if let Some(state_hash) = digest.state_hash {
             self.peer_hashes.record((digest.node, digest.last_local_op.0), state_hash);
         }
+        // Only a node that has never joined the cluster has no ceiling.
         let is_new = self.clock.ceiling() == HlcTimestamp(0);
         let Some(peer) = self.peers.get_mut(&digest.node) else { return Ok(()) };
         if is_new {
@@ -593,6 +611,8 @@ impl Replica {
                 batch.push(operation.clone());
             }
             position += 1;
+            // Move the cursor only past operations that the peer has, because this batch may be
+            // lost.
             if batch.is_empty() {
                 peer.cursor = position;
             }
@@ -615,7 +635,8 @@ impl Replica {
         (outcome, response)
     }
 
-    /// Marks a response as belonging to a checked idempotency key. Returns the updated record.
+    /// Marks a response as coming from `write_once_checked`, so that it is revoked if a different
+    /// command ends up owning its idempotency key. Returns the updated record.
     pub(crate) fn mark_key_checked(
         &mut self,
         operation: &Operation,

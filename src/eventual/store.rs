@@ -1,4 +1,5 @@
-//! The replica, with the log and snapshots that make it durable.
+//! Guards the [`Replica`] (eventual mode's in-memory protocol state), with the log and snapshots
+//! that make it durable.
 //!
 //! Log writes are issued under the replica lock, so the log has the replica's arrival order.
 
@@ -97,6 +98,8 @@ impl<R: Runtime> ReplicaStore<R> {
         Err(Error::Stopped(reason))
     }
 
+    /// Locks the replica, even if the node has stopped. Use [`with_replica`](Self::with_replica)
+    /// for anything that runs the state machine.
     pub(super) fn replica(&self) -> MutexGuard<'_, Replica> {
         self.replica.lock()
     }
@@ -105,6 +108,7 @@ impl<R: Runtime> ReplicaStore<R> {
         self.storage.lock()
     }
 
+    /// Returns the log, or `None` after shutdown.
     pub(super) fn log(&self) -> Option<Arc<OperationLog>> {
         self.storage().as_ref().map(|storage| storage.log.clone())
     }
@@ -113,6 +117,7 @@ impl<R: Runtime> ReplicaStore<R> {
         self.storage().as_ref().map(|storage| storage.snapshots.clone())
     }
 
+    /// Returns the latest snapshot, if any.
     pub(super) fn snapshot(&self) -> Option<SnapshotFile> {
         self.storage().as_ref().and_then(|storage| storage.snapshot.clone())
     }
@@ -153,6 +158,7 @@ impl<R: Runtime> ReplicaStore<R> {
         saved.await.map_err(|_dropped| std::io::Error::other("the log is closed"))?
     }
 
+    /// Logs a metadata entry, and waits until it is durable.
     pub(super) async fn persist_metadata(&self, entry: OperationLogEntry) -> Result<(), Error> {
         let saved = self.persist(|log, done| log.save_metadata(entry, done)).await;
         saved.map_err(|error| {

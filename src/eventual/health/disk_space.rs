@@ -10,8 +10,8 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(5);
 
 impl<R: Runtime> HealthReporter<R> {
-    /// Updates the gauge and the warning until the node stops. Ends at once if the disk does not
-    /// report its free space, as an in-memory disk does not.
+    /// Updates the gauge and the warning until the node stops. Returns immediately if the first
+    /// measurement fails, for example on an in-memory disk.
     pub(in crate::eventual) async fn disk_space_loop(self: Arc<Self>) {
         let mut measured = false;
         while self.context.check_running().is_ok()

@@ -2,6 +2,10 @@
 //!
 //! All durations use the local monotonic clock, so a wrong wall clock on any node cannot distort
 //! them. [`why`](crate::why) interprets the results.
+//!
+//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. A peer
+//! is *stalled* while its closed timestamp does not advance, which keeps writes from becoming
+//! final.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +24,8 @@ use crate::{
 
 /// A node's observations of its disk and its peers.
 pub(in crate::eventual) struct EventualHealth<R: Runtime> {
-    /// When the pending ceiling write started, if there is one.
+    /// When the pending write of the clock's timestamp ceiling started, if there is one. That write
+    /// recurs even on an idle node, so it serves as a disk probe.
     fsync_started: Mutex<Option<R::Instant>>,
     /// Each peer's latest progress sample, and when it last made progress.
     peer_progress: Mutex<BTreeMap<u64, (ClosedTimestampSample, R::Instant)>>,

@@ -1,6 +1,9 @@
 //! Liveness checks, readiness checks and metrics.
 //!
 //! They read only in-memory state, so they respond even if the disk hangs or peers are unreachable.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! Finality needs every member to be reachable.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! Builds this node's [`EventualStatus`] from local state, without contacting peers.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. Finality
+//! waits for the closed timestamps of all members.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,6 +21,9 @@ use crate::{
 const STALL_THRESHOLD_MS: u64 = 1_000;
 
 impl EventualStatus {
+    /// Builds the fields that come from the replica, and leaves placeholders for
+    /// [`with_node_state`](Self::with_node_state). `stalled` is how long each peer has made no
+    /// progress, and `fault` is why the node stopped, if it has.
     fn from_replica(
         identity: &Identity,
         replica: &Replica,

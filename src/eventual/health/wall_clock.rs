@@ -48,6 +48,8 @@ impl<R: Runtime> SmoothedClock<R> {
         self.base_ms.fetch_add(step_ms, Ordering::Relaxed);
     }
 
+    /// Reads the system clock. The fallback for an out-of-range value leaves room for arithmetic,
+    /// and for the 16-bit counter of a hybrid timestamp.
     fn system_ms(&self) -> i64 {
         i64::try_from(R::wall().as_millis()).unwrap_or(i64::MAX >> 16)
     }

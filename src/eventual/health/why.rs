@@ -1,4 +1,5 @@
-//! Collects every member's status for [`why`](crate::why), and updates the periodic gauges.
+//! Collects every member's status for the cluster diagnosis ([`why`](crate::why)), and updates the
+//! periodic gauges.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,6 +21,7 @@ use crate::{
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> HealthReporter<R> {
+    /// Fetches each peer's status, and diagnoses the cluster's problems.
     pub(crate) async fn why(&self) -> Why {
         if self.context.check_running().is_err() {
             // A stopped node has closed its transport, and would wrongly report its peers as down.
@@ -34,7 +36,8 @@ impl<R: Runtime> HealthReporter<R> {
             let body = codec::encode(&StatusRequest::EventualStatus).into();
             let request =
                 Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
-            // Avoid the replication lane, which blocks when the peer's disk does.
+            // Use the control connection, because the replication connection blocks when the peer's
+            // disk does. The 0 leaves the expected cluster ID unspecified.
             let call = self.context.transport.call_explained(
                 0,
                 &replicator.peer,

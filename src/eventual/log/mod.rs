@@ -1,9 +1,16 @@
 //! The operation log: a replica's operations, responses and metadata on disk.
 //!
-//! It uses the same [`LogStore`] as strong mode, but entries are in arrival order, not in the
-//! agreed order. Operations are also relayed to peers in arrival order. Each write takes a [`Done`]
-//! callback that runs after the fsync. An [`Operation`] is identified by its [`ReplicaId`] (node ID
-//! and incarnation) and a sequence number, and its payload is opaque here.
+//! Eventual mode uses the same [`LogStore`] as strong mode, but entries are in arrival order, not
+//! in the agreed order. Operations are also relayed to peers in arrival order. Each write takes a
+//! [`FlushCallback`] that runs after the fsync; `Box::new(drop)` means that the caller does not
+//! wait.
+//!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
+//! position is fixed. A response is *revoked* if the final order gives a different one, and a
+//! *notice* reports that to the application. The *ceiling* is a durable upper bound on the
+//! timestamps that the node's hybrid logical clock (HLC) may issue. A *disk ID* is a random number
+//! that identifies a data directory.
 //!
 //! # Invariants
 //!
@@ -76,7 +83,7 @@ impl Operation {
 pub(crate) struct FinalityRecord {
     /// No further operation can have a timestamp at or below this one.
     pub(crate) upto: HlcTimestamp,
-    /// The disk ID of each participating member, where known.
+    /// The disk ID of each participating member, by node ID, where known.
     pub(crate) disks: BTreeMap<u64, u64>,
     /// Former members' disks. Operations have become final without them, so they can never rejoin.
     pub(crate) retired: BTreeSet<u64>,
@@ -85,11 +92,15 @@ pub(crate) struct FinalityRecord {
 /// An entry in the operation log. Variants are encoded by position, so only append new ones.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum OperationLogEntry {
+    /// The node started a new incarnation.
     Start {
         incarnation: u64,
     },
+    /// A new upper bound on the timestamps that this node may issue.
     Ceiling(HlcTimestamp),
+    /// An operation of this node, or a peer's operation whose response is unknown.
     Operation(Operation),
+    /// More operations have become final.
     /// Builds that do not log finality (up to `7b4ae0e`) cannot decode this or any later variant.
     Finality(FinalityRecord),
     /// The incarnation since which this log has recorded all local responses.
@@ -104,6 +115,7 @@ pub(super) enum OperationLogEntry {
     },
     /// A notice in this node's revocation feed.
     Notice(RevocationNotice),
+    /// A new membership.
     Members(EventualMembership),
     /// This node's responses to consecutive operations, starting at `first`, and the application
     /// version that computed them. Builds that do not log the application version (up to `3820a58`)
@@ -117,6 +129,7 @@ pub(super) enum OperationLogEntry {
     InitialRelease(u32),
     /// The cluster ID.
     ClusterId(u64),
+    /// This node's Paxos acceptor state for the next membership change.
     Acceptor(AcceptorState),
     /// This node was excluded from the cluster, whose members had these operations. An empty vector
     /// clears the exclusion.
@@ -128,7 +141,9 @@ pub(super) enum OperationLogEntry {
     /// A peer's operation with its response. Builds that do not replicate responses (up to
     /// `0d115aa`) cannot decode this or any later variant.
     RemoteOperation(Operation, LoggedResponse),
+    /// A revoked response of any node.
     Revocation(RevokedResponse),
+    /// Which notices have been acknowledged, and whose notices this node delivers.
     Outbox(OutboxState),
     StateHash(FinalStateHash),
     HlcOffset(HlcOffset),
@@ -166,13 +181,15 @@ pub(crate) struct LogMetadata {
     pub(super) acceptor: Option<AcceptorState>,
     /// If this node was excluded from the cluster, the operations that the members had.
     pub(crate) exclusion: Option<VersionVector>,
-    /// A lower bound for future notice numbers, set when the disk is found to be rolled back.
+    /// A lower bound for future notice numbers, set when the data directory turns out to have been
+    /// replaced by an older copy. 0 otherwise.
     pub(crate) min_notice_number: u64,
     pub(crate) state_hash: Option<FinalStateHash>,
     pub(crate) hlc_offset: Option<HlcOffset>,
 }
 
 impl LogMetadata {
+    /// Updates the field that `entry` sets, if it is a metadata entry.
     pub(super) fn apply(&mut self, entry: &OperationLogEntry) {
         match entry {
             OperationLogEntry::Ceiling(ceiling) => self.ceiling = *ceiling,
@@ -254,7 +271,8 @@ pub(crate) struct RecoveredLog {
     pub(crate) operations: Vec<Operation>,
     /// The tentative responses of all nodes.
     pub(crate) responses: LoggedResponses,
-    /// The final outcomes of local operations whose responses were revoked.
+    /// The final outcomes of local operations whose responses were revoked, by author and sequence
+    /// number.
     pub(crate) revoked: BTreeMap<(ReplicaId, u64), Outcome>,
 }
 
@@ -262,6 +280,7 @@ pub(crate) struct RecoveredLog {
 #[derive(Debug)]
 pub(crate) struct OperationLog {
     store: Arc<dyn LogStore>,
+    /// This node's current incarnation.
     author: ReplicaId,
     /// The running application version.
     release: u32,
@@ -274,13 +293,16 @@ struct OperationLogState {
     /// Index of the next entry.
     next_index: u64,
     metadata: LogMetadata,
+    /// The notices that this node delivers to its application.
     feed: RevocationFeed,
+    /// The revoked responses of all nodes, in case this node must deliver them later.
     outbox: RevocationOutbox,
     /// Whether this log has been written by a build that records peers' responses.
     records_peer_responses: bool,
     /// The incarnation since which this log has recorded all local responses.
     responses_complete_since: Option<u64>,
-    /// Possible purge points: every operation, and the last entry of each run of other entries.
+    /// The entries up to which the log may be purged: every operation, with its author and sequence
+    /// number, and the last entry of each run of other entries, with `None`.
     entries: VecDeque<(LogId, Option<(ReplicaId, u64)>)>,
     /// Index of the first entry.
     first_index: u64,
@@ -289,6 +311,7 @@ struct OperationLogState {
 }
 
 impl OperationLogState {
+    /// Records an entry as a possible purge point, and counts its size.
     fn track_entry(&mut self, id: LogId, entry: &OperationLogEntry) {
         let operation = entry.operation();
         match operation {
@@ -378,6 +401,7 @@ impl OperationLog {
 
     /// Reads the entire log from disk. This blocks.
     pub(crate) fn read_all(&self) -> io::Result<RecoveredLog> {
+        // The random seed (0) is irrelevant, because no new incarnation starts.
         recovery::recover(&*self.store, self.author.node, 0).map(|(_, recovered)| recovered)
     }
 
@@ -458,6 +482,7 @@ impl OperationLog {
         let mut state = self.state();
         let mut records = Vec::with_capacity(entries.len());
         for entry in entries {
+            // There are no terms in this mode, so the field records the writing incarnation.
             let id = LogId { term: self.author.incarnation, index: state.next_index };
             state.next_index += 1;
             state.track_entry(id, entry);

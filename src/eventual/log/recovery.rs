@@ -1,5 +1,8 @@
 //! Log recovery: scans the operation log, without modifying it, to rebuild its in-memory state and
 //! collect what the replica needs at startup.
+//!
+//! An *incarnation* is one run of a node. Each log record stores the incarnation that wrote it in
+//! place of a Raft term.
 
 use std::io;
 
@@ -62,7 +65,9 @@ pub(super) fn recover(
             );
         }
     }
+    // 0 means that the log is new, in which case the first incarnation is `random` itself.
     if recovered.previous_incarnation != 0 {
+        // Injected bug: counts up by one, so a rolled-back disk reuses an incarnation.
         let step =
             if !bug_injected(Bug::CountedIncarnation) { random % INCARNATION_STEP_MAX } else { 0 };
         recovered.incarnation = recovered.previous_incarnation + 1 + step;

@@ -1,9 +1,13 @@
-//! Recorded tentative responses.
+//! Records of tentative responses: those that clients received before the order was final.
 //!
 //! Every member records the response that each operation's client received, and compares it with
 //! the final outcome to detect revocations. Short responses are stored in full, so that an
 //! application version with additional response fields can still compare them. Long ones are
 //! hashed.
+//!
+//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
+//! the application. A write with a *checked* idempotency key (`write_once_checked`) fails if a
+//! different command has used the key.
 
 use std::collections::BTreeMap;
 

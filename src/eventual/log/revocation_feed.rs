@@ -35,7 +35,9 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// A revocation notice with its command and outcome still encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RevocationNotice {
+    /// The notice's position in the feed, or 0 until one is assigned.
     pub(crate) number: u64,
+    /// The node incarnation that accepted the write. With `sequence`, it identifies the write.
     pub(crate) author: ReplicaId,
     pub(crate) sequence: u64,
     pub(crate) timestamp: HlcTimestamp,
@@ -51,6 +53,7 @@ pub(crate) struct RevocationFeed {
     /// A lower bound for the next notice number.
     min_next_number: u64,
     by_number: BTreeMap<u64, RevocationNotice>,
+    /// Notice numbers by the operation's author and sequence number.
     by_operation: BTreeMap<(ReplicaId, u64), u64>,
     /// The highest notice number that a consumer has acknowledged.
     acked: u64,
@@ -95,8 +98,10 @@ impl RevocationFeed {
             .collect()
     }
 
+    /// Adds a numbered notice, and evicts the oldest if the feed is full.
     pub(crate) fn insert(&mut self, notice: RevocationNotice) {
         if self.by_number.is_empty() {
+            // Numbering continues from this notice, so drop the random starting number.
             self.min_next_number = 0;
         }
         self.by_operation.insert((notice.author, notice.sequence), notice.number);

@@ -2,6 +2,12 @@
 //!
 //! A revocation is always logged before the entry that makes its operation final. The replica never
 //! compares a final response again, so a crash between the two would otherwise lose the revocation.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
+//! the application. The *outbox* holds the revoked responses of all nodes, and the *feed* holds the
+//! notices that this node delivers. A removed node's *successor* is the member that delivers its
+//! remaining revocation notices.
 
 use std::collections::BTreeSet;
 
@@ -72,8 +78,8 @@ impl OperationLog {
         }
     }
 
-    /// Records that a snapshot hides the outcomes of peers' operations up to `covered`, and of
-    /// local operations up to `local`.
+    /// Records that an installed snapshot hides whether responses were revoked, for peers'
+    /// operations up to `covered` and local operations up to `local`.
     pub(crate) fn save_unknown_outcomes(
         &self,
         covered: &VersionVector,
@@ -110,7 +116,8 @@ impl OperationLog {
     }
 
     /// Persists a new membership, and the removed members whose notices this node now delivers.
-    /// `version_vector` is this node's version vector.
+    /// `before` holds the previous members' IDs, and `version_vector` is this node's version
+    /// vector.
     pub(crate) fn save_members(
         &self,
         before: &BTreeSet<u64>,
@@ -134,8 +141,9 @@ impl OperationLog {
         self.save_metadata(OperationLogEntry::Members(next.clone()), done);
     }
 
-    /// Takes over the notices of the members whose successor is this node, including `orphans`, the
-    /// incarnations whose disks were lost. Calls `done` only if there is something to log.
+    /// Adds to this node's feed the unacknowledged notices of the members whose successor it is.
+    /// `orphans` are further incarnations to adopt, because their disks were lost. Calls `done` to
+    /// create the fsync callback only if there is something to log.
     pub(crate) fn take_over_notices(
         &self,
         orphans: Vec<ReplicaId>,

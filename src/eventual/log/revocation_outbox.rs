@@ -7,6 +7,9 @@
 //! step, from membership changes and from acknowledgements. The caller numbers and persists the
 //! notices.
 //!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it.
+//!
 //! # Invariants
 //!
 //! - The node that returned a response delivers its notice. If that node is removed, its
@@ -53,7 +56,7 @@ pub(crate) struct RevocationBatch {
     pub(crate) unknown: VersionVector,
 }
 
-/// The outbox's persistent watermarks and successions.
+/// The outbox's durable state. Each version vector is a watermark: one sequence number per author.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutboxState {
     /// Responses up to here may have been revoked without this node knowing.
@@ -103,6 +106,8 @@ impl RevocationOutbox {
                 .get(&revoked.command_id)
                 .filter(|first| **first != (author, sequence));
             let first = first.and_then(|first| self.revoked.get(first));
+            // A retry needs no notice if an earlier attempt has one with the same outcome.
+            // Injected bug: delivers a notice for every attempt.
             revoked.is_duplicate &= first
                 .is_some_and(|it| it.notice.outcome == revoked.notice.outcome)
                 && !bug_injected(Bug::LetterTwice);
@@ -167,7 +172,7 @@ impl RevocationOutbox {
         self.insertion_order.iter().map(|id| &self.revoked[id])
     }
 
-    /// Updates the successions when the membership changes from `before` to `after`.
+    /// Updates whose notices this node delivers when the members change from `before` to `after`.
     /// `version_vector` is this node's version vector.
     pub(super) fn on_membership_change(
         &mut self,
@@ -175,10 +180,12 @@ impl RevocationOutbox {
         version_vector: &VersionVector,
     ) {
         let OutboxState { adopted_nodes: nodes, adopted_authors: authors, .. } = &mut self.state;
+        // The successor is the remaining member with the lowest ID.
+        // Injected bug: no member takes over a removed member's notices.
         if before.intersection(after).next() == Some(&self.node) && !bug_injected(Bug::NoHeir) {
             nodes.extend(before.difference(after));
-            // On a removal, also succeed all other non-members. Their successor may be the node
-            // that just left, or they were on the losing side of a split brain.
+            // On a removal, also adopt every other former member. The removed node may have been
+            // their successor, or they may have been on the losing side of a split brain.
             nodes.extend(
                 version_vector
                     .keys()
@@ -217,6 +224,7 @@ impl RevocationOutbox {
             acked, taken_over, adopted_nodes: nodes, adopted_authors: authors, ..
         } = &mut self.state;
         let mut notices = Vec::new();
+        // Visit each author once, jumping over its range of revocations.
         let mut next = self.revoked.keys().next().map(|(author, _)| *author);
         while let Some(author) = next.filter(|_| !nodes.is_empty() || !authors.is_empty()) {
             let end = (author, u64::MAX);

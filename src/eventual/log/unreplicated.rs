@@ -158,7 +158,9 @@ pub fn unreplicated_writes(
     writes.map_err(|error| StartError::io(format!("read the log in {}", dir.display()), error))
 }
 
+/// Returns the commands in the log of `node` that its peers are not known to have.
 fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>> {
+    // The random seed (0) is irrelevant, because no new incarnation starts.
     let (_, RecoveredLog { metadata, operations, mut responses, .. }) =
         recovery::recover(log, node, 0)?;
     let is_replicated = |operation: &Operation| match &metadata.exclusion {

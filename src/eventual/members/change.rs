@@ -1,8 +1,12 @@
-//! Membership changes: `add`, `remove`, `replace` and forced recovery.
+//! Membership changes in eventual mode: `add`, `remove`, `replace` and forced recovery.
 //!
 //! Any node can run a change. The other members adopt the new membership when they see it in a
 //! handshake. Removing a node does not rescue writes that only that node has, so a running node
 //! must be shut down first, which drains them to its peers.
+//!
+//! A *forced recovery* is an operator's removal of members without a vote, after quorum loss. A
+//! *closed timestamp* is a node's promise to assign only higher timestamps from then on. A write's
+//! position in the order is *final* once every member has closed its timestamp.
 //!
 //! # Invariants
 //!
@@ -153,6 +157,7 @@ impl<R: Runtime> MembershipService<R> {
         }
     }
 
+    /// Rejects the removal of this node, or of a member that is still reachable.
     fn check_removable(&self, node: u64) -> Result<(), Error> {
         self.context.check_running()?;
         if node == self.context.identity.node {
@@ -197,6 +202,7 @@ impl<R: Runtime> MembershipService<R> {
                 PaxosOutcome::Chosen(next) => self.apply_membership(next).await?,
                 PaxosOutcome::Preempted(higher) if R::Instant::now() < deadline => {
                     round = higher + 1;
+                    // Back off for a random part of a heartbeat, to avoid duelling proposers.
                     R::sleep(
                         self.context.config.heartbeat.mul_f64(R::random_below(1_000) as f64 / 1e3),
                     )
@@ -233,11 +239,14 @@ impl<R: Runtime> MembershipService<R> {
     async fn apply_membership(&self, next: EventualMembership) -> Result<(), Error> {
         let (node_id, is_new) =
             (self.context.identity.node, self.store.with_replica(|replica| Ok(replica.is_new()))?);
+        // A new node has no data to defend. Any other node may overrule a forced recovery that
+        // removed it.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
         let before = {
             let membership = &mut *self.context.membership();
             let is_overruled =
                 next.nodes.contains_key(&node_id) && membership.members.is_overruled_by(&next);
+            // If our own forced recovery has lost, hand our log to the winners, but only once.
             if is_overruled && !is_new && !std::mem::replace(&mut membership.is_surrendering, true)
             {
                 runtime::spawn::<R>(self.split_brain.clone().surrender_log_and_stop(next.clone()));
@@ -327,6 +336,7 @@ impl<R: Runtime> MembershipService<R> {
         }
     }
 
+    /// Makes one attempt at an admin operation, and rejects those that need strong mode.
     async fn try_admin_op(&self, op: AdminRequest) -> Result<(), Error> {
         let stored = |node| self.context.membership().members.nodes.get(&node).cloned();
         let op = op.with_valid_address(&*self.context.transport, stored)?;

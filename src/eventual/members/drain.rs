@@ -4,6 +4,9 @@
 //! to reach every member, because peers relay operations to each other. It keeps trying for the
 //! whole timeout, since a request can fail merely because the connection is still backing off from
 //! an earlier failure.
+//!
+//! In eventual mode, a write (an *operation*) is acknowledged before it is replicated, so this node
+//! may hold the only copy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -52,6 +55,7 @@ impl<R: Runtime> Drainer<R> {
     pub(in crate::eventual) async fn drain(&self) {
         self.start_draining();
         if bug_injected(Bug::LeavesAtOnce) {
+            // Injected bug: shuts down without replicating the remaining writes.
             return;
         }
         if self.replicate_until(self.context.config.request_timeout, Replica::is_drained).await {
@@ -69,7 +73,8 @@ impl<R: Runtime> Drainer<R> {
     pub(in crate::eventual) fn start_draining(&self) {
         // Ignore the error: a stopped node accepts no writes anyway.
         let _ = self.store.with_replica(|replica| {
-            // Lower the ceiling, or the HLC would restart up to a second ahead of the wall clock.
+            // After a restart, the hybrid logical clock resumes from its persisted upper bound.
+            // Lower that bound, or the clock would start up to a second ahead of the wall clock.
             if let (Some(ceiling), Some(log)) = (replica.start_draining(), self.store.log()) {
                 log.save_ceiling(ceiling, Box::new(drop));
             }

@@ -14,6 +14,10 @@
 //! - **Two clusters share a name.** Nodes with different cluster IDs never exchange operations.
 //!
 //! Older builds reject the handshake, and are trusted without these checks.
+//!
+//! A *disk ID* is a random number that identifies a data directory. A disk is *retired*, and can
+//! never rejoin, once operations have become final without it. An *incarnation* is one run of a
+//! node. A *closed timestamp* is a node's promise to assign only higher timestamps from then on.
 
 use std::{sync::Arc, time::Duration};
 
@@ -50,6 +54,7 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(in crate::eventual) struct HandshakeRequest {
     pub(super) mode: Mode,
     pub(super) node: u64,
+    /// The caller's disk ID.
     pub(super) disk: u64,
     pub(super) members: EventualMembership,
 }
@@ -57,7 +62,9 @@ pub(in crate::eventual) struct HandshakeRequest {
 /// A handshake response, which describes the responder and what it knows about the caller.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HandshakeResponse {
+    /// The responder's node ID and incarnation.
     pub(super) author: ReplicaId,
+    /// The responder's disk ID.
     disk: u64,
     pub(super) members: EventualMembership,
     /// Whether the caller's disk has been retired.
@@ -83,6 +90,7 @@ pub(crate) struct HandshakeResponse {
     pub(crate) uptime_ms: u64,
 }
 
+// Each line gives the protocol version that added a field, and its default for older peers.
 versioned::added_fields! {
     HandshakeResponse {
         6 release = None;
@@ -121,6 +129,8 @@ impl<R: Runtime> HandshakeService<R> {
         Self { context, store, prober, membership }
     }
 
+    /// Validates a peer's handshake, adopts its membership if that is newer, and describes this
+    /// node. `request` is the message's header word, which identifies the caller's cluster.
     pub(in crate::eventual) async fn handle_handshake(
         &self,
         handshake: HandshakeRequest,
@@ -147,6 +157,7 @@ impl<R: Runtime> HandshakeService<R> {
         self.membership.adopt_membership(members).await?;
         let members = self.context.membership().members.clone();
         self.store.with_replica(|replica| {
+            // Injected bug: lets a retired disk rejoin.
             let retired = replica.is_retired(disk) && !bug_injected(Bug::RetiredReturns);
             Ok(HandshakeResponse {
                 release: Some(self.context.machine.release),
@@ -170,6 +181,7 @@ impl<R: Runtime> HandshakeService<R> {
     pub(in crate::eventual) async fn handshake(&self, node: u64, peer: &Peer) -> Result<(), Error> {
         let sent_at = self.context.wall_clock.uptime_ms();
         let Some(response) = self.prober.send_handshake(peer, HANDSHAKE_TIMEOUT).await? else {
+            // The peer's build predates handshakes.
             return Ok(());
         };
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
@@ -195,6 +207,7 @@ impl<R: Runtime> HandshakeService<R> {
             author: response.author,
             disk: response.disk,
             release: response.release,
+            // Builds that report no application version have no cluster IDs either.
             has_cluster_id: response.release.map(|_| response.cluster != 0),
             op_counts: response.caller_op_counts,
             version_vector: response.version_vector,
@@ -219,6 +232,7 @@ impl<R: Runtime> HandshakeService<R> {
             return Err(Error::Stopped(reason));
         }
         self.membership.adopt_membership(response.members).await?;
+        // Adopt the peer's cluster ID if ours is still unknown (0).
         if response.cluster != 0 && log.cluster_id() == 0 {
             self.store.persist_metadata(OperationLogEntry::ClusterId(response.cluster)).await?;
         }
@@ -304,8 +318,9 @@ impl<R: Runtime> HandshakeService<R> {
         }
     }
 
-    /// Detects a rolled-back data directory, logs how many operations were lost, and skips the
-    /// notice numbers that may have been used. Call this after every peer has been tried.
+    /// Detects that the data directory was replaced by an older copy, logs how many operations were
+    /// lost, and skips the revocation notice numbers that may have been used since. Call this after
+    /// trying to contact every peer.
     pub(in crate::eventual) fn detect_disk_rollback(&self) {
         let Ok(Some(lost)) = self.store.with_replica(|replica| Ok(replica.ops_lost_to_rollback()))
         else {

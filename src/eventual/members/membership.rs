@@ -4,6 +4,9 @@
 //! membership with a new ID that records the IDs of all its ancestors. A descendant supersedes its
 //! ancestors. Forced recovery can fork this history, and forks are ranked deterministically, so
 //! given two memberships, all nodes prefer the same one.
+//!
+//! A *forced recovery* is an operator's removal of members without a vote, after quorum loss. It is
+//! *overruled* if the removed members turn out to be alive and their fork wins.
 
 use std::{
     cmp::Reverse,
@@ -24,8 +27,8 @@ use crate::{
 /// The number of low bits in a forced membership's ID that do not encode its creation time.
 const RANDOM_BITS: u32 = 22;
 
-/// Older builds generated fully random IDs. An ID that decodes to more than a day in the future is
-/// assumed to be one of those.
+/// One day. Older builds generated fully random membership IDs, so an ID whose creation time is
+/// more than a day in the future is assumed to be one of those.
 const DAY_MS: u64 = 86_400_000;
 
 /// How long after a forced recovery the node stays prepared for the removed members to reappear.
@@ -79,6 +82,7 @@ impl EventualMembership {
         Self { id: id | 1, ..next }
     }
 
+    /// Returns a descendant in which `node` is a member at `addr`. `id` must be random.
     pub(super) fn with_node(&self, id: u64, node: u64, addr: String) -> Self {
         let mut next = self.child(id);
         next.removed.remove(&node);
@@ -86,6 +90,7 @@ impl EventualMembership {
         next
     }
 
+    /// Returns a descendant without `node`. `id` must be random.
     pub(super) fn without_node(&self, id: u64, node: u64) -> Self {
         let mut next = self.child(id);
         next.removed.extend(next.nodes.remove(&node).map(|addr| (node, addr)));
@@ -120,6 +125,7 @@ impl EventualMembership {
         other: &'a Self,
         time_ms: u64,
     ) -> impl Iterator<Item = u64> + 'a {
+        // Odd IDs come from forced recoveries, and their high bits hold the creation time.
         let times = self.ids_since_fork(other).filter(|id| id & 1 == 1).map(|id| id >> RANDOM_BITS);
         times.filter(move |at| *at <= time_ms + DAY_MS).map(move |at| time_ms.saturating_sub(at))
     }
@@ -136,8 +142,8 @@ impl EventualMembership {
         self.recovery_ages_ms(&Self::default(), time_ms).any(|ago_ms| ago_ms < OVERRULE_WINDOW_MS)
     }
 
-    /// Returns whether `next` bypasses one of this membership's forced recoveries and still
-    /// contains a removed member.
+    /// Returns whether `next` undoes a forced recovery in this membership's history: it does not
+    /// descend from that recovery, and it still contains a member that was removed here.
     pub(super) fn is_overruled_by(&self, next: &Self) -> bool {
         self.ids_since_fork(next).any(|id| id & 1 == 1)
             && self.removed.keys().any(|node| next.nodes.contains_key(node))
@@ -180,7 +186,8 @@ pub(in crate::eventual) struct EventualMembershipState<R: Runtime> {
     pub(in crate::eventual) members: EventualMembership,
     /// When this node first saw a membership that excludes it.
     pub(super) excluded_since: Option<R::Instant>,
-    /// Whether this node's forced recovery was overruled, so that it is surrendering its log.
+    /// Whether this node's forced recovery was overruled, so that it is sending its log to the
+    /// winning side and will then stop.
     pub(super) is_surrendering: bool,
     pub(in crate::eventual) replicators: BTreeMap<u64, Arc<Replicator>>,
 }

@@ -45,7 +45,8 @@ impl<R: Runtime> PaxosService<R> {
     }
 
     /// Runs one Paxos round to choose the membership after `members`. The result may differ from
-    /// `proposed`. Skips `rivals`, which have split off by forced recovery.
+    /// `proposed`. Does not contact `rivals`, the nodes that have split off by a forced recovery (a
+    /// membership change without a vote).
     pub(in crate::eventual) async fn run_paxos_round(
         &self,
         members: &EventualMembership,
@@ -94,6 +95,8 @@ impl<R: Runtime> PaxosService<R> {
             // ballot.
             let has_quorum =
                 is_quorum(&all, &agreed) && agreed.contains(&self.context.identity.node);
+            // Injected bug: proceeds without a quorum, so both sides of a partition can change the
+            // membership.
             if !has_quorum && !bug_injected(Bug::OneSidedList) {
                 let reason = format!(
                     "only {} of {} members agree to the membership change, which is too few. A \

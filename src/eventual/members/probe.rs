@@ -1,6 +1,9 @@
 //! Queries peers with handshake requests, to detect a clone of this node or unreplicated writes.
 //!
 //! A probe never changes the membership, so it is safe to send one during a membership change.
+//!
+//! A *clone* is a second process with this node's ID, typically started from a copy of its data
+//! directory.
 
 use std::{sync::Arc, time::Duration};
 
@@ -66,6 +69,8 @@ impl<R: Runtime> PeerProber<R> {
             return Ok(());
         };
         let local = self.store.with_replica(|replica| Ok(replica.author()));
+        // If the responder is this very process, there is no clone.
+        // Injected bug: ignores the clone.
         if local.is_ok_and(|local| local == response.author) || bug_injected(Bug::CopyUnnoticed) {
             return Ok(());
         }

@@ -13,6 +13,12 @@
 //!
 //! If the quorum has already removed the losing node, that node's writes cannot be merged.
 //! `sixbells unreplicated` lists them.
+//!
+//! A *forced recovery* is an operator's removal of members without a vote, after quorum loss. The
+//! removed members *contest* it, and a recovered node that loses *surrenders* its log. A *closed
+//! timestamp* is a node's promise to assign only higher timestamps from then on. A write is *final*
+//! once every member has closed its timestamp. A removed node's *successor* is the member that
+//! delivers its remaining revocation notices.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,9 +74,11 @@ const SURRENDER_TIMEOUT: Duration = SURRENDER_RPC_TIMEOUT.saturating_mul(3);
 /// Whether the force-removed members can overrule the recovery.
 #[derive(Debug, PartialEq, Eq)]
 enum ContestOutcome {
+    /// A quorum has been running since before the recovery, and can overrule it.
     Wins,
     /// The result depends on unreachable members.
     Undecided,
+    /// The recovery stands, and the removed members must stop.
     Loses,
 }
 
@@ -97,6 +105,7 @@ fn contest_outcome(
     }
 }
 
+/// Returns each member's node ID and transport address.
 fn peers(members: &EventualMembership) -> impl Iterator<Item = (u64, Peer)> + '_ {
     let peer = |node, addr: &String| Peer { addr: addr.clone(), node: Some(node), disk: None };
     members.nodes.iter().map(move |(node, addr)| (*node, peer(*node, addr)))
@@ -133,6 +142,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
     ) -> Result<EventualMembership, Error> {
         let members = self.context.membership().members.clone();
         let rivals = incoming.ids();
+        // Injected bug: a running majority accepts its removal instead of contesting it.
         if !incoming.force_removed(self.context.identity.node, &members)
             || bug_injected(Bug::MajorityYields)
         {
@@ -188,7 +198,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 Ok(next)
             }
             ContestOutcome::Undecided => {
-                // Do not fence writes because of a single lost response.
+                // Reject writes only after a grace period, not because of one lost response.
                 if self.note_exclusion() > GRACE_PERIOD {
                     self.store.replica().fence_writes(FenceReason::Contested);
                 }
@@ -208,6 +218,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let mut is_removed = false;
         if let Some(recovered) = self.read_flushed_log().await {
             let mut deadline = R::Instant::now() + SURRENDER_TIMEOUT;
+            // Try the winners in turn, until one gives a verdict or progress stops for too long.
             let others: Vec<_> = peers(&winners).filter(|(node, _)| *node != node_id).collect();
             for (_, peer) in others.iter().cycle() {
                 let mut on_progress = || deadline = R::Instant::now() + SURRENDER_TIMEOUT;
@@ -236,6 +247,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
 
     /// Flushes the log and reads it back.
     async fn read_flushed_log(&self) -> Option<RecoveredLog> {
+        // An empty append completes once all earlier writes are durable.
         self.store.persist(|log, done| log.append(Vec::new(), Vec::new(), done)).await.ok()?;
         let log = self.store.log()?;
         R::blocking(move || log.read_all()).await.ok()?.ok()
@@ -262,6 +274,8 @@ impl<R: Runtime> SplitBrainResolver<R> {
         if retired || !members.nodes.contains_key(&node) {
             return Ok(!members.nodes.contains_key(&node));
         }
+        // Send an empty digest that closes no timestamp, so that the winners cannot finalize
+        // anything before they have the whole log.
         let digest = SyncDigest {
             node,
             members: members.ids(),
@@ -291,6 +305,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 // Our acknowledgements apply to our order. The merged order may revoke earlier
                 // responses, whose notices must not be skipped.
                 acked_notices: VersionVector::new(),
+                // The last request has no operations, and announces that this node is leaving.
                 is_draining: last.is_none(),
             };
             let sync_request = SyncRequest { digest: digest.clone(), operations };

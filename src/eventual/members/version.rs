@@ -8,6 +8,9 @@
 //! `StateMachine::since` does. A member that receives one anyway stops serving until it is
 //! upgraded.
 //!
+//! The *application version* is `StateMachine::RELEASE`, whereas a *build* is a version of sixbells
+//! itself.
+//!
 //! # Invariants
 //!
 //! - An application version is proposed only after every member has reported running it, and the
@@ -17,7 +20,7 @@
 //! - A cluster whose first command preceded any version operation stays unversioned.
 //! - In clusters created by older builds, operations before the first agreed version keep the
 //!   application version that first applied them. The log records it as
-//!   [`Entry::InitialRelease`](crate::eventual::log::Entry::InitialRelease).
+//!   `OperationLogEntry::InitialRelease`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -89,6 +92,8 @@ impl<R: Runtime> VersionNegotiator<R> {
         }
     }
 
+    /// Proposes a new cluster's first version. Returns the legacy version instead if a member's
+    /// build cannot decode the proposal.
     async fn propose_initial_version(&self, deadline: R::Instant) -> Result<ClusterVersion, Error> {
         let connect_deadline = deadline.min(R::Instant::now() + CONNECT_TIMEOUT);
         let mut others = self.context.membership().members.ids();
@@ -141,6 +146,7 @@ impl<R: Runtime> VersionNegotiator<R> {
 
     /// Records the protocol version of a peer that has connected.
     pub(in crate::eventual) fn on_peer_connected(&self, caller: Caller) {
+        // The caller's connection handshake states the highest protocol version that it reads.
         self.peer_versions.on_connected(caller.node, caller.passport.reads);
     }
 }

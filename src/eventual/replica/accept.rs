@@ -2,6 +2,11 @@
 //!
 //! This module also defines when a replica must delay or reject a request. A rejected proposal gets
 //! no timestamp and has no effect. The caller makes accepted operations durable.
+//!
+//! An accepted proposal is an *operation*. A write is *tentative* while it can still be reordered,
+//! and *final* once its position is fixed. The *ceiling* is a durable upper bound on the timestamps
+//! that the node's hybrid logical clock (HLC) may issue. An error is *definite* if the command is
+//! known not to have been applied.
 
 use super::{Replica, ReplicaError, ceiling_reached_error, hlc::HlcTimestamp, peer::PeerReplica};
 use crate::{
@@ -77,6 +82,8 @@ impl Replica {
             .or_else(|| (reading >= self.clock.ceiling()).then(ceiling_reached_error))
     }
 
+    /// Fails if this node must reject a write. `batched` counts towards the limit on tentative
+    /// operations.
     fn check_writable(&self, batched: usize) -> Result<(), Error> {
         if let Some(error) = self.upgrade_required_error() {
             return Err(error);

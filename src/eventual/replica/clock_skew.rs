@@ -1,4 +1,4 @@
-//! Protects timestamps from wrong wall clocks.
+//! Protects the hybrid logical clock (HLC), which orders writes, from wrong wall clocks.
 //!
 //! The caller supplies the local time and samples of the peers' clocks. Three corrections apply
 //! when a timestamp is assigned; existing timestamps never change.
@@ -9,6 +9,9 @@
 //! - The HLC cannot move backwards, so if a wrong clock has already pushed it far ahead, a member
 //!   proposes an *HLC offset* of that size. From that operation on, timestamps are wall-clock time
 //!   plus the offset, and [`At::time`](crate::At::time) subtracts it again.
+//!
+//! A *step* is a sudden jump of a system clock. A *sample* is a peer's clock reading, taken during
+//! an RPC.
 //!
 //! # Invariants
 //!
@@ -25,7 +28,8 @@ use crate::{
     types::clock_offset::ClockOffset,
 };
 
-/// The HLC may run this far ahead without correction, because each crash and restart adds a second.
+/// The HLC may run this far ahead without correction. After each crash it resumes from its
+/// persisted upper bound, which puts it up to a second further ahead.
 const HLC_SLACK_MS: i64 = 10_000;
 
 /// The longest downtime that a node believes without confirmation from a peer.
@@ -46,8 +50,10 @@ const HLC_OFFSET_PROTOCOL: u16 = 11;
 /// Tracks increases of the HLC offset since startup, to back off further proposals.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HlcOffsetBackoff {
+    /// The highest offset seen so far.
     hlc_offset_ms: u64,
     increases: u32,
+    /// The wall-clock time at which the last increase was noticed.
     last_increase_ms: u64,
 }
 
@@ -72,6 +78,7 @@ impl Replica {
         if !bug_injected(bug) {
             wall_ms.saturating_add_signed(ahead_ms.clamp(-max_ms, max_ms) - ahead_ms)
         } else {
+            // Injected bug: trusts a local clock that is far ahead or far behind.
             wall_ms
         }
     }
@@ -79,7 +86,8 @@ impl Replica {
     /// Returns a conservative estimate of how far the local clock is ahead of the median.
     pub(crate) fn ahead_of_median_ms(&self, wall_ms: u64) -> i64 {
         let offsets = self.clock_offsets(wall_ms);
-        // With two medians, use the earlier one unless it has jumped back and would stall the HLC.
+        // An even number of clocks has two medians. Use the earlier one, unless it has jumped back
+        // and would stall the HLC.
         let (earlier, later) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
         let last_ms = self.clock.last().wall_ms().saturating_sub(self.hlc_offset_ms());
         let is_before = |offset: i64, time_ms| wall_ms.saturating_add_signed(offset) < time_ms;
@@ -101,6 +109,7 @@ impl Replica {
     ) {
         let Some(new) = ClockOffset::from_round_trip(peer_ms, sent_ms, received_ms) else { return };
         let Some(old) = self.peers.get(&node).map(|peer| peer.clock_offset) else { return };
+        // A sample that contradicts the previous one means that the peer's clock has stepped.
         if old.is_some_and(|old| old.discrepancy_ms(new) > self.config.clock_skew_max_ms) {
             self.presume_outliers_fixed(received_ms);
         }
@@ -150,6 +159,7 @@ impl Replica {
             (-self.ahead_of_median_ms(wall_ms), self.config.clock_skew_max_ms.unsigned_abs());
         let is_outlier = |offset: &i64| offset.abs_diff(median_ms) > max_ms;
         let offsets = self.clock_offsets(wall_ms);
+        // Without a majority near the median, there is no telling which clocks are wrong.
         if 2 * offsets.iter().filter(|offset| is_outlier(offset)).count() >= offsets.len() {
             return;
         }
@@ -197,11 +207,13 @@ impl Replica {
         let wanted_ms = self.clock.last().wall_ms().saturating_sub(corrected_ms);
         let threshold_ms =
             self.config.clock_skew_max_ms.saturating_add(HLC_SLACK_MS).unsigned_abs();
+        // Injected bug: never proposes an offset, so commands keep seeing a time in the future.
         if wanted_ms.saturating_sub(hlc_offset_ms) <= threshold_ms
             || bug_injected(Bug::StampsStayAhead)
         {
             return None;
         }
+        // Wait 250 ms, doubled for each increase so far.
         let backing_off =
             wall_ms.abs_diff(backoff.last_increase_ms) < 250 << backoff.increases.min(32);
         let allowed = !backing_off

@@ -1,4 +1,4 @@
-//! Computes the finality frontier.
+//! Computes how much of the order of operations (timestamped writes) can no longer change.
 //!
 //! Each member announces a *closed timestamp*: a guarantee that its future operations will have
 //! higher timestamps. That guarantee takes effect here once all operations that the member had at
@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //!
-//! - The caller persists a [`FinalityRecord`] record before any read observes its state, so final
+//! - The caller persists a [`FinalityRecord`] before any read observes its state, so final
 //!   operations stay final across restarts.
 //! - The record lists the participating disks. Once the frontier advances without a disk, that disk
 //!   is *retired*, because its operations might belong below the frontier.
@@ -31,7 +31,8 @@ impl Replica {
     /// Returns the timestamp up to which the order is complete and durable.
     fn frontier(&self) -> HlcTimestamp {
         let closed_timestamps = self.peers.values().map(|peer| peer.closed_timestamp);
-        // Exclude unsynced operations: a stable read must not show what a crash could undo.
+        // Exclude operations awaiting fsync: a read of the final state must not show what a crash
+        // could undo.
         closed_timestamps
             .fold(self.clock.closed_timestamp().min(self.durable_timestamp()), HlcTimestamp::min)
     }
@@ -51,6 +52,8 @@ impl Replica {
         let mut disks = self.finality.disks.clone();
         let mut retired = self.finality.retired.clone();
         let members = self.members();
+        // Retire the disks of removed members, and those that a member has replaced. A disk ID
+        // identifies a data directory, and is 0 while unknown.
         retired.extend(disks.extract_if(.., |node, _| !members.contains(node)).map(|old| old.1));
         for (node, disk) in
             peer_disks.chain([(self.author.node, self.disk)]).filter(|(_, disk)| *disk != 0)
@@ -71,8 +74,9 @@ impl Replica {
         self.finality.retired.contains(&disk)
     }
 
-    /// Advances the local closed timestamp to now. Does nothing until every peer has been tried,
-    /// because the wall clock cannot be trusted before it is compared with theirs.
+    /// Advances the local closed timestamp to now. Does nothing until this node has tried to
+    /// contact every peer, because the wall clock cannot be trusted before it is compared with
+    /// theirs.
     pub(crate) fn close_timestamp(&mut self, wall_ms: u64) {
         if self.untried_peer().is_some() {
             return;

@@ -7,6 +7,8 @@
 //! The clock issues timestamps only below a durable *ceiling*, and resumes from that ceiling after
 //! a restart. It therefore never reuses a timestamp or violates a closed timestamp, whatever the
 //! wall clock shows by then. The caller reads the wall clock and persists the ceiling.
+//!
+//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on.
 
 use std::fmt;
 
@@ -48,6 +50,7 @@ impl fmt::Display for HlcTimestamp {
 /// A hybrid logical clock with a closed timestamp and a durable ceiling.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HybridClock {
+    /// The highest timestamp issued or observed.
     last: HlcTimestamp,
     closed: HlcTimestamp,
     ceiling: HlcTimestamp,

@@ -1,6 +1,10 @@
 //! A replica's view of one peer, built from handshakes and from [`SyncDigest`]s that may arrive out
 //! of order.
 //!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
+//! then on. A *digest* summarizes which operations a replica has, and carries its closed timestamp.
+//!
 //! # Invariants
 //!
 //! - A peer's closed timestamp takes effect only once all operations that the peer had at the time
@@ -25,15 +29,17 @@ const INCARNATIONS_MAX: usize = 4;
 /// The identity, replication progress and clock offset of one peer.
 #[derive(Debug, Default)]
 pub(in crate::eventual) struct PeerReplica {
-    /// The incarnation in the latest digest.
+    /// The incarnation in the latest digest, or the default value before the first digest.
     pub(in crate::eventual) author: ReplicaId,
-    /// Earlier incarnations and clones, whose requests are rejected.
+    /// Earlier incarnations, and other processes that use this node ID. Their requests are
+    /// rejected.
     replaced: BTreeSet<ReplicaId>,
     /// The incarnation in the latest handshake.
     pub(in crate::eventual) handshake_author: ReplicaId,
-    /// The disk ID, or 0 before a handshake.
+    /// The random ID of the peer's data directory, or 0 before a handshake.
     pub(in crate::eventual) disk: u64,
-    /// Whether the peer has moved to a new disk, and the old disk has no successor yet.
+    /// Whether the peer has moved to a new disk, and this node has yet to decide whether it
+    /// delivers the old disk's revocation notices.
     pub(in crate::eventual) has_new_disk: bool,
     /// The application version, if reported.
     pub(in crate::eventual) release: Option<u32>,
@@ -54,7 +60,7 @@ pub(in crate::eventual) struct PeerReplica {
     pub(in crate::eventual) activated_digests: u64,
     /// The measured offset of the peer's wall clock.
     pub(in crate::eventual) clock_offset: Option<ClockOffset>,
-    /// Overrides `clock` when the peer's clock was wrong but may have been fixed since.
+    /// Overrides `clock_offset` when the peer's clock was wrong but may have been fixed since.
     pub(super) presumed_offset: Option<ClockOffset>,
     /// Whether the latest sample agreed with the majority when some other clock stepped.
     pub(super) agreed_with_majority: bool,
@@ -122,6 +128,7 @@ impl PeerReplica {
             let last_sequence = self.version_vector.entry(*author).or_default();
             *last_sequence = (*last_sequence).max(*sequence);
         }
+        // Keep the oldest pending digest, and replace the newest.
         self.pending_digests.truncate(1);
         self.pending_digests.push_back(digest);
     }
@@ -149,6 +156,7 @@ impl PeerReplica {
     /// Activates the pending closed timestamps that the local version vector `local` covers.
     pub(in crate::eventual) fn activate_closed_timestamps(&mut self, local: &VersionVector) {
         let is_ready = |digest: &mut SyncDigest| {
+            // Injected bug: honours a closed timestamp before its operations have arrived.
             digest.covered_by(local) || bug_injected(Bug::PromiseTooEarly)
         };
         while let Some(digest) = self.pending_digests.pop_front_if(is_ready) {

@@ -2,6 +2,13 @@
 //!
 //! A replica rejects messages from a peer with a different membership, and from a process that
 //! another incarnation has replaced. This module only keeps the state; the caller does the I/O.
+//!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
+//! then on. A *digest* summarizes which operations a replica has, and carries its closed timestamp.
+//! A *draining* node rejects writes, and replicates its remaining ones before it leaves. A *disk
+//! ID* identifies a data directory, and is 0 while unknown. A disk is *retired*, and can never
+//! rejoin, once operations have become final without it.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +49,8 @@ pub(crate) struct PeerHandshake {
 pub(crate) enum FenceReason {
     /// An earlier run stopped because the cluster had excluded this node.
     Excluded,
-    /// Another member was force-recovered, and which side wins depends on unreachable members.
+    /// Another member removed this node by forced recovery, and which side wins depends on
+    /// unreachable members.
     Contested,
 }
 
@@ -90,6 +98,7 @@ impl Replica {
             version_vector,
             protocol_version,
         } = handshake;
+        // Injected bug: lets a retired disk rejoin.
         if self.is_retired(disk) && !bug_injected(Bug::RetiredReturns) {
             return Err(Error::Unavailable(format!(
                 "node {node} runs on a data directory that is no longer part of the cluster"
@@ -119,7 +128,8 @@ impl Replica {
     }
 
     /// Returns the earlier incarnations of peers that have moved to a new disk since the last call,
-    /// where this node is their successor (the other member with the lowest ID).
+    /// if this node must deliver their revocation notices. That duty falls to the other member with
+    /// the lowest ID.
     pub(crate) fn take_orphaned_authors(&mut self) -> Vec<ReplicaId> {
         let (node_id, members) = (self.author.node, self.members());
         let mut orphans = Vec::new();
@@ -280,11 +290,13 @@ impl Replica {
 
     /// Stops accepting writes. The first call lowers the ceiling and returns it for persisting.
     pub(crate) fn start_draining(&mut self) -> Option<HlcTimestamp> {
-        // Announce the departure again, because more notices may have been acknowledged since.
+        // Announce the departure again, so that peers learn of any revocation notices that the
+        // application has acknowledged since.
         self.peers.values_mut().for_each(|peer| peer.acked_our_leave = false);
         if std::mem::replace(&mut self.draining, true) {
             return None;
         }
+        // Passing 0 lowers the clock's upper bound as far as is safe. A new node has no bound.
         (self.clock.ceiling() > HlcTimestamp(0)).then(|| self.clock.lower_ceiling(HlcTimestamp(0)))
     }
 
@@ -313,6 +325,7 @@ impl Replica {
             && is_quorum(&self.members(), &holders.chain([self.author.node]).collect())
     }
 
+    /// Returns whether each operation here is also on an eligible peer, or there are no peers.
     fn is_replicated_to(&self, is_eligible: impl Fn(&PeerReplica) -> bool) -> bool {
         let is_replicated = |(author, sequence): (&ReplicaId, &u64)| {
             self.peers.values().any(|peer| {
@@ -343,7 +356,8 @@ impl Replica {
     ) -> Result<(), ReplicaError> {
         let node = digest.node;
         if self.needs_handshake(node, digest.last_local_op.0) {
-            // The sender may be a clone, whose closed timestamp the real member would not honour.
+            // The sender may be a second process with the member's ID. Ignore its closed timestamp,
+            // which the real member would not honour.
             digest.closed_timestamp = HlcTimestamp(0);
         }
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -385,8 +399,8 @@ impl Replica {
         )))
     }
 
-    /// Rejects a sync request from a replaced process, or one with new operations below the
-    /// frontier.
+    /// Rejects a sync request from a replaced process, or one with new operations that belong in
+    /// the part of the order that is already final.
     pub(crate) fn check_sync_sender(
         &self,
         digest: &SyncDigest,

@@ -1,8 +1,11 @@
-//! Detects state divergence by comparing the final state hashes in peers' digests.
+//! Detects state divergence by comparing the state hashes in peers' sync messages.
 //!
 //! Only hashes taken after the same number of final operations are compared. This node counts as
 //! diverged only if it is [`outvoted_by`], which is decided once a majority agrees on a hash or all
 //! members have reported. The caller then rules out version differences and stops the node.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! Only the final state is hashed, because tentative states legitimately differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +39,7 @@ pub(in crate::eventual) struct PeerStateHashes {
 }
 
 impl PeerStateHashes {
+    /// Records a peer's hash, unless it comes from an older build or an ignored incarnation.
     pub(in crate::eventual) fn record(
         &mut self,
         (node, author): (u64, ReplicaId),
@@ -79,6 +83,7 @@ impl PeerStateHashes {
                 );
             }
             let all_reported = others.len() + 1 >= members;
+            // Wait for more reports while no hash has a majority.
             if !all_reported && plurality_size(*local, others) * 2 <= members {
                 continue;
             }

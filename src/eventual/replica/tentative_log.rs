@@ -23,6 +23,10 @@
 //!   states and outcomes as a replay.
 //! - A long replay can run on another thread; see [`TentativeLog::prepare_replay`].
 //!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
+//! position is fixed. The *frontier* is the point in the order up to which operations are final.
+//!
 //! # Invariants
 //!
 //! - The current state equals the final state plus the tentative operations in order. It depends on
@@ -71,8 +75,9 @@ const COMMUTE_PAIRS_MAX: usize = 1 << 14;
 /// After this many consecutive failures, commutativity is tested only occasionally.
 const COMMUTE_MISSES_MAX: u32 = 16;
 
-/// Order numbers derived from timestamps overflow in the year 2109, which an HLC offset can reach.
-/// From this value on, they are derived from the operation count instead.
+/// The positions that [`ReplicaState::order_and_time`] derives from timestamps overflow in the year
+/// 2109, which a wrong clock can reach. From this value on, they are derived from the operation
+/// count instead.
 const COUNT_BASED_ORDER_START: u64 = u64::MAX - (1 << 48);
 
 /// A fatal error in the tentative log.
@@ -81,7 +86,7 @@ pub(crate) enum TentativeLogError {
     /// A command that was applied before can no longer be decoded.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// A member violated its closed timestamp, or lost durable data.
+    /// A member broke its promise to assign only higher timestamps, or lost durable data.
     #[error(
         "an operation from {author} arrived too late to be applied. Its timestamp ({stamp}) \
          falls in the part of the history that is already final. A member may have lost data \
@@ -90,10 +95,12 @@ pub(crate) enum TentativeLogError {
     BelowFrontier { author: ReplicaId, stamp: HlcTimestamp },
 }
 
+/// An operation in the log. Its timestamp and author are in its [`OrderKey`].
 #[derive(Debug)]
 struct TentativeEntry {
     sequence: u64,
     proposal: Proposal,
+    /// The result of the latest application, or `None` if it has not been applied yet.
     outcome: Option<Outcome>,
     /// Whether the command was deduplicated, so that the outcome is that of an earlier attempt.
     is_retry: bool,
@@ -113,6 +120,7 @@ pub(crate) struct ReplicaState {
 }
 
 impl ReplicaState {
+    /// Applies the next operation in the order.
     pub(in crate::eventual) fn apply(
         &mut self,
         key: OrderKey,
@@ -133,10 +141,11 @@ impl ReplicaState {
         Ok(outcome)
     }
 
-    /// Returns the order number and time that the state machine sees for an operation. Unlike an
-    /// index, the number is unaffected by late arrivals. Operations with equal timestamps may share
-    /// a number, and are then never applied out of order.
+    /// Returns the position and time that the state machine sees for an operation. Unlike an index,
+    /// the position is unaffected by late arrivals. Operations with equal timestamps may share a
+    /// position, and are then never applied out of order.
     fn order_and_time(&self, (timestamp, author): OrderKey) -> (u64, Time) {
+        // The low six bits hold part of the node ID, to break most ties between equal timestamps.
         const NODES: u64 = 64;
         let hlc_offset_ms = self.applier.hlc_offset_ms();
         let number = match timestamp.0.min(u64::MAX / NODES) * NODES + author.node % NODES {
@@ -148,6 +157,7 @@ impl ReplicaState {
         (number, Time::from_millis(timestamp.wall_ms().saturating_sub(hlc_offset_ms)))
     }
 
+    /// Returns a cheap point-in-time copy.
     pub(crate) fn capture(&self) -> Self {
         Self { applier: self.applier.capture(), count: self.count }
     }
@@ -272,6 +282,7 @@ impl TentativeLog {
             return self.replay(Some(end));
         }
         let late_count = new_keys.partition_point(|key| Some(*key) < last);
+        // Injected bug: skips the rollback that a late operation needs.
         if late_count == 0
             || bug_injected(Bug::LateApplied)
             || self.try_apply_commuting(&new_keys[..late_count])
@@ -290,6 +301,7 @@ impl TentativeLog {
     /// Tries to apply late operations in place, which requires that they commute with all later
     /// ones. If this returns `false`, the caller must roll back to before the first of them.
     fn try_apply_commuting(&mut self, late: &[OrderKey]) -> bool {
+        // Count this attempt as a miss until it succeeds.
         self.commute_misses += 1;
         if self.commute_misses > COMMUTE_MISSES_MAX
             && !self.commute_misses.is_multiple_of(4 * COMMUTE_MISSES_MAX)
@@ -298,6 +310,7 @@ impl TentativeLog {
         }
         let Some(&first) = late.first() else { return false };
         let (from, before) = self.checkpoint_before(first);
+        // Collect `(position, proposal, is_late)` for the late and the already applied operations.
         let mut order = Vec::new();
         for (key, entry) in self.entries.range((from.map_or(Unbounded, Excluded), Unbounded)) {
             let is_late = late.binary_search(key).is_ok();
@@ -308,8 +321,8 @@ impl TentativeLog {
                 return false;
             }
         }
-        // The applier orders operations by their order numbers, so those must be distinct and
-        // stable.
+        // The applier orders operations by their positions, so those must be distinct and must not
+        // depend on the operation count.
         if order
             .windows(2)
             .any(|pair| pair[0].0 == pair[1].0 || pair[1].0 >= COUNT_BASED_ORDER_START)
@@ -332,6 +345,7 @@ impl TentativeLog {
             entry.outcome = Some(outcome);
             entry.is_retry = self.current.applier.duplicates() > duplicates_before;
             self.stats.applies += 1;
+            // Later checkpoints must include the operation too.
             for (_, checkpoint) in self.checkpoints.range_mut((Excluded(*key), Unbounded)) {
                 if checkpoint.apply_late(*key, &entry.proposal).is_err() {
                     return false;
@@ -447,6 +461,7 @@ impl TentativeLog {
     /// Returns the timestamp of the last operation that finalizing up to `upto` would make final,
     /// or `None` if there is none.
     pub(crate) fn last_finalizable(&self, upto: HlcTimestamp) -> Option<HlcTimestamp> {
+        // The greatest possible author makes the range include every operation at `upto`.
         let last = ReplicaId { node: u64::MAX, incarnation: u64::MAX };
         let end = (upto, last);
         if self.frontier >= Some(end) {
@@ -473,6 +488,7 @@ impl TentativeLog {
         for key in tentative.take_while(is_final) {
             (self.frontier, self.final_count) = (Some(key), self.final_count + 1);
         }
+        // Capture the state at each newly final count at which members compare hashes.
         while let Some(count) =
             self.hashes.next_candidate(before).filter(|next| *next <= self.final_count)
         {
@@ -505,6 +521,7 @@ impl TentativeLog {
     /// Advances the base state to exactly `count` operations, all of which must be final.
     fn advance_base(&mut self, count: u64) -> Result<(), TentativeLogError> {
         self.advance_base_to_checkpoint(count);
+        // If every operation is final, copy the current state instead of applying them again.
         if self.undecodable.is_none()
             && self.base_state.count < count
             && self.current.count == count

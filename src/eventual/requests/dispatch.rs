@@ -3,6 +3,11 @@
 //! Every request is handled locally, never forwarded, and gets a `Result` in response. Undecodable
 //! requests are rejected. So are strong-mode requests, because their senders would assume
 //! guarantees that eventual mode does not provide.
+//!
+//! A *token* records the writes that a client has seen, which a node must have before it serves
+//! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
+//! later. A response is *revoked* if the final order gives a different one, and a *notice* reports
+//! that to the application.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -51,11 +56,13 @@ impl<R: Runtime> Service for EventualService<R> {
         )
     }
 
+    /// Decides whether to accept a connection.
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
         let admitted = self.admit_explained(caller);
         Box::pin(async { admitted.await.map_err(|reason| reason.text) })
     }
 
+    /// Like `admit`, but a rejection includes an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         let result = self.passport().check_same_cluster(caller.passport);
         if result.is_ok() {
@@ -69,10 +76,12 @@ impl<R: Runtime> Service for EventualService<R> {
         incoming::required_access(request)
     }
 
+    /// Attaches the client's authenticated name to the request.
     fn sign(&self, request: Message, client: Option<&str>) -> Message {
         incoming::attach_identity(request, client)
     }
 
+    /// Returns whether requests of this kind are batched through `serve_together`. Only writes are.
     fn shares(&self, kind: Kind) -> bool {
         kind == Kind::ProposeAfter
     }
@@ -121,7 +130,8 @@ impl<R: Runtime> Eventual<R> {
                 id,
                 &self.reads.validate_query(query).and_then(|()| self.reads.read_stable(query)),
             ),
-            // Acknowledging the revocations would hide them from this node's successor.
+            // Do not acknowledge the notices, or no member would deliver them again after this
+            // node's removal.
             EventualRequest::Receipt(ReceiptRequest::Revoked { after })
                 if side_effects == SideEffects::Suppressed =>
             {
@@ -161,6 +171,7 @@ impl<R: Runtime> Eventual<R> {
         }
     }
 
+    /// Runs a query once this node has everything in `token`. Returns the result and the new token.
     async fn handle_causal_read(
         &self,
         token: Token,
@@ -218,6 +229,8 @@ impl<R: Runtime> Eventual<R> {
     }
 }
 
+/// Decodes a request body. A failure is attributed to this node's build being older than the
+/// sender's.
 pub(in crate::eventual) fn decode_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     codec::decode(body).map_err(|e| Error::refused(ErrorCode::OlderBuild, e.to_string()))
 }

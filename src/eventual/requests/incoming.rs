@@ -4,6 +4,10 @@
 //! kinds of strong mode: receipt requests travel as `Admin`, and Paxos requests as `Vote`.
 //! [`EventualRequest::decode`] undoes that. Authorization, client identification and dispatch all
 //! use it, so they cannot disagree about a message.
+//!
+//! A *token* records the writes that a client has seen, which a node must have before it serves
+//! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
+//! later.
 
 use bytes::Bytes;
 
@@ -26,21 +30,28 @@ pub(super) enum EventualRequest<'a> {
         token: Token,
         proposal: Proposal,
     },
+    /// A read that must observe everything in `token`.
     ReadCausal {
         token: Token,
         query: Bytes,
     },
+    /// A read of the current state, including writes that may still be reordered.
     ReadLocal {
         query: &'a Bytes,
     },
+    /// A read of the final state, which is never rolled back.
     ReadStable {
         query: &'a Bytes,
     },
     Receipt(ReceiptRequest),
     Status,
+    /// Asks for a diagnosis of the cluster.
     Why,
+    /// Asks for the history of the application's schemas.
     Schemas,
+    /// Asks for the fields and variants that occur in the final state.
     SchemaSummary,
+    /// Asks for the chunk of backup download `id` that starts at byte `offset`.
     Backup {
         id: u128,
         offset: u64,

@@ -1,5 +1,10 @@
 //! Dispatches the calls of a local [`Handle`](crate::Handle), causal session or receipt to the
 //! node's components.
+//!
+//! A *token* records the writes that a client has seen, which a node must have before it serves
+//! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
+//! later. A response is *revoked* if the final order gives a different one, and a *notice* reports
+//! that to the application.
 
 use std::time::Duration;
 

@@ -5,6 +5,9 @@
 //!
 //! Requests enter through `dispatch` (RPCs) or `local` (handles), which pass them to the components
 //! in `write`, `read` and `outcomes`.
+//!
+//! A *token* records the writes that a client has seen, which a node must have before it serves
+//! that client.
 
 pub(super) mod dispatch;
 mod incoming;

@@ -1,4 +1,10 @@
 //! Looks up the final outcomes of writes, for the API in [`receipt`](super::receipt).
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A *receipt* identifies a write, so that the client can ask for its final outcome later. A
+//! response is *revoked* if the final order gives a different one, and a *notice* reports that to
+//! the application. A removed node's *successor* is the member that delivers its remaining
+//! revocation notices.
 
 use std::sync::Arc;
 
@@ -34,8 +40,8 @@ impl<R: Runtime> ReceiptService<R> {
         Self { context, store }
     }
 
-    /// Calls the closure after each finality step until it returns a value. Returns `None` at the
-    /// deadline.
+    /// Calls `poll` now, and again whenever more writes become final, until it returns a value.
+    /// Returns `None` at the deadline.
     pub(in crate::eventual) async fn poll_on_finality<T>(
         &self,
         deadline: Option<R::Instant>,
@@ -56,7 +62,8 @@ impl<R: Runtime> ReceiptService<R> {
         }
     }
 
-    /// Returns the outcome of a receipt, or `None` if its write is not final yet.
+    /// Returns the outcome of a receipt: `None` if its write is not final yet, `Some(None)` if the
+    /// response was confirmed, and `Some(Some(_))` if it was revoked.
     pub(in crate::eventual) fn receipt_outcome(
         &self,
         id: ReceiptId,
@@ -86,6 +93,7 @@ impl<R: Runtime> ReceiptService<R> {
         let (is_final, is_synced) = self.store.with_replica(|replica| {
             Ok((replica.is_final(id.author, id.sequence, id.stamp), replica.is_synced_with_all()))
         })?;
+        // `None` means that this node does not have the write.
         match is_final {
             _ if is_local && (is_final.is_none() || !log.has_all_responses_of(id.author)) => {
                 return refused(
@@ -152,6 +160,7 @@ impl<R: Runtime> ReceiptService<R> {
         rpc::reply(id, &listed.map(Option::unwrap_or_default).map_err(stopped_as_unavailable))
     }
 
+    /// Returns up to `max` notices with numbers above `after`, or `None` if the caller must wait.
     pub(in crate::eventual) fn notices_after(
         &self,
         after: u64,

@@ -3,6 +3,12 @@
 //! [`Proposer::apply_and_log`] works on batches, and a single proposal is a batch of one. Assigning
 //! session sequence numbers and retrying are up to the caller.
 //!
+//! An accepted proposal is an *operation*. A write is *tentative* while it can still be reordered,
+//! and *final* once its position is fixed. A *token* records the writes that a client has seen,
+//! which a node must have before it serves that client. The *ceiling* is a durable upper bound on
+//! the timestamps that the node's hybrid logical clock (HLC) may issue. An error is *definite* if
+//! the command is known not to have been applied.
+//!
 //! # Invariants
 //!
 //! - An operation is applied immediately, but its tentative response is returned only once it is
@@ -87,6 +93,7 @@ impl<R: Runtime> Proposer<R> {
             }
         };
         if bug_injected(Bug::AckBeforeSync) {
+            // Injected bug: acknowledges the write before its fsync.
             return Ok((outcome, receipt));
         }
         match R::timeout_at(deadline, self.store.wait_for_fsync(synced)).await {
@@ -125,6 +132,7 @@ impl<R: Runtime> Proposer<R> {
         let node_blocker = replica.write_blocker(wall_ms);
         let (mut ready, mut checked) =
             (Vec::with_capacity(proposals.len()), Vec::with_capacity(proposals.len()));
+        // First, find the proposals that are blocked or rejected. `None` marks one that is ready.
         let classify = |proposal: Result<Proposal, Error>| match proposal {
             Err(blocker) => Some(AcceptResult::Blocked(blocker)),
             Ok(proposal) => {
@@ -139,6 +147,7 @@ impl<R: Runtime> Proposer<R> {
             }
         };
         let results: Vec<Option<AcceptResult>> = proposals.into_iter().map(classify).collect();
+        // Then apply the ready ones, and fill in their results in order.
         let mut accepted = replica.accept_all(ready, wall_ms)?.into_iter().zip(checked);
         let (mut operations, mut responses) =
             (Vec::with_capacity(accepted.len()), Vec::with_capacity(accepted.len()));

@@ -1,4 +1,8 @@
 //! The read path: queries against the tentative or the final state, and causal reads.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A *token* records the writes that a client has seen, which a node must have before it serves
+//! that client.
 
 use std::sync::Arc;
 
@@ -101,7 +105,8 @@ impl<R: Runtime> ReadService<R> {
         )
     }
 
-    /// Waits until this node has everything in `token`, then advances the HLC past it.
+    /// Waits until this node has everything in `token`, then advances the hybrid logical clock past
+    /// it, so that the client's next write is ordered later.
     pub(in crate::eventual) async fn wait_for_token(
         &self,
         token: &Token,
@@ -119,7 +124,7 @@ impl<R: Runtime> ReadService<R> {
             })?;
             let Some(missing) = missing else { return Ok(()) };
             if permit.is_none() {
-                // Waiting requests count towards the in-flight limit.
+                // Waiting requests count towards the in-flight limit, with a size of 0 bytes.
                 permit = Some(self.admission.admit(0)?);
             }
             if R::timeout_at(deadline, exchanged).await.is_err() {

@@ -4,6 +4,10 @@
 //! notices. Both only look up results: the replica detects revocations when operations become
 //! final.
 //!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
+//! the application.
+//!
 //! # Invariants
 //!
 //! - The node that accepted a write records its response durably, so it alone resolves the receipt
@@ -68,12 +72,12 @@ pub enum Settled<T> {
 /// A receipt or revocation request. It is sent as the body of an `Admin` message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ReceiptRequest {
-    /// Like `ProposeAfter`, but the response includes a receipt ID.
+    /// Submits a write. The response includes a receipt ID.
     Write(Token, Proposal),
+    /// Waits for the final outcome of a write.
     Settled(ReceiptId),
-    Revoked {
-        after: u64,
-    },
+    /// Waits for the revocation notices with numbers above `after`.
+    Revoked { after: u64 },
 }
 
 /// The encoded final outcome of a revoked response, or `None` if the response was confirmed.
@@ -81,6 +85,7 @@ pub(crate) type ReceiptOutcome = Option<Outcome>;
 
 /// The backend for receipts and revocation feeds: a local node or a network client.
 pub(crate) trait ReceiptBackend: Send + Sync {
+    /// Executes a command, and returns its tentative response and its receipt ID.
     fn write_for_receipt<'a>(
         &'a self,
         command: &'a dyn Payload,
@@ -186,7 +191,9 @@ impl<S: StateMachine> fmt::Debug for RevokedAnswer<S> {
 /// members.
 pub struct RevokedAnswers<S> {
     backend: Arc<dyn ReceiptBackend>,
+    /// The address of the node to query, or `None` for a local node.
     addr: Option<String>,
+    /// The number of the last notice consumed, or 0 to start from the beginning.
     after: u64,
     buffered: std::vec::IntoIter<RevocationNotice>,
     machine: PhantomData<fn() -> S>,

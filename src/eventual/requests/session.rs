@@ -6,14 +6,16 @@
 //! defined by Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (PDIS 1994).
 //!
 //! A token tracks operations, not their results. Another client's operation can still be ordered
-//! earlier and change a result. Only stable reads are never invalidated.
+//! earlier and change a result. Only `read_stable`, which reads the final state, is never
+//! invalidated.
 //!
 //! # Invariants
 //!
 //! - Every operation in a token is durable on the node that issued it, so a crash cannot strand the
 //!   session. Writes wait for an fsync anyway. A read that observed unsynced operations must add
 //!   them to the token, so it waits too.
-//! - A token cannot push the HLC more than `Config::clock_ahead_max` ahead. Only peers can.
+//! - A token cannot push a node's hybrid logical clock more than `Config::clock_ahead_max` ahead.
+//!   Only peers can.
 
 use std::{marker::PhantomData, sync::Arc};
 

@@ -15,8 +15,10 @@ use crate::{
 /// [`Error::NotYet`](crate::Error::NotYet).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
+    /// The operations (writes) that the session has observed.
     #[serde(with = "pairs")]
     seen: VersionVector,
+    /// The highest hybrid logical clock (HLC) timestamp that the session has observed.
     stamp: HlcTimestamp,
 }
 
@@ -54,6 +56,7 @@ impl Token {
         ahead_max_ms: u64,
     ) -> Option<String> {
         if bug_injected(Bug::TokenIgnored) {
+            // Injected bug: serves the session without waiting for the operations in its token.
             return None;
         }
         let mut seen = self.seen.iter();

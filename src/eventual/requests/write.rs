@@ -1,4 +1,8 @@
 //! The write path up to the proposal: encoding, deduplication sessions and admission control.
+//!
+//! A *token* records the writes that a client has seen, which a node must have before it serves
+//! that client. The default token requires nothing. A *receipt* identifies a write, so that the
+//! client can ask for its final outcome later.
 
 mod batching;
 
@@ -59,6 +63,8 @@ impl<R: Runtime> WriteService<R> {
         }
     }
 
+    /// Executes a command for a handle in this process. Retries are deduplicated by `key`, or else
+    /// by this node's session.
     pub(in crate::eventual) async fn write_local(
         self: &Arc<Self>,
         request: RequestId,
@@ -118,6 +124,7 @@ impl<R: Runtime> WriteService<R> {
         self.session.reserve::<R, _>(deadline, open).await
     }
 
+    /// Handles a remote client's write, and returns its outcome and the updated token.
     pub(in crate::eventual) async fn handle_propose(
         &self,
         token: Token,
@@ -129,6 +136,7 @@ impl<R: Runtime> WriteService<R> {
         Ok((outcome, token))
     }
 
+    /// Like [`handle_propose`](Self::handle_propose), but also returns the receipt ID.
     pub(in crate::eventual) async fn handle_propose_with_receipt(
         &self,
         mut token: Token,

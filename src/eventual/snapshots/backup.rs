@@ -5,6 +5,8 @@
 //!
 //! A restore writes the backup as a node's first snapshot. The other members of the new cluster
 //! receive it from that node, and serve no requests until then.
+//!
+//! The *final state* includes only the writes whose position in the order can no longer change.
 
 use std::{
     collections::BTreeSet,
@@ -105,6 +107,7 @@ impl<R: Runtime> BackupService<R> {
         self.backup_streams.read_chunk::<R>(id, offset, self.create_backup()).await
     }
 
+    /// Writes the final state to a temporary snapshot file, and returns a reader for it.
     async fn create_backup(&self) -> Result<(Backup, SnapshotReader), Error> {
         let state = self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture()))?;
         let snapshots =
@@ -114,6 +117,7 @@ impl<R: Runtime> BackupService<R> {
         let built = R::aside(move || {
             let _guard = guard;
             let ReplicaState { applier, count } = state;
+            // Eventual mode has no terms, and uses the operation count as the index.
             let last = LogId { term: 0, index: count };
             let encoding = applier.version().unwrap_or(ClusterVersion::LEGACY).encoding;
             let meta = SnapshotMeta { last: Some(last), membership: Bytes::new() };
@@ -146,6 +150,7 @@ pub(crate) fn restore(
     let failed = |e| StartError::io(format!("restore the backup {}", path.display()), e);
     let mut applier = Applier::new((machine.create)());
     let loaded = opened.load(|input| {
+        // Skip the set of removed nodes.
         let _: BTreeSet<u64> = codec::read(input)?;
         applier.load(input)
     });

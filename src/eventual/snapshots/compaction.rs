@@ -3,6 +3,10 @@
 //! Snapshots bound the size of the log, and let a peer catch up on compacted operations. An
 //! interrupted transfer restarts from the beginning.
 //!
+//! An *operation* is a timestamped write. A write is *tentative* while it can still be reordered,
+//! and *final* once its position is fixed. A response is *revoked* if the final order gives a
+//! different one, and a *notice* reports that to the application.
+//!
 //! # Invariants
 //!
 //! - A snapshot contains only final operations, so nothing in it can be revoked.
@@ -73,6 +77,7 @@ impl<R: Runtime> SnapshotService<R> {
         let mut retry_at = R::Instant::now() + RETRY_INTERVAL;
         while self.context.check_running().is_ok() {
             if R::Instant::now() >= retry_at {
+                // Forget the last attempt, so that a failed snapshot is due again.
                 last_attempt = 0;
             }
             let tried_before = last_attempt;
@@ -117,13 +122,15 @@ impl<R: Runtime> SnapshotService<R> {
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         let may_be_overruled =
             self.context.membership().members.may_be_overruled(self.context.wall_clock.now_ms());
+        // In this mode, the `membership` field describes which operations the snapshot includes.
         let base: FinalPrefix = codec::decode(&file.meta.membership)
             .map_err(|e| Error::Stopped(format!("failed to decode the local snapshot: {e}")))?;
         let compact_batch = || {
             self.store.with_replica(|replica| {
                 let (compacted, more) = replica.compact(&base.covered, COMPACTION_BATCH);
-                // Keep the log after a forced recovery. If the recovery is overruled, the log is
-                // needed to hand over the writes or to list the lost ones.
+                // Keep the log after a forced recovery. If the removed members turn out to be alive
+                // and overrule it, the log is needed to hand over the writes or to list the lost
+                // ones.
                 let must_retain = |log: &OperationLog| {
                     may_be_overruled && log.bytes_since_purge() < self.context.config.log_keep_bytes
                 };
@@ -139,6 +146,7 @@ impl<R: Runtime> SnapshotService<R> {
         Ok(())
     }
 
+    /// Writes a snapshot in the background. A failure only raises a warning.
     async fn take_snapshot(
         &self,
         snapshots: SnapshotStore,
@@ -184,6 +192,7 @@ impl<R: Runtime> SnapshotService<R> {
     /// Sends the latest snapshot to a peer.
     pub(in crate::eventual) async fn send_snapshot(&self, peer: &Peer) -> Result<(), Error> {
         let Some(file) = self.store.snapshot() else { return Ok(()) };
+        // Only strong mode uses the vote and the cluster ID.
         let from =
             SnapshotSenderInfo { node: self.context.identity.node, vote: Bytes::new(), cluster: 0 };
         let transfer =
@@ -221,6 +230,7 @@ impl<R: Runtime> SnapshotService<R> {
             )
         };
         let file = match received.map_err(refused)? {
+            // The snapshot is incomplete, so ask for the next offset.
             Err(next) => return Ok(SnapshotReply::Next(next)),
             Ok(file) => file,
         };

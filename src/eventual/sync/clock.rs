@@ -1,6 +1,9 @@
 //! The task that maintains the hybrid logical clock (HLC).
 //!
 //! A node assigns timestamps only below a durable ceiling, so it never reuses one after a restart.
+//!
+//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. A *step*
+//! is a sudden jump of the system clock.
 
 use std::{sync::Arc, time::Duration};
 
@@ -57,7 +60,8 @@ impl<R: Runtime> ClockDriver<R> {
                     .wall_ms()
                     .saturating_sub(replica.hlc_physical_ms(now_ms));
                 let lead = Duration::from_millis(lead);
-                // Allow some slack, because each crash and restart adds a second.
+                // Allow some slack, because after each crash the HLC resumes from its ceiling, up
+                // to a second further ahead.
                 let is_far_ahead = lead > self.context.config.clock_ahead_max + 3 * GRACE_PERIOD;
                 if is_far_ahead && !was_far_ahead {
                     tracing::warn!(
@@ -85,6 +89,7 @@ impl<R: Runtime> ClockDriver<R> {
         }
     }
 
+    /// Persists a new ceiling, then lets writes use it.
     async fn save_ceiling(&self, ceiling: HlcTimestamp) -> std::io::Result<()> {
         // This runs twice a second, so it detects a hung disk even when there are no writes.
         self.health.set_fsync_pending(true);

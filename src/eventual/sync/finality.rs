@@ -2,6 +2,11 @@
 //!
 //! The replica computes the frontier. This task persists it with the resulting revocations, at most
 //! once per heartbeat, and then applies it.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! The *frontier* is the point in the order up to which operations are final. A response is
+//! *revoked* if the final order gives a different one, and a *notice* reports that to the
+//! application.
 
 use std::sync::Arc;
 
@@ -47,7 +52,8 @@ impl<R: Runtime> Finalizer<R> {
             if self.divergence.stop_if_diverged().await.is_err() {
                 return;
             }
-            // Receipts from removed members may be waiting for this condition.
+            // A client may be waiting for the outcome of a removed member's write. Once this node
+            // has synced with every peer, it can tell whether that write was lost.
             let is_synced = self.store.replica().is_synced_with_all();
             if !std::mem::replace(&mut was_synced, is_synced) && is_synced {
                 self.context.finalized.notify_waiters();
@@ -59,6 +65,7 @@ impl<R: Runtime> Finalizer<R> {
                 self.context.finality_wakeup.notified().await;
                 continue;
             };
+            // Injected bug: does not persist finality, so a restart makes final writes tentative.
             if !bug_injected(Bug::FinalityForgotten)
                 && let Err(error) = self
                     .store
@@ -75,8 +82,8 @@ impl<R: Runtime> Finalizer<R> {
         }
     }
 
-    /// Takes over the notices of removed members, once all peers have reported their
-    /// acknowledgements.
+    /// Adds the undelivered revocation notices of removed members to this node's feed. Does nothing
+    /// until all peers have reported which notices were acknowledged, to avoid duplicates.
     async fn take_over_notices(&self) -> Result<(), Error> {
         let mut synced = None;
         self.store.with_replica(|replica| {

@@ -37,6 +37,7 @@ impl<R: Runtime> PeerErrorLog<R> {
         let now = R::Instant::now();
         let has_persisted =
             |since: &mut Option<R::Instant>| *since.get_or_insert(now) + GRACE_PERIOD <= now;
+        // Injected bug: keeps running although another process has this node's ID.
         let replaced = error.code() == ErrorCode::Replaced && !bug_injected(Bug::CopyUnnoticed);
         if replaced && has_persisted(&mut self.replaced_since) {
             return false;

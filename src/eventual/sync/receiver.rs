@@ -3,6 +3,11 @@
 //! Every build understands [`SyncRequest`]. The extension [`SyncRequestExt`] is appended only for
 //! peers whose protocol version supports it.
 //!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A *digest* summarizes which operations a replica has. Operations that arrive
+//! late force a *replay* of those with later timestamps. A response is *revoked* if the final order
+//! gives a different one, and a *notice* reports that to the application.
+//!
 //! # Invariants
 //!
 //! - Received operations are durable before the response is sent.
@@ -54,11 +59,12 @@ pub(in crate::eventual) struct SyncRequestExt {
     pub(in crate::eventual) responses: Vec<Option<LoggedResponse>>,
     /// For each author, how far its revocation notices have been acknowledged.
     pub(in crate::eventual) acked_notices: VersionVector,
-    /// Whether the sender is draining.
+    /// Whether the sender has stopped accepting writes because it is leaving.
     pub(in crate::eventual) is_draining: bool,
 }
 
 impl SyncRequest {
+    /// Encodes the request. A header word of 0 tells the receiver that there is no extension.
     pub(in crate::eventual) fn to_message(&self, ext: Option<&SyncRequestExt>) -> Message {
         let (request, body) = match ext {
             Some(ext) => (protocol_version::REQUEST_HEADER, codec::encode(&(self, ext))),
@@ -101,6 +107,7 @@ impl<R: Runtime> SyncReceiver<R> {
         request: u128,
         body: &Bytes,
     ) -> Result<SyncDigest, Error> {
+        // A header word of 0 means that the body has no extension.
         let (sync_request, ext): (SyncRequest, SyncRequestExt) = match request {
             0 => (decode_request(body)?, SyncRequestExt::default()),
             _ => decode_request(body)?,

@@ -8,6 +8,11 @@
 //! [`Config::heartbeat`](crate::Config::heartbeat), because finality needs fresh closed timestamps
 //! even when there are no writes. Operations from other nodes wait for the next exchange, since the
 //! peer will probably receive them from their author first.
+//!
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
+//! then on. A *digest* summarizes which operations a replica has, and carries its closed timestamp.
+//! The `buggify` calls provoke rare timings in simulation.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -74,7 +79,9 @@ impl<R: Runtime> SyncSender<R> {
                 (connected, retried_mismatch) = (false, true);
                 continue;
             }
+            // Allow another such retry only after a full exchange has succeeded.
             retried_mismatch &= !(connected && result.is_ok());
+            // After startup, writes wait until this node has tried to contact every peer once.
             let all_now_tried = self.store.with_replica(|replica| {
                 let before = replica.untried_peer();
                 replica.record_reachability(node, result.is_ok());
@@ -97,6 +104,8 @@ impl<R: Runtime> SyncSender<R> {
                     // Continue on a wakeup or at the next heartbeat, whichever comes first.
                     let _ = R::timeout(self.context.config.heartbeat, woken).await;
                 }
+                // The peer has finalized the order past our operations, so they can never be
+                // merged.
                 Err(error) if error.code() == ErrorCode::TooLate => {
                     return self.context.halt(error.to_coded());
                 }
@@ -174,6 +183,8 @@ impl<R: Runtime> SyncSender<R> {
                 [sent_at, received_at].map(|uptime| self.context.wall_clock.wall_ms_at(uptime));
             replica.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
             replica.on_response_digest(digest)?;
+            // The peer counts this node as a member, so clear any logged exclusion. An empty vector
+            // does that.
             if replica.clear_exclusion()
                 && let Some(log) = self.store.log()
             {

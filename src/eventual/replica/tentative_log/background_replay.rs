@@ -1,4 +1,5 @@
-//! Background replay of the tentative log.
+//! Background replay of the tentative log, which must roll back and reapply its operations
+//! (timestamped writes) when earlier ones arrive late.
 //!
 //! When a long partition heals, tens of thousands of commands may need replaying, and requests
 //! should not wait for that. [`BackgroundReplay`] copies the affected suffix and adds the incoming
@@ -48,6 +49,7 @@ impl TentativeLog {
             return None;
         }
         let base = FinalPrefix { frontier: from, ..FinalPrefix::default() };
+        // An interval of 0 disables state hashing in the copy.
         let mut copy = TentativeLog::new(before.capture(), base, StateHashes::new(0));
         let suffix = self.entries.range((from.map_or(Unbounded, Excluded), Unbounded));
         let suffix = suffix
@@ -76,6 +78,7 @@ impl TentativeLog {
         let range = (from.map_or(Unbounded, Excluded), Included(end));
         let count = self.base_state.count + self.entries.range(..=end).count() as u64;
         let (ours, theirs) = (self.entries.range(range), replayed.entries.range(range));
+        // The replay is valid only if it applied exactly the operations that the log has now.
         if count != replayed.current.count || !ours.map(|e| e.0).eq(theirs.map(|e| e.0)) {
             return None;
         }

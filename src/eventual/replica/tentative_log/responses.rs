@@ -2,6 +2,12 @@
 //!
 //! When an operation becomes final, a difference means that its response is revoked. At startup, a
 //! difference in an operation that was already final means that `apply` has changed.
+//!
+//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
+//! the application. A write with a *checked* idempotency key (`write_once_checked`) fails if a
+//! different command has used the key. Entries are keyed by `(timestamp, author)`, where the author
+//! is the node incarnation that accepted the write.
 
 use std::{
     collections::BTreeMap,
@@ -87,7 +93,8 @@ impl TentativeLog {
             }
             // `Ok` and `Err` only keep session-based and key-based command IDs distinct.
             let command_id = match proposal.origin() {
-                // A stale attempt below the session's floor. The client got its response elsewhere.
+                // The session exists, so this is a delayed attempt of a command that the client has
+                // stopped retrying. The client got its response elsewhere.
                 Origin::Session { session, .. }
                     if *outcome == Outcome::Expired
                         && applier.sessions().contains_session(session) =>
@@ -112,6 +119,7 @@ impl TentativeLog {
             };
             let (command, outcome) = (Bytes::copy_from_slice(proposal.command()), outcome.clone());
             let notice = RevocationNotice {
+                // The feed assigns the number later.
                 number: 0,
                 author,
                 sequence: *sequence,

@@ -4,6 +4,10 @@
 //! Batching does not change any result: each request is admitted, rejected or timed out
 //! individually. A command that has to wait, for example for the operations in its token, leaves
 //! the batch and runs separately.
+//!
+//! A *token* records the writes that a client has seen, which a node must have before it serves
+//! that client. A write with a *checked* idempotency key (`write_once_checked`) fails if a
+//! different command has used the key.
 
 use futures_util::future::{join, join_all};
 
@@ -36,6 +40,7 @@ use crate::{
 };
 
 impl<R: Runtime> WriteService<R> {
+    /// Admits, applies and logs a batch of write requests, and responds to each one.
     pub(in crate::eventual) async fn handle_propose_batch(&self, requests: Vec<Request>) {
         let longest_timeout =
             requests.iter().map(|request| request.remaining).max().unwrap_or_default();
@@ -71,6 +76,7 @@ impl<R: Runtime> WriteService<R> {
             .await;
     }
 
+    /// Decodes a write request, and passes it through admission control.
     fn admit_command(
         &self,
         body: &[u8],
@@ -127,6 +133,7 @@ impl<R: Runtime> WriteService<R> {
             if !bug_injected(Bug::AckBeforeSync) {
                 self.store.wait_for_fsync(synced).await.map_err(rpc::stopped_as_unknown)
             } else {
+                // Injected bug: acknowledges the batch before its fsync.
                 Ok(())
             }
         };
@@ -142,6 +149,7 @@ impl<R: Runtime> WriteService<R> {
         }
     }
 
+    /// Runs a command that could not be part of its batch, and responds to it.
     async fn propose_unbatched(
         &self,
         caller: AdmittedRequest<'_, R::Instant>,
