@@ -2,6 +2,8 @@
 //!
 //! [`Groups`] holds exactly one handle per shard, in index order, and forwards each request to the
 //! shard that owns its key. It does not know where shards run, and nothing is atomic across shards.
+//!
+//! The public API calls a shard a *group*.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -61,6 +63,7 @@ impl<S: Grouped> Groups<S> {
         let count = u32::try_from(shards.len()).ok().filter(|count| *count > 0);
         let count = count
             .ok_or_else(|| StartError::Config("groups: at least one handle is required".into()))?;
+        // Each cluster name must be the same service name followed by the shard's suffix.
         let mut service = None;
         for (index, handle) in (0..).zip(shards.iter()) {
             let (name, suffix) = (handle.backend.cluster_name(), suffix(index, count));
@@ -107,6 +110,7 @@ impl<S: Grouped> Groups<S> {
         self.command_shard_index(command).map(|index| &self.shards[index])
     }
 
+    /// Returns the shard that owns the query's shard key, which `Grouped::asked` extracts.
     fn route_query(&self, query: &S::Query) -> Result<&Handle<S>, Error> {
         let key = S::asked(query).ok_or_else(|| {
             Error::invalid(

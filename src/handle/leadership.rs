@@ -1,8 +1,10 @@
 //! The public API for leader tasks and leadership notifications.
 //!
-//! Each run of a leader task is a [`LeaderEpoch`]. The task receives a [`Lead`], which becomes
-//! permanently invalid when that run ends. The Raft node detects leadership changes, and exposes
-//! them through [`LeadershipBackend`].
+//! A *leader task* is application code that runs only while its node is the Raft leader
+//! (`Node::while_leading`). A [`LeaderEpoch`] represents one run of that task, and a term can have
+//! several runs. The task receives a [`Lead`], a leadership guard that becomes permanently invalid
+//! when the run ends. The Raft node detects leadership changes, and exposes them through
+//! [`LeadershipBackend`].
 
 use std::{
     fmt, io,
@@ -80,7 +82,9 @@ impl fmt::Debug for LeadershipChanges {
 #[derive(Debug)]
 pub(crate) struct LeaderEpoch {
     pub(crate) term: u64,
+    /// The fencing token of this run.
     pub(crate) token: u64,
+    /// Cleared when a [`TermGuard`] ends the run.
     active: Arc<AtomicBool>,
 }
 
@@ -104,10 +108,12 @@ pub(crate) struct TermGuard {
 }
 
 impl TermGuard {
+    /// Returns whether the run was ended or dropped.
     pub(crate) fn has_ended(&self) -> bool {
         self.active.upgrade().is_none_or(|active| !active.load(Ordering::Relaxed))
     }
 
+    /// Ends the run permanently, for all of its guards.
     pub(crate) fn end(&self) {
         self.active.upgrade().inspect(|active| active.store(false, Ordering::Relaxed));
     }

@@ -1,8 +1,12 @@
 //! The typed API for writes, reads, watches and change feeds.
 //!
-//! [`Handle`] passes commands and queries to an [`Engine`], which is either the local node or a
+//! [`Handle`] passes commands and queries to a [`Backend`], which is either the local node or a
 //! [`Client`](crate::Client)'s connections. The backend chooses the encoding, and handles queueing
 //! and retries. Only this module decodes the results into the application's types.
+//!
+//! A command yields a *response*, and a query yields a *result* (`StateMachine::Answer`). *Strong
+//! mode* is Raft. *Eventual mode* has no leader: it applies writes first and agrees on their order
+//! later.
 
 pub(crate) mod backend;
 pub(crate) mod groups;
@@ -137,7 +141,8 @@ impl<S: StateMachine> Handle<S> {
         }
     }
 
-    /// See [`Client::write_as`](crate::Client::write_as).
+    /// Submits a command of another state machine type `M`. See
+    /// [`Client::write_as`](crate::Client::write_as).
     pub(crate) async fn write_as<M: StateMachine>(
         &self,
         key: Option<Bytes>,
@@ -195,6 +200,8 @@ impl<S: StateMachine> Handle<S> {
         self.write_with_key(key.as_ref(), true, command)
     }
 
+    /// Submits a command with an idempotency key. If a different command has used the key,
+    /// `rejects_reuse` selects an error instead of that command's response.
     fn write_with_key(
         &self,
         key: &[u8],

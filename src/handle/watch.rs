@@ -3,6 +3,9 @@
 //! [`Watch`] and [`Changes`] keep a cursor and poll the backend with it. The node evaluates the
 //! queries and buffers the changes.
 //!
+//! A *watch* yields a query's result whenever it changes, and a *change feed* yields every applied
+//! command. A *position* is a command's place in the total order.
+//!
 //! # Guarantees
 //!
 //! - A watch's results are monotonic, whichever node serves them. If a new cluster replaces the old
@@ -27,7 +30,7 @@ pub struct Watch<S: StateMachine> {
     backend: Arc<dyn Backend>,
     query: S::Query,
     cursor: Option<WatchCursor>,
-    /// The ID of the cluster that issued the cursor.
+    /// The ID of the cluster that issued the cursor, or 0 if unknown.
     cluster_id: u64,
     last: Option<S::Answer>,
 }
@@ -54,6 +57,7 @@ impl<S: StateMachine> Watch<S> {
             };
             let event = match event {
                 // The cluster that issued the cursor has been replaced, so start over.
+                // Injected bug: keeps the stale cursor, so the watch never resumes.
                 Err(error)
                     if error.code() == ErrorCode::NoLongerKept
                         && self.cursor.is_some()
@@ -116,8 +120,9 @@ impl<S: StateMachine> fmt::Debug for Change<S> {
 /// An ordered feed of applied commands, returned by [`Handle::changes`](crate::Handle::changes).
 pub struct Changes<S> {
     backend: Arc<dyn Backend>,
+    /// The position after which the feed continues.
     from: u64,
-    /// The ID of the cluster that issued the position.
+    /// The ID of the cluster that issued the position, or 0 if unknown.
     cluster_id: u64,
     buffered: std::vec::IntoIter<AppliedCommand>,
     machine: PhantomData<fn() -> S>,

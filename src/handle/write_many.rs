@@ -34,7 +34,8 @@ fn is_command_rejection(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::TooLarge(_)) && error.code() != ErrorCode::Forbidden
 }
 
-/// Returns the next batch size, given the last batch's size, latency and total response size.
+/// Returns the next batch size, given the last batch's size, latency and total response size. It
+/// extrapolates to both targets, and at most quadruples the size.
 fn next_batch_size(count: usize, latency: Duration, bytes: usize) -> usize {
     let latency_limit = count as u128 * TARGET_LATENCY.as_micros() / latency.as_micros().max(1);
     let latency_limit =
@@ -51,6 +52,7 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
         let batch = &rest[..rest.len().min(size)];
         let (results, latency) =
             match (batch.len() > 1).then(|| backend.write_batch(batch)).flatten() {
+                // There is only one command, or the backend cannot batch.
                 None => (vec![backend.write(None, *first).await], Duration::ZERO),
                 Some(pending) => match pending.await {
                     (Ok(results), latency) => (results, latency),
