@@ -46,8 +46,11 @@ pub(crate) type RunningEventual = RunningNode<dyn EventualControl, ()>;
 pub(crate) trait EventualControl:
     NodeControl + CausalSessionBackend + ReceiptBackend
 {
+    /// Runs a query against the final state, which is never rolled back.
     fn read_stable(&self, query: &dyn Payload) -> Result<Bytes, Error>;
     fn status(&self) -> EventualStatus;
+    /// Stops accepting writes and replicates the remaining ones. Returns whether the node can then
+    /// be removed without losing data.
     fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, bool>;
     fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }

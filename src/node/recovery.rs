@@ -6,6 +6,9 @@
 //! A locally built snapshot is never ahead of the log, so a shorter log means that entries were
 //! lost. A received snapshot may be ahead. It may also conflict with the log, if the node crashed
 //! before truncating. The snapshot wins, because it contains only committed entries.
+//!
+//! The *identity* file binds the directory to one cluster and node ID. A *table checkpoint* is a
+//! durable state of the application's disk-backed `Table`s, and can stand in for a snapshot.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -58,8 +61,10 @@ pub(crate) fn recover<R: Runtime>(
     // from a peer, or if the state no longer has tables.
     let last = snapshot.as_ref().and_then(|file| file.meta.last);
     let checkpoint = checkpoint.filter(|checkpoint| {
+        // Injected bug: loads a checkpoint that is older than the snapshot.
         checkpoint.header.meta.last >= last || bug_injected(Bug::TablesTooOld)
     });
+    // A checkpoint without a matching snapshot file serves as the snapshot.
     let snapshot = match &checkpoint {
         Some(checkpoint) if checkpoint.header.meta.last != last || snapshot.is_none() => Some(
             snapshots.checkpoint_handle(checkpoint.header.meta.clone(), checkpoint.header.received),
@@ -132,7 +137,8 @@ fn check_commands<R: Runtime>(
 }
 
 /// Returns the directory's identity, and whether the directory is new. A new directory gets the
-/// identity `expected`, which is not persisted yet.
+/// identity `expected`, which is not persisted yet. Fails if the directory belongs to a state
+/// machine whose name is not `machine`.
 pub(crate) fn load_identity(
     expected: Identity,
     machine: &str,

@@ -27,7 +27,8 @@ use crate::{
 
 /// How often shutdown checks for a stalled disk.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Keeps shutdown under 20 s, because Kubernetes kills a process after 30 s by default.
+/// 850 polls take about 17 s. This keeps shutdown under 20 s, because Kubernetes kills a process
+/// after 30 s by default.
 const SHUTDOWN_POLLS_MAX: u32 = 850;
 
 /// The last references to the log and disk. Dropping them unlocks the data directory.
@@ -48,7 +49,8 @@ impl StorageHandles {
         let Some((log, disk)) = self.0.lock().take() else {
             return;
         };
-        // openraft's tasks drop their references shortly after it has stopped.
+        // openraft's tasks drop their references shortly after it has stopped. The last two
+        // references are ours.
         let deadline = R::Instant::now() + Duration::from_secs(5);
         while Arc::strong_count(&log) + Arc::strong_count(&disk) > 2 && R::Instant::now() < deadline
         {
@@ -74,15 +76,18 @@ pub(crate) trait NodeControl: Backend + AdminSource {
         path: PathBuf,
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>>;
+    /// Waits until the node has stopped, and returns the reason.
     fn stopped(&self) -> BoxFuture<'_, String>;
     /// How long shutdown has been blocked on log I/O.
     fn shutdown_stall_time(&self) -> Duration;
+    /// Sleeps on the node's runtime, whose clock may be simulated.
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
     /// Stops serving immediately.
     fn close(&self);
 }
 
-/// A type-erased node. Dropping it stops it from serving requests.
+/// A type-erased node. Dropping it stops it from serving requests. `C` is the mode's control trait,
+/// and `H` holds its storage handles.
 pub(crate) struct RunningNode<C: NodeControl + ?Sized, H> {
     pub(crate) control: Arc<C>,
     /// Resources to release at shutdown.

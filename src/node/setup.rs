@@ -3,16 +3,20 @@
 //! [`NodeSetup::start_strong`] connects storage, transport, Raft and the state machine as follows:
 //!
 //! ```text
-//!   Handle ---> Strong ---> openraft ---> Log ---------> LogStore (wal, sled, memory)
-//!   clients -->   |            |  \-----> Networks ----> Transport (tcp, simulated)
-//!   (Server)      \-- reads    \--------> StateMachineStore -> Applier = Machine + Sessions
-//!                       \-> SharedState <--------/    \-> Snapshots -> Disk
+//!   Handle ---> Strong ---> openraft ---> RaftLog -----------> LogStore (wal, sled, memory)
+//!   clients -->   |            |  \-----> RaftClientFactory -> Transport (tcp, simulated)
+//!                 \-- reads    \--------> StateMachineStore -> Applier (state and sessions)
+//!                       \-> SharedState <--------/    \-> SnapshotStore -> Disk
 //! ```
 //!
 //! A node that fails to start has served no requests, and releases its port and data directory.
 //!
 //! Nothing here is generic over the application's types. The node and openraft are therefore
 //! compiled once for tokio, in this crate, rather than in every application.
+//!
+//! *Strong mode* is Raft. *Eventual mode* has no leader: it applies writes first and agrees on
+//! their order later. A *forced recovery* turns one survivor of quorum loss into a new cluster. A
+//! *staged backup* is one that `sixbells restore` has placed in the data directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -101,6 +105,7 @@ pub(crate) struct NodeSetup {
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) peers: BTreeMap<u64, String>,
     pub(crate) listen: Option<String>,
+    /// Addresses to connect to instead of the peers' advertised ones, by node ID.
     pub(crate) routes: BTreeMap<u64, String>,
     pub(crate) config: Config,
     pub(crate) log_engine: Option<LogEngine>,
@@ -131,7 +136,8 @@ pub(crate) struct ForceRecovery {
 }
 
 impl ForceRecovery {
-    /// Parses a value such as `2,3@5.160`. Including the last log ID makes it harmless to leave the
+    /// Parses a value of [`RECOVER_ENV`] such as `2,3@5.160`: the lost node IDs, then the term and
+    /// index of this node's last log entry. Including that entry makes it harmless to leave the
     /// variable set.
     fn parse(text: &str) -> Result<Self, StartError> {
         let parsed = || {
@@ -240,6 +246,7 @@ impl NodeSetup {
     ) -> Result<RunningStrong, StartError> {
         self.config.check()?;
         let Environment { disk, log, transport } = environment;
+        // Load the data directory, and check that it fits the requested restore or recovery.
         let Recovered { identity, is_new, snapshots, mut snapshot, mut state, schema_check } = {
             let expected = self.new_identity::<R>(self.strong_engine().to_string());
             let (disk, log) = (disk.clone(), log.clone());
@@ -296,6 +303,7 @@ impl NodeSetup {
             "starting in strong mode"
         );
         self.check_initial_state(machine, is_new)?;
+        // Claim the listen address and the data directory.
         let transport = RedirectingTransport::new(transport(&identity));
         let restore_from = restore_from.map(|path| path.display().to_string());
         let name = (machine.name)();
@@ -311,6 +319,7 @@ impl NodeSetup {
         }
         let (addr, config) = (self.advertised_addr(), Arc::new(self.config));
         let cluster_meta = Arc::new(ClusterMeta::open::<R>(disk.clone(), self.peers, addr).await?);
+        // Perform the forced recovery, if one is requested and still applies.
         let (lost, address_reused, last) =
             (self.force_recovery.nodes, self.force_recovery.address_reused, log.state().last);
         if is_already_recovered(self.force_recovery.last_log_id, last) {
@@ -350,6 +359,7 @@ impl NodeSetup {
             }
         }
         finish_recovery::<R>(&identity, &cluster_meta, &state).await?;
+        // Start Raft on the recovered state.
         let store = StateMachineStore::new(state, snapshots, snapshot, log.clone(), &config);
         let (node, fetch_transport) = (identity.node, transport.clone());
         store.pre_vote_guard.on_startup(node, log.state().vote, config.election_timeout.end);
@@ -392,6 +402,7 @@ impl NodeSetup {
             }
         };
         election.upgrade().inspect(|election| election.set_metrics(raft.metrics()));
+        // Assemble the node, and start serving.
         let strong = Strong::new(
             identity,
             cluster_meta,
@@ -552,6 +563,8 @@ impl NodeSetup {
         self.peers.get(&self.id).or(listen).cloned()
     }
 
+    /// Returns the identity for a new data directory. Its random disk ID is never 0, which means
+    /// unknown.
     fn new_identity<R: Runtime>(&self, engine: String) -> Identity {
         let disk = 1 + R::random_below(u64::MAX - 1);
         Identity { cluster: self.cluster.clone(), node: self.id, disk, engine }
@@ -653,6 +666,7 @@ async fn remove_staged_backup<R: Runtime>(backup: Option<&Path>, disk: &Arc<dyn 
     }
 }
 
+/// Builds the error for a directory whose restore was interrupted and is no longer configured.
 fn unfinished_restore(backup: &str) -> StartError {
     StartError::Config(format!(
         "the restore of {backup} did not finish, so the data directory has no usable data. Start \

@@ -50,7 +50,8 @@ impl<R: Runtime> NodeControl for Strong<R> {
         let is_removal = matches!(op, AdminRequest::Remove { .. });
         let result =
             self.membership.run_admin_op(op, R::Instant::now() + self.ctx.config.snapshot_timeout);
-        // Map the result here, so that the audit log records what the caller sees.
+        // Removing an unknown node counts as success. Map the result here, so that the audit log
+        // records what the caller sees.
         Box::pin(async move {
             if is_removal { ignore_never_member(result.await) } else { result.await }
         })

@@ -31,6 +31,7 @@ impl NodeSetup {
         Err(StartError::Config(missing))
     }
 
+    /// Rejects an empty data directory path and an overlong cluster name.
     fn check_names(&self) -> Result<(), StartError> {
         if self.data_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
             let message =
@@ -45,6 +46,7 @@ impl NodeSetup {
         }
     }
 
+    /// Normalizes every address in place, and rejects those that peers could not connect to.
     fn check_addresses(&mut self) -> Result<(), String> {
         let normalize = |setting: &str, addr: &mut String| -> Result<u16, String> {
             let address = address::normalize(addr);
