@@ -1,6 +1,6 @@
 //! The categories of problems that a [diagnosis](crate::why) can report.
 //!
-//! `docs/runbook.md` has a section for each [`WarningKind`].
+//! `docs/runbook.md` has a section for each [`Cause`].
 
 use std::{fmt, time::Duration};
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error_code::ErrorCode;
 
-/// Declares [`WarningKind`], pairing each variant with its anchor in the runbook.
+/// Declares [`Cause`] from lines of the form `Variant "runbook-anchor";`.
 macro_rules! causes {
     ($($(#[$doc:meta])* $cause:ident $name:literal;)*) => {
-        /// The category of a problem found by [`Why`](crate::Why).
+        /// The category of a problem found by a cluster diagnosis ([`Why`](crate::Why)).
         ///
         /// Variants are ordered so that root causes sort before their symptoms. Each one has a
         /// section in `docs/runbook.md`, whose anchor is the variant's `Display` output.
@@ -104,8 +104,8 @@ causes! {
     /// The members' wall clocks disagree.
     #[doc(alias = "clock skew")]
     ClocksApart "clocks-apart";
-    /// Cluster time is ahead of the members' wall clocks, and runs at half speed until they catch
-    /// up.
+    /// Cluster time, the replicated clock that commands see, is ahead of the members' wall clocks.
+    /// It runs at half speed until they catch up.
     TimeAhead "time-ahead";
     /// Any other problem, including causes that this sixbells build does not recognize.
     #[serde(other)]

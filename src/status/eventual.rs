@@ -1,4 +1,8 @@
 //! A node's status in eventual mode, and the replica IDs and version vectors that it contains.
+//!
+//! An *operation* is a timestamped write. A write is *tentative* while it can still be reordered,
+//! and *final* once its position is fixed. A response is *revoked* if the final order gives a
+//! different one, and a *notice* reports that to the application.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -163,6 +167,8 @@ pub type VersionVector = BTreeMap<ReplicaId, u64>;
 /// identifies the file.
 pub(crate) fn have_different_backups(one: &VersionVector, other: &VersionVector) -> bool {
     let backup = |(author, _): (&ReplicaId, _)| {
+        // A backup's incarnation is a 32-bit checksum plus one, whereas a real one is random below
+        // 2^63.
         (author.node == 0 && author.incarnation <= 1 << 32).then_some(*author)
     };
     one.first_key_value()

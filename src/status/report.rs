@@ -3,6 +3,9 @@
 //! Other builds may know more or fewer fields, so reports are encoded by field name, and missing
 //! fields take their defaults. Each error message comes with an [`ErrorCode`]. Older builds send no
 //! code, in which case it is inferred from the message.
+//!
+//! Field names are part of the wire format. In them, a `fact` is an error code, and a `way` is the
+//! network path to a peer.
 
 use std::{collections::BTreeMap, fmt};
 

@@ -1,4 +1,5 @@
-//! Assembles the timeline of one request from the members' flight recorders.
+//! Assembles the timeline of one request from the timings that each member keeps for recent log
+//! entries.
 //!
 //! Each member contributes a [`NodeTrace`], timed on its own clock. Clocks are never compared.
 //! Instead, the leader knows when it sent the entry to a follower and when the acknowledgement
@@ -147,6 +148,7 @@ fn aligned_rows(trace: &NodeTrace, leader: Option<&NodeTrace>) -> Vec<Row> {
         Some(leader) => {
             match (find_step(leader, Step::Sent(trace.node)), find_step(trace, Step::Disk)) {
                 (Some(sent), Some(disk)) => middle(&sent) - middle(&disk),
+                // There is no round trip to center on, so align the first steps.
                 _ => {
                     signed(leader.steps.first().map_or(0, |first| first.from_us))
                         - signed(trace.steps.first().map_or(0, |first| first.from_us))
@@ -176,6 +178,7 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
         .collect();
     acknowledged.sort_by_key(|row| row.to_us);
     let majority = usize::try_from(leader.majority).unwrap_or(usize::MAX);
+    // Descriptions of the steps on the critical path, keyed by duration in microseconds.
     let mut waits: BTreeMap<i64, String> = BTreeMap::new();
     if let Some(last) = acknowledged.get(majority.saturating_sub(1)) {
         if let Step::Sent(node) = last.step {
@@ -203,6 +206,7 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
     Some(format!("{} of {} ms: {description}", format_ms(longest), format_ms(total.to_us - start)))
 }
 
+/// Formats microseconds as milliseconds with one decimal place.
 fn format_ms(us: i64) -> String {
     format!("{}.{}", us / 1_000, us % 1_000 / 100)
 }

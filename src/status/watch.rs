@@ -1,6 +1,9 @@
 //! The messages of watches and change feeds.
 //!
 //! These types are sent between nodes and clients, so their encoding must not change.
+//!
+//! A *watch* yields a query's result whenever it changes, and a *change feed* yields every applied
+//! command. A *position* is a command's place in the total order.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
