@@ -21,6 +21,7 @@ use crate::{
 
 type FuzzTypeConfig = types::TypeConfig<TokioRuntime>;
 
+/// One fuzzer for each type of Raft or snapshot message that a node decodes.
 pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<AppendEntriesRequest<FuzzTypeConfig>>(),
     MessageFuzzer::new::<VoteRequest<FuzzTypeConfig>>(),

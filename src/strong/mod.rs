@@ -1,4 +1,4 @@
-//! Strong mode: a replicated state machine on Raft.
+//! Strong mode: a linearizable replicated state machine on Raft.
 //!
 //! [`Strong`] is one node of the cluster. It wires the components together, starts their background
 //! tasks (`tasks`), dispatches requests to them and shuts them down. A component keeps its state
@@ -28,6 +28,11 @@
 //!   `ForwardToLeader` is reported as `Unknown`.
 //! - A request is forwarded at most once, so it cannot loop between nodes.
 //! - A retry reuses its sequence number. With a new one, the command could be applied twice.
+//!
+//! # Terms
+//!
+//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
+//! - A *forced recovery* turns one survivor into a new cluster after quorum loss.
 
 mod bootstrap;
 mod context;
@@ -282,6 +287,7 @@ impl<R: Runtime> Strong<R> {
     }
 }
 
+/// Converts openraft's redirect into `NotLeader`, with the leader's ID and address if known.
 fn not_leader<R: Runtime>(forward: ForwardToLeader<TypeConfig<R>>) -> Error {
     let ForwardToLeader { leader_id, leader_node, .. } = forward;
     Error::NotLeader { leader: leader_id.zip(leader_node.map(|member| member.addr)) }

@@ -56,6 +56,8 @@ impl<R: Runtime> Prober<R> {
         self.send_probe(node, addr, codec::encode(&self.probe_request(cluster))).await
     }
 
+    /// Builds the body of a probe that identifies this node. `cluster` is 0 except in a request to
+    /// commit to a bootstrap.
     pub(super) fn probe_request(&self, cluster: u64) -> ProbeRequest {
         let node = self.ctx.identity.node;
         let disk = self.ctx.identity.disk;

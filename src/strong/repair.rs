@@ -13,6 +13,12 @@
 //!   different place.
 //! - Data is accepted only from the node's own cluster. The new snapshot and the log together cover
 //!   at least what the corrupt snapshot covered.
+//!
+//! # Terms
+//!
+//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//!   their changes, and serves as an incremental snapshot.
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{
     collections::BTreeSet,
@@ -66,6 +72,7 @@ const REPLACE_ADVICE: &str = "Replace this node. If a majority cannot start, see
 const RESTART_ADVICE: &str = "Restart this node while the other members are running or starting. \
      Make sure that `peers` has their current addresses. Alternatively, replace this node";
 
+/// Log entries as sent between peers: each log ID with its encoded payload.
 type RawEntries = Vec<(LogId, Bytes)>;
 
 /// A repair of this node's data directory.
@@ -80,6 +87,7 @@ pub(crate) struct Repair {
 
 /// The result of inspecting the data directory.
 struct DirInspection {
+    /// The log, opened for patching. `None` unless it uses the WAL engine.
     log: Option<Arc<Mutex<WalRepair>>>,
     snapshots: SnapshotStore,
     newest_snapshot: Option<InspectedSnapshot>,
@@ -89,6 +97,7 @@ struct DirInspection {
     members: KnownAddresses,
 }
 
+/// Pairs of node ID and address. A member may appear with several addresses.
 type KnownAddresses = Arc<Mutex<BTreeSet<(u64, String)>>>;
 
 /// Why a peer could not supply the missing data.
@@ -111,7 +120,8 @@ enum SnapshotRepair {
 
 impl SnapshotRepair {
     /// Chooses the repair. `corrupt` is the last entry of a corrupt snapshot and whether the log
-    /// contains it. `intact` is the last entry of the newest intact state.
+    /// contains it. `intact` is the last entry of the newest intact snapshot or checkpoint, and
+    /// `purged` is the last entry that was purged from the log.
     fn choose(
         corrupt: Option<(LogId, bool)>,
         intact: Option<LogId>,
@@ -119,6 +129,7 @@ impl SnapshotRepair {
     ) -> Self {
         match (corrupt, purged) {
             (Some((last, false)), _) => Self::Fetch(last),
+            // Replay cannot bridge the gap between the intact state and the start of the log.
             (_, Some(purged)) if Some(purged) > intact => Self::Fetch(purged),
             (Some(_), _) => Self::Replay,
             (None, _) => Self::NotNeeded,
@@ -127,6 +138,8 @@ impl SnapshotRepair {
 }
 
 impl DirInspection {
+    /// Decides how to repair the snapshot. An unreadable checkpoint cannot be repaired, and is left
+    /// for the next startup attempt to report.
     fn snapshot_repair(&self) -> SnapshotRepair {
         let Ok(checkpoint) = self.checkpoint else { return SnapshotRepair::NotNeeded };
         let log = self.log.as_deref().map(Mutex::lock);
@@ -177,6 +190,7 @@ impl Repair {
     ) -> Result<(), String> {
         inspection.members.lock().extend(self.cluster_meta.peers.clone());
         let mut is_listening = false;
+        // Start serving peers only when this node first needs their data.
         let mut listen = async || {
             if self.peers(inspection).is_empty() {
                 return Err("there is no other member".to_owned());
@@ -243,6 +257,7 @@ impl Repair {
         Ok(())
     }
 
+    /// The other members, once for each known address.
     fn peers(&self, inspection: &DirInspection) -> Vec<Peer> {
         let members = inspection.members.lock();
         let others = members.iter().filter(|(node, _)| *node != self.fetcher.node);
@@ -308,6 +323,8 @@ impl Repair {
     }
 }
 
+/// Opens the log, snapshots and checkpoint despite corruption, and collects the members' addresses
+/// from every readable membership. This blocks.
 fn inspect_dir<R: Runtime>(
     disk: &Arc<dyn Disk>,
     wal: Option<PathBuf>,
@@ -371,6 +388,7 @@ struct RepairService<R> {
     handshake: HandshakeInfo,
     log: Weak<Mutex<WalRepair>>,
     members: KnownAddresses,
+    /// The error for every request other than a fetch of log entries.
     reason: CodedError,
     runtime: std::marker::PhantomData<fn() -> R>,
 }
@@ -427,6 +445,7 @@ impl<R: Runtime> Service for RepairService<R> {
     }
 
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+        // Accept members of this cluster. Reject clients, which have no node ID.
         Box::pin(ready(match caller.node {
             Some(_) => self.handshake.check_same_cluster(caller.passport),
             None => Err(self.reason.clone()),

@@ -3,6 +3,15 @@
 //! A restored cluster keeps the backup's sessions and idempotency keys, so retries of earlier
 //! requests are still deduplicated. It gets a new cluster ID, so it rejects members of the old
 //! cluster.
+//!
+//! # Terms
+//!
+//! - The *applier* wraps the application's state machine together with the client sessions and
+//!   idempotency keys.
+//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
+//!   task.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,6 +51,9 @@ impl<R: Runtime> Bootstrap<R> {
     }
 
     /// Bootstraps the cluster with these members and the state from the backup.
+    ///
+    /// `all_support_tokens` is whether every member's build supports fencing tokens. If so, tokens
+    /// continue from the new log index, above any that the old cluster issued.
     pub(super) async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<u64, Member>,
@@ -56,6 +68,7 @@ impl<R: Runtime> Bootstrap<R> {
         };
         let machine = self.ctx.machine;
         let file = path.clone();
+        // Decode the backup on a background thread.
         let loaded = R::aside(move || match loaded {
             Some(loaded) => Ok(loaded),
             None => LoadedBackup::load(machine, &file),
@@ -63,6 +76,8 @@ impl<R: Runtime> Bootstrap<R> {
         let loaded = loaded.await.and_then(|loaded| loaded.map_err(io::Error::other));
         let loaded = loaded.map_err(|e| Error::Unavailable(e.to_string()))?;
         let LoadedBackup { mut applier, last, copy_verbatim, .. } = loaded;
+        // Only builds that support cluster time report their wall clock, so a sample from every
+        // member shows that all of them can decode timestamps.
         if members
             .keys()
             .all(|node| *node == self.ctx.identity.node || self.ctx.clock.has_sample(*node))
@@ -91,7 +106,8 @@ impl<R: Runtime> Bootstrap<R> {
             )
         });
         let file = built.await.and_then(|built| built).map_err(failed)?;
-        // Install the snapshot as if a fictitious leader had sent it and then died.
+        // Install the snapshot as if a fictitious leader with ID `u64::MAX` had sent it and then
+        // died. The members then elect a real leader.
         let vote = VoteOf::<TypeConfig<R>>::new_committed(last.term + 1, u64::MAX);
         let snapshot = to_snapshot::<R>(file).map_err(failed)?;
         let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;

@@ -14,6 +14,14 @@
 //! - Bootstrap does not proceed while the `peers` lists differ. Each node that notices raises a
 //!   warning.
 //! - A node takes part in at most one bootstrap.
+//!
+//! # Terms
+//!
+//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
+//!   task.
 
 mod from_backup;
 pub(super) mod restore;
@@ -169,6 +177,7 @@ impl<R: Runtime> Bootstrap<R> {
             if *node == self.ctx.identity.node || progress.agreed.contains_key(node) {
                 continue;
             }
+            // Cluster ID 0 only exchanges lists, without asking the peer to commit to a cluster.
             match self.prober.probe_with_identity(*node, addr, 0).await {
                 // This is the cluster that this node committed to. Its log will arrive shortly.
                 Ok(NodeInfo { initialized: true, cluster, .. })
@@ -238,6 +247,7 @@ impl<R: Runtime> Bootstrap<R> {
     ) -> Option<BTreeMap<u64, Member>> {
         let node_id = self.ctx.identity.node;
         let peers = &self.ctx.cluster_meta.peers;
+        // ID 0 means that this node has not committed to a cluster yet, so a new ID is non-zero.
         let cluster = match self.ctx.cluster_meta.cluster_id() {
             0 => 1 + R::random_below(u64::MAX - 1),
             committed => committed,
@@ -262,6 +272,7 @@ impl<R: Runtime> Bootstrap<R> {
                         || (probe.cluster == 0 && probe.peers.is_empty()) =>
                 {
                     members.insert(*node, Member { addr: addr.clone(), disk: probe.disk });
+                    // A build that reports `moved_peers` also supports fencing tokens.
                     progress.all_support_tokens &= probe.moved_peers.is_some();
                     continue;
                 }
@@ -308,6 +319,7 @@ impl<R: Runtime> Bootstrap<R> {
             return Ok(());
         }
         let peers_match = self.check_peer_list(node, &peers);
+        // The caller asks for no commitment (ID 0), or this node has already made it.
         if cluster == 0 || self.ctx.cluster_meta.cluster_id() == cluster {
             return Ok(());
         }
@@ -354,6 +366,7 @@ impl<R: Runtime> Bootstrap<R> {
         }
     }
 
+    /// Whether Raft has been initialized on this node, by a bootstrap or by another member.
     pub(super) async fn is_initialized(&self) -> Result<bool, Error> {
         // The metrics are cheaper to read, and initialization is never undone.
         if self.ctx.raft.metrics().borrow_watched().last_log_index.is_some() {

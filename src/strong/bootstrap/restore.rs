@@ -1,6 +1,15 @@
 //! Loads a backup for a restore, and tracks the restore's progress.
 //!
 //! The state can be large, so at most one copy of it is in memory at a time.
+//!
+//! # Terms
+//!
+//! - The *applier* wraps the application's state machine together with the client sessions and
+//!   idempotency keys.
+//! - The *cluster version* is the command encoding and application version that the members have
+//!   agreed on through the log.
+//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//!   their changes, and serves as an incremental snapshot.
 
 use std::{
     collections::BTreeSet,
@@ -49,6 +58,7 @@ impl PendingRestore {
 #[derive(Debug)]
 pub(super) struct LoadedBackup {
     pub(super) applier: Applier,
+    /// The last log entry that the backup covers.
     pub(super) last: LogId,
     /// Whether the state machine's bytes can be copied without re-encoding. If so, it was decoded
     /// only for validation and then dropped.
@@ -58,6 +68,7 @@ pub(super) struct LoadedBackup {
 }
 
 impl LoadedBackup {
+    /// Verifies and decodes the backup at `path`. This blocks.
     pub(super) fn load(machine: MachineVtable, path: &Path) -> Result<Self, StartError> {
         let opened = backup::open(path)?;
         if let Some(group) = machine.shard {
@@ -70,6 +81,7 @@ impl LoadedBackup {
         let mut applier = Applier::new((machine.create)());
         let mut load = |opened: backup::VerifiedBackup, applier: &mut Applier| {
             opened.load(|input| {
+                // Skip the IDs of the old cluster's removed members.
                 let _: BTreeSet<u64> = crate::encoding::codec::read(input)?;
                 let mut counted = Metered { inner: input, progress: RestoreProgress::new(0) };
                 let loaded = applier.load(&mut counted);
@@ -94,6 +106,7 @@ impl LoadedBackup {
         if copy_verbatim {
             applier = applier.without_machine();
         } else if skipped_rows {
+            // Re-encoding needs the table rows, so load the backup again with them.
             load(backup::open(path)?, &mut applier).map_err(|e| StartError::io(context(), e))?;
         }
         let version = ClusterVersion { encoding, release };
@@ -118,6 +131,7 @@ impl<R: Runtime> SnapshotState for RestoredState<R> {
         let Some(path) = &self.copy_from else { return self.state.save(out) };
         self.state.save_header(out)?;
         backup::reload(path, |input| {
+            // Skip the IDs of the old cluster's removed members.
             let _: BTreeSet<u64> = crate::encoding::codec::read(input)?;
             Applier::copy_machine(input, out)
         })
@@ -135,6 +149,7 @@ impl<R: Runtime> SnapshotState for RestoredState<R> {
 /// The progress of a restore, which writes the state to disk and then reads it back.
 #[derive(Clone, Debug)]
 pub(super) struct RestoreProgress {
+    /// Twice the size of the state, because each byte is written once and read once.
     total: u64,
     bytes: Arc<AtomicU64>,
 }
@@ -148,6 +163,7 @@ impl RestoreProgress {
         self.bytes.store(0, Ordering::Relaxed);
     }
 
+    /// The progress, capped at 99 because the snapshot must still be installed.
     fn percent(&self) -> u8 {
         let percent = self.bytes.load(Ordering::Relaxed).saturating_mul(100) / self.total;
         u8::try_from(percent).unwrap_or(99).min(99)

@@ -1,4 +1,7 @@
 //! This node's view of the leader and the membership, read from memory without any RPC.
+//!
+//! A *read replica* is a learner that is not awaiting promotion. The public API calls it a reader.
+//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -19,6 +22,7 @@ use crate::{
 /// The current leader according to openraft, which may be dead. See also `live_leader`.
 pub(in crate::strong) enum Leader {
     Local,
+    /// Another node, with its node ID and its entry in the membership.
     Remote(u64, Member),
     Unknown,
 }
@@ -66,6 +70,7 @@ impl<R: Runtime> NodeContext<R> {
         })
     }
 
+    /// The latest membership in the log, which may not be committed yet.
     pub(in crate::strong) fn membership(&self) -> openraft::Membership<u64, Member> {
         self.raft.metrics().borrow_watched().membership_config.membership().clone()
     }
@@ -93,6 +98,7 @@ impl<R: Runtime> NodeContext<R> {
         if marked.is_empty() {
             return BTreeSet::new();
         }
+        // A node keeps its marker after a promotion or removal, so check that it is a learner.
         self.membership().learner_ids().filter(|node| marked.contains(node)).collect()
     }
 

@@ -43,29 +43,36 @@ use crate::{
 
 /// The state and handles that all components share.
 pub(crate) struct NodeContext<R: Runtime> {
+    /// The cluster name, the node ID, and the disk ID that identifies this data directory.
     pub(super) identity: Identity,
+    /// The persistent cluster ID, and the configured `peers` and address.
     pub(super) cluster_meta: Arc<ClusterMeta>,
     pub(crate) config: Arc<Config>,
     pub(crate) raft: Raft<R>,
     pub(crate) state: Arc<SharedState<R>>,
     pub(super) transport: Arc<RedirectingTransport>,
-    /// The application's state machine type, erased.
+    /// The functions and constants of the application's state machine, with its type erased.
     pub(super) machine: MachineVtable,
     pub(super) compaction: Arc<Compaction>,
+    /// The failure detector for the leader.
     pub(super) liveness: Arc<LeaderLiveness<R>>,
     pub(super) warnings: Arc<Warnings<R>>,
     pub(super) stats: Arc<NodeStats<R>>,
+    /// The source of the timestamps that the leader assigns to log entries.
     pub(super) clock: Arc<ClusterClock>,
     /// The protocol version of each peer.
     pub(super) peer_versions: PeerVersions,
+    /// The known schemas of the application's types, for checks during a rolling upgrade.
     pub(super) schemas: Arc<SchemaRegistry>,
     /// Serializes membership changes, and keeps the membership stable for code that checks it
     /// before proposing.
     pub(super) conf_change_lock: tokio::sync::Mutex<()>,
+    /// The data directory. Weak, so that handles do not keep it open after shutdown.
     pub(super) disk: Weak<dyn Disk>,
     /// Weak, because the log closes when its last owner drops it, and handles can keep this struct
     /// alive after shutdown.
     pub(super) log: Weak<dyn LogStore>,
+    /// Set once the node has stopped serving.
     pub(super) closing: AtomicBool,
 }
 
@@ -89,13 +96,14 @@ impl<R: Runtime> NodeContext<R> {
         }
     }
 
-    /// Unwraps a submission's result, mapping a closed channel to `Stopped`.
+    /// Unwraps a result from the proposal queue, mapping a closed channel to `Stopped`.
     pub(super) fn result_or_stopped(
         &self,
         received: Result<WriteResult, oneshot::error::RecvError>,
     ) -> WriteResult {
         received.unwrap_or_else(|_closed| {
-            // The entry may have been appended before Raft stopped, so the error is indefinite.
+            // The entry may have been appended before Raft stopped, so the error must not claim
+            // that the write had no effect.
             self.ensure_running()?;
             Err(Error::Stopped(errors::SHUT_DOWN.into()))
         })

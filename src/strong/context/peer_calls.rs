@@ -1,4 +1,6 @@
 //! RPCs to other members, and the deadlines and backoff for retrying them.
+//!
+//! A *lane* is a class of traffic to a peer that does not queue behind the other classes.
 
 use std::{pin::pin, time::Duration};
 
@@ -79,10 +81,12 @@ impl<R: Runtime> NodeContext<R> {
         };
         let to = to_peer(node, member);
         let timeout = self.config.append_timeout;
+        // Cluster ID 0 does not require the peer to be in a particular cluster.
         let reply = self.transport.call_explained(0, &to, Lane::Control, request, timeout).await?;
         Ok(versioned::read_reply(&reply).ok())
     }
 
+    /// Measures the round-trip time to `peer` with an empty probe RPC, whichever cluster it is in.
     pub(in crate::strong) async fn measure_rtt(&self, peer: &Peer) -> Result<Duration, CodedError> {
         let mut rtt = Duration::MAX;
         // The first RPC may include connection setup, so measure again if it was slow.

@@ -2,6 +2,8 @@
 //!
 //! [`HealthMonitor::alive`] and [`HealthMonitor::ready`] use only in-memory state, so they respond
 //! immediately whatever the condition of the disk or the peers.
+//!
+//! A *read replica* is a learner that is not awaiting promotion. The public API calls it a reader.
 
 use std::time::Duration;
 

@@ -6,6 +6,8 @@
 //! influence elections.
 //!
 //! A forced recovery is suggested only if there is no sign that the unreachable members are alive.
+//!
+//! A *forced recovery* turns one survivor into a new cluster after quorum loss.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,12 +48,15 @@ type RttResult = Result<Duration, CodedError>;
 pub(in crate::strong) struct OneWayLink {
     /// When the first RPC could not be sent.
     since: Option<Duration>,
+    /// The last error, once the failures have lasted for [`ONE_WAY_WARN_AFTER`].
     error: Option<RpcError>,
 }
 
 impl OneWayLink {
-    /// Records the result of an RPC to the leader, if one is known. Returns the error that shows
-    /// the link to be one-way, if it is.
+    /// Records the result of an RPC to the leader, and returns the error if the link is one-way.
+    ///
+    /// `result` is `None` if no leader is known. `is_receiving` is whether the leader's messages
+    /// arrived during this tick.
     fn observe(
         &mut self,
         result: Option<Result<(), RpcError>>,
@@ -64,8 +69,8 @@ impl OneWayLink {
                     self.error = Some(error);
                 }
             }
-            // An RPC that was sent may only have hit a busy leader. Counting it would take every
-            // follower out of its load balancer.
+            // An RPC that was sent may only have hit a busy leader. Counting it would fail the
+            // readiness check on every follower.
             Some(Err(_)) | None if is_receiving => {}
             _ => *self = Self::default(),
         }
@@ -144,8 +149,8 @@ impl<R: Runtime> HealthMonitor<R> {
         self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, advice);
     }
 
-    /// Polls the leader, and warns if the link to it is one-way. Takes the number of appends that
-    /// had been received at the start of the tick.
+    /// Polls the leader, and warns if the link to it is one-way. `appends_before` is the number of
+    /// `AppendEntries` requests that had been received at the start of the tick.
     pub(in crate::strong) async fn check_leader_link(
         &self,
         appends_before: u64,
@@ -191,6 +196,7 @@ impl<R: Runtime> HealthMonitor<R> {
         (membership.get_joint_config().clone(), voters.collect())
     }
 
+    /// Warns that `round_trip` is too slow for the election timeout. `None` clears the warning.
     fn set_slow_network_warning(&self, round_trip: Option<Duration>) {
         let Some(round_trip) = round_trip else {
             return self.ctx.warnings.clear(WarningKind::HighLatency);

@@ -12,6 +12,14 @@
 //! - If two members have different application versions or state schemas, a mismatch is logged and
 //!   stops neither.
 //! - A node that has diverged rejects all requests, including local reads.
+//!
+//! # Terms
+//!
+//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
+//!   sixbells *build*, the version of this library.
+//! - An *incarnation* identifies one run of a node's process, and increases with each restart.
+//! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
+//!   is a hash of a schema.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +60,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A member's application version and incarnation.
 type PeerProcess = (u32, u64);
 
-/// The members whose mismatch has been attributed to their version, and logged.
+/// The members whose hash differs because they run another version, by node ID. Remembering them
+/// avoids logging the mismatch again until they restart.
 type ExpectedMismatches = BTreeMap<u64, PeerProcess>;
 
 /// Compares state hashes with the peers, and stops this node if its state has diverged.
@@ -130,6 +139,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
             let probes = pending.iter().map(async |(node, addr)| {
                 let probe = self.prober.probe_node(*node, addr).await.ok()?;
                 let hash = *probe.hashes.get(&index)?;
+                // A build that reports no application version counts as version 0.
                 let process = (probe.release.unwrap_or(0), probe.incarnation);
                 let local_schema = self.ctx.schemas.fingerprints().state;
                 let is_comparable = process.0 == self.ctx.machine.release

@@ -9,6 +9,15 @@
 //! - The reason is logged, shown in `Status::fault` and returned by `Node::stopped`.
 //! - `Node::stopped` returns only after the peers have had time to learn the reason, so that `why`
 //!   can report it once the process is gone.
+//!
+//! # Terms
+//!
+//! - `why` is the cluster diagnosis (`sixbells why`), which turns the members' reports into likely
+//!   causes and advice.
+//! - A *fork* is a cluster that an operator created from one survivor by forced recovery. The
+//!   *original* is the cluster that the survivor belonged to.
+//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//!   their changes, and serves as an incremental snapshot.
 
 use std::{
     fmt,
@@ -104,6 +113,7 @@ impl<R: Runtime> Lifecycle<R> {
         self.stopped_error(&errors::describe_fatal(&errors::into_fatal(error)))
     }
 
+    /// Records the fault, then stops Raft and closes the node in the background.
     fn begin_fail_stop(self: &Arc<Self>, reason: CodedError) {
         tracing::error!(node = self.ctx.identity.node, reason = reason.text, "stopped");
         self.ctx.state.fail(reason);

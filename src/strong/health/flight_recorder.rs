@@ -44,6 +44,7 @@ pub(in crate::strong) struct EntrySpan {
     pub(super) to_us: u64,
 }
 
+/// The most recent spans, in memory of bounded size.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct FlightRecorder(Mutex<SpanBuffers>);
 
@@ -85,6 +86,7 @@ impl FlightRecorder {
     }
 }
 
+/// Appends `span`, evicting the oldest span if the buffer is full.
 fn push_bounded(spans: &mut VecDeque<EntrySpan>, max: usize, span: EntrySpan) {
     if spans.len() == max {
         spans.pop_front();

@@ -26,7 +26,7 @@ pub(in crate::strong) struct LagTracker {
     first_committed: OnceLock<u64>,
     /// The number of `AppendEntries` requests accepted.
     appends: AtomicU64,
-    /// A committed index that was found unapplied, and when.
+    /// A committed index that was found unapplied, and the uptime in microseconds at that moment.
     waiting_for: Mutex<Option<(u64, u64)>>,
 }
 
@@ -49,6 +49,7 @@ impl LagTracker {
 
     /// Records this node's own commit index while it is the leader.
     pub(super) fn on_local_commit(&self, committed: u64) {
+        // A node that starts out as the leader has no initial index to catch up to.
         self.first_committed.get_or_init(|| 0);
         self.committed.fetch_max(committed, Relaxed);
     }

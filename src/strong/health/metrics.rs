@@ -94,6 +94,7 @@ pub(crate) async fn wait_for_stop<R: Runtime>(mut metrics: RaftMetricsReceiver<R
     }
 }
 
+/// Logs the new Raft state, and counts a change of leader.
 fn log_state_change(node: u64, previous: Option<&LoggedRaftState>, current: &LoggedRaftState) {
     let LoggedRaftState { term, leader, voters, stopped } = current;
     if previous.is_some_and(|previous| previous.leader != *leader) && leader.is_some() {
@@ -109,6 +110,7 @@ fn log_state_change(node: u64, previous: Option<&LoggedRaftState>, current: &Log
     }
 }
 
+/// Updates the Raft gauges, and returns the state whose changes are logged.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
 fn publish<R: Runtime>(
     metrics: &RaftMetrics<TypeConfig<R>>,

@@ -2,6 +2,9 @@
 //!
 //! Every request completes within a few seconds, whichever members are down. Members on older
 //! builds contribute only their status.
+//!
+//! `why` is the cluster diagnosis (`sixbells why`), which turns the members' reports into likely
+//! causes and advice.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -66,6 +69,7 @@ impl<R: Runtime> HealthMonitor<R> {
         current.voters == cached.voters && current.learners == cached.learners
     }
 
+    /// Pings every peer, and combines the results with the local status and statistics.
     async fn build_report(&self) -> Report {
         let rtts = self.peers().into_iter().map(async |(node, peer)| {
             let mut rtt = self.ping(&peer).await;
@@ -86,6 +90,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let follows = self.detect_one_way_leader(&rtts).await;
         let is_leader = matches!(self.ctx.leader(), Leader::Local);
         let members = self.ctx.membership();
+        // A failed snapshot transfer matters only while this node leads and the peer is a member.
         let needed = |node| is_leader && members.get_node(&node).is_some();
         let transport_warnings = self.ctx.transport.warnings_explained().into_iter();
         let transport_warnings = transport_warnings
@@ -159,6 +164,7 @@ impl<R: Runtime> HealthMonitor<R> {
         Ok(micros(R::Instant::now() - started))
     }
 
+    /// Sends a diagnostic request to a peer, whichever cluster it is in (cluster ID 0).
     pub(super) async fn send_status_request(
         &self,
         to: &Peer,
@@ -190,6 +196,7 @@ impl<R: Runtime> HealthMonitor<R> {
         why
     }
 
+    /// Fetches every member's report, estimates its clock offset, and runs the diagnosis.
     async fn collect_reports(&self) -> Why {
         let remote = self.peers().into_iter().map(async |(node, peer)| {
             let sent = R::wall();
@@ -238,6 +245,7 @@ fn clock_offset_ms(wall_ms: u64, sent: Duration, received: Duration) -> i64 {
     let ms = |at: Duration| i64::try_from(at.as_millis()).unwrap_or(i64::MAX);
     let peer_ms = i64::try_from(wall_ms).unwrap_or(i64::MAX);
     match peer_ms {
+        // The peer did not report its wall clock.
         0 => 0,
         peer_ms if peer_ms > ms(received) => peer_ms - ms(received),
         peer_ms if peer_ms < ms(sent) => peer_ms - ms(sent),

@@ -1,6 +1,8 @@
 //! A single-flight cache for diagnostic reports.
 //!
 //! A diagnosis makes every member contact every other, so concurrent callers share one result.
+//!
+//! A *forced recovery* turns one survivor into a new cluster after quorum loss.
 
 use std::sync::Arc;
 
@@ -13,7 +15,9 @@ use crate::{
 /// The latest results. Each lock is held while its result is recomputed.
 #[derive(Debug)]
 pub(in crate::strong) struct ReportCache<R: Runtime> {
+    /// This node's report, and when it was built.
     pub(super) report: tokio::sync::Mutex<Option<(R::Instant, Report)>>,
+    /// The diagnosis of the whole cluster, and when it was made.
     pub(super) why: tokio::sync::Mutex<Option<(R::Instant, Why)>>,
     /// Allows one log search for a request trace at a time.
     pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,

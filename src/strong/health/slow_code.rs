@@ -22,7 +22,9 @@ const NAMES_MAX: usize = 3;
 /// How long user code took for one entry, excluding the wait for the state lock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::strong) struct ApplyTiming {
+    /// The time in `StateMachine::tick`, which fires the timers that are due.
     pub(in crate::strong) tick: Duration,
+    /// The time to apply all commands in the entry.
     pub(in crate::strong) apply: Duration,
 }
 
@@ -52,6 +54,7 @@ pub(in crate::strong) fn report_query<R: Runtime>(
     report(warnings, "query", variant_name(query), elapsed);
 }
 
+/// Counts and warns of a slow call to `method`. `name` is the command or query, or empty.
 fn report<R: Runtime>(warnings: &Warnings<R>, method: &'static str, name: &str, elapsed: Duration) {
     metric::SLOW_CODE.add_labelled(&[("op", method)], 1);
     let subject = if name.is_empty() { String::new() } else { format!(" for `{name}`") };

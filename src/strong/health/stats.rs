@@ -5,8 +5,8 @@
 //! its memory is bounded. It also provides the node's uptime. All times come from the runtime,
 //! which keeps simulations deterministic.
 //!
-//! [`why`](crate::why) interprets these statistics. Exported metrics are separate; see
-//! [`metric`](crate::telemetry::metric).
+//! The cluster diagnosis, [`why`](crate::why), interprets these statistics. Exported metrics are
+//! separate; see [`metric`](crate::telemetry::metric).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -55,8 +55,11 @@ pub(crate) struct NodeStats<R: Runtime> {
     started: R::Instant,
     commit_latency: LatencyHistogram,
     fsync_latency: LatencyHistogram,
+    /// The commands applied since the last sample.
     commands: AtomicU64,
+    /// The duplicates caused by the library's own retries since the last sample.
     resent: AtomicU64,
+    /// The commands with an unknown outcome since the last sample.
     failed: AtomicU64,
     /// The code of the first fatal disk error.
     disk_fault: OnceLock<ErrorCode>,
@@ -68,7 +71,7 @@ pub(crate) struct NodeStats<R: Runtime> {
     snapshot_failures: Mutex<BTreeMap<u64, SnapshotFailures>>,
     /// The stop reasons that peers have reported.
     peer_stop_reasons: Mutex<BTreeMap<u64, CodedError>>,
-    /// When each peer last pinged this node.
+    /// When each peer last pinged this node, in microseconds of uptime.
     pings: Mutex<BTreeMap<u64, u64>>,
     /// The term that the last leadership transfer was expected to start, or 0 if there is none.
     transfer_term: AtomicU64,
@@ -80,9 +83,12 @@ pub(crate) struct NodeStats<R: Runtime> {
     pub(in crate::strong) lag: LagTracker,
 }
 
+/// The recent samples, oldest first.
 #[derive(Debug)]
 struct SampleWindow<R: Runtime> {
+    /// When the next sample is due.
     next: R::Instant,
+    /// The cumulative counts at the last sample, from which the next one computes its deltas.
     duplicates: u64,
     rejected: u64,
     history: VecDeque<StatsSample>,
@@ -169,6 +175,7 @@ impl<R: Runtime> NodeStats<R> {
         now
     }
 
+    /// Records that `entries` are durable. `from_us` is the time that `start_log_write` returned.
     pub(in crate::strong) fn finish_log_append(&self, entries: RangeInclusive<u64>, from_us: u64) {
         let now = self.finish_log_write(from_us);
         self.record_span(EntryStep::Logged, entries, from_us, now);
@@ -223,6 +230,7 @@ impl<R: Runtime> NodeStats<R> {
         self.failed.fetch_add(1, Relaxed);
     }
 
+    /// Records one step of `entries` in the flight recorder.
     pub(in crate::strong) fn record_span(
         &self,
         step: EntryStep,
@@ -399,6 +407,7 @@ impl LatencyHistogram {
         self.0[bucket_index(us)].fetch_add(1, Relaxed);
     }
 
+    /// Returns the count in each bucket, and resets the histogram.
     fn take(&self) -> [u32; BUCKETS] {
         std::array::from_fn(|bucket| self.0[bucket].swap(0, Relaxed))
     }
@@ -408,6 +417,7 @@ impl LatencyHistogram {
 fn bucket_index(us: u64) -> usize {
     let us = us.max(4);
     let exponent = us.ilog2();
+    // The two bits after the leading one select the bucket within this power of two.
     let quarter = (us >> (exponent - 2)) & 3;
     usize::try_from(u64::from(exponent - 2) * 4 + quarter).unwrap_or(BUCKETS).min(BUCKETS - 1)
 }
@@ -415,9 +425,11 @@ fn bucket_index(us: u64) -> usize {
 /// Returns the largest duration in a bucket.
 fn bucket_max(bucket: usize) -> u64 {
     let (exponent, quarter) = (bucket / 4, bucket % 4);
+    // The bucket starts at `(4 + quarter) << exponent`, and ends just before the next one.
     ((quarter as u64 + 5) << exponent) - 1
 }
 
+/// Returns the upper bound in microseconds of the given quantile, or `None` without samples.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

@@ -1,6 +1,14 @@
 //! Builds this node's [`Status`] from the Raft metrics, the state summary and the warnings.
 //!
 //! This only reads local memory, and never blocks Raft.
+//!
+//! # Terms
+//!
+//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
+//!   reader.
+//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
+//!   sixbells *build*, the version of this library.
+//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::collections::BTreeMap;
 

@@ -40,6 +40,7 @@ impl<R: Runtime> HealthMonitor<R> {
         // Run one search at a time, because each may read much of the log.
         let found = async {
             let guard = self.report_cache.search_lock.clone().lock_owned().await;
+            // Dropping this token, as happens on a timeout, cancels the blocking search.
             let alive = Arc::new(());
             let log = self.ctx.log.clone();
             let weak_alive = Arc::downgrade(&alive);
@@ -53,6 +54,7 @@ impl<R: Runtime> HealthMonitor<R> {
             found
         };
         let found = R::timeout(SEARCH_TIMEOUT, found).await.ok().flatten();
+        // If the entry was purged, its number of commands is unknown and reported as 0.
         let (entry, commands) = found.or(entry.map(|entry| (entry, 0)))?;
         let steps = self.ctx.stats.flight_recorder.spans_for(entry.index);
         let steps = steps.into_iter().map(|EntrySpan { step, from_us, to_us, .. }| {
@@ -110,7 +112,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_millis(2_500);
 const SEARCH_BATCH: u64 = 16;
 
 /// Searches the log backwards for a request, and returns its entry with the number of commands in
-/// it. The search is cancelled when the caller drops the token behind the last argument.
+/// it. If `entry` is given, reads only that entry. The search ends early once the caller drops the
+/// token behind `caller_alive`.
 fn search_log<R: Runtime>(
     log: &Weak<dyn LogStore>,
     request: RequestId,

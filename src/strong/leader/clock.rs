@@ -44,11 +44,13 @@ struct ClusterClockInner {
     bounds: Option<QuorumTimeBounds>,
 }
 
-/// The time that a majority of wall clocks has reached, and the time that a majority has not
-/// passed, as offsets from uptime. Both equal the median if an odd number of voters all respond.
+/// The range of times that a majority of wall clocks supports. Adding the node's uptime to a bound
+/// gives a Unix time. Both bounds equal the median if an odd number of voters all respond.
 #[derive(Clone, Copy, Debug)]
 struct QuorumTimeBounds {
+    /// A majority of wall clocks has reached this time.
     lower_us: u64,
+    /// A majority of wall clocks has not passed this time.
     upper_us: u64,
 }
 
@@ -107,7 +109,8 @@ impl ClusterClock {
     /// Recomputes the majority bounds. Returns whether a majority has ever been sampled.
     pub(super) fn update_bounds(&self, local: u64, voters: &[u64], now_us: u64) -> bool {
         let mut inner = self.lock();
-        // Lock in any slowdown so far. Otherwise wider bounds would undo it with a jump.
+        // If the clock has been running slow, store its current value. Otherwise wider bounds would
+        // recompute that period at full speed, and time would jump.
         let time_us = inner.time_us(now_us);
         if time_us < inner.last_us + now_us.saturating_sub(inner.at_us) {
             (inner.last_us, inner.at_us) = (time_us, now_us);
@@ -118,6 +121,7 @@ impl ClusterClock {
         let mut offsets: Vec<i64> = offsets.collect();
         offsets.sort_unstable();
         let local = inner.offsets.get(&local).map(ClockOffset::lower_bound_ms);
+        // Injected bug `ClockTrusted`: follow the local clock instead of the majority.
         let bounds = if !bug_injected(Bug::ClockTrusted) {
             let half = voters.len() / 2;
             offsets.iter().nth_back(half).copied().zip(offsets.get(half).copied())
@@ -137,6 +141,7 @@ impl ClusterClock {
         self.lock().offsets.contains_key(&member)
     }
 
+    /// Whether a majority of wall clocks has been sampled since startup.
     pub(super) fn is_synced(&self) -> bool {
         self.lock().bounds.is_some()
     }
@@ -147,6 +152,8 @@ impl ClusterClock {
 }
 
 impl ClusterClockInner {
+    /// Computes cluster time at uptime `now_us`. It advances at full speed up to the upper bound
+    /// and at no less than half speed beyond it, and jumps forward to the lower bound.
     fn time_us(&self, now_us: u64) -> u64 {
         let elapsed_us = now_us.saturating_sub(self.at_us);
         let full_speed_us = self.last_us + elapsed_us;

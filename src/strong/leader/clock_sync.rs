@@ -1,7 +1,11 @@
-//! Polls the members' wall clocks for [`Clock`](super::clock::Clock), and enables cluster time.
+//! Polls the members' wall clocks for [`ClusterClock`](super::clock::ClusterClock), and enables
+//! cluster time.
 //!
 //! Older builds cannot decode timestamped entries, so entries get timestamps only once every member
 //! supports them.
+//!
+//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries. A
+//! *read replica* is a learner that is not awaiting promotion. The public API calls it a reader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +31,9 @@ const WARN_AFTER_TICKS: u8 = 3;
 /// warnings in tests with virtual time, where they catch up only while the process stalls.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct SkewTrend {
+    /// How far cluster time was ahead of the wall clocks at the last tick.
     ahead: Duration,
+    /// For how many consecutive ticks that difference has shrunk.
     shrinking_ticks: u8,
 }
 
@@ -94,6 +100,7 @@ impl<R: Runtime> ClockSync<R> {
                 if !supports_time {
                     self.ctx.clock.mark_unreachable(*node);
                 }
+                // Every build that can be a read replica supports cluster time.
                 supports_time || read_replicas.contains(node)
             })
             .collect();

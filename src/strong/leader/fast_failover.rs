@@ -20,6 +20,7 @@ impl<R: Runtime> LeaderService<R> {
     /// If the leader's port is closed, starts an election as soon as its lease expires.
     pub(super) async fn campaign_after_lease(&self, leader: u64, last_contact: R::Instant) {
         let now = R::Instant::now();
+        // Do not suspect the leader until it has missed two heartbeats.
         let earliest = last_contact + self.ctx.config.heartbeat * 2;
         // After this, leave elections to openraft. Without a majority, every attempt would be
         // futile.
@@ -37,6 +38,7 @@ impl<R: Runtime> LeaderService<R> {
             return;
         }
         R::sleep_until(last_contact + self.ctx.config.election_timeout.end).await;
+        // openraft refreshes the vote's timestamp on each message from the leader.
         let contact = self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await;
         let same_leader = self.ctx.raft.metrics().borrow_watched().current_leader == Some(leader);
         if same_leader && contact.is_ok_and(|contact| contact == Some(last_contact)) {

@@ -32,6 +32,8 @@ impl<R: Runtime> LeaderService<R> {
         }
     }
 
+    /// Sends one round of heartbeats or checks on the remote leader, and updates the failure
+    /// detector.
     async fn heartbeat_tick(&self) {
         let (leader, term) = {
             let metrics = self.ctx.raft.metrics();
@@ -44,6 +46,7 @@ impl<R: Runtime> LeaderService<R> {
             let acked = quorum_acked(&self.ctx.raft.metrics().borrow_watched());
             self.ctx.liveness.observe(leader, term, acked, round_trip);
         } else {
+            // openraft refreshes the vote's timestamp on each message from the leader.
             let last_contact =
                 self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await;
             let last_contact = last_contact.ok().flatten();
@@ -58,6 +61,7 @@ impl<R: Runtime> LeaderService<R> {
     async fn broadcast_heartbeat(&self) -> Option<Duration> {
         let started = R::Instant::now();
         let timeout = self.ctx.config.election_timeout.start;
+        // Confirming leadership as for a read makes openraft send heartbeats immediately.
         let options = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
         let result = R::timeout(timeout, self.ctx.raft.get_read_linearizer(options)).await;
         matches!(result, Ok(Ok(_))).then(|| R::Instant::now() - started)

@@ -1,7 +1,8 @@
 //! Leader tasks: application work that must run on one member at a time.
 //!
-//! `Node::while_leading` runs the task. This module decides when it starts and ends, issues its
-//! fencing token, and fences its writes.
+//! `Node::while_leading` runs the task. This module decides when it starts and ends, and rejects
+//! its writes once it has ended. Each run of a task is a [`LeaderEpoch`]: a term and a *fencing
+//! token*, an increasing number with which other systems can reject a stale task.
 //!
 //! # Invariants
 //!
@@ -71,6 +72,9 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Commits a leader task's start entry, which assigns its fencing token. While some member may
     /// not support that entry, the token is the term, as it is in older builds.
+    ///
+    /// If `wait_for_peers` is set and some member's build is still unknown, this fails instead of
+    /// falling back to the term, so that the caller retries.
     async fn start_leader_task(
         &self,
         term: u64,
@@ -86,6 +90,8 @@ impl<R: Runtime> LeaderService<R> {
         if !tokens_enabled && all_support.is_none() && wait_for_peers {
             return Err(Error::Unavailable("not every member has connected yet".into()));
         }
+        // Injected bug `TokenRepeated`: skip the start entry, so that a task reuses a fencing
+        // token.
         if !(tokens_enabled || all_support == Some(true)) || bug_injected(Bug::TokenRepeated) {
             return Ok(epoch);
         }
@@ -96,6 +102,7 @@ impl<R: Runtime> LeaderService<R> {
             &epoch.term_guard(),
             self.ctx.stats.now_us(),
         );
+        // The start entry has one outcome, which carries the new token.
         match self.ctx.result_or_stopped(result.await)?.1.pop() {
             Some(Outcome::Opened(token)) => {
                 epoch.token = token;
@@ -113,6 +120,7 @@ impl<R: Runtime> LeaderService<R> {
     pub(super) async fn end_leader_tasks(&self) -> PendingLeaderTransfer<'_> {
         let term = self.ctx.raft.metrics().borrow_watched().current_term;
         let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
+        // Term 0 blocks no tasks.
         let transfer = self.leader_transfer.prepare(if is_leader { term } else { 0 });
         if self.leader_transfer.has_leader_tasks.load(Ordering::Relaxed) {
             // Tasks poll every half heartbeat, so each gets two chances to notice.

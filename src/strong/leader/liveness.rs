@@ -22,11 +22,14 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct LeaderLiveness<R: Runtime> {
     observation: Mutex<Option<LeaderObservation<R>>>,
+    /// How long the leader may be silent before it counts as dead.
     timeout: Duration,
     round_trip_max: Duration,
+    /// Notified when the node closes, to stop the background loops.
     pub(in crate::strong) shutdown: Notify,
 }
 
+/// What this node last observed about the leader of one term.
 #[derive(Debug)]
 struct LeaderObservation<R: Runtime> {
     leader: u64,

@@ -1,10 +1,13 @@
-//! Decides when to transfer leadership to the preferred leader.
+//! Decides when to transfer leadership to the preferred leader, which the operator configures with
+//! `prefer_leader`.
 //!
 //! - The cluster must have been stable for a while: no admin operation was running, and the same
 //!   incarnation of the target was ready at every tick.
 //! - The target must not prefer another node, or leadership would go round in circles.
 //! - Each transfer doubles the wait before the next, so a node that cannot keep leadership does not
 //!   disrupt the cluster repeatedly.
+//!
+//! An *incarnation* identifies one run of a node's process, and increases with each restart.
 
 use std::time::Duration;
 
@@ -17,7 +20,9 @@ const STABLE_PERIOD_MAX: Duration = Duration::from_secs(640);
 pub(super) struct TransferTarget {
     pub(super) node: u64,
     pub(super) incarnation: u64,
+    /// Whether the target passes its readiness check.
     pub(super) is_ready: bool,
+    /// The preferred leader in the target's own configuration.
     pub(super) prefers: Option<u64>,
 }
 
@@ -65,9 +70,11 @@ impl LeaderPreference {
             self.stable_since = None;
             return false;
         };
+        // A new term or a restart of the target starts a new stable period.
         let (since, _) = *self
             .stable_since
             .insert(self.stable_since.filter(|stable| stable.1 == epoch).unwrap_or((now, epoch)));
+        // The backoff resets if the last transfer was long ago.
         let recent =
             self.last_transfer.filter(|(at, _)| since.saturating_sub(*at) < STABLE_PERIOD_MAX);
         let wait = recent.map_or(STABLE_PERIOD_MIN, |(_, wait)| wait);

@@ -2,6 +2,8 @@
 //!
 //! [`LeaderService::leader_tick`] runs on a live leader about once every two election timeouts.
 //! Every step is idempotent, so a new leader can safely repeat it.
+//!
+//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::time::Duration;
 
@@ -19,7 +21,8 @@ use crate::{
 };
 
 impl<R: Runtime> LeaderService<R> {
-    /// Runs the leader's part of the maintenance tick.
+    /// Runs the leader's part of the maintenance tick. `all_support_time` is whether every member's
+    /// build supports cluster time.
     pub(in crate::strong) async fn leader_tick(
         &self,
         time_as_leader: Duration,

@@ -2,6 +2,9 @@
 //!
 //! No leader task runs in a term in which a transfer has started. If a transfer is abandoned before
 //! it reaches Raft, tasks may start again.
+//!
+//! A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//! *fencing token* is higher than those of earlier tasks, so other systems can reject a stale task.
 
 use std::{
     pin::pin,
@@ -28,11 +31,12 @@ use crate::{
 pub(in crate::strong) struct LeaderTransfer {
     /// Whether the application uses leader tasks.
     pub(super) has_leader_tasks: AtomicBool,
-    /// The last term in which this node transferred leadership.
+    /// The last term in which this node transferred leadership, or 0 if no term is blocked.
     term: AtomicU64,
 }
 
 impl LeaderTransfer {
+    /// Blocks leader tasks in `term`, ahead of a transfer.
     pub(super) fn prepare(&self, term: u64) -> PendingLeaderTransfer<'_> {
         self.term.store(term, Relaxed);
         PendingLeaderTransfer(Some(self))
@@ -48,6 +52,7 @@ impl LeaderTransfer {
 pub(in crate::strong) struct PendingLeaderTransfer<'a>(Option<&'a LeaderTransfer>);
 
 impl PendingLeaderTransfer<'_> {
+    /// Records that the transfer has reached Raft, so tasks stay blocked for the rest of the term.
     pub(in crate::strong) fn mark_started(mut self) {
         self.0 = None;
     }
@@ -71,6 +76,7 @@ impl<R: Runtime> LeaderService<R> {
             return Ok(());
         }
         self.check_transfer_target(to).await?;
+        // Injected bug `TransferForgotten`: never start the transfer.
         if !bug_injected(Bug::TransferForgotten) {
             let transfer = self.end_leader_tasks().await;
             self.ctx.raft.trigger().transfer_leader(to).await.map_err(|e| errors::stopped(&e))?;

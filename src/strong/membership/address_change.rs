@@ -16,6 +16,11 @@
 //!   report the reason.
 //! - The leader commits new addresses to the membership, so that they survive restarts and reach
 //!   clients.
+//!
+//! # Terms
+//!
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
+//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -77,7 +82,8 @@ impl<R: Runtime> AddressTracker<R> {
         }
     }
 
-    /// Runs one round of announcements. Returns `true` if no further round is needed.
+    /// Runs one round of announcements, and adds the peers that respond to `notified`. Returns
+    /// `true` if no further round is needed.
     async fn announce_address(&self, notified: &mut BTreeSet<u64>) -> bool {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
@@ -109,7 +115,8 @@ impl<R: Runtime> AddressTracker<R> {
                 .filter(|_| moves.is_none() && moved.is_some())
             {
                 Some(addr) => {
-                    // Redirect first. Once an incarnation has been confirmed, it is not redirected.
+                    // Verify the address before announcing. The announcement can confirm the peer's
+                    // incarnation, and a confirmed incarnation is never redirected.
                     self.verify_and_redirect(*node, member.disk, addr).await;
                     (*node, self.announce_address_to(*node, member, addr).await)
                 }
@@ -122,6 +129,7 @@ impl<R: Runtime> AddressTracker<R> {
         let all_responded = responses.iter().all(|(_, moves)| moves.is_some());
         // Two members that moved at the same time find each other through a third.
         let reported_moves = responses.into_iter().filter_map(|(_, moves)| moves).flatten();
+        // Injected bug `MoversApart`: ignore the address changes that peers report.
         for (node, addr) in
             reported_moves.filter(|(node, _)| *node != node_id && !bug_injected(Bug::MoversApart))
         {
@@ -169,6 +177,7 @@ impl<R: Runtime> AddressTracker<R> {
     pub(in crate::strong) async fn verify_and_redirect(&self, node: u64, disk: u64, addr: &str) {
         let Some(member) = self.ctx.membership().get_node(&node).cloned() else { return };
         let old_addr = self.ctx.transport.resolve(node, &member.addr);
+        // Injected bug `MoveIgnored`: keep using the old address.
         if member.disk != disk || old_addr == addr || bug_injected(Bug::MoveIgnored) {
             return;
         }
@@ -181,6 +190,7 @@ impl<R: Runtime> AddressTracker<R> {
             Some(at_old) if at_old.incarnation == at_new.incarnation => {
                 self.ctx.transport.confirm_address(node, at_old.incarnation);
             }
+            // Two processes run with the same disk ID, so the one at the new address is a clone.
             Some(_) => {
                 self.ctx.transport.record_clone(node, at_new.incarnation);
                 drop(
@@ -210,6 +220,7 @@ impl<R: Runtime> AddressTracker<R> {
     ) -> Result<(), CodedError> {
         let (Some(node), incarnation) = (caller.node, caller.passport.start) else { return Ok(()) };
         let latest = self.ctx.transport.latest_incarnation(node);
+        // Incarnation 0 means that the caller reported none.
         if incarnation == latest || incarnation == 0 {
             return Ok(());
         }
@@ -228,6 +239,8 @@ impl<R: Runtime> AddressTracker<R> {
             );
             return Err(ErrorCode::Replaced.because(text));
         }
+        // This incarnation is new. It is a clone if another process still responds at the member's
+        // known address.
         let addr = self.ctx.transport.resolve(node, &member.addr);
         if let Ok(info) = self.prober.probe_node(node, &addr).await
             && info.disk == member.disk

@@ -9,6 +9,14 @@
 //!   step is checked and appended atomically.
 //! - An operation finishes within `Config::request_timeout`, unless a new member is still catching
 //!   up. The error names any unreachable members.
+//!
+//! # Terms
+//!
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
+//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
+//!   reader.
+//! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
+//!   committed before the barrier started.
 
 use std::pin::pin;
 
@@ -278,7 +286,8 @@ impl<R: Runtime> MembershipService<R> {
         (responsive.len(), missing)
     }
 
-    /// Commits a membership change, through joint consensus if the voters change.
+    /// Commits a membership change, through joint consensus if the voters change. If `retain` is
+    /// set, a voter that the change removes stays in the cluster as a learner.
     ///
     /// openraft's errors do not show which step failed, so after one, the change may be partly or
     /// fully applied.
@@ -290,6 +299,7 @@ impl<R: Runtime> MembershipService<R> {
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let deadline = self.ctx.request_deadline(deadline);
+        // In simulation, delay the change to expose races.
         if buggify(BuggifyPoint::OrderWaits) {
             buggify::random_delay::<R>().await;
         }
@@ -298,9 +308,12 @@ impl<R: Runtime> MembershipService<R> {
                 let _guard = self.ctx.conf_change_lock.lock().await;
                 self.barrier.wait_for_commit_in_term(deadline).await?;
                 let current = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+                // Injected bug `ExpectedOnce`: do not recheck the precondition at each step.
                 if !bug_injected(Bug::ExpectedOnce) {
                     precondition.check(current.nodes().map(|(node, _)| *node))?;
                 }
+                // Have openraft reject the change if the membership differs from the one just
+                // checked.
                 let unchanged =
                     Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
                 let unchanged = (!precondition.is_unconditional()).then_some(unchanged);

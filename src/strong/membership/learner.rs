@@ -4,6 +4,14 @@
 //! Catch-up proceeds in rounds: in each, the learner must apply what the leader had applied when
 //! the round started. Once a round takes less than an election timeout, the learner can keep up
 //! even under load (Ongaro's dissertation, section 4.2.1). The caller then promotes it.
+//!
+//! # Terms
+//!
+//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
+//!   reader.
+//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
+//!   sixbells *build*, the version of this library.
+//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use openraft::{ChangeMembers, async_runtime::Instant};
 
@@ -106,6 +114,9 @@ impl<R: Runtime> MembershipService<R> {
         let has_read_replicas = role == JoinRole::ReadReplica
             || self.ctx.state.with_summary(|state| !state.read_replicas.is_empty())?;
         let cluster_release = self.ctx.state.version().map_or(0, |version| version.release);
+        // Infer the build's features from the fields that it reports: the application version
+        // implies versioned entries, the wall clock implies timestamps, and `moved_peers` implies
+        // fencing tokens and the expiry of idempotency keys.
         let outdated = match probe.release {
             None if has_version => "an older sixbells build".into(),
             _ if probe.wall_time_ms.is_none() && self.ctx.state.time().is_some() => {

@@ -4,6 +4,9 @@
 //! The precondition also accepts the memberships that the operation itself produces, so a retry
 //! succeeds even if the operation is partly or fully done. The caller must make the check atomic
 //! with the change.
+//!
+//! An error is *definite* if it guarantees that the request had no effect, and *indefinite*
+//! otherwise. `Error::Unknown` is indefinite.
 
 use std::collections::BTreeSet;
 
@@ -37,6 +40,7 @@ impl MembershipPrecondition {
         self.0.is_none()
     }
 
+    /// Rejects the operation unless the `current` member IDs are one of the accepted sets.
     pub(super) fn check(&self, current: impl Iterator<Item = u64>) -> Result<(), Error> {
         let Some(accepted @ [before, ..]) = &self.0 else { return Ok(()) };
         let current = current.collect();

@@ -5,6 +5,10 @@
 //!
 //! The marker is committed before the node is added, so no member mistakes a read replica for an
 //! interrupted membership change. It is appended only if every member can decode it.
+//!
+//! The *cluster version* is the command encoding and application version that the members have
+//! agreed on through the log. An error is *definite* if it guarantees that the request had no
+//! effect, and *indefinite* otherwise. `Error::Unknown` is indefinite.
 
 use futures_util::future::join_all;
 
@@ -34,9 +38,11 @@ impl<R: Runtime> MembershipService<R> {
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.conf_change_lock.lock().await;
         let marked = self.ctx.state.with_summary(|state| state.read_replicas.clone())?;
+        // Injected bug `ReaderUnnoted`: do not log the marker.
         if marked.contains(&node) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());
         }
+        // An earlier marker already proves that all members can decode one.
         if marked.is_empty() {
             self.check_read_replica_support().await?;
         }
@@ -50,6 +56,7 @@ impl<R: Runtime> MembershipService<R> {
         }
     }
 
+    /// Checks that every other member is reachable and can decode the marker entry.
     async fn check_read_replica_support(&self) -> Result<(), Error> {
         let members = self.ctx.membership();
         let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);

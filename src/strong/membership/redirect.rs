@@ -6,6 +6,9 @@
 //!
 //! Only RPCs that specify the member's disk ID are redirected. A probe that asks which node is at
 //! an address must go to that address.
+//!
+//! An *incarnation* identifies one run of a node's process, and increases with each restart. A
+//! *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,10 +46,11 @@ struct MemberLocation {
     incarnation: u64,
     /// The incarnation that last responded at its known address.
     confirmed_incarnation: u64,
-    /// The incarnations of clones that were found running alongside it.
+    /// The incarnations of clones, processes found running on a copy of its data directory.
     clones: BTreeSet<u64>,
     /// Its new address, if it has moved.
     new_addr: Option<String>,
+    /// Its earlier addresses, from which RPCs are redirected.
     old_addrs: Vec<String>,
 }
 

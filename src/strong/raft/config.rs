@@ -39,6 +39,7 @@ pub(crate) fn raft_config(
         // Disable openraft's automatic purging in favour of our own log retention.
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
+        // Injected bug `LeaderRestore`: let a restarted leader resume its old term.
         enable_leader_restore: if !bug_injected(Bug::LeaderRestore) { Some(false) } else { None },
         ..openraft::Config::default()
     }

@@ -6,6 +6,9 @@
 //! An early acknowledgement only repeats what this process has already acknowledged to the same
 //! leader, so both the vote and the entry are durable. The caller must still check that the node
 //! follows that leader.
+//!
+//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
+//! won the election, and then identifies the leader.
 
 use crate::{
     runtime::sync::{Mutex, MutexGuard},
@@ -17,11 +20,13 @@ use crate::{
 #[derive(Debug, Default)]
 pub(in crate::strong) struct HeartbeatFastPath(Mutex<Option<FlushProgress>>);
 
+/// This follower's progress under one leader.
 #[derive(Debug)]
 struct FlushProgress {
     leader: Vote,
     /// The last entry received, which may not be durable yet.
     received: Option<LogId>,
+    /// The last entry that was acknowledged as durable.
     acknowledged: Option<LogId>,
 }
 
@@ -39,6 +44,8 @@ impl HeartbeatFastPath {
             return false;
         };
         progress.received = progress.received.max(last);
+        // The request has no entries, refers only to durable ones, and a later entry is being
+        // flushed.
         last.is_none() && prev <= progress.acknowledged && progress.acknowledged < progress.received
     }
 
@@ -48,6 +55,7 @@ impl HeartbeatFastPath {
             Some(progress) if progress.leader == leader => {
                 progress.acknowledged = progress.acknowledged.max(last);
             }
+            // Ignore a late acknowledgement to an earlier leader.
             Some(progress) if progress.leader > leader => {}
             progress => {
                 *progress = Some(FlushProgress { leader, received: last, acknowledged: last });

@@ -43,9 +43,10 @@ use crate::{
 /// The Raft log. Clones share the store.
 pub(crate) struct RaftLog<R: Runtime> {
     store: Arc<dyn LogStore>,
+    /// The size limit for the entries in one `AppendEntries` request.
     append_bytes_max: u64,
     stats: Arc<NodeStats<R>>,
-    /// Set only on the instance that writes, not on readers.
+    /// Set only on the instance that writes, not on the clones that read the log.
     slow_election: Option<Arc<SlowDiskElection<R>>>,
 }
 
@@ -94,6 +95,7 @@ impl<R: Runtime> RaftLog<R> {
         range: Range<u64>,
         (cached_bytes_max, disk_bytes_max): (u64, u64),
     ) -> io::Result<Vec<EntryOf<TypeConfig<R>>>> {
+        // In simulation, sometimes read only one entry, or bypass the cache.
         let is_small = cached_bytes_max != u64::MAX && buggify(BuggifyPoint::SmallBatch);
         let (cached_bytes_max, disk_bytes_max) =
             if is_small { (1, 1) } else { (cached_bytes_max, disk_bytes_max) };
@@ -145,6 +147,7 @@ impl<R: Runtime> RaftLogReader<TypeConfig<R>> for RaftLog<R> {
     }
 
     async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig<R>>>, io::Error> {
+        // Injected bug `VoteForgotten`: forget the vote on restart.
         let vote = if !bug_injected(Bug::VoteForgotten) { self.store.state().vote } else { None };
         Ok(vote.map(vote_to_raft::<R>))
     }
@@ -186,6 +189,7 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
 
     async fn read_committed(&mut self) -> Result<Option<LogIdOf<TypeConfig<R>>>, io::Error> {
         let state = self.store.state();
+        // Injected bug `CommittedTooFar`: treat the whole log as committed.
         let committed =
             if !bug_injected(Bug::CommittedTooFar) { state.committed } else { state.last };
         Ok(committed.map(log_id_to_raft::<R>))

@@ -3,6 +3,8 @@
 //! This module chooses the lane and timeout for each RPC. Votes and heartbeats use their own lane,
 //! so they never queue behind entries or snapshots. Appends use our timeout rather than openraft's,
 //! which is one heartbeat interval: a slow fsync would exceed it and cause endless resends.
+//!
+//! A *lane* is a class of traffic to a peer that does not queue behind the other classes.
 
 use std::{future::Future, sync::Arc};
 
@@ -42,7 +44,7 @@ use crate::{
 
 type StreamOutcome<R> = Result<StreamAppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
 
-/// Creates the [`Network`] for each peer.
+/// Creates the [`RaftPeerClient`] for each peer.
 pub(crate) struct RaftClientFactory<R: Runtime>(Arc<RaftNetworkContext<R>>);
 
 impl<R: Runtime> RaftClientFactory<R> {
@@ -149,6 +151,8 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         self.shared.pre_vote_guard.start_campaign(&request, timeout);
         let mut response: VoteResponse<_> =
             self.call(Lane::Control, Kind::PreVote, &request, timeout).await?;
+        // Discard the pre-vote if this node has meanwhile withdrawn in favour of a better
+        // candidate.
         response.vote_granted &= self.shared.pre_vote_guard.is_campaigning();
         Ok(response)
     }
@@ -168,7 +172,8 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         };
         let (transport, file) = (&*shared.transport, snapshot.snapshot);
         let index = |file: &SnapshotFile| file.meta.last.map_or(0, |last| last.index);
-        // The pin is released with this future, even if openraft cancels the transfer.
+        // Pin the log, so that the entries after the snapshot are not purged during the transfer.
+        // Dropping this future releases the pin, even if openraft cancels the transfer.
         let log_pin =
             shared.compaction.retention.start_transfer(self.target, shared.stats.now_us());
         let sent = async {
@@ -215,6 +220,8 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         match sent {
             Select2::First(closed) => Err(StreamingError::Closed(closed)),
             Select2::Second(Ok(peer_vote)) => {
+                // If the follower accepted this leader, it now has every entry that the snapshot
+                // covers.
                 if let Some(last) = snapshot.meta.last_log_id
                     && peer_vote == vote
                 {

@@ -2,6 +2,8 @@
 //!
 //! A request that could not be sent becomes `Unreachable`, which makes openraft back off. A request
 //! that was lost becomes a network error, which makes it resend.
+//!
+//! A *lane* is a class of traffic to a peer that does not queue behind the other classes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -51,6 +53,7 @@ pub(super) struct RaftNetworkContext<R: Runtime> {
 pub(crate) struct RaftPeerClient<R: Runtime> {
     pub(super) target: u64,
     pub(super) peer: Peer,
+    /// `Lane::Log` for replication, or `Lane::Control` for heartbeats.
     pub(super) append_lane: Lane,
     pub(super) shared: Arc<RaftNetworkContext<R>>,
 }
@@ -60,6 +63,8 @@ impl<R: Runtime> RaftPeerClient<R> {
         self.shared.config.append_bytes_max
     }
 
+    /// Sends `AppendEntries` and records the follower's progress. Also fails if the follower has
+    /// lost acknowledged entries or needs a snapshot.
     pub(in crate::strong) async fn append(
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,
@@ -103,7 +108,10 @@ impl<R: Runtime> RaftPeerClient<R> {
                 }
                 Err(regression) => Err(unreachable(&regression)),
             },
+            // Injected bug `AckBeforeQuorum`: count a failed append as acknowledged.
             Err(_) if bug_injected(Bug::AckBeforeQuorum) => Ok(AppendEntriesResponse::Success),
+            // Injected bug `OneSidedQuorum`: count a failed append of a joint configuration as
+            // acknowledged.
             Err(_) if bug_injected(Bug::OneSidedQuorum) && has_joint_config(request) => {
                 Ok(AppendEntriesResponse::Success)
             }
@@ -118,6 +126,7 @@ impl<R: Runtime> RaftPeerClient<R> {
             && self.shared.compaction.retention.record_match_index(self.target, last.index)
     }
 
+    /// Sends a Raft RPC and decodes its response.
     pub(in crate::strong) async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         lane: Lane,
@@ -140,6 +149,7 @@ impl<R: Runtime> RaftPeerClient<R> {
     ) -> Result<A, RPCError<TypeConfig<R>>> {
         let header = RaftHeader { cluster: self.shared.cluster_meta.cluster_id(), prev_acked };
         let request = Message { kind, request: header.into(), body: codec::encode(request).into() };
+        // In simulation, sometimes time out early.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => rpc::read_reply(&reply).map_err(|error| {

@@ -104,6 +104,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         }
     }
 
+    /// Whether the limits on in-flight requests and bytes allow another request.
     fn has_capacity(&self) -> bool {
         let bytes_max = self.client.append_bytes_max();
         let requests_max = if self.is_lagging {
@@ -114,6 +115,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.in_flight.len() < requests_max && self.bytes_in_flight < bytes_max
     }
 
+    /// Sends a request with entries immediately, and defers an empty one if that is harmless.
     fn send_or_defer(&mut self, request: Request<R>) {
         let superseded = self.deferred.take();
         if let Some(last) = request.entries.last() {
@@ -127,6 +129,8 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
                 return self.send(request);
             }
         }
+        // Keep the earlier deadline, so that a series of empty requests cannot delay the update
+        // forever.
         let deadline = superseded.map(|deferred| deferred.deadline);
         let deadline = deadline.unwrap_or_else(|| R::Instant::now() + self.commit_update_delay);
         self.deferred = Some(DeferredAppend { request, deadline });
@@ -170,6 +174,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         }
     }
 
+    /// Ends the stream, and abandons the requests that are deferred or in flight.
     fn close(&mut self) {
         (self.input, self.deferred) = (None, None);
         self.in_flight.clear();
@@ -181,6 +186,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         let CompletedAppend { prev, last, bytes, reply } = completed;
         self.bytes_in_flight -= bytes;
         let next_is_empty = self.in_flight_meta.pop_front().is_some_and(|(_, is_empty)| is_empty);
+        // Injected bug `ReplyPassesForFresh`: let an old reply confirm a newer request.
         let suppress = next_is_empty && !bug_injected(Bug::ReplyPassesForFresh);
         let result = reply.map(|reply| reply.into_stream_result(prev, last));
         if matches!(&result, Ok(Ok(matching)) if *matching == last) {

@@ -14,6 +14,9 @@
 //! withdraws. A candidate denies only pre-votes, and for at most `Config::election_timeout.start`.
 //!
 //! **During an election on slow disks.** See `SlowDiskElection`.
+//!
+//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
+//! won the election, and then identifies the leader.
 
 use std::{
     cmp::Ordering,
@@ -48,9 +51,11 @@ pub(crate) struct PreVoteGuard<R: Runtime> {
     vote_timed_out: AtomicBool,
 }
 
+/// This node's current round of pre-vote requests.
 #[derive(Debug)]
 struct Candidacy<R: Runtime> {
     rank: CandidateRank,
+    /// When the round times out, after which it no longer outranks other candidates.
     deadline: R::Instant,
 }
 
@@ -120,6 +125,7 @@ impl<R: Runtime> PreVoteGuard<R> {
         *until = Some(R::Instant::now() + duration);
     }
 
+    /// Whether this node must currently neither request nor grant pre-votes.
     pub(in crate::strong) fn is_suppressed(&self) -> bool {
         let until = *self.suppressed_until.lock();
         self.in_startup_lease() || until.is_some_and(|until| R::Instant::now() < until)

@@ -11,6 +11,9 @@
 //!
 //! Only the responses to openraft's requests count. Voters see those as duplicates of the earlier
 //! ones, so safety is unaffected. Elections on fast disks are not delayed.
+//!
+//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
+//! won the election, and then identifies the leader.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -65,8 +68,9 @@ impl SlowVotePlan {
         let capped_fsync = fsync_time.min(config.append_timeout);
         let request_early =
             vote.voted_for == node && !vote.committed && (is_slow || vote_timed_out);
-        // After the voters' fsync, the leader and then the followers must fsync the election
-        // result.
+        // An undecided election needs three more fsyncs in sequence: the voters persist their
+        // votes, then the leader persists the result, and then the followers do. Once the vote is
+        // committed, only the last one remains.
         let fsyncs = if vote.committed { 1 } else { 3 };
         Self {
             early_request_timeout: request_early

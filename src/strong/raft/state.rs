@@ -8,9 +8,22 @@
 //! # Invariants
 //!
 //! - Entries after the snapshot are applied exactly once, in order.
-//! - A captured state always lies between two entries.
+//! - A *captured* state, a clone taken for a snapshot or a query, always lies between two entries.
 //! - After a panic while applying, the state may be inconsistent and is never read again.
 //! - An entry that cannot be decoded is never ignored. See [`UndecodableEntry`].
+//!
+//! # Terms
+//!
+//! - The *applier* wraps the application's state machine together with the client sessions and
+//!   idempotency keys.
+//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//!   their changes, and serves as an incremental snapshot.
+//! - The *cluster version* is the command encoding and application version that the members have
+//!   agreed on through the log.
+//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
+//!   task.
 
 use std::{
     collections::BTreeSet,
@@ -72,6 +85,7 @@ pub(crate) struct ReplicatedState<R: Runtime> {
     applier: Applier,
     applied: Option<LogId>,
     membership: StoredMembershipOf<TypeConfig<R>>,
+    /// The IDs of all members that were ever removed.
     removed: BTreeSet<u64>,
     /// The staging file that holds this state's tables until it replaces the node's table file, and
     /// whether the state came from a peer.
@@ -86,13 +100,15 @@ pub(crate) struct StateSummary<R: Runtime> {
     applied: Option<LogId>,
     membership: Arc<StoredMembershipOf<TypeConfig<R>>>,
     removed: Arc<BTreeSet<u64>>,
+    /// The number of open client sessions.
     pub(in crate::strong) sessions: usize,
+    /// The number of stored idempotency keys.
     pub(in crate::strong) keys: usize,
     /// The last fencing token issued to a leader task, or 0 if none has been issued.
     pub(in crate::strong) fencing_token: u64,
     /// Whether time-based retention of idempotency keys is enabled.
     pub(in crate::strong) has_key_retention: bool,
-    /// If the key table is full, the time at which it will have space again.
+    /// If the store of idempotency keys is full, the time at which it will have space again.
     pub(in crate::strong) keys_full_until: Option<Time>,
     /// Every node that was ever marked as a read replica.
     pub(in crate::strong) read_replicas: Arc<BTreeSet<u64>>,
@@ -114,6 +130,7 @@ impl<R: Runtime> StateSummary<R> {
         self.removed.contains(&node)
     }
 
+    /// Updates the summary. The sets only grow, so their lengths show whether they changed.
     fn refresh(&mut self, state: &ReplicatedState<R>) {
         self.applied = state.applied;
         if self.membership.log_id() != state.membership.log_id() {
@@ -130,6 +147,7 @@ impl<R: Runtime> StateSummary<R> {
             self.read_replicas = state.applier.learners().clone();
         }
         self.keys_full_until = state.applier.keys_full_until();
+        // Only a versioned cluster uses the compressed snapshot layout.
         self.versioned = state.applier.layout() == SnapshotLayout::Compressed;
     }
 }
@@ -151,8 +169,9 @@ pub(crate) struct SharedState<R: Runtime> {
     changed: Notify,
     /// The fatal error that made the state unusable, if any.
     fault: OnceLock<CodedError>,
+    /// The message of a panic in the state machine, if there was one.
     pub(crate) panic: PanicMessage,
-    /// The encoded cluster version, cached for lock-free reads.
+    /// The encoded cluster version, or 0 if there is none. Cached for lock-free reads.
     version: AtomicU64,
     /// The number of deduplicated retries, cached likewise.
     duplicates: AtomicU64,
@@ -169,7 +188,7 @@ pub(crate) struct SharedState<R: Runtime> {
     pub(crate) checkpointer: Arc<Checkpointer>,
     /// Whether any command has written to a table, even if there is no checkpoint yet.
     uses_tables: AtomicBool,
-    /// How long the last clone took.
+    /// How long the last clone of the state took.
     clone_us: AtomicU64,
 }
 
@@ -179,6 +198,7 @@ const CLONE_US_MAX: u64 = 100;
 /// Encodes an absent time or index in an atomic.
 const UNSET: u64 = u64::MAX;
 
+/// Encodes an optional time for storage in an atomic.
 fn to_bits(time: Option<Time>) -> u64 {
     time.map_or(UNSET, Time::as_millis)
 }
@@ -212,6 +232,7 @@ impl<R: Runtime> SharedState<R> {
                     ReadPacing::FullSpeed,
                     &checkpointer,
                 )?;
+                // If the snapshot has no tables, any table file on disk is obsolete.
                 if !state.install_tables(&checkpointer)? {
                     checkpointer.discard()?;
                 }
@@ -413,14 +434,15 @@ impl<R: Runtime> SharedState<R> {
         })
     }
 
+    /// Runs an encoded query on the local state, and returns the encoded result.
     pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, Error> {
         let result = catch_panic(|| self.try_with_applier(|_, applier| applier.query(query)));
         let result = result.map_err(Error::invalid)??;
         result.map_err(|e| Error::refused(ErrorCode::Unreadable, format!("not a query: {e}")))
     }
 
-    /// Evaluates a watched query. Returns its cursor, and also the encoded result if `wanted`
-    /// accepts the cursor.
+    /// Evaluates a watched query. Returns its cursor, which is the log position and the hash of the
+    /// result. Also returns the encoded result if `wanted` accepts that cursor.
     pub(in crate::strong) fn query_for_watch(
         &self,
         query: &[u8],
@@ -485,7 +507,10 @@ impl<R: Runtime> SharedState<R> {
         Ok(captured?.map(|captured| (captured, sealed)))
     }
 
-    /// Applies an entry, then runs a closure on the applier under the same lock.
+    /// Applies an entry, then runs `after_apply` on the applier under the same lock.
+    ///
+    /// The outer error is fatal. After the inner error, the caller can recover with a peer's
+    /// snapshot.
     pub(super) fn apply<T>(
         &self,
         id: LogId,
@@ -527,6 +552,8 @@ impl<R: Runtime> SharedState<R> {
 
     /// Replaces the state. Returns the old one, which may be large, so that the caller can drop it
     /// without blocking reads or applies.
+    ///
+    /// `skip_through` is the new state's last index if that is ahead of openraft, and otherwise 0.
     pub(super) fn replace(
         &self,
         next: ReplicatedState<R>,
@@ -678,6 +705,7 @@ impl<R: Runtime> ReplicatedState<R> {
         &self.membership
     }
 
+    /// Applies one committed entry, and returns the outcome of each proposal in it.
     pub(in crate::strong) fn apply(
         &mut self,
         id: LogId,
@@ -703,8 +731,10 @@ impl<R: Runtime> ReplicatedState<R> {
         Ok(outcomes)
     }
 
+    /// Advances cluster time, which fires the timers that are due, and then applies the proposals.
     fn apply_batch(&mut self, id: LogId, batch: &ProposalBatch) -> io::Result<Vec<Outcome>> {
         let entry_time = |time| {
+            // Injected bug `OwnTime`: use the local wall clock instead of the entry's timestamp.
             if !bug_injected(Bug::OwnTime) { time } else { Time::from_millis(wall_clock_ms::<R>()) }
         };
         let started = R::Instant::now();
@@ -721,6 +751,7 @@ impl<R: Runtime> ReplicatedState<R> {
         outcomes
     }
 
+    /// Clones the replicated parts of the state.
     fn capture(&self) -> Self {
         Self {
             applier: self.applier.capture(),
@@ -781,6 +812,7 @@ impl<R: Runtime> ReplicatedState<R> {
         Ok(())
     }
 
+    /// The metadata for a snapshot of this state.
     pub(in crate::strong) fn meta(&self) -> SnapshotMeta {
         let membership = if !bug_injected(Bug::SnapshotWithoutMembership) {
             encode_membership::<R>(&self.membership)
@@ -812,6 +844,7 @@ impl<R: Runtime> SnapshotState for ReplicatedState<R> {
     fn into_check(self) -> io::Result<ReadBackCheck> {
         let check = self.applier.into_check()?;
         Ok(Box::new(move |saved| {
+            // Skip the IDs of the removed members.
             let _: BTreeSet<u64> = codec::read(saved)?;
             check(saved)
         }))

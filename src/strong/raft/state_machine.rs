@@ -11,6 +11,15 @@
 //! - A locally built snapshot covers only entries that are durable in the local log.
 //! - An undecodable entry does not stop the node if a peer can supply a snapshot that covers it.
 //!   See [`SnapshotFetcher`].
+//!
+//! # Terms
+//!
+//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//!   their changes, and serves as an incremental snapshot.
+//! - The *applier* wraps the application's state machine together with the client sessions and
+//!   idempotency keys.
+//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
+//!   sixbells *build*, the version of this library.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -65,14 +74,17 @@ use crate::{
 pub(crate) struct StateMachineStore<R: Runtime> {
     pub(crate) state: Arc<SharedState<R>>,
     pub(in crate::strong) snapshots: SnapshotStore,
+    /// The latest snapshot, if there is one.
     current: Arc<Mutex<Option<SnapshotFile>>>,
     pub(in crate::strong) log: Arc<dyn LogStore>,
+    /// Recent hashes of the state, which members compare to detect divergence.
     pub(in crate::strong) state_hashes: Arc<StateHashes>,
     pub(crate) compaction: Arc<Compaction>,
     pub(crate) pre_vote_guard: Arc<PreVoteGuard<R>>,
     pub(crate) warnings: Arc<Warnings<R>>,
     pub(crate) stats: Arc<NodeStats<R>>,
     pub(crate) clock: Arc<ClusterClock>,
+    /// Recently applied commands, for the change feed.
     pub(crate) change_buffer: Arc<ChangeBuffer>,
     /// Fetches a peer's snapshot when an entry cannot be decoded.
     fetcher: Option<Arc<SnapshotFetcher>>,
@@ -81,6 +93,7 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     materialize_lock: Arc<tokio::sync::Mutex<()>>,
     /// Held while a snapshot is taken.
     snapshot_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Limits how often a corrupt snapshot is rebuilt.
     rebuild_throttle: Arc<RebuildThrottle<R>>,
 }
 
@@ -99,6 +112,7 @@ struct PendingPeerSnapshot<R: Runtime> {
 /// Tells the write throttle that a checkpoint is in progress, until dropped.
 struct CheckpointGuard<'a, R: Runtime> {
     store: &'a StateMachineStore<R>,
+    /// Set once the checkpoint has succeeded.
     is_durable: bool,
 }
 
@@ -267,7 +281,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let stored = self.state.with_state(|state| state.stored_membership().clone());
         let membership = stored.map_err(io::Error::other)?;
         // openraft considers this entry applied once this returns, so only later ones need
-        // skipping.
+        // skipping. Index 0 means that there are none.
         let skip_through = if last > id.index { last } else { 0 };
         self.replace_state(&file, next, skip_through)?;
         match skip_through {
@@ -363,6 +377,7 @@ impl<R: Runtime> StateMachineStore<R> {
         self.replace_current(file);
     }
 
+    /// Makes `file` the current snapshot, unless the current one is newer.
     fn replace_current(&self, file: &SnapshotFile) {
         let mut current = self.current.lock();
         if current.as_ref().is_none_or(|current| current.meta.last <= file.meta.last) {
@@ -390,6 +405,7 @@ impl<R: Runtime> RaftSnapshotBuilder<TypeConfig<R>> for StateMachineStore<R> {
     ) -> Result<SnapshotOf<TypeConfig<R>, SnapshotFile>, io::Error> {
         let _guard = self.snapshot_lock.lock().await;
         let snapshot = self.take_snapshot().await;
+        // In simulation, delay the result to expose races.
         if buggify(BuggifyPoint::SnapshotWaits) {
             buggify::random_delay::<R>().await;
         }
@@ -454,6 +470,7 @@ impl<R: Runtime> StateMachineStore<R> {
         receiver.await.map_err(io::Error::other)?
     }
 
+    /// Takes a new snapshot, and deletes the corrupt one that it supersedes.
     async fn rebuild_snapshot(&self) -> io::Result<()> {
         let corrupt = self.current();
         let built = self.take_snapshot().await?.snapshot;
@@ -466,6 +483,10 @@ impl<R: Runtime> StateMachineStore<R> {
             .await?
     }
 
+    /// Checkpoints the tables or writes a full snapshot. The caller must hold `snapshot_lock`.
+    ///
+    /// Returns an empty snapshot, which openraft ignores, if none can be taken now. An error is
+    /// fatal.
     async fn take_snapshot(&self) -> io::Result<SnapshotOf<TypeConfig<R>, SnapshotFile>> {
         let started = R::Instant::now();
         let empty_snapshot = || {
@@ -478,10 +499,13 @@ impl<R: Runtime> StateMachineStore<R> {
         let mut checkpoint = CheckpointGuard::begin(self);
         // Flush the log first: a leader can apply entries that only its followers have fsynced. If
         // a built snapshot could be ahead of the log, startup could not detect a truncated log.
+        // Injected bug `SaveAheadOfLog`: checkpoint the tables without flushing the log.
         if sealed.tables == 0 || !bug_injected(Bug::SaveAheadOfLog) {
             let synced = wait_durable(|done| self.log.append(Vec::new(), done)).await;
             synced.map_err(|error| self.stats.record_disk_error(error))?;
         }
+        // Injected bug `SnapshotWithoutLastEntry`: claim entries that were applied after the
+        // capture.
         let meta = if !bug_injected(Bug::SnapshotWithoutLastEntry) {
             captured.meta()
         } else {
@@ -490,6 +514,8 @@ impl<R: Runtime> StateMachineStore<R> {
         let snapshots = self.snapshots.clone();
         let checkpointer = self.state.checkpointer.clone();
         let has_tables = sealed.tables > 0;
+        // `Ok(Err(None))` means that the checkpoint is outdated, and `Ok(Err(Some(_)))` is a fatal
+        // disk error. After an outer `Err`, the snapshot is retried later.
         let work = move || {
             let head = CheckpointHeader { meta: meta.clone(), received: false };
             match checkpointer.checkpoint(&sealed, head, captured)? {
@@ -565,6 +591,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         // steal them.
         yield_now().await;
         let start_us = self.stats.now_us();
+        // The first and last index that this call has applied.
         let mut first = None;
         let mut commands = 0;
         let mut slice_start = R::Instant::now();
@@ -579,6 +606,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 respond_unknown(responder, batch.as_ref());
                 continue;
             }
+            // In simulation, delay the entry to expose races.
             if buggify(BuggifyPoint::ApplyWaits) {
                 buggify::random_delay::<R>().await;
             }

@@ -2,6 +2,8 @@
 //!
 //! The runtime is the only type parameter, because user types are encoded before they get here. We
 //! use standard Raft with one leader per term, so a term and an index identify an entry.
+//!
+//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{cmp::Ordering, fmt, io, marker::PhantomData};
 
@@ -116,7 +118,8 @@ pub(super) fn vote_to_raft<R: Runtime>(vote: Vote) -> VoteOf<TypeConfig<R>> {
     raft
 }
 
-/// The tags, in the second byte, of records without proposals. Batches use lower values.
+/// The tags of records without proposals. A tag is the record's second byte, after the format
+/// version. Proposal batches use lower values.
 const BLANK: u8 = 16;
 const MEMBERSHIP: u8 = 17;
 
@@ -197,6 +200,7 @@ pub(in crate::strong) fn decode_membership<R: Runtime>(
 
 /// The transport destination for a member. The disk ID excludes a node that has lost its disk.
 pub(in crate::strong) fn to_peer(node: u64, member: &Member) -> Peer {
+    // Injected bug `WipedVotes`: let a node that lost its disk vote again.
     let disk = if !bug_injected(Bug::WipedVotes) { Some(member.disk) } else { None };
     Peer { addr: member.addr.clone(), node: Some(node), disk }
 }

@@ -2,6 +2,9 @@
 //!
 //! This is the entry point for requests from this process. It assigns each request its ID and
 //! tracing span.
+//!
+//! A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//! *fencing token* is higher than those of earlier tasks, so other systems can reject a stale task.
 
 use std::{io, time::Duration};
 
@@ -26,6 +29,7 @@ use crate::{
 };
 
 impl<R: Runtime> Strong<R> {
+    /// Creates the tracing span for one request.
     fn request_span(&self, verb: &'static str, request: RequestId) -> tracing::Span {
         let request = format_args!("{request:032x}");
         tracing::debug_span!("request", node = self.ctx.identity.node, verb, %request)
@@ -38,6 +42,7 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
     }
 
     fn check_leadership(&self, term_guard: &TermGuard) -> bool {
+        // Injected bug `DutyGoesOn`: let a leader task outlive its leadership.
         let is_leader =
             self.leadership.leased_term() == Some(term_guard.term) || bug_injected(Bug::DutyGoesOn);
         if !is_leader || self.ctx.ensure_running().is_err() {

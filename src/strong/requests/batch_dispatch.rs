@@ -9,6 +9,11 @@
 //! - The shared barrier starts after the last read has arrived, so every read is linearizable.
 //! - A query is not started after its deadline. While user code is slow, queries run in separate
 //!   tasks so that they do not wait for each other.
+//!
+//! # Terms
+//!
+//! A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
+//! committed before the barrier started.
 
 use openraft::async_runtime::Instant;
 
@@ -20,6 +25,7 @@ use crate::{
 };
 
 impl<R: Runtime> Strong<R> {
+    /// Handles a batch that contains either only proposals or only reads.
     pub(super) async fn dispatch_batch(&self, requests: Vec<Request>) {
         match requests.first().map(|first| first.message.kind) {
             Some(Kind::Propose) => {
@@ -31,8 +37,9 @@ impl<R: Runtime> Strong<R> {
 
     /// Spawns a task for each proposal that cannot be batched, and returns the rest.
     ///
-    /// Retries of in-flight proposals and proposals with a checked idempotency key need individual
-    /// handling. So does every proposal during a rolling upgrade.
+    /// A proposal needs individual handling if it retries one that is still in flight, or if it
+    /// asks to be rejected when its idempotency key was reused. So does every proposal during a
+    /// rolling upgrade.
     fn spawn_unbatchable(&self, requests: Vec<Request>) -> Vec<Request> {
         let mixed_versions = self.schema_checker.has_mixed_versions();
         let is_unbatchable = |Request { message, .. }: &mut Request| {

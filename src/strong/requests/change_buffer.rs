@@ -8,6 +8,11 @@
 //! - A consumer never skips a command. Reading from an evicted position is an error.
 //! - A command that was retried is delivered once.
 //! - The buffer holds at most [`CAPACITY_BYTES`], unless a single entry is larger.
+//!
+//! # Terms
+//!
+//! A *position* locates a command in the log. It combines the entry's index with the command's
+//! offset in that entry.
 
 use std::collections::VecDeque;
 
@@ -52,6 +57,7 @@ struct ChangeBufferInner {
     start_after: u64,
 }
 
+/// An applied log entry, with the outcome of each of its proposals.
 #[derive(Debug)]
 struct BufferedEntry {
     index: u64,
@@ -68,11 +74,13 @@ pub(crate) fn end_position(index: u64) -> u64 {
 }
 
 impl BufferedEntry {
+    /// The estimated memory use of this entry.
     fn bytes(&self) -> usize {
         let responses = self.outcomes.iter().map(|outcome| size_of::<Outcome>() + outcome.len());
         ENTRY_OVERHEAD_BYTES + self.batch.bytes().len() + responses.sum::<usize>()
     }
 
+    /// The entry's application commands, without internal operations and deduplicated retries.
     fn commands(&self) -> Vec<AppliedCommand> {
         let outcomes = self.batch.proposals().zip(&self.outcomes).enumerate();
         let commands = outcomes.filter_map(|(nth, (proposal, outcome))| {
@@ -118,6 +126,7 @@ fn take_page(commands: impl Iterator<Item = AppliedCommand>) -> (Vec<AppliedComm
 impl ChangeBuffer {
     /// Clears the buffer, which will continue with the entry that follows index `after`.
     pub(in crate::strong) fn reset(&self, after: Option<u64>) {
+        // Injected bug `ChangesMissed`: hide the gap from consumers.
         let after = if !bug_injected(Bug::ChangesMissed) { after } else { None };
         *self.lock() = ChangeBufferInner {
             start_after: after.map_or(0, end_position),

@@ -6,6 +6,9 @@
 //!
 //! The buffer is empty after a restart or a snapshot install, so the node backfills it from its
 //! peers. This lets recent changes survive a rolling restart.
+//!
+//! A *position* locates a command in the log. It combines the entry's index with the command's
+//! offset in that entry.
 
 use std::sync::Arc;
 
@@ -81,6 +84,8 @@ impl<R: Runtime> ChangeFeedService<R> {
                 .watch_service
                 .poll_until_event(request, from, || self.wait_for_buffered_changes(from))
                 .await;
+            // `NotYet` means that the local buffer lacks these changes, although a peer may have
+            // them.
             let Err(Error::NotYet(message)) = changes else { return changes };
             let retry_until = *retry_deadline.get_or_insert_with(new_deadline);
             // Use the applied membership: right after startup, openraft's metrics may still be
@@ -144,6 +149,8 @@ impl<R: Runtime> ChangeFeedService<R> {
         })
     }
 
+    /// Waits until the local buffer has changes after position `from`. Fails with `NotYet` if they
+    /// have been evicted.
     async fn wait_for_buffered_changes(&self, from: u64) -> Result<Vec<AppliedCommand>, Error> {
         let mut applied = self.ctx.raft.watch_apply_progress();
         loop {
@@ -180,6 +187,7 @@ impl<R: Runtime> ChangeFeedService<R> {
 
     /// Backfills the change buffer from the peers each time it is reset.
     pub(in crate::strong) async fn backfill_loop(&self) {
+        // Injected bug `ChangesForgotten`: never backfill.
         while !bug_injected(Bug::ChangesForgotten) {
             self.change_buffer.needs_backfill.notified().await;
             for attempt in 1..=BACKFILL_ATTEMPTS {
@@ -231,6 +239,7 @@ impl<R: Runtime> ChangeFeedService<R> {
         from: u64,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Vec<u64>> {
+        // Injected bug `ChangesSkipped`: skip one entry's changes.
         let skipped = if !bug_injected(Bug::ChangesSkipped) { 0 } else { PROPOSALS_MAX as u64 };
         let body = Bytes::from(codec::encode(&StatusRequest::Changes { from: from + skipped }));
         let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);

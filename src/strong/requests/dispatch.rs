@@ -9,6 +9,11 @@
 //! - Every request gets a `Result` within its deadline. Bodies are untrusted, and one that does not
 //!   decode is rejected.
 //! - Raft RPCs bypass admission control, so that overload does not cause elections.
+//!
+//! # Terms
+//!
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
+//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use std::{sync::Arc, time::Duration};
 
@@ -53,36 +58,44 @@ impl<R: Runtime> Service for StrongService<R> {
         Box::pin(async move { strong.dispatch(request, deadline).await }.instrument(span))
     }
 
+    /// Returns what this node tells a peer about itself in the handshake.
     fn passport(&self) -> HandshakeInfo {
         HandshakeInfo::from_cluster_meta(&self.0.ctx.cluster_meta)
     }
 
+    /// Decides whether to accept a connection.
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
         let admitted = self.admit_explained(caller);
         Box::pin(async { admitted.await.map_err(|reason| reason.text) })
     }
 
+    /// Like `admit`, but a rejection carries an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         let strong = self.0.clone();
         Box::pin(async move { strong.admit_connection(caller).await })
     }
 
+    /// Handles a caller that expected this node to have a different disk ID.
     fn mistaken(&self, caller: Caller) {
         self.0.split_brain_guard.on_disk_id_mismatch(caller);
     }
 
+    /// Returns the access rights that `request` requires.
     fn needs(&self, request: &Message) -> RequiredAccess {
         incoming::required_access(request)
     }
 
+    /// Attaches the client's authenticated name to the proposals in `request`.
     fn sign(&self, request: Message, client: Option<&str>) -> Message {
         incoming::attach_identity(request, client)
     }
 
+    /// Whether requests of this kind can be handled as a batch.
     fn shares(&self, kind: Kind) -> bool {
         matches!(kind, Kind::Propose | Kind::Read)
     }
 
+    /// Handles a batch of requests of one kind.
     fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
         let strong = self.0.clone();
         let count = requests.len();
@@ -198,6 +211,8 @@ impl<R: Runtime> Strong<R> {
         }
     }
 
+    /// Handles a diagnostic request. `header` is the message's raw `request` field, which tells a
+    /// status reply what protocol version the caller supports.
     async fn dispatch_diagnostic(&self, header: u128, request: DiagnosticRpc) -> Message {
         match request {
             DiagnosticRpc::Status => versioned::reply(header, &Ok(self.health.status())),
@@ -296,6 +311,8 @@ impl<R: Runtime> Strong<R> {
     async fn admit_connection(&self, caller: Caller) -> Result<(), CodedError> {
         let reject = |error: &Error| ErrorCode::Refused.because(error.nested_message());
         let caller_cluster = caller.passport.cluster;
+        // A caller that knows this node's disk ID has it in its membership. Cluster ID 0 means that
+        // the caller has no cluster ID.
         if caller.knows_disk
             && caller_cluster != 0
             && caller_cluster != self.ctx.cluster_meta.cluster_id()
@@ -323,12 +340,14 @@ impl<R: Runtime> Strong<R> {
         if caller.knows_disk {
             self.addresses.check_incarnation(caller).await?;
         }
+        // Record the protocol version from the caller's handshake.
         self.ctx.peer_versions.on_connected(caller.node, caller.passport.reads);
         self.ctx.schemas.on_connected(caller);
         Ok(())
     }
 }
 
+/// Decodes a request body.
 pub(in crate::strong) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     codec::decode(body).map_err(|e| decode_error(&e))
 }

@@ -18,7 +18,8 @@ use crate::{
 
 /// Sends a request, hedges it if it is slow, and returns the first response.
 ///
-/// The closure makes one attempt, which must fail at the instant that it is given.
+/// `timeout` is the delay before the first hedge. `send` makes one attempt, which must fail at the
+/// deadline that it is given.
 pub(super) async fn hedged<R: Runtime, T, F: Future<Output = Result<T, Error>> + Send>(
     mut timeout: Duration,
     deadline: R::Instant,
@@ -33,6 +34,7 @@ pub(super) async fn hedged<R: Runtime, T, F: Future<Output = Result<T, Error>> +
             timeout *= 2;
             let attempt_deadline = deadline.min(R::Instant::now() + timeout);
             match send(attempt_deadline).await {
+                // This attempt timed out and there is time left, so send another.
                 Err(_) if (attempt_deadline..deadline).contains(&R::Instant::now()) => {}
                 response => return response,
             }

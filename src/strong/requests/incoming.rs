@@ -62,14 +62,19 @@ pub(super) enum QueryRpc {
 /// A request for the health of the cluster or the progress of a write.
 pub(super) enum DiagnosticRpc {
     Status,
+    /// This node's diagnostic report.
     Report,
+    /// A diagnosis of the whole cluster.
     Why,
+    /// This node's timings for a request, with the request's log entry if that is known.
     Trace(RequestId, Option<LogId>),
+    /// All members' timings for a request.
     TraceAll(RequestId),
 }
 
 /// An admin operation.
 pub(super) enum OperatorRpc {
+    /// The chunk at byte `offset` of the backup download `id`.
     Backup {
         id: u128,
         offset: u64,

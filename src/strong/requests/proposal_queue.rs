@@ -1,5 +1,8 @@
 //! The proposal queue, which combines waiting proposals into one log entry.
 //!
+//! Callers queue *submissions*: groups of proposals that must share an entry. A *batch* consists of
+//! the submissions that go into one entry.
+//!
 //! If no batch is in flight, the next one is released immediately, so a lone proposal never waits.
 //! Otherwise it is released when the in-flight batches have been applied, when it is full, or when
 //! the caller forces a flush. Batches therefore grow with the load, and many proposals share one
@@ -10,6 +13,15 @@
 //! - Proposals are logged in submission order, and a submission is never split.
 //! - A submission is proposed once, or it fails. If it may have been logged, the error is
 //!   indefinite.
+//!
+//! # Terms
+//!
+//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
+//!   otherwise. `Error::Unknown` is indefinite.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
+//!   task.
+//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
@@ -33,12 +45,14 @@ pub(in crate::strong) type WriteResult = Result<(LogId, Vec<Outcome>), Error>;
 #[derive(Debug, Default)]
 pub(crate) struct ProposalQueue {
     queue: Mutex<ProposalQueueInner>,
+    /// Notified when a submission arrives, a batch completes or the queue closes.
     pub(super) changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct ProposalQueueInner {
     waiting: VecDeque<Submission>,
+    /// The total size of the waiting proposals.
     bytes: usize,
     /// The total number of submissions so far.
     submitted: u64,
@@ -118,6 +132,7 @@ impl ProposalQueue {
         // this task has ended, so no write of this task can follow that entry.
         if term_guard.is_some_and(TermGuard::has_ended) {
             drop(responder.send(Err(Error::NotLeader { leader: None })));
+            // Submissions are numbered from 1, so number 0 is never in the queue.
             return (0, receiver);
         }
         queue.submitted += 1;
@@ -142,6 +157,7 @@ impl ProposalQueue {
     /// Whether a submission has left the queue.
     pub(super) fn was_dequeued(&self, submission: u64) -> bool {
         let queue = self.lock();
+        // The queue is FIFO, so the waiting submissions have the highest numbers.
         submission + queue.waiting.len() as u64 <= queue.submitted
     }
 
@@ -216,6 +232,7 @@ impl InflightBatch {
         self.submissions.iter().any(|submission| submission.force_timestamp)
     }
 
+    /// Encodes the proposals as the payload of one log entry, with an optional timestamp.
     pub(super) fn encode(&self, time: Option<Time>) -> ProposalBatch {
         let proposals = self.submissions.iter().flat_map(|submission| &submission.proposals);
         ProposalBatch::new(&proposals.collect::<Vec<_>>(), time)

@@ -14,6 +14,20 @@
 //! - An outcome is returned only after this node has committed and applied the entry.
 //! - A caller that times out after its proposal was queued gets `Unknown`, because the proposal may
 //!   still commit.
+//!
+//! # Terms
+//!
+//! - A *proposal* is an encoded command or internal operation. Its `Origin` gives its type and, for
+//!   a command, the session or idempotency key that deduplicates retries.
+//! - *Admission* limits the requests in flight. An admitted request holds a permit until it
+//!   completes.
+//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
+//!   otherwise. `Error::Unknown` is indefinite.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
+//!   task.
+//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//!   their changes, and serves as an incremental snapshot.
 
 use std::{
     sync::{Arc, Weak},
@@ -139,6 +153,7 @@ impl<R: Runtime> Proposer<R> {
                     inflight.complete(written);
                 };
                 let callback = types::WriteCallback(Box::new(on_complete));
+                // In simulation, delay the batch to expose races.
                 if buggify(BuggifyPoint::BatchWaits) {
                     buggify::random_delay::<R>().await;
                 }
@@ -177,6 +192,8 @@ impl<R: Runtime> Proposer<R> {
         proposal: Proposal,
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
+        // Whether the caller wants an error if its idempotency key was reused. Read the flag now,
+        // because admission clears it.
         let is_checked = proposal.rejects_reuse();
         let version = self.version_gate.prepare_to_propose(deadline).await?;
         let (proposal, _permit) = self.admit_proposal(proposal, version)?;
@@ -301,6 +318,7 @@ impl<R: Runtime> Proposer<R> {
         proposal: Proposal,
         version: ClusterVersion,
     ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
+        // This flag only affects the response to the caller, so it stays out of the log.
         let proposal = proposal.with_reject_reuse(false);
         let (proposal, permit) =
             self.admission.admit_proposal(proposal, self.ctx.machine.validate_command, version)?;
@@ -377,6 +395,7 @@ impl<R: Runtime> Proposer<R> {
         self.inflight_dedup.contains(request)
     }
 
+    /// Handles one proposal from a client or a forwarding member.
     pub(super) async fn handle_propose(
         &self,
         proposal: Proposal,
@@ -386,6 +405,8 @@ impl<R: Runtime> Proposer<R> {
         self.propose(None, proposal, deadline).await.map_err(rpc::stopped_as_unknown)
     }
 
+    /// Handles independent proposals that arrived together. They share a log entry, but each has
+    /// its own deadline and response.
     pub(super) async fn handle_propose_batch(&self, requests: Vec<Request>) {
         let started = R::Instant::now();
         let running = self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader);
@@ -411,6 +432,8 @@ impl<R: Runtime> Proposer<R> {
         }
     }
 
+    /// Proposes one caller's commands in a single log entry, so that all or none are logged.
+    /// Returns the first outcome and the remaining ones.
     pub(super) async fn propose_many(
         &self,
         encoded: Vec<Bytes>,

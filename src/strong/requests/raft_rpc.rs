@@ -7,6 +7,9 @@
 //! - A heartbeat is acknowledged without waiting for a slow fsync. See
 //!   [`heartbeat_fast_path`](crate::strong::raft::heartbeat_fast_path). If the disk has stalled,
 //!   the heartbeat does wait, so that the leader stops counting this member.
+//!
+//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
+//! won the election, and then identifies the leader.
 
 use std::{pin::pin, sync::Arc};
 
@@ -65,7 +68,8 @@ impl<R: Runtime> RaftRpcHandler<R> {
         })
     }
 
-    /// Dispatches a Raft RPC. The rare kinds are boxed to keep this future small for appends.
+    /// Dispatches a Raft RPC. The rare kinds are boxed to keep this future small for appends. Raft
+    /// RPCs have no request ID, so the replies carry 0.
     pub(super) async fn handle_raft_rpc(
         &self,
         kind: Kind,
@@ -103,6 +107,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
     /// may predate this node's joining its cluster.
     fn check_cluster_id(&self, cluster: u64) -> Result<(), Error> {
         match self.ctx.cluster_meta.cluster_id() {
+            // ID 0 means that a node has no cluster ID, so there is nothing to compare.
             local if local == cluster || local == 0 || cluster == 0 => Ok(()),
             _ => {
                 Err(Error::refused(ErrorCode::OtherCluster, "this node belongs to another cluster"))
@@ -110,6 +115,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         }
     }
 
+    /// Handles a vote or pre-vote request, depending on `kind`.
     async fn handle_vote(
         &self,
         kind: Kind,
@@ -156,6 +162,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
             && self.ctx.log_stall_time() < DISK_STALL_TIMEOUT;
         let appended = pin!(self.ctx.raft.append_entries(request));
         let reply = if can_ack_early {
+            // Acknowledge as soon as openraft has renewed the leader's lease, ahead of the fsync.
             match select(appended, pin!(self.lease_renewed_since(vote, R::Instant::now()))).await {
                 Either::Left((reply, _)) => reply,
                 Either::Right((true, _)) => Ok(AppendEntriesResponse::Success),

@@ -11,6 +11,10 @@
 //!
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
 //! A local read always skips it. No read writes anything, so a failed read is safe to retry.
+//!
+//! *Admission* limits the requests in flight. An admitted request holds a permit until it
+//! completes. The *split-brain fence* makes this node reject requests while a conflicting cluster
+//! may be serving.
 
 use std::{
     sync::{Arc, Weak},
@@ -181,6 +185,7 @@ impl<R: Runtime> ReadService<R> {
         loop {
             let started = self.read_clocks();
             let now = R::Instant::now();
+            // No client request is involved, so the request ID is 0.
             let interval =
                 match self.barrier.read_barrier(0, now + self.ctx.config.request_timeout).await {
                     Ok(()) => {
@@ -231,6 +236,7 @@ impl<R: Runtime> ReadService<R> {
         request: RequestId,
         deadline: R::Instant,
     ) -> Result<SlowQueryPermit, Error> {
+        // Injected bug `LocalRead`: skip the read barrier.
         if !bug_injected(Bug::LocalRead) {
             self.barrier.read_barrier(request, deadline).await?;
         }
@@ -268,6 +274,7 @@ impl<R: Runtime> ReadService<R> {
         self.admission.check_query_shard(&query).map(|()| query)
     }
 
+    /// Handles a client's linearizable read. The client does any retrying.
     pub(super) async fn handle_read(
         &self,
         request: RequestId,
@@ -279,6 +286,7 @@ impl<R: Runtime> ReadService<R> {
         self.query_after_barrier(request, query, deadline).await
     }
 
+    /// Handles a client's read of the local state, which may be stale.
     pub(super) async fn handle_local_read(
         &self,
         id: RequestId,
@@ -292,6 +300,7 @@ impl<R: Runtime> ReadService<R> {
         rpc::reply(id, &valid.and_then(|()| self.stale_read(query)))
     }
 
+    /// Handles linearizable reads that arrived together, with one read barrier for all of them.
     pub(super) async fn handle_read_batch(&self, requests: Vec<Request>) {
         let started = R::Instant::now();
         let longest_timeout =
@@ -321,6 +330,7 @@ impl<R: Runtime> ReadService<R> {
         let mut is_slow = self.is_user_code_slow();
         for (caller, query) in callers.into_iter().zip(queries) {
             let Some(caller) = caller else { continue };
+            // Slow queries get their own tasks, so that they do not delay each other.
             if is_slow && ready.is_ok() {
                 self.spawn_query(caller, query);
                 continue;

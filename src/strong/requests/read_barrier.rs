@@ -3,6 +3,9 @@
 //! The leader notes its commit index, and confirms with a majority that it is still the leader.
 //! This node then waits until it has applied that index. Linearizable reads, backups and membership
 //! changes all start with a barrier.
+//!
+//! The *split-brain fence* makes this node reject requests while a conflicting cluster may be
+//! serving.
 
 use std::sync::Arc;
 
@@ -63,9 +66,11 @@ impl<R: Runtime> ReadBarrier<R> {
             }
             Leader::Unknown => return Err(Error::NotLeader { leader: None }),
         };
+        // Injected bug `ReadPointSkipped`: do not wait for the read index to be applied.
         if bug_injected(Bug::ReadPointSkipped) {
             return Ok(());
         }
+        // In simulation, delay the read to expose races.
         if buggify(BuggifyPoint::ReadWaits) {
             buggify::random_delay::<R>().await;
         }
@@ -88,6 +93,7 @@ impl<R: Runtime> ReadBarrier<R> {
     /// Confirms with a majority that this node is the leader, and returns the read index.
     pub(super) async fn read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
         self.fence.check_read()?;
+        // Injected bug `LeaseRead`: trust the lease instead of confirming leadership.
         let policy = if !bug_injected(Bug::LeaseRead) {
             ReadPolicy::ReadIndex
         } else {
@@ -128,6 +134,8 @@ impl<R: Runtime> ReadBarrier<R> {
             matches!(self.ctx.leader(), Leader::Local).then_some(term)
         };
         let term_before = leader_term();
+        // A leader's barrier completes only once an entry of its term has committed. No client
+        // request is involved, so the request ID is 0.
         self.read_barrier(0, deadline).await?;
         if term_before.is_some() && term_before == leader_term() {
             Ok(())

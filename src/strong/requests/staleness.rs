@@ -10,7 +10,8 @@ use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
-/// A reading of both the monotonic clock and the wall clock.
+/// A reading of both clocks. Neither suffices alone: the monotonic clock stops while the machine is
+/// suspended, and the wall clock can be set back.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockPair {
     pub(super) monotonic: Duration,
@@ -42,6 +43,7 @@ impl StalenessBound {
 
     /// Whether the state is known to be no staler than the given bound.
     pub(super) fn is_within(&self, max_age: Duration, now: ClockPair) -> bool {
+        // Injected bug `AgeIgnored`: a state that was once fresh satisfies every bound.
         self.fresh_at()
             .is_some_and(|fresh_at| now.since(fresh_at) <= max_age || bug_injected(Bug::AgeIgnored))
     }

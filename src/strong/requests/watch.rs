@@ -11,6 +11,13 @@
 //! - Every state change is followed by an evaluation, so no watcher misses the final result.
 //! - Evaluation runs in short time slices with proportional sleeps, which limits watches to a small
 //!   share of the CPU.
+//!
+//! # Terms
+//!
+//! - A *position* locates a command in the log. It combines the entry's index with the command's
+//!   offset in that entry.
+//! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
+//!   committed before the barrier started.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -140,6 +147,8 @@ impl<R: Runtime> WatchService<R> {
             let (cursor, answer) = self.ctx.state.query_for_watch(&query, &|_| true)?;
             return Ok(answer.map(|answer| WatchEvent { seen: cursor, answer }));
         };
+        // Injected bug `WatchGoesBack`: allow a result from an older state than the watcher has
+        // seen.
         let position = if !bug_injected(Bug::WatchGoesBack) { cursor.position } else { 0 };
         let _slot = self.watches.acquire_permit()?;
         let cursor = WatchCursor { position, ..cursor };
@@ -160,6 +169,7 @@ impl<R: Runtime> WatchService<R> {
         deadline: R::Instant,
     ) -> Result<Option<T>, Error> {
         self.check_position(request, position, deadline).await?;
+        // Reserve the last fifth of the time for the freshness check.
         let wait = deadline.saturating_duration_since(R::Instant::now()) * 4 / 5;
         match R::timeout(wait, event).await {
             Ok(event) => event.map(Some),
@@ -185,6 +195,7 @@ impl<R: Runtime> WatchService<R> {
         let applied_position =
             |state: &StateSummary<R>| state.applied().map_or(0, |last| end_position(last.index));
         if position > self.ctx.state.with_summary(applied_position)? {
+            // This node may only be lagging, so catch up before rejecting the position.
             drop(self.reads.acquire_read(request, deadline).await?);
             if position > self.ctx.state.with_summary(applied_position)? {
                 let message = format!(

@@ -1,7 +1,8 @@
 //! The registry of watchers that are waiting on this node.
 //!
-//! Watchers are grouped by query, so that each query is evaluated once for the whole group. Only
-//! cursors are stored, not query results.
+//! A *watcher* waits for the result of a query to change. Its *cursor* holds the log position and
+//! hash of the last result that it saw. Watchers are grouped by query, so that each query is
+//! evaluated once for the whole group. Only cursors are stored, not query results.
 
 use std::{collections::BTreeMap, mem};
 
@@ -22,6 +23,7 @@ const CLIENTS_MAX: usize = 1 << 15;
 #[derive(Debug)]
 pub(in crate::strong) struct WatchRegistry {
     queries: Mutex<WatchedQueries>,
+    /// Notified when a watcher registers.
     pub(super) registered: Notify,
     client_limit: ConcurrencyLimit,
     /// Held by the watcher that runs a read barrier on behalf of all.
@@ -37,6 +39,7 @@ struct WatchedQueries {
     closed: bool,
 }
 
+/// Watchers, keyed by their encoded query.
 pub(super) type WatcherGroups = BTreeMap<Bytes, WatcherGroup>;
 
 /// The watchers of one query.
@@ -70,6 +73,7 @@ impl WatchRegistry {
         *self.queries() = WatchedQueries { closed: true, ..WatchedQueries::default() };
     }
 
+    /// Queues a watcher for the next evaluation, or drops it if the registry is closed.
     pub(super) fn register(&self, query: Bytes, watcher: Watcher) {
         let mut queries = self.queries();
         if !queries.closed {

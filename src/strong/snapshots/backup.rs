@@ -38,7 +38,7 @@ impl<R: Runtime> SnapshotService<R> {
         Ok(info)
     }
 
-    /// Returns the backup chunk at `offset`.
+    /// Returns the chunk at byte `offset` of the download that the caller identifies by `id`.
     ///
     /// A peer that only needs a snapshot passes the entry that it must cover. That skips the read
     /// barrier, so it works without a leader.
@@ -75,6 +75,7 @@ impl<R: Runtime> SnapshotService<R> {
         chunk
     }
 
+    /// Returns a handle to the state machine store, which openraft owns.
     pub(super) async fn state_machine_store(&self) -> Result<StateMachineStore<R>, Error> {
         let store = self.ctx.raft.with_state_machine(|store: &mut StateMachineStore<R>| {
             let store = store.clone();
@@ -83,6 +84,8 @@ impl<R: Runtime> SnapshotService<R> {
         store.await.map_err(|e| errors::stopped(&e))
     }
 
+    /// Opens a snapshot that covers `must_cover` or, if that is `None`, every acknowledged write.
+    /// Takes a new snapshot if necessary.
     async fn open_backup(
         &self,
         must_cover: Option<LogId>,
@@ -93,6 +96,7 @@ impl<R: Runtime> SnapshotService<R> {
             return Err(Error::Unavailable("the node has not applied the requested entry".into()));
         }
         loop {
+            // Injected bug `BackupAtOnce`: take a backup without the read barrier.
             if must_cover.is_some() || bug_injected(Bug::BackupAtOnce) {
                 break;
             }

@@ -14,6 +14,9 @@
 //!
 //! The counters reset when a snapshot completes, so entries applied during it do not count towards
 //! the next.
+//!
+//! *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//! their changes, and serves as an incremental snapshot.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +28,7 @@ use crate::{
     runtime::sync::{Mutex, MutexGuard},
 };
 
-/// The replay time at which a snapshot is due, plus the estimated time to write the snapshot.
+/// A snapshot is due once the replay time exceeds this plus the estimated time to write it.
 const REPLAY_TIME_MAX: Duration = Duration::from_secs(10);
 /// The assumed snapshot throughput for that estimate.
 const SNAPSHOT_BYTES_PER_SEC: u64 = 10 << 20;
@@ -42,6 +45,7 @@ pub(crate) struct Compaction {
 
 #[derive(Debug)]
 struct CompactionCounters {
+    /// The lower limit for the threshold, from `Config::snapshot_bytes`.
     threshold_min: u64,
     /// The log bytes applied since the last snapshot, and the threshold for the next.
     applied_bytes: u64,
@@ -85,6 +89,7 @@ impl Compaction {
     ) {
         let bytes = bytes as u64;
         let checkpoint_due = self.throttle.add_dirty(dirty_bytes, now_us);
+        // Use `|` rather than `||`, because both calls must update their counters.
         if self.lock().add(bytes) | self.retention.on_applied(index, bytes) | checkpoint_due {
             self.changed.notify_one();
         }

@@ -11,6 +11,10 @@
 //! - Recovery is idempotent: afterwards, the lost nodes are not members and there is nothing to do.
 //! - The new cluster has a new ID and marks all other members as removed, so an old disk that
 //!   reappears is rejected.
+//!
+//! # Terms
+//!
+//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,8 +68,8 @@ pub(crate) struct Survivor<'a, R: Runtime> {
 /// Creates a single-node cluster and returns its first snapshot, or `None` if none of the `lost`
 /// nodes is a member.
 ///
-/// The last argument lists the lost members whose addresses, according to the operator, now belong
-/// to other nodes.
+/// `reassigned` lists the lost members whose addresses, according to the operator, now belong to
+/// other nodes.
 pub(crate) async fn force_new_cluster<R: Runtime>(
     survivor: Survivor<'_, R>,
     lost: &BTreeSet<u64>,
@@ -138,6 +142,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     let others = members.into_keys().filter(|node| *node != identity.node);
     let recovered = replayed.into_recovered(last, membership, others);
     let store = snapshots.clone();
+    // Remember the original cluster, so that split-brain detection can poll its members.
     cluster_meta
         .set_previous_cluster::<R>(original)
         .await
@@ -172,6 +177,7 @@ pub(crate) async fn finish_recovery<R: Runtime>(
         // cluster.
         return cluster_meta.clear_previous_cluster::<R>().await.map_err(write_error);
     }
+    // ID 0 is reserved for a node without a cluster ID.
     let cluster_id = 1 + R::random_below(u64::MAX - 1);
     cluster_meta.join::<R>(cluster_id).await.map_err(write_error)
 }
@@ -208,8 +214,8 @@ async fn probe_lost_member<R: Runtime>(
     LostMemberProbe::Failed(code)
 }
 
-/// Whether the log's last index has jumped past its given earlier end, which shows that a recovery
-/// has already run.
+/// Whether a recovery has already run on a log that used to end at `old_last`. Each recovery
+/// advances the index by at least [`INDEX_BUMP`].
 pub(crate) fn is_already_recovered(old_last: Option<LogId>, last: Option<LogId>) -> bool {
     old_last
         .is_some_and(|old_last| last.is_some_and(|last| last.index >= old_last.index + INDEX_BUMP))
@@ -220,6 +226,7 @@ fn apply_all<R: Runtime>(
     mut state: ReplicatedState<R>,
     log: &dyn LogStore,
 ) -> std::io::Result<ReplicatedState<R>> {
+    // Injected bug `SurvivorForgets`: discard the unapplied part of the log.
     if bug_injected(Bug::SurvivorForgets) {
         return Ok(state);
     }

@@ -8,6 +8,9 @@
 //! millisecond, which is faster than any log grows. With correct clocks, a later restore starts
 //! beyond everything that an earlier one has logged. With a wrong clock, the index still jumps by
 //! at least [`INDEX_BUMP`].
+//!
+//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries. A
+//! *forced recovery* turns one survivor into a new cluster after quorum loss.
 
 use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -37,9 +40,11 @@ pub(in crate::strong) fn first_index_after_restore(
     // Ignore a cluster time that is still at the epoch, or is in the future.
     let state_ms =
         time.map(Time::as_millis).filter(|ms| (1..wall_ms).contains(ms)).unwrap_or(wall_ms);
-    // A recently restored cluster's index is ahead of its clock. Round that lead up to whole jumps,
-    // so that all its backups give the same result.
+    // If the old cluster was itself restored recently, its index is higher than its time implies.
+    // Carry that excess over, rounded up to whole jumps so that all its backups give the same
+    // result.
     let bumps = last.index.saturating_sub(state_ms * INDEXES_PER_MS).div_ceil(INDEX_BUMP) + 1;
+    // Injected bug `SameIndex`: every restore of a backup starts at the same index.
     let index = if !bug_injected(Bug::SameIndex) {
         wall_ms * INDEXES_PER_MS + bumps * INDEX_BUMP
     } else {

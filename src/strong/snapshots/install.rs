@@ -62,6 +62,7 @@ impl<R: Runtime> SnapshotService<R> {
         Ok(reply)
     }
 
+    /// Writes a chunk to disk, and installs the snapshot once it is complete.
     async fn receive_chunk(
         &self,
         chunk: SnapshotChunk,
@@ -82,10 +83,12 @@ impl<R: Runtime> SnapshotService<R> {
             )
         };
         match received.map_err(reject)? {
+            // The snapshot is incomplete, so tell the sender where to continue.
             Err(next_offset) => Ok(SnapshotReply::Next(next_offset)),
             Ok(file) => {
                 let file = self.prepare_install(from, file).await.map_err(reject)?;
                 let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
+                // In simulation, delay the install to expose races.
                 if buggify(BuggifyPoint::InstallWaits) {
                     buggify::random_delay::<R>().await;
                 }
@@ -116,6 +119,7 @@ impl<R: Runtime> SnapshotService<R> {
         if let Err(error) = staged {
             // Cleanup is best effort.
             let _ = R::blocking(move || file.discard()).await;
+            // A specific code points to a disk problem. Otherwise, assume a version mismatch.
             if ErrorCode::from_io(&error) != ErrorCode::Unknown {
                 return Err(error);
             }
@@ -129,6 +133,7 @@ impl<R: Runtime> SnapshotService<R> {
         let (Some(last), Some(log)) = (file.meta.last, self.ctx.log.upgrade()) else {
             return Ok(file);
         };
+        // Injected bug `CutBeforeKept`: truncate the log before the snapshot is durable.
         if bug_injected(Bug::CutBeforeKept) {
             return Ok(file);
         }

@@ -11,6 +11,11 @@
 //! - No leader is needed, since two upgraded members of three may both depend on the third. The
 //!   exception is a peer whose build predates the fetch request (`e7ddf01`): it can only send a
 //!   backup, which requires a leader.
+//!
+//! # Terms
+//!
+//! The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
+//! sixbells *build*, the version of this library.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -152,6 +157,7 @@ impl SnapshotFetcher {
         loop {
             let mut reason = String::new();
             for (node, member) in members.nodes().filter(|(node, _)| **node != self.node) {
+                // Cluster ID 0 does not require the peer to be in a particular cluster.
                 match self.fetch::<R>(snapshots, (0, &to_peer(*node, member)), entry).await {
                     Ok(file) => return Ok(file),
                     Err(error) => reason = format!("node {node}: {}", error.nested_message()),

@@ -10,6 +10,9 @@
 //! - The log after a snapshot is pinned while that snapshot is sent, and until the follower has
 //!   caught up. If disk space is low, the pin is also limited to [`LAGGING_FACTOR`] times the
 //!   normal retention.
+//!
+//! A *window* is the normal retention, in entries or bytes. Instead of storing every entry's size,
+//! the policy records a few *marks* per window, each an index with the total bytes up to it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -58,6 +61,7 @@ struct LogRetentionInner {
     transfers: BTreeMap<u64, PinnedTransfer>,
 }
 
+/// A snapshot transfer to one follower, for which the log is kept.
 #[derive(Clone, Copy, Debug)]
 struct PinnedTransfer {
     /// When the transfer started.
@@ -66,6 +70,7 @@ struct PinnedTransfer {
     pinned_after: Option<u64>,
     /// The bytes sent and the total. `None` while the file is being written.
     bytes: Option<(u64, u64)>,
+    /// Whether the follower has received the whole snapshot.
     is_delivered: bool,
     /// Since when the follower has made no progress after receiving the snapshot.
     stalled_since_us: Option<u64>,
@@ -132,6 +137,7 @@ pub(super) struct PurgeContext {
     pub(super) has_spare_space: bool,
 }
 
+/// A sampled point in the log.
 #[derive(Clone, Copy, Debug)]
 struct RetentionMark {
     index: u64,
@@ -174,6 +180,7 @@ impl LogRetention {
         }
         let (last, before) = (inner.last, inner.soft_limit);
         inner.marks.push_back(last);
+        // Keep only one mark beyond the extended retention.
         while inner.marks.get(1).is_some_and(|mark| inner.is_older_than(*mark, LAGGING_FACTOR, 1)) {
             inner.marks.pop_front();
         }
@@ -194,6 +201,7 @@ impl LogRetention {
                     >= STALL_TIMEOUT_US;
             context.is_leader && !is_stalled
         });
+        // If disk space is low, a pin cannot keep entries outside the extended retention.
         let floor = if context.has_spare_space { 0 } else { inner.hard_limit };
         let pinned = inner.transfers.values().filter_map(|transfer| transfer.pinned_after).min();
         let pinned = pinned.map_or(u64::MAX, |after| after.max(floor));
@@ -239,6 +247,7 @@ impl LogRetention {
         let mut inner = self.lock();
         let soft_limit = inner.soft_limit;
         match inner.transfers.get_mut(&member).filter(|transfer| transfer.is_delivered) {
+            // The follower is back within the normal retention, so it needs no pin.
             Some(_) if index >= soft_limit => drop(inner.transfers.remove(&member)),
             Some(transfer) if transfer.pinned_after < Some(index) => {
                 (transfer.pinned_after, transfer.stalled_since_us) = (Some(index), None);
@@ -261,6 +270,7 @@ impl LogRetentionInner {
             || self.last.total_bytes - mark.total_bytes > limit(self.keep_bytes)
     }
 
+    /// The index of the newest mark that is more than `windows` windows old, or 0 if there is none.
     fn last_index_outside(&self, windows: u64) -> u64 {
         let beyond = self.marks.iter().rev().find(|mark| self.is_older_than(**mark, windows, 1));
         beyond.map_or(0, |mark| mark.index)

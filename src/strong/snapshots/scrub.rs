@@ -1,4 +1,5 @@
-//! Scrubs the tables in the background, to find corruption in rows that no query reads.
+//! Scrubs the tables, the on-disk parts of the application's state, to find corruption in rows that
+//! no query reads.
 //!
 //! The scrubber reads every row at startup and then periodically. It is limited to 10 MiB/s and 5%
 //! of the time, and holds no read transaction between steps. The table store records any
@@ -31,6 +32,7 @@ impl<R: Runtime> SnapshotService<R> {
                 let step_start = R::Instant::now();
                 next =
                     R::blocking(move || checkpointer.scrub(from, STEP_BYTES)).await.ok().flatten();
+                // Sleeping 19 times as long as the step limits scrubbing to 5% of the time.
                 R::sleep(STEP_SLEEP_MIN.max((R::Instant::now() - step_start) * 19)).await;
             }
             R::sleep(((R::Instant::now() - pass_start) * 9).clamp(PAUSE_MIN, PAUSE_MAX)).await;

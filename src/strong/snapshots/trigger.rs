@@ -2,6 +2,9 @@
 //!
 //! The compaction and retention policies decide what is due. This module passes that on to
 //! openraft, which calls `build_snapshot` on the state machine store.
+//!
+//! *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//! their changes, and serves as an incremental snapshot.
 
 use std::time::Duration;
 
@@ -25,15 +28,17 @@ use crate::{
     },
 };
 
-/// The first format in which a state with tables may be nested more deeply than a command.
+/// The first protocol version in which a state with tables may be nested more deeply than a
+/// command.
 const READS_DEEP_STATE: u16 = 12;
 
 impl<R: Runtime> SnapshotService<R> {
     /// Allows a deeply nested state with tables while every member is known to accept one.
     ///
-    /// An older build checks such a state against the limit for commands when it installs a
-    /// snapshot. Until that member is upgraded, the save fails, which preserves the log that the
-    /// member needs to catch up. Older builds do install a deep state that has no tables on disk.
+    /// Decoders limit how deeply values may be nested. An older build applies the stricter limit
+    /// for commands to a snapshot with tables, and could not install a deeper one. Until that
+    /// member is upgraded, checkpoints of such a state therefore fail, which preserves the log that
+    /// the member needs to catch up. A state without tables is not affected.
     pub(in crate::strong) fn update_nesting_limit(&self) {
         let membership = self.ctx.membership();
         let others = membership

@@ -10,6 +10,11 @@
 //! - No batch is delayed if the state has no tables or the write rate is low.
 //! - A follower never slows the cluster down. If its checkpoints are too slow, it lags in applying.
 //! - Failed checkpoints do not block writes. The data stays in memory, as it does without tables.
+//!
+//! # Terms
+//!
+//! *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
+//! their changes, and serves as an incremental snapshot.
 
 use std::time::Duration;
 
@@ -153,6 +158,8 @@ impl WriteThrottleInner {
         let rate = if self.rate == 0 { INITIAL_RATE } else { self.rate };
         // This checkpoint may be slower than the last.
         let rate = rate.min(self.rate_if_finished(now_us));
+        // Fall linearly from 130% to 70% as the dirty bytes approach the target, and in inverse
+        // proportion to them beyond it.
         let percent = match 100 * self.dirty / DIRTY_TARGET_BYTES {
             filled @ 0..100 => 130 - 60 * filled / 100,
             filled => 70 * 100 / filled,

@@ -6,6 +6,14 @@
 //!
 //! It also stores the evidence that split-brain detection collects. Evidence expires, so the fence
 //! lifts once the other cluster is gone. All times are in microseconds of uptime.
+//!
+//! # Terms
+//!
+//! - A *fork* is a cluster that an operator created from one survivor by forced recovery. The
+//!   *original* is the cluster that the survivor belonged to.
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
+//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
+//!   otherwise. `Error::Unknown` is indefinite.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +30,8 @@ use crate::{
 /// How long a contact from an older cluster counts. A live member reconnects within seconds.
 const CONTACT_TTL_US: u64 = 30_000_000;
 
-/// The time allowed for another member to restart.
+/// The time allowed for another member to restart. A write fence also lasts this long after it was
+/// last confirmed, and the lifetimes of related evidence are fractions of it.
 const RESTART_GRACE_US: u64 = 15_000_000;
 
 /// How long a cluster counts as new, even if clients have written to it. A member that has the real
@@ -32,6 +41,7 @@ const NEW_CLUSTER_US: u64 = 10_000_000;
 /// A connection from a member of another cluster that expected a different disk ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ForeignContact {
+    /// The node that made the connection.
     pub(super) from: u64,
     /// The node that was contacted: this one, or the peer that reported the contact.
     pub(super) to: u64,
@@ -52,6 +62,7 @@ pub(super) struct KnownFork {
     pub(super) last_seen_us: u64,
 }
 
+/// What this node has observed about conflicting clusters.
 #[derive(Debug, Default)]
 struct SplitBrainEvidence {
     /// The known forks, keyed by the member that each was recovered from.
@@ -145,6 +156,8 @@ impl SplitBrainFence {
     pub(in crate::strong) fn record_leader_seen(&self, now_us: u64) {
         self.had_leader.fetch_or(now_us >= RESTART_GRACE_US, Ordering::Relaxed);
         let mut evidence = self.evidence.lock();
+        // After a long time without a leader, earlier sightings no longer show that this cluster
+        // has been serving continuously.
         if now_us.saturating_sub(std::mem::replace(&mut evidence.leader_seen_us, now_us))
             >= RESTART_GRACE_US
         {
@@ -173,7 +186,8 @@ impl SplitBrainFence {
         self.evidence.lock().fork_fenced_us.insert(member, now_us);
     }
 
-    /// Summarizes the evidence about `member`'s fork.
+    /// Summarizes the evidence about the fork that was recovered from `member`. `has_grown` is
+    /// whether the fork has a leader and more than one voter.
     pub(super) fn assess_fork(&self, member: u64, has_grown: bool, now_us: u64) -> ForkedCluster {
         let evidence = self.evidence.lock();
         // This works like a lease: the fork stays fenced for twice as long as this node relies on
@@ -258,6 +272,7 @@ impl SplitBrainFence {
         *full_fence = reason;
     }
 
+    /// Raises or renews the write fence.
     pub(super) fn fence_writes(&self, reason: String, now_us: u64) {
         *self.write_fence.lock() = Some((reason, now_us));
         self.first_check_pending.store(false, Ordering::Relaxed);

@@ -2,6 +2,15 @@
 //!
 //! The guard sends no RPCs. Active polling is the job of
 //! [`SplitBrainDetector`](super::SplitBrainDetector).
+//!
+//! # Terms
+//!
+//! - A *fork* is a cluster that an operator created from one survivor by forced recovery. The
+//!   *original* is the cluster that the survivor belonged to.
+//! - The *split-brain fence* makes this node reject requests while a conflicting cluster may be
+//!   serving.
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
+//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use std::sync::Arc;
 
@@ -42,6 +51,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         let from =
             caller.node.filter(|node| *node != node_id && caller.passport.cluster != cluster_id);
+        // Injected bug `DataForgotten`: ignore the contact from the older cluster.
         if let Some(from) = from
             && !bug_injected(Bug::DataForgotten)
         {
@@ -67,11 +77,14 @@ impl<R: Runtime> SplitBrainGuard<R> {
             return false;
         };
         let bootstrap = AccidentalBootstrap {
+            // Only a restore or a forced recovery makes the log index jump this far.
             is_restored: self.ctx.raft.metrics().borrow_watched().last_log_index
                 >= Some(INDEX_BUMP),
             is_single_node: self.ctx.cluster_meta.peers.keys().eq([&node_id])
                 && membership.nodes().count() == 1,
-            // A node that was added after the bootstrap may not have applied anything yet.
+            // The cluster has a version once it has been written to. A node that was added after
+            // the bootstrap may not have applied that yet, so it assumes that the cluster is in
+            // use.
             is_in_use: !self.ctx.cluster_meta.is_founding_member()
                 || self.ctx.state.version().is_some() && !self.fence.is_new_cluster(now_us),
         };
@@ -134,6 +147,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         is_fork
     }
 
+    /// Rejects writes, and raises a warning that quotes `evidence`.
     pub(super) fn fence_writes_and_warn(&self, evidence: &str) {
         let text = format!(
             "split brain: {evidence}. This cluster is rejecting writes. Decide which of the two \
@@ -158,6 +172,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 "failed to record the members from before the forced recovery"
             );
         }
+        // A peer in this cluster was contacted by an older cluster. Record that as indirect
+        // evidence.
         if let Some(from) = probe.disk_mismatch_from
             && cluster_id != 0
             && probe.cluster == cluster_id
@@ -169,6 +185,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.update_bootstrap_fence();
         }
         // Trust a peer's report: the leader may be the one member that cannot reach the original.
+        // Injected bug `RivalKeptQuiet`: ignore the peer's report.
         if probe.split_brain && probe.cluster == cluster_id && !bug_injected(Bug::RivalKeptQuiet) {
             self.fence_writes_and_warn(&format!(
                 "this cluster was force-recovered, but node {node} reports that the original \

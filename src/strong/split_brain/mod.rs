@@ -22,6 +22,15 @@
 //!   split brain, and then been restarted.
 //! - What one member detects spreads to the others in its probe responses.
 //! - The fence lifts once the other cluster is gone.
+//!
+//! # Terms
+//!
+//! - The *split-brain fence* makes this node reject requests while a conflicting cluster may be
+//!   serving.
+//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
+//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
+//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
+//!   otherwise. `Error::Unknown` is indefinite.
 
 pub(super) mod fence;
 pub(super) mod guard;
@@ -114,6 +123,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// Runs one split-brain check, and stops the node or updates the fence as needed.
     async fn detect_split_brain(&self) {
         let mut keep_warning = self.split_brain_guard.update_bootstrap_fence();
+        // Injected bug `SchismUnnoticed`: skip the checks for forks.
         if bug_injected(Bug::SchismUnnoticed) {
             return;
         }
@@ -214,6 +224,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 );
                 self.ctx.warnings.raise(WarningKind::SplitBrain, text);
             }
+            // The fork has only one voter or no leader, so this cluster keeps serving.
             (true, _) => return false,
             (false, true) => self.split_brain_guard.fence_writes_and_warn(&evidence),
             // This is probably a lost node that has come back. It will soon learn that it was
@@ -237,6 +248,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
         ForeignNode { addr, status, .. }: &ForeignNode,
     ) -> bool {
         let timeout = self.ctx.config.append_timeout;
+        // Injected bug `RivalUntold`: do not notify the fork.
         if bug_injected(Bug::RivalUntold) {
             return false;
         }
@@ -274,6 +286,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 };
                 let recovered_from = recovered_from.map(|recovered_from| recovered_from.cluster);
                 let Some(status) = self.fetch_foreign_status(*node, addr).await else { continue };
+                // A follower may still name a dead leader, so ask that leader whether it has a
+                // quorum.
                 let has_leader = match status.leader.filter(|_| status.role != Role::Leader) {
                     None => status.leads_a_quorum(QUORUM_ACK_TIMEOUT),
                     Some(leader) => match status.voters.get(&leader) {

@@ -17,6 +17,10 @@
 //!   leader and the fork has confirmed that it rejects writes.
 //! - A cluster that was bootstrapped on empty disks rejects all requests while a member of an older
 //!   cluster contacts it, unless it is already in use.
+//!
+//! # Terms
+//!
+//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +45,11 @@ pub(crate) struct ClusterReport {
 /// What a recovered cluster must do after polling the original's members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SplitBrainAction {
+    /// No conflicting cluster is serving.
     Continue,
+    /// Stop this node, which is the fork's only voter.
     Stop,
+    /// Keep running, but reject writes.
     FenceWrites,
 }
 
@@ -110,6 +117,7 @@ impl AccidentalBootstrap {
     /// Whether it must reject all requests. Otherwise it only warns, because one decommissioned
     /// machine must not take a cluster down.
     pub(crate) fn must_fence(self) -> bool {
+        // Injected bug `EmptyServes`: treat an unused cluster as being in use.
         let is_unused = !self.is_in_use && !bug_injected(Bug::EmptyServes);
         !self.is_restored && (self.is_single_node || is_unused)
     }
@@ -135,6 +143,7 @@ pub(crate) fn liveness_evidence(
 ) -> Option<&'static str> {
     match probe {
         LostMemberProbe::Responded { disk } if *disk == member.disk => Some("it responds"),
+        // Injected bug `RefusalIsLoss`: treat a member that rejects connections as lost.
         LostMemberProbe::Failed(code)
             if code.peer_may_be_alive() && !overruled && !bug_injected(Bug::RefusalIsLoss) =>
         {
@@ -177,6 +186,7 @@ pub(crate) fn removal_verdict(
     claims: &BTreeMap<u64, RemovalClaim>,
 ) -> RemovalVerdict {
     let same_cluster = |claim: &RemovalClaim| {
+        // Injected bug `RemovalBelieved`: believe a removal claim from any cluster.
         [cluster, 0].contains(&claim.cluster) || bug_injected(Bug::RemovalBelieved)
     };
     if claims.values().any(|claim| claim.removed && same_cluster(claim)) {

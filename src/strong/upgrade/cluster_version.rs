@@ -9,6 +9,13 @@
 //! - A version is proposed only if every member can decode the entry. For an unreachable member,
 //!   its report from the bootstrap counts.
 //! - A cluster whose first command was logged without a version stays unversioned.
+//!
+//! # Terms
+//!
+//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
+//!   sixbells *build*, the version of this library.
+//! - The *split-brain fence* makes this node reject requests while a conflicting cluster may be
+//!   serving.
 
 use bytes::Bytes;
 
@@ -26,6 +33,8 @@ use crate::{
 };
 
 impl<R: Runtime> VersionGate<R> {
+    /// Has the oldest member re-encode a command from a newer application version, and retries
+    /// until `deadline` while that is not possible.
     pub(in crate::strong) async fn downgrade_with_retry(
         &self,
         command: &dyn Payload,
@@ -81,6 +90,8 @@ impl<R: Runtime> VersionGate<R> {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let mut peers = membership.nodes().map(|(node, _)| *node).filter(|node| *node != node_id);
+        // Only builds that can decode timestamps report their wall clock. If all members have, this
+        // entry also enables timestamps.
         let result = if peers.all(|node| self.ctx.clock.has_sample(node)) {
             self.proposals.submit_timestamped(proposals, now_us)
         } else {
@@ -105,6 +116,7 @@ impl<R: Runtime> VersionGate<R> {
         let releases = polled.into_iter().map(|(node, release)| {
             release.or_else(|| cached.get(&node).copied().unwrap_or(fallback))
         });
+        // `None` sorts first, so one member without version support makes the result `None`.
         releases.min().flatten()
     }
 }

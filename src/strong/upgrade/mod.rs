@@ -1,4 +1,7 @@
 //! Rolling upgrades: version negotiation and schema checks between members.
+//!
+//! The *cluster version* is the command encoding and application version that the members have
+//! agreed on through the log.
 
 mod cluster_version;
 mod releases;

@@ -13,6 +13,14 @@
 //! - Only a node that knows the membership downgrades commands.
 //! - A command that needs a new version is accepted only once that version is in the log, after
 //!   which no member can roll back.
+//!
+//! # Terms
+//!
+//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
+//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
+//!   reader.
+//! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
+//!   is a hash of a schema.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +60,7 @@ impl<R: Runtime> VersionGate<R> {
         // Hold the lock so that no member with an older version is added after the check.
         let _guard = self.ctx.conf_change_lock.lock().await;
         let releases = self.poll_releases().await;
+        // `None` sorts first, so a member that reported no version blocks the change.
         let Some(release) = releases.into_values().min().flatten() else { return };
         if release <= version.release {
             return;
@@ -104,6 +113,7 @@ impl<R: Runtime> VersionGate<R> {
             return Err(Error::NotLeader { leader: None });
         };
         // This node is among the oldest, because members older than the cluster's version stop.
+        // Injected bug `CommandUnread`: do not check that other versions can decode the command.
         if self.ctx.machine.release == cluster_release || bug_injected(Bug::CommandUnread) {
             return self.reencode_locally(&command);
         }
@@ -122,6 +132,7 @@ impl<R: Runtime> VersionGate<R> {
         {
             return self.schema_checker.reencode_on_peer(*node, command, deadline).await;
         }
+        // No reachable member runs the cluster's version, so rely on the recorded schemas.
         let decodes_with = |fingerprint: Option<u64>| {
             fingerprint.is_some_and(|fingerprint| {
                 self.ctx.schemas.predict_decoding(fingerprint, &command) == Readability::Readable

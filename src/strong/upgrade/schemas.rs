@@ -11,6 +11,15 @@
 //!   regardless of the declared application versions.
 //! - An unreachable member blocks only the commands that its schema cannot fully decode.
 //! - A node is not added if its schema would drop data from the log.
+//!
+//! # Terms
+//!
+//! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
+//!   is a hash of a schema.
+//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
+//!   sixbells *build*, the version of this library.
+//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
+//!   reader.
 
 use std::{
     collections::BTreeMap,
@@ -52,7 +61,8 @@ enum PeerApp {
 /// Tracks the application that each peer runs, and checks that the peers can decode a command.
 pub(in crate::strong) struct SchemaChecker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
-    /// The application version that each peer last reported.
+    /// The application version that each peer last reported. `None` if the peer reported none, or
+    /// has since failed to respond to a re-encoding request.
     peer_releases: Mutex<BTreeMap<u64, Option<u32>>>,
     /// Whether any peer reported an application version other than this node's.
     mixed_releases: AtomicBool,
@@ -182,6 +192,7 @@ impl<R: Runtime> SchemaChecker<R> {
         command: &Bytes,
         deadline: R::Instant,
     ) -> Result<(), Error> {
+        // Injected bug `CommandUnread`: do not check that other versions can decode the command.
         if bug_injected(Bug::CommandUnread) {
             return Ok(());
         }
@@ -207,8 +218,8 @@ impl<R: Runtime> SchemaChecker<R> {
         Ok(())
     }
 
-    /// Checks that a member with this schema would interpret `command` as this node does. The last
-    /// argument is the member's re-encoding of it, or `None` if the member is unreachable.
+    /// Checks that a member with this schema would interpret `command` as this node does.
+    /// `reencoded` is the member's re-encoding of it, or `None` if the member is unreachable.
     fn check_decoded_equally(
         &self,
         fingerprint: u64,
@@ -237,8 +248,8 @@ impl<R: Runtime> SchemaChecker<R> {
         )))
     }
 
-    /// Has the first responsive member of `nodes` decode and re-encode `command`. Returns `None` if
-    /// none responds.
+    /// Has the first responsive member decode and re-encode `command`. `nodes` pairs each node ID
+    /// with whether it recently responded. Returns `None` if none responds.
     async fn reencode_on_any(
         &self,
         nodes: &[(u64, bool)],
@@ -277,6 +288,8 @@ impl<R: Runtime> SchemaChecker<R> {
         releases.iter().find(|(_, reported)| **reported == Some(release)).map(|(node, _)| *node)
     }
 
+    /// Asks `node` to decode and re-encode `command`. The RPC has no side effects, so a lost
+    /// response is reported as `Unavailable` rather than `Unknown`.
     pub(super) async fn reencode_on_peer(
         &self,
         node: u64,
@@ -313,6 +326,7 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 }
 
+/// The error for a command that `node` would misinterpret, as `consequence` describes.
 fn not_upgraded(node: u64, consequence: &str) -> Error {
     Error::refused(
         ErrorCode::OlderRelease,

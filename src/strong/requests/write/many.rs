@@ -60,7 +60,8 @@ impl<R: Runtime> WriteService<R> {
         result.map_err(|error| error.with_request_id(request))
     }
 
-    /// Handles a multi-command write from a client or a forwarding member.
+    /// Handles a multi-command write from a client or a member. If a member has already `forwarded`
+    /// it, it is not forwarded again.
     pub(in crate::strong) async fn handle_propose_many(
         &self,
         proposals: Vec<Bytes>,
@@ -76,6 +77,7 @@ impl<R: Runtime> WriteService<R> {
         outcomes.map_err(rpc::stopped_as_unknown)
     }
 
+    /// Makes one attempt: proposes on this node if it is the leader, and otherwise forwards.
     async fn propose_or_forward_many(
         &self,
         proposals: Vec<Bytes>,

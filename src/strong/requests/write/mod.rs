@@ -11,6 +11,18 @@
 //!   attempt failed definitely.
 //! - No retry is sent while the leader may still respond. A slow leader therefore sees one attempt
 //!   per command, and no retry budget is needed, unlike in the client.
+//!
+//! # Terms
+//!
+//! - A *proposal* is an encoded command or internal operation. Its `Origin` gives its type and, for
+//!   a command, the session or idempotency key that deduplicates retries.
+//! - The *cluster version* is the command encoding and application version that the members have
+//!   agreed on through the log.
+//! - *Admission* limits the requests in flight. An admitted request holds a permit until it
+//!   completes.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
+//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
+//!   task.
 
 mod many;
 
@@ -96,6 +108,8 @@ impl<R: Runtime> WriteService<R> {
         result.map_err(|error| error.with_request_id(request))
     }
 
+    /// Writes a command and returns its response. Retries are deduplicated by `key` if there is
+    /// one, and otherwise by a sequence number in this node's session.
     async fn write_command(
         &self,
         request: RequestId,
@@ -235,6 +249,7 @@ impl<R: Runtime> WriteService<R> {
         let command = self.encode_command(command, deadline).await?;
         let sequence = self.reserve_sequence(request, deadline).await?;
         let proposal = Proposal::new(request, sequence.origin(), &command);
+        // Injected bug `DutyGoesOn`: let a leader task outlive its leadership.
         let term_guard = if !bug_injected(Bug::DutyGoesOn) { Some(term_guard) } else { None };
         let result = self.proposer.propose(term_guard, proposal, deadline).await;
         let response = result.and_then(Outcome::into_response);
@@ -245,7 +260,8 @@ impl<R: Runtime> WriteService<R> {
         response.map_err(|error| error.with_request_id(request))
     }
 
-    /// Encodes a command for the cluster's version, downgrading it if necessary.
+    /// Encodes a command for the cluster version. A command from a newer application version is
+    /// downgraded, which means that the oldest member decodes and re-encodes it.
     async fn encode_command(
         &self,
         command: &dyn Payload,
@@ -255,6 +271,7 @@ impl<R: Runtime> WriteService<R> {
         let encoded = command.encode(version.encoding);
         let encoded = encoded.map_err(Error::invalid)?;
         if command.release() <= version.release || version.encoding == Encoding::Bincode {
+            // While schemas differ, omit default values, whose fields another member may not know.
             return Ok(if self.ctx.schemas.schemas_differ() {
                 self.ctx.schemas.without_defaults(&encoded)
             } else {
@@ -284,7 +301,9 @@ impl<R: Runtime> WriteService<R> {
         Box::pin(self.wait_for_version(deadline))
     }
 
+    /// Prompts the leader to negotiate the cluster version, and waits until this node knows it.
     async fn wait_for_version(&self, deadline: R::Instant) -> Result<ClusterVersion, Error> {
+        // Count this caller against the request limit. Its size is unknown until it is encoded.
         let _permit = self.local_admission.admit(0)?;
         // Subscribe outside the loop, because a new receiver always reports a change.
         let mut applied = self.ctx.raft.watch_apply_progress();
