@@ -1,8 +1,8 @@
-//! Remediation advice for operators, shared by both modes.
+//! Remediation advice for operators, shared by the diagnoses of strong and eventual mode.
 //!
-//! Maps a [`WarningKind`], or the [`ErrorCode`] of a failed RPC, to one next step.
-//! `docs/runbook.md` has the details. A peer that rejected a request is running and reachable, so
-//! the advice for it must not blame a hung process or a firewall.
+//! Maps a [`Cause`], or the [`ErrorCode`] of a failed RPC, to one next step. `docs/runbook.md` has
+//! the details. A peer that rejected a request is running and reachable, so the advice for it must
+//! not blame a hung process or a firewall.
 
 use crate::{error_code::ErrorCode, status::cause::Cause};
 

@@ -2,6 +2,12 @@
 //!
 //! The advice depends on the [`ErrorCode`] of the failed RPC. A member that rejects a connection is
 //! alive, so it must not be treated as crashed or permanently lost.
+//!
+//! Each member pings all others to build its [`Report`]. In a report, `ways` has the round-trip
+//! time or error for each peer, `heard` lists the peers whose pings arrived, and `follows` names a
+//! leader that the member receives from but cannot reach.
+//!
+//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +23,7 @@ use crate::{
 
 const CHECK_FIREWALLS: &str = "Check the network and firewalls between these nodes.";
 
+/// Describes why `node` sent no report, if it is unreachable.
 fn unreachable_evidence(view: &ClusterView<'_>, node: u64) -> Option<String> {
     let UnreachableMember { addr, reason, .. } = view.unreachable.get(&node)?;
     Some(format!("node {node} at {addr}: {reason}"))
@@ -24,6 +31,7 @@ fn unreachable_evidence(view: &ClusterView<'_>, node: u64) -> Option<String> {
 
 /// Finds members that reject each other's secrets or certificates.
 pub(super) fn tls_mismatch(view: &ClusterView<'_>) -> Vec<Finding> {
+    // For each error code, the failed RPCs as `[from, to]` with a line of evidence.
     let mut failures = BTreeMap::<ErrorCode, Vec<([u64; 2], String)>>::new();
     for report in view.reports {
         let from = report.status.id;
@@ -181,6 +189,7 @@ fn recovery_instructions(view: &ClusterView<'_>) -> Option<String> {
         .reports
         .iter()
         .filter_map(|report| Some((report.status.id, report.recovery_params()?)));
+    // Between equally recent logs, prefer a node that is not a read replica.
     let (node, recovery) =
         offers.max_by_key(|(node, recovery)| (recovery.last, !view.is_permanent_learner(*node)))?;
     Some(recovery.instructions(&format!("node {node}")))
@@ -256,6 +265,7 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.push(finding(Cause::BrokenLink, summary, evidence, advice_for(&[node], &ids)));
         broken.retain(|(from, to)| *from != node && *to != node);
     }
+    // List a link that is broken in both directions only once.
     let pairs = broken.iter().filter(|(from, to)| from < to || !broken.contains(&(*to, *from)));
     let pairs = pairs.map(|(from, to)| {
         let summary = match broken.contains(&(*to, *from)) {

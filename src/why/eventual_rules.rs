@@ -1,8 +1,12 @@
 //! Diagnostic rules for eventual mode.
 //!
-//! Every node accepts writes independently, so the possible problems are that writes do not become
-//! final, or that a node does not serve requests. An unreachable member is always reported, because
-//! it blocks finality for all the others.
+//! In eventual mode, every node accepts writes independently. A write is *tentative* while an
+//! earlier one may still arrive from another member, and *final* once its place in the order is
+//! fixed. The possible problems are therefore that writes do not become final, or that a node does
+//! not serve requests. An unreachable member is always reported, because it blocks finality for all
+//! the others.
+//!
+//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +29,7 @@ use crate::{
 /// The tolerated clock skew relative to most other members, in milliseconds.
 const CLOCK_SKEW_MS: i64 = 500;
 
+/// Runs all rules, and returns their findings with the most likely cause first.
 pub(super) fn diagnose(
     replicas: &[EventualStatus],
     unreachable: &BTreeMap<u64, UnreachableMember>,
@@ -45,6 +50,7 @@ pub(super) fn diagnose(
     findings
 }
 
+/// Finds nodes that were restored from different backups or have different cluster IDs.
 fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
     let pairs = replicas.iter().flat_map(|one| replicas.iter().map(move |other| (one, other)));
     if let Some((one, other)) =
@@ -61,6 +67,7 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
             next,
         )];
     }
+    // `number` is the cluster ID, or 0 if the node has none yet.
     let with_id = replicas.iter().filter(|replica| replica.number != 0);
     let cluster_ids: Vec<(u64, u64)> =
         with_id.map(|replica| (replica.id, replica.number)).collect();
@@ -78,6 +85,7 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
     )]
 }
 
+/// Finds nodes that have stopped after a fatal error.
 fn stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
     let findings = replicas.iter().filter_map(|replica| {
         let node = replica.id;
@@ -115,6 +123,7 @@ fn stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Finds nodes whose application version is too old to serve requests.
 fn outdated(replicas: &[EventualStatus]) -> Vec<Finding> {
     let old = replicas.iter().filter_map(|replica| Some((replica.id, replica.outdated.clone()?)));
     let findings = old.map(|(node, reason)| {
@@ -132,11 +141,13 @@ fn outdated(replicas: &[EventualStatus]) -> Vec<Finding> {
 
 /// Returns whether `node` is new, and is missing from the membership of an active node.
 fn is_awaiting_join(node: &EventualStatus, replicas: &[EventualStatus]) -> bool {
+    // `waits_for` names a member that a new node must sync with before it accepts writes.
     let serves = |other: &&EventualStatus| other.waits_for.is_none() && !other.members.is_empty();
     node.waits_for.is_some()
         && replicas.iter().filter(serves).any(|other| !other.members.contains_key(&node.id))
 }
 
+/// Finds nodes that are waiting to be added to the cluster.
 fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
     let joining = replicas.iter().filter(|replica| is_awaiting_join(replica, replicas));
     let findings = joining.map(|replica| {
@@ -152,6 +163,7 @@ fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Detects that the nodes have different member lists.
 fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
     let lists = replicas
         .iter()
@@ -175,7 +187,9 @@ fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
     )]
 }
 
+/// Turns the members' own warnings into findings, merging identical ones.
 fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
+    // The evidence for each cause and text. The flag marks a warning about the node's removal.
     let mut by_warning = BTreeMap::<(Cause, &String, bool), Vec<String>>::new();
     for replica in replicas {
         for (nth, warning) in replica.warnings.iter().enumerate() {
@@ -208,6 +222,7 @@ fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Finds nodes whose wall clock differs from most others by more than [`CLOCK_SKEW_MS`].
 fn clock_skew(replicas: &[EventualStatus]) -> Vec<Finding> {
     let skewed =
         replicas.iter().filter(|replica| replica.clock_ahead_ms.saturating_abs() > CLOCK_SKEW_MS);
@@ -228,6 +243,7 @@ fn clock_skew(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Finds nodes that have reached 90% of their limit on tentative operations.
 fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
     let full = |replica: &&EventualStatus| {
         replica.tentative_max > 0 && replica.tentative * 10 >= replica.tentative_max * 9
@@ -291,6 +307,7 @@ fn finality_blockers(
     });
     // A member that responded to us may still be partitioned from the others.
     let partitioned = replicas.iter().filter_map(|replica| {
+        // `waits` names the member that blocks finality on this node, and for how long it has.
         let blocked = replica.waits.filter(|blocked| !unreachable.contains_key(&blocked.node))?;
         let other = replicas.iter().find(|other| other.id == blocked.node)?;
         let disk_stalled =
@@ -301,6 +318,7 @@ fn finality_blockers(
             || disk_stalled(other)
             || disk_stalled(replica);
         let is_explained = is_explained || replica.warning_facts.contains(&ErrorCode::ShutOut);
+        // Short waits are normal, so report only those over three seconds.
         (!is_explained && blocked.ms > 3_000).then(|| {
             finding(
                 Cause::BrokenLink,

@@ -145,6 +145,7 @@ impl Why {
 /// other addresses. They cannot be merged, because node IDs are unique only within a cluster.
 pub(crate) fn select_main_cluster(responses: Vec<(&String, Why)>) -> (Vec<Why>, Option<Finding>) {
     let names = || responses.iter().map(|(_, why)| why.cluster_name());
+    // `max_by_key` returns the last maximum, so reverse to let the first address win a tie.
     let most_common =
         names().rev().max_by_key(|name| names().filter(|other| other == name).count());
     let name = most_common.unwrap_or_default().to_owned();

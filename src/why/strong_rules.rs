@@ -2,8 +2,14 @@
 //!
 //! Each rule is a stateless function from a [`ClusterView`] of the members' reports to findings.
 //! The rules about connectivity are in [`connectivity`]. A rule fires only on positive evidence;
-//! missing data is not a symptom. Findings are sorted by [`WarningKind`], which ranks root causes
-//! above their effects: a full disk comes before a stopped node.
+//! missing data is not a symptom. Findings are sorted by [`Cause`], which ranks root causes above
+//! their effects: a full disk comes before a stopped node.
+//!
+//! In a [`Report`], `troubles` holds the member's warnings, `seconds` its per-second statistics,
+//! `ways` its round-trip time to each peer, `copies` its running snapshot transfers and `snapshots`
+//! its failing ones.
+//!
+//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -99,6 +105,7 @@ fn queried_node_removed(view: &ClusterView<'_>) -> Option<Finding> {
     ))
 }
 
+/// Finds members that have stopped, and derives the cause from their error code.
 fn stopped(view: &ClusterView<'_>) -> Vec<Finding> {
     let faults = view.stopped.iter().filter_map(|(id, fault)| {
         let (cause, what, next) = match fault.fact {
@@ -196,6 +203,7 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     })
 }
 
+/// Finds members that restarted with an empty or different data directory.
 fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     if let Some(leftover) = leftover_learners(view) {
         return vec![leftover];
@@ -230,6 +238,7 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     lost.collect()
 }
 
+/// Finds running members that are low on disk space.
 fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     let low = view.reports.iter().filter_map(|report| {
         let (id, free) = (report.status.id, report.disk_free_bytes?);
@@ -249,6 +258,7 @@ fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     low.collect()
 }
 
+/// Finds members with a stuck log write, or with slow fsyncs in at least three recent samples.
 fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     let slow = |report: &&Report| {
         let count_at_least = |threshold: u64| {
@@ -295,6 +305,7 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Finds links whose round trip takes more than half of what the election timeout allows.
 fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
     let slow = view.reports.iter().flat_map(|report| {
         let limit_us = report.round_trip_max_us / 2;
@@ -302,6 +313,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
         rtts.filter(move |(_, us)| limit_us > 0 && *us > limit_us)
             .map(|(to, us)| (report.status.id, to, us))
     });
+    // Each slow link as `(from, to, round trip in microseconds)`.
     let slow: Vec<(u64, u64, u64)> = slow.collect();
     let Some((from, to, _)) = slow.iter().max_by_key(|(_, _, us)| *us) else { return Vec::new() };
     let count = |node: u64| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
@@ -331,6 +343,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
     )]
 }
 
+/// Detects frequent elections, not counting leadership transfers.
 fn election_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     let samples = view.reports.iter().flat_map(|report| &report.seconds);
     let transfer_terms: BTreeSet<u64> =
@@ -353,6 +366,7 @@ fn election_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     )]
 }
 
+/// The fallback finding for a missing leader that no rule explains.
 fn no_leader(view: &ClusterView<'_>) -> Finding {
     let statuses = view.reports.iter().map(|report| format!("{}", report.status));
     if view.voters.is_empty() {
@@ -373,6 +387,7 @@ fn no_leader(view: &ClusterView<'_>) -> Finding {
     finding(Cause::NoLeader, "There is no leader at the moment.".into(), statuses.collect(), next)
 }
 
+/// Finds members to which at least three consecutive snapshot transfers have failed.
 fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
     let stuck = view.reports.iter().flat_map(|report| {
         let failing = report.snapshots.iter().filter(|(_, failure)| failure.failures >= 3);
@@ -414,6 +429,7 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
     stuck.collect()
 }
 
+/// Detects a membership change that has been incomplete for [`STALLED_CHANGE_MS`].
 fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
     let waiting = view.reports.iter().filter_map(|report| report.changing_ms);
     let Some(ms) = waiting.max().filter(|ms| *ms >= STALLED_CHANGE_MS) else { return Vec::new() };
@@ -465,6 +481,8 @@ fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Fi
     })
 }
 
+/// Finds members that are at 90% of their in-flight limit, or whose recent rejections number at
+/// least 20 and at least 2% of the applied commands.
 fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
     let over = view.reports.iter().filter_map(|report| {
         let recent_sum = |count: fn(&StatsSample) -> u64| {
@@ -494,6 +512,8 @@ fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
     over.collect()
 }
 
+/// Detects that at least 20 recent commands, and at least 20% of them, were duplicates caused by
+/// retries.
 fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     let recent_sum = |report: &Report, count: fn(&StatsSample) -> u64| {
         report.recent_samples(RECENT_SECONDS).map(count).sum::<u64>()
@@ -525,6 +545,7 @@ fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     )]
 }
 
+/// Finds reachable members that are far behind the leader or in a long snapshot transfer.
 fn member_lagging(view: &ClusterView<'_>) -> Vec<Finding> {
     let Some(leader) = view.leader else { return Vec::new() };
     let transfers = leader.copies.iter().filter(|(node, progress)| {
@@ -552,6 +573,7 @@ fn member_lagging(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Snapshot transfers shorter than this are not reported.
 const LONG_TRANSFER_MS: u64 = 2_000;
 
+/// Describes the leader's running snapshot transfer to `node`.
 fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) -> Finding {
     let id = leader.status.id;
     let step = match progress.bytes {
@@ -585,7 +607,9 @@ fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) ->
     )
 }
 
+/// Detects wall clocks that are at least [`CLOCK_SKEW_MS`] apart.
 fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
+    // `date_ms` is the member's wall clock, or 0 if it reported none.
     let with_clock = || view.reports.iter().filter(|report| report.date_ms > 0);
     let first = with_clock().min_by_key(|report| report.ahead_ms);
     let last = with_clock().max_by_key(|report| report.ahead_ms);

@@ -2,6 +2,8 @@
 //!
 //! A member counts as alive if any other member can reach it or follows it as the leader, even if
 //! the node that collected the reports could not reach it.
+//!
+//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +17,7 @@ use crate::{
 pub(super) struct ClusterView<'a> {
     pub(super) reports: &'a [Report],
     pub(super) unreachable: &'a BTreeMap<u64, UnreachableMember>,
+    /// The voters or, before the cluster exists, the configured initial members.
     pub(super) voters: BTreeSet<u64>,
     /// The voters and the learners. Empty before the cluster exists.
     members: BTreeSet<u64>,
@@ -31,10 +34,12 @@ pub(super) struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
+    /// Returns whether `node` is a read replica: a learner that is not awaiting promotion.
     pub(super) fn is_permanent_learner(&self, node: u64) -> bool {
         self.reports.iter().any(|report| report.status.readers.contains(&node))
     }
 
+    /// Builds the view, taking the membership from the member that has applied the most entries.
     pub(super) fn new(
         reports: &'a [Report],
         unreachable: &'a BTreeMap<u64, UnreachableMember>,
@@ -122,6 +127,7 @@ impl<'a> ClusterView<'a> {
     pub(super) fn reachable_from(&self, node: u64) -> Option<u64> {
         // A closed port overrides a successful probe, which may predate the process's exit.
         let may_be_alive = self.unreachable_code(node) != ErrorCode::NotListening;
+        // `ways` holds the result of the member's ping to each peer.
         let reaches =
             |report: &Report| may_be_alive && report.ways.get(&node).is_some_and(Result::is_ok);
         let mut all = self.leader.into_iter().chain(self.reports);
@@ -160,6 +166,7 @@ pub(super) fn format_nodes(ids: &[u64]) -> String {
     }
 }
 
+/// Converts the first letter to upper case.
 pub(super) fn capitalize(sentence: &str) -> String {
     // Do not change the case of a leading path.
     if sentence.split(' ').next().is_some_and(|word| word.contains(['/', '.'])) {
@@ -169,6 +176,7 @@ pub(super) fn capitalize(sentence: &str) -> String {
     letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
 }
 
+/// Formats a duration as "1.5 ms", "150 ms" or "15 s", depending on its size.
 pub(super) fn format_micros(us: u64) -> String {
     match us {
         0..10_000 => format!("{}.{} ms", us / 1_000, us % 1_000 / 100),

@@ -1,8 +1,8 @@
 //! Active warnings about non-fatal problems, such as a full disk or a slow network.
 //!
-//! Each cause has at most one message, which appears in `Status::warnings` until it is cleared or
-//! expires. A warning is logged when first raised and then every [`WARNING_REPEAT_INTERVAL`], but
-//! not when only its text changes.
+//! Each [`WarningKind`] has at most one message, which appears in `Status::warnings` until it is
+//! cleared or expires. A warning is logged when first raised and then every
+//! [`WARNING_REPEAT_INTERVAL`], but not when only its text changes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,7 +23,7 @@ const SHORT_TTL: Duration = Duration::from_secs(10);
 /// again.
 const LONG_TTL: Duration = Duration::from_secs(60);
 
-/// The key by which warnings are deduplicated.
+/// The key by which warnings are deduplicated. A variant's `u64` is the ID of the affected node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WarningKind {
     /// There is not enough disk space to build or receive a snapshot.
@@ -44,8 +44,8 @@ pub(crate) enum WarningKind {
     CopiedDisk(u64),
     /// This member has lost entries that it had acknowledged.
     LostEntries(u64),
-    /// Split brain: a fork of this cluster is serving, or this node lost its data and bootstrapped
-    /// alone.
+    /// Split brain: both sides of a forced recovery are serving, or this node lost its data and
+    /// bootstrapped alone.
     SplitBrain,
     /// This member is not responding to the leader.
     Unresponsive(u64),
@@ -57,7 +57,7 @@ pub(crate) enum WarningKind {
     DiskStalled,
     /// This node's snapshot or log was corrupt and has been repaired.
     Corruption,
-    /// Cluster time is ahead of the members' wall clocks.
+    /// Cluster time, the clock that timestamps log entries, is ahead of the members' wall clocks.
     TimeAhead,
     /// Leadership cannot be transferred to the preferred leader.
     PreferredLeader,
@@ -86,13 +86,16 @@ impl From<WarningKind> for why::Cause {
 
 #[derive(Debug)]
 struct ActiveWarning<R: Runtime> {
+    /// The cause that the cluster diagnosis reports for this warning.
     diagnosis: why::Cause,
     text: String,
     /// A remedy for operators, omitted from errors returned to clients.
     advice: Option<String>,
     /// Whether it has had advice at any time.
     had_advice: bool,
+    /// When the warning was last raised. Its lifetime counts from then.
     raised: R::Instant,
+    /// When the warning was last logged.
     logged: R::Instant,
 }
 
@@ -147,6 +150,7 @@ impl<R: Runtime> Warnings<R> {
         }
     }
 
+    /// Stores a warning, and logs it unless it was logged recently.
     fn upsert(
         &self,
         cause: WarningKind,
