@@ -71,6 +71,7 @@ pub(super) fn read<T: DeserializeOwned>(
             file: disk.path(name),
             reason: format!("unsupported format version {}, expected {}", body[0], codec::FORMAT),
         }),
+        // The value starts at offset 1, after the format version.
         Err(e) => Err(corrupt(1, &e.to_string())),
     }
 }

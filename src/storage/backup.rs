@@ -4,6 +4,8 @@
 //! snapshot | info | info length u32 | info crc32 u32 | "6BBK"
 //! ```
 //!
+//! `info` is the encoded [`Backup`] metadata.
+//!
 //! [`BackupWriter`] writes to a `.partial` file, fsyncs it, verifies it by reading it back, and
 //! only then renames it. A file with the final name is therefore always complete, and an existing
 //! backup is replaced atomically.
@@ -30,6 +32,7 @@ use crate::{
 };
 
 pub(super) const MAGIC: &[u8; 4] = b"6BBK";
+/// The size of the fixed part of the trailer: the info's length and checksum, and [`MAGIC`].
 const TRAILER_BYTES: u64 = 12;
 const INFO_BYTES_MAX: u64 = 1 << 16;
 
@@ -98,11 +101,13 @@ impl fmt::Display for Backup {
 #[derive(Debug)]
 pub(crate) struct BackupWriter {
     path: PathBuf,
+    /// The temporary file, which is renamed to `path` once it is verified.
     partial: PathBuf,
     file: File,
     bytes: u64,
 }
 
+/// Returns a function that prefixes an I/O error with `path`.
 fn context(path: &Path) -> impl Fn(io::Error) -> io::Error {
     let path = path.display().to_string();
     move |e| io::Error::new(e.kind(), format!("{path}: {e}"))

@@ -1,7 +1,12 @@
 //! A node's persistent cluster ID, boot counter and bootstrap commitment.
 //!
-//! They are stored in the file "belonging", separately from the node's immutable identity. The node
-//! presents the cluster ID and its incarnation in every handshake (see `HandshakeInfo`).
+//! They are stored in the file "belonging", separately from the node's immutable identity.
+//!
+//! - The *cluster ID* distinguishes clusters that have the same name, such as a cluster and its
+//!   successor after a forced recovery from quorum loss.
+//! - The *incarnation* identifies one run of the node. It is the boot counter, followed by 16
+//!   random bits. The node presents it and the cluster ID in every handshake (see `HandshakeInfo`).
+//! - The *bootstrap commitment* is the node's promise to form a new cluster with certain peers.
 //!
 //! # Invariants
 //!
@@ -37,7 +42,7 @@ pub(crate) type Peers = BTreeMap<u64, String>;
 /// The contents of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredClusterMeta {
-    /// See `HandshakeInfo::cluster`.
+    /// The cluster ID, or 0 if there is none.
     pub(super) cluster_id: u64,
     pub(super) boot_count: u32,
     /// The peers with which this node agreed to bootstrap. `None` if it joined an existing cluster.
@@ -48,7 +53,7 @@ pub(super) struct StoredClusterMeta {
 /// nodes have one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PreviousCluster {
-    /// See `HandshakeInfo::cluster`.
+    /// That cluster's ID.
     pub(crate) cluster: u64,
     pub(crate) members: BTreeMap<u64, Member>,
 }
@@ -64,7 +69,7 @@ pub(crate) struct ClusterMeta {
     previous: Mutex<Option<PreviousCluster>>,
     /// The lock serializes file updates. `None` once the node has stopped.
     disk: tokio::sync::Mutex<Option<Arc<dyn Disk>>>,
-    /// The incarnation (see `HandshakeInfo::start`), or 0 if this boot could not be persisted.
+    /// The incarnation of this process, or 0 if this boot could not be persisted.
     incarnation: u64,
 }
 
@@ -80,7 +85,7 @@ impl ClusterMeta {
         opened.await.map_err(|e| StartError::io("update the startup counter", e))?
     }
 
-    /// Does the blocking work of [`Self::start`]. The incarnation includes the random bits `nonce`,
+    /// Does the blocking work of [`Self::open`]. The incarnation includes the random bits `nonce`,
     /// because copies of a directory have the same boot counter.
     fn open_blocking(
         disk: Arc<dyn Disk>,
@@ -106,12 +111,12 @@ impl ClusterMeta {
         self.lock().bootstrap_peers.is_some()
     }
 
-    /// Returns the incarnation of this process. See `HandshakeInfo::start`.
+    /// Returns the incarnation of this process, or 0 if it is unknown.
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// Returns the cluster ID, or 0 if there is none. See `HandshakeInfo::cluster`.
+    /// Returns the cluster ID, or 0 if there is none.
     pub(crate) fn cluster_id(&self) -> u64 {
         self.lock().cluster_id
     }
@@ -119,7 +124,7 @@ impl ClusterMeta {
     /// Durably commits to bootstrapping `cluster_id` with exactly these peers.
     ///
     /// # Errors
-    /// Returns a definite error if the node is committed to another cluster, or the write fails.
+    /// Fails if the node is committed to another cluster, or the file cannot be written.
     pub(crate) async fn commit_to_bootstrap<R: Runtime>(
         &self,
         cluster_id: u64,
@@ -150,7 +155,7 @@ impl ClusterMeta {
     /// Durably adopts the ID of the cluster that this node has joined.
     ///
     /// # Errors
-    /// Returns a definite error if the write fails.
+    /// Fails if the file cannot be written.
     pub(crate) async fn join<R: Runtime>(&self, cluster_id: u64) -> Result<(), Error> {
         let disk = self.disk.lock().await;
         let stored = self.lock().clone();
@@ -187,6 +192,8 @@ impl ClusterMeta {
         self.update_previous::<R>(None, remove).await
     }
 
+    /// Runs `change` to update the file, and then stores `previous` in memory. Does nothing if the
+    /// value is unchanged.
     async fn update_previous<R: Runtime>(
         &self,
         previous: Option<PreviousCluster>,

@@ -53,12 +53,14 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     ///
     /// This is used to delete large files gradually. If deletion is always fast, an implementation
     /// can do nothing and return 0.
+    #[doc(alias = "truncate")]
     fn shorten(&self, name: &str, bytes: u64) -> io::Result<u64> {
         let _ = (name, bytes);
         Ok(0)
     }
 
     /// Returns the names of all files, sorted.
+    #[doc(alias = "list")]
     fn names(&self) -> io::Result<Vec<String>>;
 
     /// Makes creations, renames and removals durable.
@@ -70,12 +72,14 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
 
     /// Opens or creates a random-access file. Returns `None` if that is unsupported, in which case
     /// [tables](crate::Table) stay in memory.
+    #[doc(alias = "open_random_access")]
     fn open_in_place(&self, name: &str) -> io::Result<Option<Arc<dyn RandomAccessFile>>> {
         let _ = name;
         Ok(None)
     }
 
     /// Returns the free disk space in bytes, if known.
+    #[doc(alias = "free_space")]
     fn free(&self) -> Option<u64> {
         None
     }

@@ -2,6 +2,9 @@
 //!
 //! Each input is decoded twice: unchanged, and with its checksums fixed up, so that the fuzzer
 //! reaches the code behind the checksum verification.
+//!
+//! Each `fuzz_*` function returns whether the input was accepted, and panics if it finds a bug. The
+//! `*_seeds` functions return valid inputs for the fuzzer to mutate.
 
 use std::{
     collections::BTreeSet,
@@ -122,8 +125,10 @@ fn try_scan_segment(bytes: &[u8]) -> bool {
     read.is_ok()
 }
 
+/// Decodes the input as a slot, the sled engine's run of entries, and checks that it round-trips.
 fn try_decode_slot(bytes: &[u8]) -> bool {
     let Some((_, body)) = bytes.split_at_checked(sled_format::HEADER_BYTES) else { return false };
+    // The checksum covers the first entry's index, which follows its 8-byte term.
     let first =
         body.get(8..16).and_then(<[u8]>::first_chunk).map_or(0, |at| u64::from_le_bytes(*at));
     let length = (body.len() as u64).to_le_bytes();
@@ -138,6 +143,7 @@ fn try_decode_slot(bytes: &[u8]) -> bool {
     true
 }
 
+/// Returns a copy of a WAL segment in which the records have valid checksums.
 fn with_checksums(file: &[u8]) -> Vec<u8> {
     let mut file = file.to_vec();
     let start = records::checkpoint_position(&file).unwrap_or(0);

@@ -24,12 +24,13 @@ pub struct Identity {
     pub node: u64,
     /// The disk ID, chosen at random when the data directory is initialized.
     pub disk: u64,
-    /// The log engine's name.
+    /// The log engine's name. In eventual (eventually consistent) mode, it has the prefix
+    /// `eventual-`.
     pub engine: String,
 }
 
 impl Identity {
-    /// Returns the stored identity and `false`, or `new` and `true` if the directory is unused.
+    /// Returns the directory's identity, and whether it is new. An unused directory gets `new`.
     ///
     /// Writes nothing, so that the other startup checks can run before the directory is permanently
     /// assigned to a node.

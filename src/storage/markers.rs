@@ -1,10 +1,11 @@
 //! Marker files that describe the contents of a data directory.
 //!
-//! - "machine" holds the state machine's data name, which snapshots and backups also carry. A
-//!   directory with a different name is rejected before its state is read or written. Directories
-//!   from builds that did not record the name (up to `e7ddf01`) get the file once their state has
-//!   loaded successfully.
-//! - "types" holds the application's schema history.
+//! - "machine" holds the state machine's *data name* (`StateMachine::data_name`, by default its
+//!   type name), which snapshots and backups also carry. A directory with a different name is
+//!   rejected before its state is read or written. Directories from builds that did not record the
+//!   name (up to `e7ddf01`) get the file once their state has loaded successfully.
+//! - "types" holds the history of the application's schemas, which is used to reject an upgrade or
+//!   rollback that would lose data.
 //! - "restoring" exists while a restore is in progress. After an interrupted restore, the directory
 //!   holds no cluster, and can only be used to complete the restore.
 
@@ -23,7 +24,8 @@ const MACHINE_FILE: &str = "machine";
 const SCHEMA_FILE: &str = "types";
 const RESTORING_FILE: &str = "restoring";
 
-/// Returns whether the file may exist before the directory has an identity.
+/// Returns whether the file may exist before the directory's identity file is written. Other files
+/// in such a directory suggest that it belongs to another program.
 pub(super) fn may_precede_identity(name: &str) -> bool {
     name == RESTORING_FILE || name == atomic_file::temp_name(RESTORING_FILE)
 }

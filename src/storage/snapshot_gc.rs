@@ -4,6 +4,8 @@
 //! journal commit, and every fsync waits for that. [`delete_retired`] therefore shrinks large files
 //! gradually. It stops when the node does, and the next startup deletes any leftovers.
 //!
+//! To *retire* a file is to delete it, or to rename it for such gradual deletion.
+//!
 //! # Invariants
 //!
 //! - An open snapshot can be read to its end. [`OpenFiles`] tracks open files, which are unlinked

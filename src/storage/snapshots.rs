@@ -9,6 +9,11 @@
 //! members that cannot read it (see [`SnapshotLayout`]). The state and membership are opaque to
 //! this module.
 //!
+//! To *publish* a snapshot is to give it its final name, and to *retire* one is to delete it,
+//! possibly in the background. A state with disk-backed [tables](crate::Table) is saved
+//! incrementally in a separate file instead, as a *table checkpoint*. It is *exported* to a
+//! temporary snapshot file when a full copy is needed.
+//!
 //! # Invariants
 //!
 //! - A file with a snapshot name is complete. It is written under a temporary name, fsynced and
@@ -52,7 +57,9 @@ use crate::{
 };
 
 const MAGIC: &[u8; 4] = b"6BSN";
+/// The size of the magic, the format version and the metadata length.
 const HEADER_BYTES: u64 = 9;
+/// The size of the length and checksum at the end of the file.
 const TRAILER_BYTES: u64 = 12;
 const META_BYTES_MAX: u32 = 1 << 20;
 const TEMP_PREFIX: &str = "temporary-";
@@ -65,8 +72,9 @@ const SYNC_INTERVAL_BYTES: usize = 4 << 20;
 pub(crate) enum SnapshotLayout {
     /// Format 1, which every build can read.
     Plain,
-    /// Format 2, for clusters that have a
-    /// [`ClusterVersion`](crate::command::version::ClusterVersion).
+    /// Format 2, for clusters whose members have agreed on a
+    /// [`ClusterVersion`](crate::command::version::ClusterVersion), which shows that all of them
+    /// can read it.
     Compressed,
 }
 
@@ -101,7 +109,7 @@ pub(crate) trait SnapshotState: Sized {
 pub(crate) struct SnapshotMeta {
     /// The last entry included in the snapshot, or `None` for the initial state.
     pub(crate) last: Option<LogId>,
-    /// The membership as of `last`, encoded by the consensus adapter.
+    /// The encoded cluster membership as of `last`.
     pub(crate) membership: Bytes,
 }
 
@@ -129,6 +137,7 @@ pub(crate) struct InspectedSnapshot {
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotFile {
     snapshots: SnapshotStore,
+    /// The file name. Empty for a placeholder or a table checkpoint, which have no snapshot file.
     name: String,
     pub(crate) meta: SnapshotMeta,
     pub(crate) origin: SnapshotOrigin,
@@ -254,12 +263,14 @@ impl SnapshotStore {
         let bytes = self.write(&temporary, &meta, &state).map_err(abort)?;
         let (name, origin) = (temporary.clone(), SnapshotOrigin::Built);
         let file = SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, temp: None };
-        // Reading back takes memory for a second copy of the state. Skip it in clusters without a
-        // cluster version, which have never needed that much.
+        // Reading back takes memory for a second copy of the state. Skip it for format 1, so that
+        // clusters that still use the old format need no more memory than before.
         if state.layout() == SnapshotLayout::Compressed {
             file.check_read_back(state).map_err(abort)?;
         }
         if bug_injected(Bug::PurgeEarly) {
+            // Injected bug: return without publishing, so the log is purged before the snapshot is
+            // safe.
             return Ok(file);
         }
         self.publish(file)
@@ -392,6 +403,7 @@ impl SnapshotStore {
         let name = file_name(&file);
         if file.name != name {
             self.disk.rename(&file.name, &name)?;
+            // Injected bug: skip the directory's fsync.
             if !bug_injected(Bug::NamesUnsynced) {
                 self.disk.sync_names()?;
             }
@@ -435,6 +447,7 @@ impl IncrementalSyncWriter {
 
 /// Fsyncs a snapshot file. It must be durable, because the log is purged once it is published.
 fn sync(file: &mut dyn DiskFile) -> io::Result<()> {
+    // Injected bug: skip the fsync.
     if !bug_injected(Bug::SnapshotUnsynced) { file.sync() } else { Ok(()) }
 }
 
@@ -559,6 +572,7 @@ impl SnapshotFile {
         })
     }
 
+    /// Verifies the file `name`, and returns a handle to it.
     fn verify(snapshots: &SnapshotStore, name: String, pacing: ReadPacing) -> io::Result<Self> {
         let disk = &snapshots.disk;
         let corrupt = |offset: u64, reason: &str| Corruption {
@@ -679,7 +693,8 @@ impl std::fmt::Debug for PartialSnapshot {
     }
 }
 
-/// Verifies the snapshot in the first `length` bytes of a file, and returns its metadata.
+/// Verifies the snapshot in the first `length` bytes of a file, and returns its metadata. `corrupt`
+/// builds an error from a file offset and a reason.
 pub(super) fn verify(
     reader: &mut dyn DiskReader,
     length: u64,
@@ -743,6 +758,7 @@ fn checksum(reader: &mut dyn Read, bytes: u64) -> io::Result<u32> {
     Ok(crc.finalize())
 }
 
+/// Reads the header, and returns the state's format and the length of the metadata.
 fn read_header(reader: &mut dyn DiskReader) -> io::Result<(SnapshotLayout, u32)> {
     reader.seek(SeekFrom::Start(0))?;
     let mut header = [0; 9];
@@ -776,6 +792,7 @@ fn read_meta(reader: &mut dyn DiskReader, body_len: u64) -> io::Result<SnapshotM
     Ok(codec::decode(&meta)?)
 }
 
+/// Returns the state's format and its offset in the file.
 fn state_start(reader: &mut dyn DiskReader) -> io::Result<(SnapshotLayout, u64)> {
     let (layout, length) = read_header(reader)?;
     Ok((layout, HEADER_BYTES + u64::from(length)))

@@ -9,7 +9,7 @@ pub(in crate::storage) const BLOCK_BYTES: usize = 4 << 10;
 
 /// An append-only buffer whose contents start at a block-aligned address.
 pub(in crate::storage) struct AlignedBuf {
-    /// Alignment padding of `skipped` bytes, followed by the contents.
+    /// `padding` bytes that reach up to a block boundary, followed by the contents.
     memory: Vec<u8>,
     padding: usize,
     capacity: usize,
@@ -18,6 +18,7 @@ pub(in crate::storage) struct AlignedBuf {
 impl AlignedBuf {
     /// Creates an empty buffer. It can grow beyond `capacity` at the cost of a copy.
     pub(in crate::storage) fn new(capacity: usize) -> Self {
+        // Allow one extra block for aligning the start, and one for padding the end.
         let mut memory = Vec::with_capacity(capacity + 2 * BLOCK_BYTES);
         let padding = alignment_offset(&memory);
         memory.resize(padding, 0);

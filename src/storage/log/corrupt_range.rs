@@ -5,6 +5,11 @@
 //! same length. Space not taken by entries is filled with *markers*: fixed-size commit or purge
 //! records.
 //!
+//! Besides entries, the log holds votes, truncations, and a *checkpoint* of the log state at the
+//! start of each segment. A *position* is a byte offset in the log, and each record's header stores
+//! the *durable position* up to which the log had been fsynced. See [`records`] for the format. A
+//! *placeholder* is an entry with an all-zero payload, which only fills space.
+//!
 //! # Invariants
 //!
 //! - An entry is used only if it is provably the lost one. Either its checksum or its contents
@@ -37,6 +42,7 @@ pub(crate) struct CorruptRange {
     pub(super) state_before: LogState,
     /// The durable position stored in the record before the range.
     pub(super) durable: u64,
+    /// `None` if no later record identifies the lost entries.
     pub(super) anchor: Option<Anchor>,
     /// Markers that the range must have held, as inferred from the next checkpoint.
     pub(super) markers: Vec<LogChange>,
@@ -73,6 +79,7 @@ impl CorruptRange {
     pub(crate) fn indexes_to_fetch(&self) -> Option<Range<u64>> {
         let first = self.state_before.next_index();
         let Some((lost, anchor)) = self.lost_indexes() else {
+            // Without an anchor, only a single entry can be verified, by its checksum or contents.
             return self.anchor.is_none().then_some(first..first + 1);
         };
         // Across a term change, the peer's log must also match on both sides of the range.
@@ -88,8 +95,9 @@ impl CorruptRange {
     /// markers only, or placeholders for purged entries.
     pub(crate) fn repair_locally(&self) -> Option<Vec<u8>> {
         let rebuilt = self.parse_unchecked().and_then(|entry| self.match_checksum(&entry));
-        // Across a term change, a range longer than one marker may have overwritten the preceding
-        // entry.
+        // Even if no index is missing, a new leader may have truncated and replaced the preceding
+        // entry within the range. That is ruled out if the term is unchanged, or if the range has
+        // room for only one marker.
         let has_no_entry = self.lost_indexes().is_some_and(|(lost, anchor)| {
             lost.is_empty() && (self.is_single_term(anchor) || self.length() == MARKER_BYTES)
         });
@@ -147,6 +155,8 @@ impl CorruptRange {
         (first <= end).then_some((first..end, anchor))
     }
 
+    /// Whether the entry before the range has the anchor's term, so that all lost entries have it
+    /// too.
     fn is_single_term(&self, anchor: LogId) -> bool {
         self.state_before.last.is_some_and(|last| last.term == anchor.term)
     }
@@ -155,7 +165,8 @@ impl CorruptRange {
     fn encode_padded(&self, entries: &[Record]) -> Result<Vec<u8>, RepairError> {
         let entry_bytes: u64 = entries.iter().map(records::encoded_len).sum();
         let rest = self.length().checked_sub(entry_bytes).ok_or(RepairError::Unverified)?;
-        // A vote is 39 bytes long, so it takes 38 votes to add up to a whole number of markers.
+        // Infer from its length whether the remainder held a vote. A marker is 38 bytes long and a
+        // vote 39, so it takes 38 votes (39 markers' worth) to add up to a whole number of markers.
         // Together with truncated entries fewer could, but truncation requires a leader change.
         let has_no_vote =
             rest <= MARKER_BYTES || (self.has_one_leader() && rest < MARKER_BYTES * 39);
@@ -203,6 +214,7 @@ impl CorruptRange {
         let durables = [records::unchecked_durable(&self.bytes)?, self.durable, self.position];
         let candidates =
             durables.map(|durable| self.encode_entries(std::slice::from_ref(entry), durable));
+        // A record's first four bytes are its checksum.
         candidates.into_iter().find(|bytes| bytes[..4] == self.bytes[..4])
     }
 
@@ -220,6 +232,7 @@ impl CorruptRange {
         let empty = records::encoded_len(&Record { id: anchor, payload: Bytes::new() });
         let min_bytes = count.checked_mul(empty)? + marker_count * MARKER_BYTES;
         let rest = usize::try_from(self.length().checked_sub(min_bytes)?).ok()?;
+        // The first placeholder's payload takes up all the spare bytes.
         let entries = lost.clone().map(|index| Record {
             id: if index == anchor.index { anchor } else { LogId { term, index } },
             payload: vec![0; if index == lost.start { rest } else { 0 }].into(),

@@ -7,9 +7,10 @@
 //!
 //! - Writes are durable after [`sync`](RandomAccessFile::sync). Until then, a power failure may
 //!   preserve any subset of the written sectors.
-//! - Creations, renames and removals are durable after [`FileSystem::sync_names`].
+//! - Creations, renames and removals are durable after [`FileSystem::sync_names`], which fsyncs the
+//!   directory.
 //! - Reads may return cached data that is not on disk, even after a failed fsync, until
-//!   [`FileSystem::forget`] is called.
+//!   [`FileSystem::forget`] evicts the files from the page cache.
 
 use std::{
     fmt,
@@ -160,6 +161,7 @@ impl RandomAccessFile for OsFile {
     }
 
     fn allocated(&self) -> io::Result<u64> {
+        // `st_blocks` counts 512-byte units, regardless of the file system's block size.
         Ok(std::os::unix::fs::MetadataExt::blocks(&self.0.metadata()?) * 512)
     }
 

@@ -2,8 +2,9 @@
 //!
 //! [`GroupCommit`] implements `LogStore` on top of a durable [`StorageEngine`]. Each call updates
 //! the in-memory [`WriteBuffer`] and joins its queue. A writer thread takes the whole queue as one
-//! [`Group`], writes it, fsyncs once, and invokes the callbacks in order. Meanwhile, the next group
-//! accumulates. In simulations, [`stepped`](super::stepped) performs these steps without a thread.
+//! [`WriteGroup`], writes it, fsyncs once, and invokes the callbacks in order. Meanwhile, the next
+//! group accumulates. In simulations, [`stepped`](super::stepped) performs these steps without a
+//! thread.
 //!
 //! The engine receives only operations that change the log, in order and from one thread. A new
 //! commit position alone triggers neither a write nor an fsync; it goes out with the next group.
@@ -77,6 +78,7 @@ pub(in crate::storage) struct OpenedEngine<E> {
 pub(in crate::storage) struct GroupCommit<E: StorageEngine> {
     pub(in crate::storage) shared: Arc<CommitQueue>,
     pub(in crate::storage) engine: Arc<E>,
+    /// The writer thread, or `None` if a simulation drives the writes.
     writer: Option<JoinHandle<()>>,
 }
 
@@ -92,6 +94,7 @@ pub(in crate::storage) struct CommitQueue {
 /// The mutex-protected part of [`CommitQueue`].
 struct CommitQueueState {
     buffer: WriteBuffer,
+    /// The engine's first error, with which all later writes fail.
     failed: Option<LatchedError>,
     closing: bool,
     /// The number of callers blocked on a full queue. The writer skips the notification if there
@@ -239,6 +242,7 @@ fn concat_entries(
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
+    // If the engine stopped early at `bytes_max`, appending cached entries would leave a gap.
     let complete = from_disk.len() as u64 == disk_range.end - disk_range.start;
     let rest = cached.into_iter().take(if complete { usize::MAX } else { 0 });
     Ok(take_bytes(from_disk.into_iter().chain(rest), bytes_max))
@@ -344,6 +348,7 @@ pub(in crate::storage) fn catch_engine_panic<T>(
     })
 }
 
+/// Invokes a callback, catching a panic so that the remaining callbacks still run.
 fn run_callback(done: FlushCallback, result: io::Result<()>) {
     let call = || {
         done(result);

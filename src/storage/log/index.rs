@@ -1,9 +1,12 @@
 //! The in-memory index of the write-ahead log, which maps entries to their locations on disk.
 //!
-//! The index is built during recovery, and updated as records are written. Positions increase with
-//! the entry index, because the replacement for a truncated entry is appended after it. Every
-//! segment before the one with the first live entry is therefore obsolete. The active segment is
-//! always kept.
+//! The index is built during recovery, and updated as records are written. A *position* is a byte
+//! offset in the record stream that spans all segment files. An entry is *live* unless it has been
+//! truncated or purged (compacted away after a snapshot).
+//!
+//! Positions increase with the entry index, because the replacement for a truncated entry is
+//! appended after it. Every segment before the one with the first live entry is therefore obsolete.
+//! The active segment is always kept.
 
 use std::{collections::VecDeque, ops::Range, path::PathBuf, sync::Arc};
 
@@ -34,6 +37,7 @@ pub(in crate::storage) struct WalIndex {
     segments: VecDeque<Segment>,
     /// Index of the first entry, if there is one.
     first_index: u64,
+    /// The locations of consecutive entries, starting at `first_index`.
     locations: VecDeque<RecordLocation>,
 }
 

@@ -73,6 +73,8 @@ impl LogDir {
         _lock: Option<lock::DirLock>,
     ) -> Result<Self, StartError> {
         let context = |e| StartError::io(format!("open log directory {}", dir.display()), e);
+        // Evict the files from the page cache, which may hold data that a failed fsync never wrote.
+        // Injected bug: trust the cache.
         if !bug_injected(Bug::CacheBelieved) {
             files.forget(dir).map_err(context)?;
         }
@@ -215,6 +217,8 @@ impl LogDir {
         files.create_dir(&dir.join(ENGINE_DIR))
     }
 
+    /// Opens the watermark file, and returns it with the verified watermark, which is 0 for a new
+    /// log.
     fn open_watermark(
         files: &dyn FileSystem,
         path: &Path,
@@ -267,6 +271,7 @@ fn format_line(engine: LogEngine) -> String {
     format!("{line} {:08x}\n", crc32fast::hash(line.as_bytes()))
 }
 
+/// Encodes the watermark as eight bytes, followed by their CRC-32.
 fn encode_watermark(watermark: u64) -> [u8; 12] {
     let mut bytes = [0; 12];
     bytes[..8].copy_from_slice(&watermark.to_le_bytes());

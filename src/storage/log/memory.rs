@@ -31,11 +31,13 @@ pub struct MemoryLog {
 
 #[derive(Default)]
 struct MemoryLogInner {
+    /// The contents that readers see, including unsynced writes.
     current: LogContents,
     /// The contents that survive a crash.
     synced: LogContents,
     /// The writes since the last sync.
     unsynced: Vec<LogOp>,
+    /// The callbacks that the next sync will invoke.
     waiting: Vec<FlushCallback>,
     paused: bool,
     fail_next: bool,
@@ -47,6 +49,7 @@ struct MemoryLogInner {
 #[derive(Clone, Default)]
 struct LogContents {
     state: LogState,
+    /// Maps each entry's index to its term and payload.
     entries: BTreeMap<u64, (u64, Bytes)>,
 }
 
@@ -88,11 +91,13 @@ impl MemoryLog {
     }
 
     /// Pauses syncing. Writes remain pending until [`Self::release`] is called.
+    #[doc(alias = "pause")]
     pub fn hold(&self) {
         self.lock().paused = true;
     }
 
     /// Syncs all pending writes, invokes their callbacks in order, and resumes immediate syncing.
+    #[doc(alias = "resume")]
     pub fn release(&self) {
         let mut inner = self.lock();
         inner.paused = false;
@@ -145,6 +150,8 @@ impl MemoryLog {
         }
     }
 
+    /// Simulates an fsync: makes the pending writes durable unless the log has failed, and invokes
+    /// their callbacks.
     fn sync(mut inner: MutexGuard<'_, MemoryLogInner>) {
         inner.failed |= mem::take(&mut inner.fail_next);
         let failed = inner.failed;

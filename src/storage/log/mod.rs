@@ -5,6 +5,10 @@
 //! `wal` and `sled`, which share the group commit layer. Payloads are opaque, and callers decide
 //! when to snapshot and purge.
 //!
+//! As in openraft, to *purge* is to remove a prefix of the log that a snapshot covers, and to
+//! *truncate* is to remove a conflicting suffix. The *commit position* is the term and index of the
+//! last committed entry.
+//!
 //! # Invariants
 //!
 //! - A write is readable as soon as its call returns, but is durable only once its

@@ -2,8 +2,9 @@
 //!
 //! After a failed fsync, the kernel marks the affected pages as clean even though they never
 //! reached the disk. A restarted node that read those pages would consider them durable, and lose
-//! them in the next power failure. Evicting them at startup exposes the loss, which the checksums
-//! and the log's durable watermark then detect.
+//! them in the next power failure. Evicting them at startup exposes the loss. It is then detected
+//! by the checksums and by the log's durable watermark, a separate record of how far the log was
+//! fsynced.
 
 use std::{
     fs::File,

@@ -15,6 +15,9 @@
 //! The checksum covers the position, so a misplaced or stale record fails to decode. A header is
 //! never all zeros, which distinguishes it from preallocated space. A corrupt length cannot cause
 //! an allocation.
+//!
+//! The durable position lets recovery tell corruption from a torn write: an invalid record cannot
+//! be torn if a later record states that it had already been fsynced.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -122,6 +125,7 @@ pub(in crate::storage) struct RecordEncoder<'a> {
     pub(in crate::storage) out: &'a mut Vec<u8>,
     /// The position of the next record.
     pub(in crate::storage) position: u64,
+    /// The position up to which the log has been fsynced, which is stored in each header.
     pub(in crate::storage) durable: u64,
 }
 
@@ -146,6 +150,7 @@ impl RecordEncoder<'_> {
         self.record(RecordType::Change, |out| codec::encode_into(change, out))
     }
 
+    /// Appends one record, framing the body that `write_body` produces.
     fn record(
         &mut self,
         kind: RecordType,
@@ -174,6 +179,7 @@ pub(in crate::storage) fn encoded_len(record: &Record) -> u64 {
     u64::from(FRAMING_BYTES + ID_BYTES) + record.payload.len() as u64
 }
 
+/// Computes a record's checksum. `rest` is the record after its 4-byte checksum field.
 pub(in crate::storage) fn checksum(position: u64, rest: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&position.to_le_bytes());
@@ -196,6 +202,8 @@ impl<'a> RawRecord<'a> {
         let Some((header, rest)) = bytes.split_first_chunk::<{ HEADER_BYTES as usize }>() else {
             return Err(("the file ends in the middle of a record header", None));
         };
+        // The header has the checksum at offset 0, the body length at 4, the durable position at 8
+        // and the record type at 16.
         let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| header[at + i]));
         let durable = u64::from(word(8)) | u64::from(word(12)) << 32;
         let length = word(4) as usize;
@@ -254,6 +262,7 @@ pub(in crate::storage) fn decode(bytes: &[u8], position: u64) -> Result<DecodedR
     if parts.durable > position {
         return Err("the record does not belong at this position".into());
     }
+    // Injected bug: accept a record whose checksum does not match.
     if checksum(position, &bytes[4..length]) != parts.crc && !bug_injected(Bug::TornTailAccepted) {
         return Err("checksum does not match".into());
     }
@@ -313,6 +322,7 @@ pub(super) fn unchecked_durable(bytes: &[u8]) -> Option<u64> {
 #[derive(Default)]
 pub(in crate::storage) struct WalReplay {
     pub(in crate::storage) state: LogState,
+    /// Whether any record has been replayed.
     started: bool,
     /// The index from which all entries have been seen.
     pub(in crate::storage) first_index: u64,
@@ -321,6 +331,7 @@ pub(in crate::storage) struct WalReplay {
 }
 
 impl WalReplay {
+    /// Replays one record. Fails if it cannot follow the records before it.
     pub(in crate::storage) fn apply(&mut self, record: &WalRecord) -> Result<(), String> {
         let state = self.state;
         match *record {

@@ -5,6 +5,10 @@
 //! entries and the first corrupt range. [`CorruptRange`] builds the replacement for that range, and
 //! normal recovery afterwards decides whether the log is usable.
 //!
+//! A *position* is a byte offset in the record stream that spans all segments, and each segment
+//! starts with a *checkpoint* of the log state (see [`records`]). A corrupt range's [`Anchor`] is
+//! the first entry ID after it, which shows which entries were lost.
+//!
 //! # Invariants
 //!
 //! - Only corrupt records are overwritten, so a crash during a repair cannot make things worse.
@@ -51,8 +55,10 @@ pub(crate) struct WalRepair {
 struct RepairScan {
     /// The segments, by start position.
     segments: BTreeMap<u64, PathBuf>,
+    /// The intact entries, by log index.
     entries: BTreeMap<u64, IntactEntry>,
     state: LogState,
+    /// The fsynced position stored in the header of the last intact record.
     durable: u64,
     /// The number of corrupt ranges seen.
     corrupt_ranges: usize,
@@ -199,6 +205,8 @@ impl WalRepair {
 }
 
 impl RepairScan {
+    /// Scans one segment, correcting single-bit errors in `bytes`. `watermark` is the position up
+    /// to which the log is known to have been fsynced.
     fn scan_segment(
         &mut self,
         path: PathBuf,
@@ -275,6 +283,8 @@ impl RepairScan {
         if let Some(range) = &mut self.first_corrupt {
             range.has_later_vote |=
                 matches!(record, WalRecord::Checkpoint(_) | WalRecord::Change(LogChange::Vote(_)));
+            // If there is only one corrupt range, it must have held any commit or purge that this
+            // checkpoint reflects but the scan has not seen.
             if let (WalRecord::Checkpoint(checkpoint), 1) = (record, self.corrupt_ranges) {
                 let committed =
                     checkpoint.committed.filter(|_| checkpoint.committed != self.state.committed);
@@ -282,6 +292,7 @@ impl RepairScan {
                 range.markers.extend(committed.map(LogChange::Committed));
                 range.markers.extend(purged.map(LogChange::Purge));
             }
+            // `None` means that the search for an anchor continues, and `Some(None)` that it fails.
             let anchor = match *record {
                 WalRecord::Entry(id) => {
                     range.later_term = range.later_term.max(id.term);
@@ -301,6 +312,8 @@ impl RepairScan {
                 (range.anchor, self.awaiting_anchor) = (anchor, false);
             }
         }
+        // After lost records, a truncation or purge may not fit the state, and applying it would
+        // panic.
         let is_valid = match *record {
             WalRecord::Entry(id) => {
                 drop(self.entries.split_off(&id.index));

@@ -1,5 +1,10 @@
 //! Scans the write-ahead log at startup, and distinguishes a torn tail from corruption.
 //!
+//! A *position* is a byte offset in the record stream that spans all segments, and each segment
+//! starts with a *checkpoint* of its position and the log state. The *durable watermark* is a
+//! separately stored position up to which the log is known to have been fsynced. A *group* is a
+//! batch of writes that share one fsync.
+//!
 //! Trailing zeros in a segment are unused space. Any other bytes that fail to decode count as a
 //! torn tail, the normal result of a crash during a write, only if all of these hold:
 //!
@@ -86,6 +91,7 @@ pub(in crate::storage) fn scan(
         scanned.push(scan_segment(path, start, &bytes, used, watermark, &mut on_record)?);
     }
     let end = scanned.last().map_or(0, |file| file.end);
+    // Injected bug: accept a log that has lost acknowledged data.
     if end < watermark && !bug_injected(Bug::DamageCut) {
         let reason = format!(
             "acknowledged data is missing. The log was acknowledged up to byte {watermark}, but \
@@ -134,11 +140,13 @@ pub(in crate::storage) fn segment_start(
             );
             Err(corruption(&previous.path, end - previous.start, reason))
         }
+        // The checkpoint is invalid. Scanning the segment decides whether it is torn or corrupt.
         (Some(ScannedSegment { end, .. }), Some(_)) => Ok(*end),
     }
 }
 
-/// Scans the records of one segment.
+/// Scans the records of one segment, which begins at log position `start`. `used` is its length
+/// without trailing zeros.
 pub(in crate::storage) fn scan_segment(
     path: &Path,
     start: u64,
@@ -189,6 +197,7 @@ impl InvalidRecord<'_> {
     pub(super) fn corruption_evidence(&self, watermark: u64) -> Option<String> {
         let position = self.start + self.offset as u64;
         if bug_injected(Bug::DamageCut) {
+            // Injected bug: treat all corruption as a torn tail.
             return None;
         }
         if position < watermark {
@@ -198,6 +207,8 @@ impl InvalidRecord<'_> {
             ));
         }
         let mut budget = SEARCH_BUDGET_BYTES;
+        // Search for a later record that was written after this one had been fsynced. Injected bug:
+        // count any later record, so that a torn write is reported as corruption.
         let since = if !bug_injected(Bug::TearIsDamage) { position } else { 0 };
         for offset in self.offset + 1..self.used {
             let (bytes, candidate) = (&self.file[offset..], self.start + offset as u64);

@@ -74,12 +74,13 @@ pub(in crate::storage) struct SegmentDir {
 pub(in crate::storage) enum AllocatorMode {
     /// A background thread.
     Thread,
-    /// The caller of [`SegmentAllocator::step`].
+    /// The caller of [`SegmentAllocator::step`], in deterministic simulations.
     Manual,
 }
 
 /// A job for the allocator.
 enum SegmentJob {
+    /// Creates the file for segment `number`, without filling it yet.
     Allocate {
         number: u64,
         bytes: u64,
@@ -91,11 +92,13 @@ enum SegmentJob {
 
 /// A handle to the worker that preallocates and removes segments.
 pub(in crate::storage) struct SegmentAllocator {
+    /// `None` only during drop, where closing the channel stops the worker.
     jobs: Option<Sender<SegmentJob>>,
     allocated: Receiver<io::Result<AllocatedSegment>>,
     driver: AllocatorDriver,
 }
 
+/// Holds the worker according to the [`AllocatorMode`].
 enum AllocatorDriver {
     Thread(Option<JoinHandle<()>>),
     Manual(Box<Mutex<(AllocatorWorker, Receiver<SegmentJob>)>>),
@@ -275,6 +278,7 @@ pub(in crate::storage) fn allocate(
 
 /// A segment that is being zero-filled.
 struct PendingSegment {
+    /// The final path. Until the segment is complete, it is named [`PENDING_FILE`].
     path: PathBuf,
     file: Arc<dyn RandomAccessFile>,
     bytes: u64,
@@ -324,10 +328,12 @@ impl PendingSegment {
     /// Fsyncs the segment and durably gives it its final name.
     fn finish(self, SegmentDir { files, dir }: &SegmentDir) -> io::Result<AllocatedSegment> {
         let Self { path, file, bytes, .. } = self;
+        // Injected bug: skip the file's fsync.
         if !bug_injected(Bug::LogFileUnsynced) {
             file.sync()?;
         }
         files.rename(&dir.join(PENDING_FILE), &path)?;
+        // Injected bug: skip the directory's fsync.
         if !bug_injected(Bug::LogNameUnsynced) {
             files.sync_names(dir)?;
         }
@@ -339,7 +345,8 @@ impl PendingSegment {
 struct RemovalQueue {
     segment_dir: SegmentDir,
     paths: VecDeque<PathBuf>,
-    /// Whether the last attempt to remove the oldest segment failed.
+    /// Whether the last attempt to remove the oldest segment failed. If so, it is retried at the
+    /// next allocation or removal request, rather than on a timer.
     stuck: bool,
     /// Time since the last removal attempt.
     last_attempt: Option<Stopwatch>,

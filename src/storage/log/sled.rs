@@ -1,8 +1,8 @@
 //! The sled log engine. No other module uses the `sled` crate.
 //!
-//! Consecutive entries are packed into *slots*, one per write group if they fit. Each slot is split
-//! into sled values of at most [`VALUE_BYTES`]. One more value holds the [`SledMeta`], and is
-//! updated in the same atomic batch as the slots that it describes.
+//! Consecutive entries are packed into *slots*, one per group commit if they fit. Each slot is
+//! split into *chunks* of at most [`VALUE_BYTES`], each stored as one sled value. One more value
+//! holds the [`SledMeta`], and is updated in the same atomic batch as the slots that it describes.
 //!
 //! sled either treats corruption as the end of its log or panics, and its flush does not reach the
 //! device. This engine compensates:
@@ -10,8 +10,8 @@
 //! - A sync flushes sled, then calls `sync_data` on a separate handle to sled's file.
 //! - Each slot has a checksum that covers its first index. The metadata holds the XOR of all slot
 //!   checksums, which exposes a missing, stale or extra slot.
-//! - The metadata counts the batches. That count is the durable watermark in [`LogDir`], which
-//!   exposes a lost suffix.
+//! - The metadata counts the batches. After each fsync, [`LogDir`] stores that count outside sled
+//!   as the *durable watermark*, which exposes a lost suffix.
 //! - A panic while opening or scanning the database is reported as corruption.
 //!
 //! sled reclaims space lazily, so a purge does not free disk space immediately.
@@ -65,6 +65,7 @@ const SLOT_PREFIX: u8 = b's';
 pub(in crate::storage) struct SledEngine {
     // Declared first, so that it is dropped before the directory lock is released.
     db: Db,
+    /// A second handle to sled's data file, used to fsync it.
     file: File,
     index: Mutex<SlotIndex>,
     log_dir: LogDir,
@@ -137,6 +138,7 @@ pub(in crate::storage) fn open(
     })
 }
 
+/// Opens sled without its background flushes, and converts its errors and panics to startup errors.
 fn open_db(dir: &Path) -> Result<Db, StartError> {
     let path = dir.join("db");
     let config = Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_BYTES);
@@ -204,6 +206,7 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
         let (key, _) = entry.map_err(io_error)?;
         let (start, value) =
             split_key(&key).ok_or_else(|| invalid_data("the log contains an unrecognized key"))?;
+        // `read_slot` reads all chunks of a slot, so act only on the first.
         if value > 0 {
             continue;
         }
@@ -227,6 +230,8 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
             previous = Some(record.id);
         }
     }
+    // The slots must match the metadata's checksum and last entry, and leave no gap after the
+    // purged prefix.
     if xor != index.meta.checksum_xor
         || previous.or(state.purged) != state.last
         || (state.purged.is_some() && first.is_some_and(|first| first > state.first_index()))
@@ -254,6 +259,7 @@ impl SledBatch {
         SledBatch { index, batch: Batch::default(), bytes: 0, removed: 0 }
     }
 
+    /// Adds one slot that holds `records`, unless there are none.
     fn put_slot(&mut self, records: &[Record]) {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return };
         let (crc, encoded) = sled_format::pack(records);
@@ -279,6 +285,7 @@ impl SledBatch {
         self.removed += usize::from(slot.values);
     }
 
+    /// Packs `records` into slots. Whenever the batch is full, commits it and starts another.
     fn append(mut self, db: &Db, mut records: &[Record]) -> io::Result<Self> {
         while !records.is_empty() {
             let mut bytes = 0;
@@ -365,6 +372,7 @@ impl SledEngine {
         self.log_dir.engine_dir().join("db")
     }
 
+    /// Writes `ops` without syncing, and returns the number of payload bytes.
     fn write_ops(&self, ops: &[LogOp]) -> io::Result<u64> {
         // Hold the lock throughout, so that readers never see an index ahead of the database.
         let mut index = self.lock();
@@ -436,7 +444,8 @@ impl fmt::Debug for SledEngine {
     }
 }
 
-/// Builds a big-endian key, so that keys sort by log index.
+/// Builds the key of a chunk from its slot's first log index and its number within the slot. Both
+/// are big-endian, so that keys sort by log index.
 fn slot_key(first: u64, value: u16) -> [u8; 11] {
     let mut key = [SLOT_PREFIX; 11];
     key[1..9].copy_from_slice(&first.to_be_bytes());
@@ -444,6 +453,7 @@ fn slot_key(first: u64, value: u16) -> [u8; 11] {
     key
 }
 
+/// Parses a key built by [`slot_key`].
 fn split_key(key: &IVec) -> Option<(u64, u16)> {
     let (first, value) = key.get(1..)?.split_first_chunk()?;
     let value = value.try_into().ok()?;

@@ -5,7 +5,8 @@
 //!
 //! - An append directly follows the last entry, and terms never decrease.
 //! - A vote never regresses.
-//! - A truncation never reaches into purged entries.
+//! - A truncation (removing a suffix) never reaches into purged entries (the prefix that a snapshot
+//!   has replaced).
 //!
 //! An empty log that was never purged may start at any index, as it does on a restored node.
 

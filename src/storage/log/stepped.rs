@@ -66,6 +66,7 @@ impl SteppedLog {
     /// Syncs a batch, and returns whether it is durable.
     pub fn sync(&self, batch: &mut Batch) -> bool {
         if batch.result.is_ok() && batch.group.sync {
+            // An empty write with the sync flag set performs only the fsync.
             batch.result = catch_engine_panic(|| self.0.engine.write(&[], true)).map(drop);
         }
         batch.result.is_ok()
@@ -81,6 +82,7 @@ impl SteppedLog {
 
     /// Performs one step of background maintenance: preallocating the next segment or removing an
     /// old one. Returns `false` if there is nothing to do.
+    #[doc(alias = "maintain_segments")]
     pub fn keep_files(&self) -> bool {
         self.0.engine.step()
     }

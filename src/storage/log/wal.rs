@@ -4,6 +4,9 @@
 //! [segments](super::segments). A group of writes is encoded into a buffer and, unless it is large,
 //! takes one write call and one fsync. Batching and caching are left to the group commit layer.
 //!
+//! A *position* is a byte offset in that stream, across all segments. Nothing is modified in place:
+//! votes, truncations and purges (log compaction) are appended as records too.
+//!
 //! # Invariants
 //!
 //! - A segment is fsynced before the next one is written, so a crash preserves a prefix of the
@@ -62,7 +65,8 @@ struct WalWriter {
     /// The size of future segments.
     next_segment_bytes: u64,
     allocator: SegmentAllocator,
-    /// How many [`PARTS`] of the next segment have been requested. Zero until preallocation starts.
+    /// How many [`PREALLOC_PARTS`] of the next segment have been requested. Zero until
+    /// preallocation starts.
     requested_parts: u64,
     /// The position of the next record.
     end: u64,
@@ -225,6 +229,7 @@ impl WalWriter {
                 }
                 LogOp::SaveVote(vote) => LogChange::Vote(*vote),
                 LogOp::SaveCommitted(committed) => LogChange::Committed(*committed),
+                // Injected bug: do not persist the truncation.
                 LogOp::TruncateAfter(_) if bug_injected(Bug::TruncateForgets) => continue,
                 LogOp::TruncateAfter(last) => LogChange::TruncateAfter(*last),
                 LogOp::Purge(upto) => LogChange::Purge(*upto),
@@ -262,7 +267,8 @@ impl WalWriter {
         } else if self.buffer.len() as u64 + bytes > BUFFER_BYTES as u64 {
             self.flush()?;
         }
-        // Run slightly ahead, so that the next segment is ready before this one is full.
+        // Preallocate at 9/8 of the rate at which this segment fills, so that the next segment is
+        // ready before this one is full.
         self.preallocate_next(
             (self.used_bytes() * PREALLOC_PARTS / self.segment_bytes * 9 / 8).min(PREALLOC_PARTS),
         );
@@ -297,7 +303,7 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Requests preallocation of the next segment up to `parts` out of [`PARTS`].
+    /// Requests preallocation of the next segment up to `parts` out of [`PREALLOC_PARTS`].
     fn preallocate_next(&mut self, parts: u64) {
         if parts > self.requested_parts {
             if self.requested_parts == 0 {
@@ -311,6 +317,7 @@ impl WalWriter {
     /// Fsyncs the active segment, and switches to the next one.
     fn rotate(&mut self) -> io::Result<()> {
         self.preallocate_next(PREALLOC_PARTS);
+        // Injected bug: start the next segment before this one is durable.
         if !bug_injected(Bug::LogFilesOverlap) {
             self.sync()?;
         }
@@ -332,7 +339,8 @@ impl WalWriter {
 }
 
 impl Wal {
-    /// Runs one step of segment maintenance in a log without threads. See [`Keeper::step`].
+    /// Runs one step of segment maintenance in a log without threads. See
+    /// [`SegmentAllocator::step`].
     pub(in crate::storage) fn step(&self) -> bool {
         self.writer.lock().allocator.step()
     }

@@ -47,7 +47,9 @@ pub(in crate::storage) struct WriteGroup {
 
 /// The log's pending writes, and a cache of its recent entries.
 pub(in crate::storage) struct WriteBuffer {
+    /// The log state, including queued writes.
     pub(in crate::storage) state: LogState,
+    /// The index of the log's first entry, whether in memory or on disk.
     pub(in crate::storage) first_index: u64,
     /// The newest entries, each with the sequence number of the write that appended it.
     recent: VecDeque<(u64, Record)>,
@@ -102,6 +104,7 @@ impl WriteBuffer {
     /// Applies `op` to the in-memory state, and queues it.
     pub(in crate::storage) fn push(&mut self, op: LogOp, done: Option<FlushCallback>) {
         let op = self.apply(&op).then_some(op);
+        // Replace a commit position at the end of the queue instead of queueing another.
         if let (Some(LogOp::SaveCommitted(newer)), None) = (&op, &done)
             && let Some(QueuedWrite { op: Some(LogOp::SaveCommitted(older)), done: None }) =
                 self.queue.last_mut()
@@ -189,6 +192,8 @@ impl WriteBuffer {
         }
     }
 
+    /// Removes cached entries by calling `next` until it returns `None`, and updates the cache
+    /// size.
     fn drop_recent(&mut self, mut next: impl FnMut(&mut Self) -> Option<(u64, Record)>) {
         while let Some((_, record)) = next(self) {
             self.recent_bytes -= record.payload.len() + ENTRY_OVERHEAD_BYTES;
