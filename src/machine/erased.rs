@@ -4,8 +4,11 @@
 //! and queries and returns encoded results. The log, the network and snapshots therefore handle
 //! only bytes. Sessions, log positions and the consistency mode belong to the layers above.
 //!
-//! A state is always captured between two commands. The copy can be written to disk while further
-//! commands are applied.
+//! A state is always captured (cloned) between two commands. The copy can be written to disk while
+//! further commands are applied.
+//!
+//! [`At`] is the context in which a command is applied, such as its log index and the cluster time
+//! (the replicated clock). The *application version* is [`StateMachine::RELEASE`].
 
 use std::{any::TypeId, collections::BTreeMap, fmt, io};
 
@@ -34,7 +37,7 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     /// Applies an encoded command and returns the encoded response.
     fn apply(&mut self, command: &[u8], at: &At) -> Result<Bytes, CodecError>;
 
-    /// Returns when the next timer expires.
+    /// Returns the cluster time at which the next timer expires. See [`StateMachine::due`].
     fn due(&self) -> Option<Time>;
 
     /// Handles expired timers.
@@ -43,8 +46,9 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     /// Returns the application version.
     fn release(&self) -> u32;
 
-    /// Whether each marked command commutes with every unmarked command after it. See
-    /// [`StateMachine::commutes`].
+    /// Takes encoded commands in order, each with a flag. Returns whether every flagged command
+    /// commutes with every unflagged command after it, so that the flagged ones can be applied last
+    /// with the same result. See [`StateMachine::commutes`].
     fn commutes(&self, order: &[(&[u8], bool)]) -> bool;
 
     /// See [`StateMachine::data_name`].
@@ -56,8 +60,9 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     /// Evaluates an encoded query.
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError>;
 
-    /// Evaluates a watched query. Returns the result's hash, and the encoded result if `wanted`
-    /// accepts that hash.
+    /// Evaluates a query that a client is watching. Returns the result's hash, and also the encoded
+    /// result if `wanted` returns `true` for that hash. An unchanged result thus need not be
+    /// encoded.
     fn query_if_changed(
         &self,
         query: &[u8],
@@ -103,11 +108,14 @@ pub(crate) type ValidateCommand = fn(&[u8]) -> Result<u32, CodecError>;
 /// The constants and static functions of a [`StateMachine`] type, with the type erased.
 #[derive(Clone, Copy)]
 pub(crate) struct MachineVtable {
+    /// Creates the initial state.
     pub(crate) create: fn() -> Box<dyn DynStateMachine>,
     pub(crate) validate_command: ValidateCommand,
     /// The encoding for a new cluster.
     pub(crate) encoding: Encoding,
+    /// See [`StateMachine::RELEASE`].
     pub(crate) release: u32,
+    /// See [`StateMachine::data_name`].
     pub(crate) name: fn() -> &'static str,
     /// Decodes and re-encodes a command, which drops fields that this version does not know.
     pub(crate) reencode_command: fn(&[u8]) -> Result<Bytes, CodecError>,
@@ -149,6 +157,8 @@ impl<S: StateMachine> TypedMachine<S> {
             .map_err(|error| with_field_path(error, &Self::traced_schema().command, command))
     }
 
+    /// Returns the schemas of the command, query and state types, as derived from their
+    /// `Deserialize` implementations.
     fn traced_schema() -> &'static AppSchema {
         cached_schema(TypeId::of::<S>(), || {
             let schemas = [Schema::of::<S::Command>(), Schema::of::<S::Query>(), Schema::of::<S>()];
@@ -218,6 +228,7 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     }
 
     fn commutes(&self, commands: &[(&[u8], bool)]) -> bool {
+        // Walk backwards, collecting the unflagged commands that follow the current one.
         let mut others = Vec::new();
         commands.iter().rev().all(|(command, marked)| match payload::read::<S::Command>(command) {
             Ok(command) if *marked => others.iter().all(|other| S::commutes(&command, other)),

@@ -1,7 +1,12 @@
 //! The [`StateMachine`] trait that applications implement, and its context, [`At`].
 //!
 //! `apply` has exclusive access to the state, while queries may run concurrently. The submodules
-//! provide type erasure for the engines, sharding, and disk-backed tables.
+//! provide type erasure, sharding, and disk-backed tables.
+//!
+//! A state machine runs in *strong mode*, where Raft orders the commands, or in *eventual mode*,
+//! where any node accepts commands and they may be reordered later. In the API, `release` is the
+//! application version, and `Answer` is a query result. *Cluster time* is a replicated clock that
+//! `apply` can read deterministically.
 
 pub(crate) mod erased;
 pub(crate) mod shard;
@@ -25,10 +30,12 @@ use crate::{
 #[doc(alias = "context")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
+    /// The application version. The default, `u32::MAX`, is at least as new as any real version.
     release: u32,
     index: Option<u64>,
     client: Option<&'static str>,
     time: Time,
+    /// The command's sequence number. See [`At::order`].
     order: u64,
 }
 

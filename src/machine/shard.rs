@@ -1,4 +1,5 @@
-//! Maps commands and queries to shards (groups).
+//! Maps commands and queries to shards. Each shard is a separate cluster, which the public API
+//! calls a *group*.
 //!
 //! A key's shard depends only on the key's value and the shard count, and must be identical in
 //! every build. [`Groups`](crate::Groups) routes requests, and each node rejects keys that belong
@@ -94,7 +95,11 @@ impl Shard {
         }
     }
 
-    /// Rejects a backup from a cluster that does not hold all of this shard's keys.
+    /// Rejects a backup from a cluster that does not hold all of this shard's keys. `cluster` is
+    /// that cluster's name, which includes its shard index and count if it was sharded.
+    ///
+    /// Keys are assigned by hash modulo the shard count. One old shard therefore holds all of this
+    /// shard's keys only if the new count is a multiple of the old one.
     pub(crate) fn check_backup(&self, cluster: &str) -> Result<(), String> {
         match shard_name::parse(cluster) {
             Some((_, count)) if !self.count.is_multiple_of(count) => Err(format!(
@@ -121,6 +126,8 @@ impl Shard {
         self.check_owner("query", (self.query_shard)(query, self.count))
     }
 
+    /// Rejects a request whose key belongs to another shard. `owner` is the result of a
+    /// [`ShardFn`].
     fn check_owner(&self, what: &str, owner: Option<Result<u32, Error>>) -> Result<(), Error> {
         match owner.transpose()?.filter(|group| *group != self.index) {
             None => Ok(()),

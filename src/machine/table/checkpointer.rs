@@ -1,9 +1,11 @@
 //! Checkpoints a state that has tables, and tracks which file holds them.
 //!
-//! A checkpoint is incremental: it writes only the changed rows and the state around the tables. A
-//! state without tables is written as a full snapshot instead. When a snapshot is loaded, its rows
-//! stream into a new file, which then replaces the current one. The engine decides when to
-//! checkpoint.
+//! A [`Table`](super::Table) is a disk-backed map in the application's state. It buffers writes in
+//! a memtable, and all tables share one redb file, the [`TableStore`]. A *checkpoint* is an
+//! incremental snapshot into that file: it writes only the changed rows and the state outside the
+//! tables. A state without tables is written as a full snapshot instead. When a full snapshot is
+//! loaded, its rows stream into a new file, which then replaces the current one. The caller decides
+//! when to checkpoint.
 //!
 //! # Invariants
 //!
@@ -51,7 +53,8 @@ pub(crate) struct Checkpointer {
     has_tables: AtomicBool,
     /// See [`allow_deep_state`](Self::allow_deep_state).
     deep_state: AtomicBool,
-    /// Held while scrubbing, so that shutdown can wait until the file is released.
+    /// Held while scrubbing (reading rows in the background to detect corruption), so that shutdown
+    /// can wait until the file is released.
     scrub_lock: Mutex<()>,
     /// Whether the node is shutting down.
     shutting_down: Arc<AtomicBool>,
@@ -62,13 +65,15 @@ pub(crate) struct Checkpointer {
 struct CurrentStore {
     store: Arc<TableStore>,
     last: Option<LogId>,
+    /// Whether the state came from another node, so that the local log may be missing its entries.
     received: bool,
 }
 
 /// The outcome of a checkpoint.
 #[derive(Debug)]
 pub(crate) enum CheckpointOutcome<S> {
-    /// The checkpoint is durable. `true` if it holds exactly a state received from another node.
+    /// The checkpoint is durable. The flag is `true` if the state was received from another node
+    /// and no entry has been applied to it since.
     Saved(bool),
     /// The state needs a full snapshot, because it has no tables or the disk cannot store them.
     NeedsFullSnapshot(S),
@@ -130,6 +135,8 @@ impl Checkpointer {
         self.current.lock()
     }
 
+    /// Opens or creates the table file `name`. Returns `None` if the disk has been dropped or does
+    /// not support random-access files.
     fn open_store(
         &self,
         name: String,
@@ -140,6 +147,7 @@ impl Checkpointer {
             .transpose()
     }
 
+    /// Creates an empty table file with a temporary name.
     fn new_store(&self) -> io::Result<Option<Arc<TableStore>>> {
         let name = format!("{TEMP_PREFIX}{}", self.next_sequence.fetch_add(1, Ordering::Relaxed));
         Ok(self.open_store(name)?.map(|(store, _)| store))
@@ -287,6 +295,8 @@ impl Checkpointer {
         // one side sees the other.
         let had_tables = self.has_tables.swap(true, Ordering::SeqCst);
         let (last, current) = (header.meta.last, self.current().clone());
+        // The frozen state is outdated if its file has been replaced or discarded since the freeze,
+        // or if the current file already includes later log entries.
         let is_outdated = match (&frozen.store, &current) {
             (Some(frozen_store), Some(current)) => {
                 !Arc::ptr_eq(frozen_store, &current.store) || current.last > last
@@ -327,6 +337,8 @@ impl Checkpointer {
             }
             _ => drop(current),
         }
+        // The checkpoint went into a file that is not current, normally because it is the first
+        // one.
         Ok(match self.install(store, last, header.received) {
             Ok(true) => CheckpointOutcome::Saved(false),
             Ok(false) => CheckpointOutcome::Outdated,

@@ -22,7 +22,8 @@ where
     pub(super) key: Vec<u8>,
     /// `None` only in a vacant [`Entry`] and during drop.
     pub(super) value: Option<V>,
-    /// The hash of the previous row, if there was one.
+    /// The hash of the previous row, if there was one. Writing back subtracts it from the table's
+    /// running hash.
     pub(super) old_hash: Option<u64>,
     pub(super) is_dirty: bool,
 }

@@ -1,8 +1,9 @@
 //! Serializes a state with all of its table rows, for a snapshot transfer or a backup.
 //!
-//! Each row is read from disk only once, and gets the same round-trip check as a command while it
-//! is written. The rest of the state is checked by decoding it with a few rows of each table. The
-//! sender is responsible for verifying the resulting file.
+//! An ordinary snapshot is verified by decoding it again, which for disk-backed tables would mean a
+//! second pass over every row. Instead, each row is checked for a lossless round trip while it is
+//! written. The rest of the state is checked by encoding and decoding it with a few rows of each
+//! table. The sender is responsible for verifying the resulting file's checksum.
 
 use std::io::{self, Write};
 
@@ -31,6 +32,7 @@ impl<S: SnapshotState> SnapshotState for WithTableRows<S> {
             self.0.into_check()?(&mut &bytes[..])
         };
         with_mode(SerdeMode::Sampling(SAMPLE_ROWS), check).0?;
+        // Everything has been checked by now, so the saved file need not be decoded.
         Ok(Box::new(|_| Ok(())))
     }
 }

@@ -43,7 +43,9 @@ impl de::Error for KeyCodecError {
 /// Introduces a four-byte variant index. Smaller indexes take one byte.
 const WIDE_VARIANT: u8 = 0xff;
 
+/// Marks `None`, or the end of a list or map.
 const NONE: u8 = 0;
+/// Precedes the value of a `Some`, and each element of a list or map.
 const SOME: u8 = 1;
 
 /// Encodes a key.
@@ -64,6 +66,7 @@ pub(super) fn decode<K: DeserializeOwned>(bytes: &[u8]) -> Result<K, KeyCodecErr
     }
 }
 
+/// A serializer that appends the encoded key to its buffer.
 struct KeySerializer(Vec<u8>);
 
 impl KeySerializer {
@@ -78,6 +81,9 @@ impl KeySerializer {
     }
 }
 
+/// Defines the macros `write_numbers!` and `read_numbers!`, which implement the integer methods of
+/// the serializer and deserializer. `$flip` is XORed into the value. For a signed type it is the
+/// sign bit, so that negative numbers sort first.
 macro_rules! numbers {
     ($($write:ident $read:ident $visit:ident $type:ident $flip:expr;)*) => {
         /// Integers are fixed-width.
@@ -294,6 +300,7 @@ impl ser::SerializeMap for SeqEncoder<'_> {
 /// Serializes a tuple or struct, whose fixed length needs no markers.
 struct TupleEncoder<'a>(&'a mut KeySerializer);
 
+/// Implements serde's tuple and struct traits by concatenating the fields without their names.
 macro_rules! fields {
     ($($trait:ident $method:ident $($name:ident)?;)*) => {$(
         impl ser::$trait for TupleEncoder<'_> {
@@ -323,6 +330,7 @@ fields! {
     SerializeStructVariant serialize_field _name;
 }
 
+/// A deserializer over the unread bytes of a key.
 struct KeyDeserializer<'de>(&'de [u8]);
 
 impl KeyDeserializer<'_> {
@@ -336,6 +344,7 @@ impl KeyDeserializer<'_> {
         self.read_array().map(|[byte]| byte)
     }
 
+    /// Reads a byte string up to its `00 00` terminator, unescaping `00 ff` to `00`.
     fn read_bytes(&mut self) -> Result<Vec<u8>, KeyCodecError> {
         let mut bytes = Vec::new();
         loop {
@@ -354,6 +363,7 @@ impl KeyDeserializer<'_> {
         String::from_utf8(self.read_bytes()?).map_err(de::Error::custom)
     }
 
+    /// Reads a [`NONE`] or [`SOME`] marker, and returns whether a value follows.
     fn read_presence(&mut self) -> Result<bool, KeyCodecError> {
         Ok(self.read_byte()? != NONE)
     }
@@ -499,6 +509,7 @@ impl<'de> Deserializer<'de> for &mut KeyDeserializer<'de> {
 struct ElementDecoder<'a, 'de>(&'a mut KeyDeserializer<'de>, Option<usize>);
 
 impl ElementDecoder<'_, '_> {
+    /// Moves to the next element, and returns whether there is one.
     fn advance(&mut self) -> Result<bool, KeyCodecError> {
         match &mut self.1 {
             None => self.0.read_presence(),

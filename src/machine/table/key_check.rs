@@ -1,7 +1,9 @@
 //! Detects key types that do not round-trip, or whose `Ord` differs from their encoded order.
 //!
-//! [`check`] compares each new key with its neighbours. A debug build panics on a mismatch. A
-//! release build only warns, once per type, because existing tables may already have such keys.
+//! A [`Table`](super::Table) sorts its rows by encoded key, so with such a type it would silently
+//! behave differently from a `BTreeMap`. [`check`] compares each new key with its neighbours. A
+//! debug build panics on a mismatch. A release build only warns, once per type, because existing
+//! tables may already have such keys.
 
 use std::{any::type_name, collections::BTreeSet};
 

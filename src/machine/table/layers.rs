@@ -1,5 +1,8 @@
 //! The contents of a table: two memtables on top of the on-disk rows, as in an LSM tree.
 //!
+//! A *checkpoint* clones the application's state, and flushes the clone's tables to disk in the
+//! background. Meanwhile, commands keep modifying the original, *live* tables.
+//!
 //! From newest to oldest, [`TableLayers`] consists of:
 //!
 //! 1. The active memtable, with the changes since the latest checkpoint started.
@@ -27,12 +30,13 @@ use crate::encoding::payload::hasher::MapDigest;
 /// The estimated memory overhead of a memtable entry, excluding its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 160;
 
-/// The most removals that a split is charged for: enough to trigger a checkpoint, but not enough to
-/// stall commands.
+/// The most rows that one `split_off` counts towards [`DIRTY_BYTES`]: enough to trigger a
+/// checkpoint, but not enough to make commands wait for it.
 const SPLIT_ROWS_MAX: u64 = 50_000;
 
-/// A checkpoint number and a table's position in it. A cloned table gets its own at the next
-/// checkpoint.
+/// Identifies one frozen version of a table: the checkpoint's sequence number, and the table's
+/// one-based position among those that the checkpoint froze. If the application clones a table, the
+/// two share this ID until the next checkpoint.
 pub(super) type CheckpointId = (u64, usize);
 
 thread_local! {
@@ -40,7 +44,8 @@ thread_local! {
     static DIRTY_BYTES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Returns and resets the estimated memory used by this thread's table writes.
+/// Returns and resets the estimated memory used by this thread's table writes. The caller uses it
+/// to decide when to checkpoint.
 pub(crate) fn take_dirty_bytes() -> u64 {
     DIRTY_BYTES.take()
 }
@@ -48,6 +53,7 @@ pub(crate) fn take_dirty_bytes() -> u64 {
 /// A table's memtables and on-disk rows, with its length and hash.
 #[derive(Clone, Default)]
 pub(super) struct TableLayers {
+    /// The on-disk rows, or `None` if the table exists only in memory.
     pub(super) rows: Option<Arc<DiskTable>>,
     frozen: Memtable,
     active: Memtable,
@@ -62,15 +68,18 @@ pub(super) struct TableLayers {
     flushed_rows: Arc<OnceLock<Arc<DiskTable>>>,
     pub(super) len: u64,
     pub(super) hash: TableHash,
-    /// The table's ID, if this is a placeholder whose rows were not loaded.
+    /// The table's ID, if this is a placeholder whose rows were not loaded. Placeholders arise when
+    /// a saved state is decoded only to verify it.
     pub(super) placeholder_id: Option<u64>,
 }
 
-/// The sum of all row hashes, kept as a base and a delta. The base is computed lazily after
-/// opening, because the row type may have changed. The delta is always known.
+/// The sum of all row hashes, which is the table's contribution to the state hash.
 #[derive(Clone, Default)]
 pub(super) struct TableHash {
+    /// The sum when the table was opened. It is computed by a scan on first use rather than stored,
+    /// because an upgrade may have changed the row type and thus the hashes.
     pub(super) base: Arc<OnceLock<u64>>,
+    /// The wrapping change since then, which every write updates.
     pub(super) delta: u64,
 }
 
@@ -91,7 +100,7 @@ impl TableLayers {
         Self { placeholder_id: Some(table_id), ..Self::default() }
     }
 
-    /// Creates a placeholder that holds only a row count and hash.
+    /// Creates a placeholder that holds only a row count and hash. Its table ID, 0, is a dummy.
     pub(super) fn from_digest(digest: MapDigest) -> Self {
         Self { len: digest.count, hash: TableHash::known(digest.sum), ..Self::placeholder(0) }
     }
@@ -136,6 +145,8 @@ impl TableLayers {
             return;
         }
         let KeyRange { mut from, mut to } = KeyRange::single(key);
+        // Find the nearest rows that are visible in the older levels. The tombstone may grow up to
+        // an adjacent tombstone only if it does not swallow one of those rows.
         let [prev, next] = neighbours(&self.frozen, key);
         let prev =
             prev.into_iter().chain(self.first_visible(stored.prev, ScanDirection::Reverse)).max();
@@ -228,14 +239,19 @@ impl TableLayers {
         Self { live: Some(live), ..self.clone() }
     }
 
-    /// Whether the memtables apply on top of the on-disk table as last modified by `changed`.
+    /// Whether writing the memtables on top of the table in the file yields this table's contents.
+    /// `changed` is the version that last modified the table in the file.
+    ///
+    /// That holds if this table's on-disk rows already include that modification, or if it came
+    /// from this table's own previous freeze. Otherwise, a clone of this table wrote it.
     pub(super) fn is_based_on(&self, changed: CheckpointId) -> bool {
         self.rows.as_ref().is_some_and(|rows| changed.0 <= rows.checkpoint)
             || changed == self.previous_checkpoint_id
     }
 
-    /// Returns the table's ID within the given checkpoint. A table that was not cloned with the
-    /// state was never frozen, and gets position 0, which no table builds on.
+    /// Returns the table's version within the given checkpoint. A table that was not cloned with
+    /// the state, such as one inside an `Arc`, was never frozen. It gets position 0, which matches
+    /// no frozen table.
     pub(super) fn id_in_checkpoint(&self, checkpoint: u64) -> CheckpointId {
         if self.checkpoint_id.0 == checkpoint { self.checkpoint_id } else { (checkpoint, 0) }
     }
@@ -257,7 +273,8 @@ impl TableLayers {
         }
     }
 
-    /// Returns an identity that all clones of one frozen table share.
+    /// Returns the address of the live table, which identifies all clones of one frozen table.
+    /// Returns `fallback` if this table was not frozen.
     pub(super) fn identity(&self, fallback: usize) -> usize {
         self.live.as_ref().map_or(fallback, |live| live.as_ptr().addr())
     }
@@ -283,6 +300,7 @@ fn neighbours(memtable: &Memtable, key: &[u8]) -> [Option<EncodedKey>; 2] {
 }
 
 impl TableHash {
+    /// Creates a hash whose total is already known, so that no scan is needed.
     fn known(sum: u64) -> Self {
         Self { base: Arc::new(OnceLock::from(0)), delta: sum }
     }

@@ -1,5 +1,8 @@
 //! A memtable: a table's in-memory writes and range tombstones.
 //!
+//! As in an LSM tree, a [`Table`](super::Table) consists of *levels*: memtables on top of the rows
+//! on disk. A range tombstone records that a range of keys has been deleted.
+//!
 //! # Invariants
 //!
 //! - A tombstone shadows older levels, but not the values in its own memtable.
@@ -44,7 +47,8 @@ impl ScanDirection {
     }
 }
 
-/// A half-open key range. It is unbounded above if the end is `None`.
+/// A half-open key range. The empty key sorts first, so it serves as the unbounded start. The range
+/// is unbounded above if the end is `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyRange {
     pub(super) from: EncodedKey,
@@ -186,6 +190,7 @@ impl Memtable {
         span: KeyRange,
         direction: ScanDirection,
     ) -> impl Iterator<Item = (EncodedKey, MemtableEntry)> + use<> {
+        // Start with one entry and double the chunk size, because many scans stop early.
         let (values, mut count) = (self.values.clone(), 1);
         let mut remaining = Some(span).filter(|span| !span.is_empty() && !values.is_empty());
         let chunks = iter::from_fn(move || {

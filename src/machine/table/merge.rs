@@ -1,5 +1,9 @@
 //! Merges a table's memtables and on-disk rows into one sorted, type-erased iterator.
 //!
+//! A table has three *levels*: the active memtable (0), the frozen memtable that is being flushed
+//! (1), and the rows on disk (2). Values and range tombstones in a newer level hide rows in older
+//! ones.
+//!
 //! [`MergeIter`] sees the table as of its creation. It seeks past a range tombstone, so the cost
 //! does not depend on how many rows the tombstone covers.
 
@@ -41,6 +45,8 @@ struct MergeCursor {
 }
 
 impl Levels {
+    /// Iterates over one level within a key range, ignoring tombstones. Returns `None` if there is
+    /// nothing to iterate over.
     fn iter_level(
         &self,
         level: usize,
@@ -123,6 +129,7 @@ impl MergeIter {
         if opposite_key.is_some_and(|opposite_key| !direction.is_before(&key, opposite_key)) {
             return None;
         }
+        // Consume the key from every level that has it, and keep only the newest value.
         let mut found =
             next.iter_mut().filter_map(|next| next.take_if(|(candidate, _)| *candidate == key));
         let newest = found.next();

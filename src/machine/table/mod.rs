@@ -1,8 +1,11 @@
 //! [`Table`], a disk-backed map within an otherwise in-memory state.
 //!
-//! Writes go to a memtable, and reads merge it with the rows in a redb file. A checkpoint freezes
-//! the memtables and writes them, with the rest of the state, in one transaction. Keys use an
-//! order-preserving encoding.
+//! Writes go to a memtable, and reads merge it with the rows in a file of redb, an embedded B-tree
+//! database. A *checkpoint* is an incremental snapshot: it freezes the memtables and writes them,
+//! with the rest of the state, in one transaction. Keys use an order-preserving encoding.
+//!
+//! Members compare state hashes to detect divergence. To avoid a scan for that, a table maintains
+//! the sum of its row hashes, so every write needs the hash of the row that it replaces.
 //!
 //! The library finds the tables in a state through their `Clone` and serde implementations. A
 //! thread-local [`SerdeMode`] selects whether a table serializes as a map, a table ID or a hash.
@@ -222,6 +225,7 @@ where
     K: Ord + Serialize + DeserializeOwned,
     V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
+    /// Looks up an encoded key in the memtables, and then on disk.
     fn find(&self, key: &[u8]) -> Option<V> {
         let layers = read_lock(&self.layers);
         if let Some(change) = layers.get_in_memory(key) {
@@ -472,6 +476,8 @@ where
             });
             entries.fold(0, u64::wrapping_add)
         };
+        // The cached sum treats list order as significant, so ignoring the order takes a scan. A
+        // placeholder has no rows to scan, and was hashed when it was decoded.
         let sum = match order {
             ListOrder::Ignored if !is_placeholder => scan(),
             _ => {
@@ -504,6 +510,8 @@ impl<K, V> Default for Table<K, V> {
 
 impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
+        // If the state is being cloned for a checkpoint, register this table and freeze its
+        // memtable. This is how a checkpoint discovers the tables in the application's state.
         let frozen = serde_mode::access_mode(|mode| {
             let SerdeMode::Freezing(frozen) = mode else { return None };
             let mut layers = write_lock(&self.layers);

@@ -1,7 +1,10 @@
 //! The serde implementations of [`Table`].
 //!
-//! Depending on the current [`SerdeMode`], a table is represented as a map, a table ID or a hash.
-//! As a map, it encodes exactly like a `BTreeMap` with the same entries.
+//! The thread-local [`SerdeMode`] selects a table's representation:
+//!
+//! - By default, and in full snapshots, it is a map that encodes exactly like a `BTreeMap`.
+//! - In a checkpoint (an incremental snapshot), it is the ID under which its rows are stored.
+//! - When the state is hashed, it is the sum of its row hashes.
 
 use std::{collections::BTreeSet, fmt, marker::PhantomData, mem, sync::Arc};
 
@@ -33,10 +36,14 @@ enum TableRepr {
     Map(usize),
     /// A map with all rows, each checked for a lossless round trip.
     CheckedMap,
+    /// The ID under which a checkpoint stores the rows.
     Id(u64),
+    /// The row count and the sum of the row hashes.
     Hash(ListOrder),
 }
 
+/// Infers the cluster's encoding from a serializer or deserializer. Of the two encodings, only
+/// MessagePack is configured as human-readable.
 fn encoding_of(is_human_readable: bool) -> Encoding {
     if is_human_readable { Encoding::MessagePack } else { Encoding::Bincode }
 }
@@ -98,6 +105,7 @@ where
                  table. To convert the field, restore a backup with this application version",
             ));
         }
+        // Checkpoint number 0 precedes every checkpoint that this process writes.
         let rows = self.store.open_table(table_id, 0).map_err(E::custom)?;
         Ok(Table::from_layers(TableLayers::from_rows(rows, None)))
     }
@@ -131,6 +139,7 @@ where
     V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // Take the mode, so that tables nested in rows decode as plain maps. Each arm puts it back.
         match serde_mode::access_mode(mem::take) {
             SerdeMode::Opening(store, mut seen_ids) => {
                 let visitor = StoredTableVisitor {
@@ -146,6 +155,7 @@ where
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Opening(store, seen_ids));
                 table
             }
+            // A checkpoint is decoding the state that it has just encoded, to verify it.
             SerdeMode::Checkpointing(writer) => {
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Checkpointing(writer));
                 u64::deserialize(deserializer)
@@ -184,6 +194,7 @@ where
     K: Ord + Serialize + DeserializeOwned,
     V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
+    /// Serializes up to `rows_max` rows as a map, calling `check` on each row first.
     fn write_map<S: Serializer>(
         &self,
         serializer: S,
@@ -199,6 +210,7 @@ where
         map.end()
     }
 
+    /// Deserializes a map into a table that has no rows on disk yet.
     fn in_memory<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut table = Self::new();
         deserializer.deserialize_map(RowVisitor(&mut |key, value| {

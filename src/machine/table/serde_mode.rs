@@ -1,7 +1,9 @@
 //! The thread-local mode that controls how tables are serialized, deserialized and cloned.
 //!
-//! serde and `Clone` cannot pass context through the application's types, so callers set a
-//! [`SerdeMode`] for the duration of the operation.
+//! A [`Table`](super::Table) is a disk-backed map somewhere inside the application's state. A full
+//! snapshot needs all of its rows, whereas a *checkpoint* (an incremental snapshot) stores the rows
+//! separately and needs only the table's ID. serde and `Clone` cannot pass such context through the
+//! application's types, so callers set a [`SerdeMode`] for the duration of the operation.
 //!
 //! # Invariants
 //!
@@ -45,6 +47,7 @@ pub(super) enum SerdeMode {
 pub(crate) struct FrozenTables {
     /// The checkpoint's sequence number.
     pub(super) checkpoint: u64,
+    /// The number of tables frozen so far.
     pub(crate) tables: usize,
     /// The store of the first table that has rows on disk.
     pub(super) store: Option<Arc<TableStore>>,

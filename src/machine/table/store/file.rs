@@ -1,11 +1,13 @@
-//! The file behind a [`TableStore`](super::TableStore).
+//! The file behind a [`TableStore`](super::TableStore), the redb database that holds the state's
+//! disk-backed tables.
 //!
 //! [`StoreFile`] manages its name and deletes it if it is temporary. [`RedbBackend`] gives redb
 //! access to its contents.
 //!
 //! # Invariants
 //!
-//! - Writes are fsynced incrementally, because a log fsync may have to wait for all dirty pages.
+//! - Writes are fsynced incrementally, because an fsync of the Raft log on the same disk may have
+//!   to wait for all of this file's dirty pages.
 //! - After a failed fsync, every later write and fsync fails. The kernel may have dropped the dirty
 //!   pages, so a retry could falsely succeed.
 
@@ -79,7 +81,8 @@ impl StoreFile {
     /// Fails if the file has been unlinked or replaced, because a restart would then not find the
     /// latest checkpoint.
     pub(super) fn check_still_linked(&self) -> io::Result<()> {
-        // Every checkpoint changes the header, so comparing it also detects a stale copy.
+        // Compare the first sector of the open file with that of the file at its path. Every
+        // checkpoint changes redb's header there, so this also detects a stale copy.
         let (name, mut open_header, mut path_header) = (self.name(), [0; 512], [0; 512]);
         self.content.read_exact_at(&mut open_header, 0)?;
         let is_gone =
@@ -105,10 +108,12 @@ impl StoreFile {
         self.disk.free()
     }
 
+    /// Builds a corruption error for this file. The offset is 0, because redb does not report one.
     pub(super) fn corruption(&self, reason: String) -> Corruption {
         Corruption { file: self.disk.path(&self.name()), offset: 0, reason }
     }
 
+    /// Converts a redb error, treating invalid or truncated data as corruption.
     pub(super) fn to_io_error(&self, error: impl Into<redb::Error>) -> io::Error {
         match error.into() {
             redb::Error::Corrupted(reason) => self.corruption(reason).into(),
@@ -157,7 +162,8 @@ thread_local! {
 }
 
 impl RecentReads {
-    /// Records a read. Returns `true`, once per region, when repeated reads suggest a scan.
+    /// Records a read of `region`, a file offset divided by [`READ_AHEAD_BYTES`]. Remembers the
+    /// last 16 regions, and returns `true` on the third read of one, which suggests a scan.
     fn record_read(&mut self, region: u64) -> bool {
         let known = self.0.iter().rposition(|(known, _)| *known == region);
         let reads = known.map_or(0, |at| self.0.remove(at).1).saturating_add(1);
@@ -173,6 +179,7 @@ impl RecentReads {
 #[derive(Debug)]
 pub(super) struct RedbBackend {
     file: Arc<dyn RandomAccessFile>,
+    /// The number of bytes written since the last fsync.
     unsynced: AtomicUsize,
     /// The first fsync error. Kept here because redb discards errors from writes that a reader's
     /// cache eviction caused.
@@ -207,6 +214,7 @@ impl StorageBackend for RedbBackend {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let region = offset / READ_AHEAD_BYTES;
         if RECENT_READS.with_borrow_mut(|recent| recent.record_read(region)) {
+            // Prefetch this region and the next.
             (region..region + 2).for_each(|region| {
                 self.file.will_read(region * READ_AHEAD_BYTES, READ_AHEAD_BYTES);
             });

@@ -9,7 +9,9 @@
 //! "<ID>"   key -> CRC-32 of the key and the rest | encoding u8 | value
 //! ```
 //!
-//! In the stored state, each table is replaced by its ID.
+//! In the stored state, each [`Table`](crate::Table) is replaced by its ID. A *checkpoint* is an
+//! incremental snapshot, which writes that state and the changed rows. A *scrub* reads all rows in
+//! the background to detect corruption.
 //!
 //! # Invariants
 //!
@@ -61,7 +63,9 @@ pub(super) use self::{
 /// The redb type of keys and rows.
 type RawBytes = &'static [u8];
 
+/// The redb table whose single row holds the checkpoint header and the encoded state.
 const STATE: TableDefinition<'_, (), RawBytes> = TableDefinition::new("state");
+/// The format version of that row.
 const FORMAT: u8 = 1;
 
 /// The size of redb's page cache.
@@ -155,6 +159,8 @@ impl TableStore {
         Ok((Arc::new(store), checkpoint))
     }
 
+    /// Loads the IDs of the stored tables into `table_versions`, and returns the raw checkpoint, if
+    /// any.
     fn read_state(&self) -> Result<Option<Vec<u8>>, redb::Error> {
         let read = self.database().begin_read()?;
         for table in read.list_tables()? {
@@ -249,7 +255,8 @@ impl TableStore {
         self.file.rename(to)
     }
 
-    /// Opens a read-only view of a table.
+    /// Opens a read-only view of a table. `checkpoint` is the sequence number of the checkpoint
+    /// that has just been committed, or 0 if the view is not opened by a checkpoint.
     pub(super) fn open_table(
         self: &Arc<Self>,
         table_id: u64,
@@ -266,8 +273,8 @@ impl TableStore {
         Ok(DiskTable { table, store: self.clone(), table_id, checkpoint })
     }
 
-    /// Creates a table from the rows that `fill` supplies. The next checkpoint links it to the
-    /// state.
+    /// Creates a table. `fill` receives a function to call with each encoded key and row. The next
+    /// checkpoint links the table to the state.
     pub(super) fn import_table<T>(
         self: &Arc<Self>,
         fill: impl FnOnce(&mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>) -> T,
@@ -327,7 +334,7 @@ impl TableStore {
     /// Checkpoints a frozen clone of the state, with the changes to its tables.
     ///
     /// # Errors
-    /// See [`Failed`].
+    /// See [`CheckpointError`].
     pub(super) fn checkpoint(
         self: &Arc<Self>,
         checkpoint: u64,
@@ -337,10 +344,12 @@ impl TableStore {
     ) -> Result<(), CheckpointError> {
         let writer = CheckpointWriter::new(self, self.table_versions().clone(), nesting);
         let write = || -> io::Result<Vec<u8>> {
+            // Reserve space for the checksum.
             let mut bytes = vec![0; 4];
             codec::write(&(FORMAT, &header.meta, header.received), &mut bytes)?;
             let state_offset = bytes.len();
             state.save(&mut bytes)?;
+            // Verify that the state decodes again before committing it.
             state.into_check()?(&mut &bytes[state_offset..])?;
             let crc = crc32fast::hash(&bytes[4..]);
             bytes[..4].copy_from_slice(&crc.to_le_bytes());

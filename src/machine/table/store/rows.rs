@@ -1,5 +1,8 @@
 //! Reads and verifies a table's on-disk rows.
 //!
+//! The rows live in a redb B-tree. redb does not verify its page checksums on ordinary reads, so
+//! this module adds its own checks. Otherwise corruption could silently make this member diverge.
+//!
 //! # Invariants
 //!
 //! - Every row starts with a CRC-32 of its key and value, which is verified on each read.
@@ -39,6 +42,8 @@ pub(crate) struct DiskTable {
     pub(super) table: ReadOnlyTable<RawBytes, RawBytes>,
     pub(in crate::machine::table) store: Arc<TableStore>,
     pub(super) table_id: u64,
+    /// The sequence number of the checkpoint (incremental snapshot) that opened this view, or 0 if
+    /// none did, as at startup.
     pub(in crate::machine::table) checkpoint: u64,
 }
 
@@ -47,10 +52,12 @@ fn fail_store(store: &TableStore, error: &io::Error) -> ! {
     panic!("{}", store.record_fault(error))
 }
 
+/// Runs a redb read. On an error, marks the store as failed and panics.
 fn read<T, E: Into<redb::Error>>(store: &TableStore, read: impl FnOnce() -> Result<T, E>) -> T {
     catch_redb_panic(read).unwrap_or_else(|error| fail_store(store, &store.to_io_error(error)))
 }
 
+/// Marks the store as corrupt and panics.
 fn fail_corrupt(store: &TableStore, what: &str) -> ! {
     fail_store(store, &store.file.corruption(format!("{what}; replace this member")).into())
 }
@@ -156,6 +163,7 @@ impl DiskTable {
             ScanDirection::Reverse => ((Bound::Unbounded, to), span.to.as_deref()),
         };
         if let Some(start) = start {
+            // Called only for its checks, which panic if corruption misleads the seek to `start`.
             self.neighbours(start);
         }
         let range = read(&self.store, || self.table.range_owned(bounds));
@@ -231,12 +239,15 @@ pub(in crate::machine::table) struct DiskCursor {
     store: Arc<TableStore>,
     span: KeyRange,
     direction: ScanDirection,
+    /// The previous key, to verify that rows arrive in order.
     last: Option<EncodedKey>,
     /// The number of rows still expected, if the scan started at either end of the table.
     remaining: Option<u64>,
 }
 
 impl DiskCursor {
+    /// Returns the next row in the range. Panics if it is corrupt or out of order, or if the table
+    /// ends before all expected rows have been seen.
     pub(in crate::machine::table) fn next_row(&mut self) -> Option<StoredRow> {
         let next = read(&self.store, || {
             let next = if self.direction == ScanDirection::Forward {

@@ -1,5 +1,8 @@
 //! Checks that there is enough disk space before a checkpoint starts.
 //!
+//! A checkpoint writes the changed rows of the state's tables to a redb file. redb is a
+//! copy-on-write B-tree, so every modified page takes new space until the old page is freed.
+//!
 //! Once a write hits a full disk, redb fails all reads too. A checkpoint therefore first compares
 //! its [`SpaceEstimate`] with the free space on the disk and within the file ([`FreePages`]). The
 //! space is not reserved, so other writers can still fill the disk.
@@ -53,12 +56,13 @@ impl SpaceEstimate {
         }
     }
 
-    /// Returns the bytes of pages written, given the bytes in use. Pages are at least half full.
+    /// Returns the total size of the pages to write. Rewritten pages cannot exceed `used_bytes`,
+    /// the size of the pages in use. New data counts twice, because pages may be only half full.
     fn page_bytes(self, used_bytes: u64) -> u64 {
         used_bytes.min(self.dirty_pages * PAGE_BYTES) + 2 * self.bytes + self.copied
     }
 
-    /// Returns the free disk space required.
+    /// Returns the free disk space required, given `reusable` bytes of free pages within the file.
     fn required_disk_space(self, FileUsage { allocated, holes }: FileUsage, reusable: u64) -> u64 {
         let pages = self.page_bytes(allocated.saturating_sub(reusable));
         // redb may fill holes in the sparse file before it reuses freed pages.
@@ -115,6 +119,8 @@ impl TableStore {
             return Ok(rough);
         }
         let estimate = estimate(true);
+        // Counting the free pages is expensive. Skip it if the checkpoint would not fit even with
+        // every page free.
         let recount_may_help = estimate.required_disk_space(file, file.allocated) <= free;
         if estimate.required_disk_space(file, free_pages.usable()) > free && recount_may_help {
             free_pages.recount_in = free_pages.recount_in.saturating_sub(1);

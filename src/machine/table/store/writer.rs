@@ -1,4 +1,4 @@
-//! Writes one checkpoint.
+//! Writes one checkpoint: an incremental snapshot of a state with disk-backed tables.
 //!
 //! While a frozen clone of the state is serialized, [`CheckpointWriter`] collects its tables and
 //! assigns their IDs. It then commits the encoded state and the tables' changes in one transaction.
@@ -38,11 +38,14 @@ pub(in crate::machine::table) struct CheckpointWriter {
     table_versions: BTreeMap<u64, CheckpointId>,
     /// Maps each table's in-memory identity to its assigned ID.
     assigned_ids: BTreeMap<usize, u64>,
+    /// The IDs of the tables in this checkpoint. All other tables in the file are deleted.
     used_ids: BTreeSet<u64>,
     next_id: u64,
+    /// The nesting depth limit for the state and its rows.
     pub(in crate::machine::table) nesting: Nesting,
 }
 
+/// One table that the checkpoint will write.
 struct TableWrite {
     layers: TableLayers,
     encoding: Encoding,
@@ -82,6 +85,8 @@ impl CheckpointWriter {
         {
             return table_id;
         }
+        // Update the stored table in place only if it is in this file, is the version that these
+        // changes apply to, and has not been claimed by a clone earlier in this checkpoint.
         let base = layers.rows.as_ref().filter(|rows| {
             let changed = self.table_versions.get(&rows.table_id);
             Arc::ptr_eq(&rows.store, &self.store)
@@ -133,6 +138,7 @@ impl CheckpointWriter {
         for TableWrite { layers, full_rewrite, .. } in &self.tables {
             estimate.add(&layers.changes(), layers.rows.as_deref().filter(|_| precise));
             if let Some(rows) = layers.rows.as_ref().filter(|_| *full_rewrite) {
+                // Assume conservatively that this table takes up its whole file.
                 let (file, stored) = (rows.store.file.usage().allocated, rows.len().max(1));
                 estimate.copied += file / stored * layers.len.min(stored);
             }
@@ -170,6 +176,8 @@ impl<E: Into<redb::Error>> From<E> for TableWriteError {
     }
 }
 
+/// Deletes unused tables, and writes the other tables and the encoded `state`, in one durable
+/// transaction. Updates `table_versions` to match.
 fn write_transaction(
     store: &TableStore,
     tables: &[TableWrite],
@@ -182,6 +190,7 @@ fn write_transaction(
         // Without quick repair, recovery from a crash would scan the whole file.
         transaction.set_quick_repair(true);
     } else {
+        // Injected bug: commit the checkpoint without an fsync.
         transaction.set_durability(Durability::None)?;
     }
     for dropped in table_versions.keys().filter(|table_id| !used_ids.contains(table_id)) {
@@ -237,6 +246,8 @@ fn write_table(
     let mut count = 0;
     for span in changes.tombstones() {
         let mut status = Ok(());
+        // Delete every row in the range. `retain_in` cannot be aborted, so keep the remaining rows
+        // once shutdown has begun.
         let keeps = |_: &[u8], _: &[u8]| {
             count += 1;
             status = std::mem::replace(&mut status, Ok(()))
