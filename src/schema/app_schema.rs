@@ -1,7 +1,11 @@
 //! The schemas of one application version.
 //!
+//! An *application version* is a build of the user's program, numbered by `StateMachine::RELEASE`.
+//! As in Avro, the *writer* is the version that encoded some data, and the *reader* is the version
+//! that decodes it.
+//!
 //! Members exchange an [`AppSchema`], and a [`WriterSchema`] is appended to each saved state. Both
-//! are encoded by field name, so their fields must not be renamed.
+//! are encoded by field name, so their serialized field names must not change.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +20,9 @@ use crate::encoding::payload::{
 /// The command, query and state schemas of one application version.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AppSchema {
+    #[serde(rename = "release")]
     pub(crate) release: u32,
-    /// See `StateMachine::MAY_LOSE`.
+    /// The paths of fields whose stored values may be discarded. See `StateMachine::MAY_LOSE`.
     pub(crate) may_lose: BTreeSet<String>,
     pub(crate) command: Schema,
     pub(crate) query: Schema,
@@ -98,6 +103,9 @@ impl AppSchema {
 pub(crate) struct WriterSchema {
     state: Schema,
     may_lose: BTreeSet<String>,
+    /// Earlier state schemas in which rows of disk-backed tables may still be encoded, because a
+    /// row is rewritten only when it changes.
+    #[serde(rename = "rows")]
     rows: Vec<Schema>,
 }
 
@@ -126,6 +134,7 @@ impl WriterSchema {
         rows_stay: bool,
     ) -> Result<StateCompatibility, String> {
         let Self { state, may_lose, mut rows } = self;
+        // Earlier row schemas matter only if the old rows are kept.
         rows.retain(|_| rows_stay);
         if state == reader.state {
             return Ok(StateCompatibility { row_schemas: rows, ..StateCompatibility::default() });

@@ -1,5 +1,10 @@
 //! Compares a reader's schema with a writer's schema.
 //!
+//! As in Avro, the *writer* is the application version that encoded a value, and the *reader* is
+//! the version that decodes it. Both schemas come from the *tracer*, which derives them from the
+//! types' `Deserialize` implementations. A *coarse* schema comes from an older tracer that recorded
+//! less detail, so some checks skip it.
+//!
 //! The result is a [`Difference`] for each path at which a value may fail to decode or may change
 //! silently. The comparison sees only types, so it is conservative: a narrower integer is reported
 //! as incompatible even if every stored value would fit.
@@ -13,8 +18,10 @@ use super::{Field, Schema, Type, display_name, field_path};
 pub struct Difference {
     /// The path of the nearest field or variant in the reader's schema, such as `Account.amount` or
     /// `Command::Pay`. Empty for the top-level value.
+    #[doc(alias = "path")]
     pub place: String,
     /// The kind of incompatibility.
+    #[doc(alias = "kind")]
     pub harm: Incompatibility,
     /// Whether the path is inside a table row.
     pub is_in_row: bool,
@@ -54,12 +61,15 @@ impl Schema {
 /// A type, and the name under which the schema records its fields or variants.
 type NamedType<'a> = (&'a Type, &'a str);
 
+/// The state of a recursive walk over two schemas.
 struct SchemaComparison<'a> {
     reader: &'a Schema,
     writer: &'a Schema,
     differences: Vec<Difference>,
-    /// The pairs of types already compared, so that recursive types terminate.
+    /// The reader's type name, the writer's type name and `is_in_row` for each comparison so far,
+    /// so that recursive types terminate.
     seen: BTreeSet<(String, String, bool)>,
+    /// Whether the walk is inside a row of a disk-backed `Table`.
     is_in_row: bool,
 }
 
@@ -80,6 +90,8 @@ impl SchemaComparison<'_> {
         self.compare(path, (reader, ""), (writer, ""));
     }
 
+    /// Resolves references to named types, and compares the definitions unless that was already
+    /// done.
     fn compare(&mut self, path: &str, reader: NamedType<'_>, writer: NamedType<'_>) {
         let (reader_schema, writer_schema) = (self.reader, self.writer);
         let (reader, writer) =
@@ -91,7 +103,8 @@ impl SchemaComparison<'_> {
         {
             return;
         }
-        // The legacy tracer conflated `Page<A>` and `Page<B>`, so those cannot be compared.
+        // The legacy tracer recorded `Page<A>` and `Page<B>` as one type. If the other schema has a
+        // second instance, `Page#2`, it is unknown which one to compare.
         let is_conflated = |coarse: &Schema, fine: &Schema, name: &str| {
             coarse.is_coarse && fine.types.contains_key(&format!("{name}#2"))
         };
@@ -102,6 +115,7 @@ impl SchemaComparison<'_> {
         }
     }
 
+    /// Records the differences between two type definitions at `path`.
     fn compare_resolved(
         &mut self,
         path: &str,
@@ -111,10 +125,12 @@ impl SchemaComparison<'_> {
         let is_precise = !self.reader.is_coarse && !self.writer.is_coarse;
         match (reader, writer) {
             (Type::Any, _) | (_, Type::Any) => self.record(path, Incompatibility::Unseen),
+            // A map with opaque keys may be a struct with `#[serde(flatten)]`.
             (Type::Map(key, _), _) | (_, Type::Map(key, _)) if **key == Type::Any => {}
             (Type::Maybe(reader), Type::Maybe(writer)) => {
                 self.compare_unnamed(path, reader, writer);
             }
+            // The unit type ("nothing") is encoded as nil, which decodes as `None`.
             (Type::Maybe(_), Type::Plain(plain)) if plain == "nothing" => {}
             (Type::Maybe(reader), writer) => self.compare(path, (reader, ""), (writer, theirs)),
             (reader, Type::Maybe(writer)) => {
@@ -225,6 +241,7 @@ impl SchemaComparison<'_> {
         }
     }
 
+    /// Checks that the reader knows every variant of the writer, and compares their contents.
     fn compare_variants(
         &mut self,
         (readers, reader_name): (&BTreeMap<String, Type>, &str),
@@ -254,6 +271,8 @@ impl SchemaComparison<'_> {
         }
     }
 
+    /// Matches two structs' fields by name or alias, and compares their types. Also reports fields
+    /// that the reader ignores, and required fields that the writer lacks.
     fn compare_fields(
         &mut self,
         (readers, reader_name): (&BTreeMap<String, Field>, &str),
@@ -343,6 +362,7 @@ impl SchemaComparison<'_> {
                 else {
                     return false;
                 };
+                // An enum may gain variants at the end. A struct or tuple must keep its length.
                 let fits = match (ours, theirs) {
                     (Type::Variants(_), Type::Variants(_)) => readers.len() >= writers.len(),
                     (Type::Variants(_), _) | (_, Type::Variants(_)) => false,
@@ -417,6 +437,7 @@ fn compare_primitives(reader: &str, writer: &str) -> Option<Incompatibility> {
     let (Some((reader_kind, reader_bits, takes_zero)), Some((writer_kind, writer_bits, has_zero))) =
         (parse_numeric_type(reader), parse_numeric_type(writer))
     else {
+        // A `char` ("letter") can be read as a string, and a string as bytes.
         let fits =
             reader == writer || [("text", "letter"), ("bytes", "text")].contains(&(reader, writer));
         return (!fits).then_some(Incompatibility::Unreadable(reason));
@@ -427,6 +448,7 @@ fn compare_primitives(reader: &str, writer: &str) -> Option<Incompatibility> {
         }
         // MessagePack has no 128-bit integers. They are encoded as bytes, which no float can read.
         ('f', _) if writer_bits < 128 => {
+            // A float represents integers of up to half its width exactly.
             return (reader_bits < 2 * writer_bits).then_some(Incompatibility::Changed(reason));
         }
         ('u', 'i') | (_, 'f') | ('f', _) => false,

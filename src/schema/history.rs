@@ -4,6 +4,11 @@
 //! every member can decode a command. It does no I/O: a [`StartupCheck`] tells the caller what to
 //! look for in the log.
 //!
+//! An *application version* is a build of the user's program, numbered by `StateMachine::RELEASE`.
+//! A *fingerprint* is the hash of a schema. Fields are identified by paths such as
+//! `Command::Pay.note`. To *mask* a field is to overwrite its name in an encoded command, so that
+//! decoders ignore it.
+//!
 //! # Invariants
 //!
 //! - A directory without a history accepts any application version.
@@ -19,26 +24,34 @@ use super::{Incompatibility, Schema, app_schema::AppSchema, value::IgnoredField}
 /// How many application versions the history retains.
 const RELEASES_MAX: usize = 3;
 
-/// The schemas that a node knows of. Stored and sent by field name, so the names must not change.
+/// The schemas that a node knows of. Stored and sent by field name, so the serialized names must
+/// not change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SchemaHistory {
     /// The application version that last ran on this directory.
+    #[serde(rename = "last")]
     last: Option<AppSchema>,
+    #[serde(rename = "past")]
     pub(crate) past: RetiredSchemas,
-    /// The command schema fingerprint of each other member.
+    /// The command schema fingerprint of each other member, by node ID.
+    #[serde(rename = "members")]
     members: BTreeMap<u64, u64>,
     /// The command schema fingerprint of each recent application version.
+    #[serde(rename = "releases")]
     releases: BTreeMap<u32, u64>,
     /// Command schemas by fingerprint.
+    #[serde(rename = "commands")]
     commands: BTreeMap<u64, Schema>,
 }
 
-/// What earlier upgrades have retired. Members share this with each other.
+/// The fields and schemas that earlier upgrades have retired. Members share this with each other.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RetiredSchemas {
     /// The paths of fields that were removed deliberately.
+    #[serde(rename = "gone")]
     pub(crate) gone: BTreeSet<String>,
     /// The IDs of superseded schemas. Starting one of them again is a rollback.
+    #[serde(rename = "replaced")]
     replaced: BTreeSet<u64>,
 }
 
@@ -98,9 +111,12 @@ impl SchemaHistory {
         let (Some(last), mut start) = (last, StartupCheck::default()) else {
             return StartupCheck::default();
         };
+        // A schema can change without a new version number, so also recognize a superseded schema.
         let is_rollback = current.release < last.release
             || current.release == last.release && replaced.contains(&current.id());
         if !is_rollback {
+            // This is an upgrade. Fields that it drops count as deliberately removed, unless they
+            // look like a rename.
             replaced.extend(Some(last.id()).filter(|last| *last != current.id()));
             let may_lose = |path: &str| current.may_lose.contains(path);
             start.rejection = current.command.rejection(&last.command, &may_lose);
@@ -203,8 +219,9 @@ impl SchemaHistory {
         self.releases.get(&release).copied()
     }
 
-    /// Returns `command` with those fields masked that are unknown to another member and have their
-    /// default values.
+    /// Masks each field of `command` that another member does not know and that has its default
+    /// value. `is_same` detects a default value: it tests whether the masked bytes still decode to
+    /// the same command on this node.
     pub(crate) fn mask_unknown_defaults(
         &self,
         command: &[u8],
@@ -247,6 +264,7 @@ impl SchemaHistory {
     ) -> Readability {
         let Some(schema) = self.commands.get(&fingerprint) else { return Readability::Unknown };
         let report = schema.check_value(command);
+        // An ignored field matters only if the command means something else without it.
         let needed =
             report.ignored.iter().filter(|field| !self.past.gone.contains(&field.path)).find(
                 |field| {

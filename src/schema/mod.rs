@@ -1,5 +1,9 @@
 //! Schema detection and compatibility checks for the application's types.
 //!
+//! serde silently ignores unknown fields, so an upgrade that renames a field would lose its stored
+//! values without an error. To prevent that, a *tracer* derives a [`Schema`] from each type, and
+//! nodes compare it with the schemas of their stored data and of their peers.
+//!
 //! [`Schema`] is public only for the test kit, and is not part of the API.
 //!
 //! | Module | Purpose |
@@ -41,7 +45,8 @@ pub enum Type {
     /// An opaque type, which is not compared.
     #[default]
     Any,
-    /// A primitive, such as `u64`, `nonzero u64` or `text`.
+    /// A primitive, such as `u64` or `nonzero u64`. A string is `text`, a `char` is `letter`, and
+    /// `()` is `nothing`. These names are stored, so they cannot change.
     Plain(String),
     /// A reference to a struct or enum that the schema defines under this name.
     Named(String),
@@ -71,6 +76,7 @@ pub enum Type {
 /// A struct field, or an alias of one.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Field {
+    #[serde(rename = "holds")]
     holds: Type,
     /// Whether the field may be omitted. Also `true` if the tracer could not tell.
     #[serde(default)]
@@ -84,9 +90,11 @@ pub struct Field {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct NameIndex {
     /// The declaration index of each field or variant. Aliases share an index.
+    #[serde(rename = "places")]
     places: BTreeMap<String, u64>,
     /// Whether unknown names are accepted, as in a struct without `deny_unknown_fields` or an enum
     /// with `#[serde(other)]`.
+    #[serde(rename = "takes_others")]
     takes_others: bool,
 }
 
@@ -97,6 +105,7 @@ pub struct Schema {
     /// Structs and enums by name. Duplicates are numbered: `Page<B>` after `Page<A>` is `Page#2`.
     types: BTreeMap<String, Type>,
     /// Keyed by type name, or by `Type::Variant` for a struct variant.
+    #[serde(rename = "names")]
     names: BTreeMap<String, NameIndex>,
     /// Whether this schema comes from the legacy tracer, which detected neither sets nor `NonZero`.
     #[serde(default)]
@@ -109,7 +118,8 @@ impl Schema {
         Self { root, types, names: BTreeMap::new(), is_coarse: true }
     }
 
-    /// Resolves a type reference to its definition and name. Unnamed types keep `owner`.
+    /// Resolves a type reference to its definition and name. Any other type is returned with the
+    /// name `owner`, which is `Enum::Variant` for a variant's content.
     fn resolve<'a>(&'a self, ty: &'a Type, owner: &'a str) -> (&'a Type, &'a str) {
         match ty {
             Type::Named(name) => (self.types.get(name).unwrap_or(&Type::Any), name),
@@ -119,6 +129,7 @@ impl Schema {
     }
 
     /// Returns the paths whose types are opaque to the tracer.
+    #[doc(alias = "opaque_paths")]
     pub fn unseen(&self) -> BTreeSet<String> {
         let differences = self.differences(self).into_iter();
         differences

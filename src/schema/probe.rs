@@ -1,8 +1,14 @@
 //! A deserializer that inspects one part of a type.
 //!
-//! [`TracingDeserializer`] follows a path into the type and records what the `Deserialize`
-//! implementation requests there. Along the path it supplies field and variant names. Only some
-//! probes need synthetic values, called samples. The tracer chooses which probes to run.
+//! Rust has no reflection, so the [tracer](super::trace) discovers a type's schema by calling its
+//! `Deserialize` implementation repeatedly. Each call is a *probe* that answers one question, such
+//! as "which type does this field have?" or "may this field be omitted?".
+//!
+//! [`TracingDeserializer`] follows a path into the type, supplying field and variant names on the
+//! way, and runs the probe at the end of the path, the *target*. Some probes need synthetic values,
+//! called *samples*: to reach a tuple's second element, for example, the first must be supplied. If
+//! the type rejects a sample, the probe is retried with another string, or without the offending
+//! field or variant.
 //!
 //! A probe aborts with an error as soon as it has its result, so user conversions such as
 //! `try_from` rarely run.
@@ -42,6 +48,7 @@ const SAMPLE_STRINGS: [&str; 9] = [
     "a@a.example",
 ];
 
+/// The name of a type, field or variant.
 type Name = &'static str;
 
 /// One step of the path from a type to a nested part.
@@ -53,6 +60,7 @@ pub(super) enum PathStep {
     Variant(Name),
 }
 
+/// The question to answer at the target.
 #[derive(Clone, Debug, Default)]
 pub(super) enum TypeProbe {
     /// Finds which serde type is requested. Yields [`TypeProbeResult::Kind`].
@@ -70,6 +78,7 @@ pub(super) enum TypeProbe {
     Sample,
 }
 
+/// The kind of value that a `Deserialize` implementation requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum SerdeKind {
     /// The type relies on a self-describing format.
@@ -77,10 +86,14 @@ pub(super) enum SerdeKind {
     Primitive(Name),
     Optional,
     List,
+    /// A tuple or array of this length.
     Tuple(usize),
     Map,
+    /// A disk-backed [`Table`](crate::Table).
     Table,
+    /// The struct's name, which is empty for a struct variant, and its field names.
     Struct(Name, &'static [Name]),
+    /// The enum's name and its variant names.
     Enum(Name, &'static [Name]),
 }
 
@@ -103,6 +116,7 @@ pub(super) enum TracerError {
     MissingField(Name),
     /// The variant is unknown. Holds the expected names.
     UnknownVariant(&'static [Name]),
+    /// Any other error. Also used to abort deserialization once a probe has its result.
     Other,
 }
 
@@ -142,7 +156,7 @@ pub(super) struct TracerState {
     pub(super) result: Option<TypeProbeResult>,
     /// Whether a panic would abort the process. If so, user code never receives a sample.
     pub(super) panic_aborts: bool,
-    /// Whether the probe targets a table key in its stored form.
+    /// Whether the probe targets a table key in its stored form, which is not human-readable.
     pub(super) is_in_key: bool,
     /// Whether the samples have been refined, so that a retry may get further.
     pub(super) should_retry: bool,
@@ -164,11 +178,13 @@ impl TracerState {
         }
     }
 
+    /// Stores the probe's result, and returns an error to abort the deserialization.
     fn finish<T>(&mut self, result: TypeProbeResult) -> Result<T, TracerError> {
         self.result.get_or_insert(result);
         Err(TracerError::Other)
     }
 
+    /// Finishes a probe that tests whether the type accepts the supplied input.
     fn finish_with_outcome<T>(
         &mut self,
         outcome: Result<T, TracerError>,
@@ -193,7 +209,8 @@ impl TracerState {
         result
     }
 
-    /// Supplies a field or variant name to `seed`.
+    /// Supplies a field or variant name to `seed`. If `is_target` is set, the name is the subject
+    /// of a [`TypeProbe::Name`] probe, which this call finishes.
     fn deserialize_name<'de, S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
@@ -203,6 +220,8 @@ impl TracerState {
         let result = seed.deserialize(name.into_deserializer());
         match result {
             Ok(known) if is_target => {
+                // serde's derive parses names into an enum called `__Field`, whose discriminant is
+                // the declaration index.
                 let mut hasher = DiscriminantHasher(0);
                 mem::discriminant(&known).hash(&mut hasher);
                 let is_derived = type_name::<S::Value>().ends_with("__Field");
@@ -238,6 +257,7 @@ pub(super) struct TracingDeserializer<'a> {
     path: Option<&'a [PathStep]>,
     /// The name of the Rust type being deserialized.
     rust_type: Name,
+    /// The variant whose content is being deserialized, or empty if there is none.
     variant: Name,
 }
 
@@ -266,6 +286,8 @@ impl<'a> TracingDeserializer<'a> {
         if matches!(self.probe_at_target(), Some(TypeProbe::Kind)) {
             return self.state.finish(TypeProbeResult::Kind(kind, visitor, output_type));
         }
+        // User code may see the sample if the visitor's output is converted to another type, or if
+        // a custom type parses a primitive.
         let is_standard = !output_type.contains("::")
             || ["alloc::", "core::", "std::"].iter().any(|prefix| output_type.starts_with(prefix));
         let cannot_panic = output_type == self.rust_type
@@ -291,6 +313,8 @@ fn visitor_type_names<'de, V: Visitor<'de>>() -> (Name, Name) {
     (type_name::<V>(), type_name::<V::Value>())
 }
 
+/// Implements the `Deserializer` methods for primitives, given each one's name in the schema and
+/// its sample value. Numbers use 1, which `NonZero` types accept too.
 macro_rules! plain {
     ($($method:ident $name:literal $visit:ident($($value:expr)?);)*) => {$(
         fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
@@ -366,6 +390,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         _name: Name,
         visitor: V,
     ) -> Result<V::Value, TracerError> {
+        // Newtypes consume no path step, so a recursive one needs its own depth limit.
         self.state.depth += 1;
         if self.state.depth > SAMPLE_DEPTH_MAX * 4 {
             return Err(TracerError::Other);
@@ -437,6 +462,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
             path,
             probe: probe.as_ref(),
         });
+        // A field that is still on the stack is one whose sample failed.
         if self.state.sample_stack.len() > stack_len && probe.is_none() {
             self.state.exclude_failed_part();
         }
@@ -456,6 +482,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
             (Some([PathStep::Variant(name), rest @ ..]), _) => (*name, Some(rest), false),
             (_, Some(TypeProbe::Name(name))) => (*name, None, true),
             _ => {
+                // Build a sample from the first variant that has not failed and would not recurse.
                 let mut parts = variants.iter().map(|name| (owner, "", *name));
                 let part = parts.find(|part| {
                     !self.state.excluded.contains(part) && !self.state.sample_stack.contains(part)
@@ -559,6 +586,7 @@ impl<'de> MapAccess<'de> for ElementSupplier<'_> {
         key: K,
         value: V,
     ) -> Result<Option<(K::Value, V::Value)>, TracerError> {
+        // `remaining` is 1 if the path leads to the key, and 2 if it leads to the value.
         match self.remaining {
             0 => Ok(None),
             1 => self.state.deserialize_part(key, self.path).and(Err(TracerError::Other)),
@@ -570,6 +598,7 @@ impl<'de> MapAccess<'de> for ElementSupplier<'_> {
 /// Supplies the fields of a struct.
 struct FieldSupplier<'a> {
     state: &'a mut TracerState,
+    /// The Rust type name and the variant name, which is empty for a struct.
     owner: (Name, Name),
     /// The fields still to supply, in reverse order.
     remaining: Vec<Name>,

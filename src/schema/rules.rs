@@ -1,5 +1,9 @@
 //! Decides which schema differences make stored data unsafe to open.
 //!
+//! After an upgrade or rollback, the running application's schema is compared with that of the
+//! *writer*, the version that stored the data. The application can accept the loss of a field's
+//! values by listing its path in `StateMachine::MAY_LOSE`.
+//!
 //! | Difference | Outcome |
 //! |---|---|
 //! | A field is removed, and the struct gains none | Accepted |
@@ -21,6 +25,7 @@ impl Difference {
         match &self.harm {
             _ if may_lose(place) => None,
             Incompatibility::Gone(new) => {
+                // A removed field is rejected only if the struct also gained a field.
                 let (owner, field) = place.split_once('.')?;
                 let (_, new) = new.iter().find(|new| !may_lose(new))?.split_once('.')?;
                 Some(format!(
@@ -81,6 +86,7 @@ impl Schema {
 
     /// Returns the field paths, including aliases, that this schema reads and `other` does not.
     pub(super) fn fields_missing_from(&self, other: &Schema) -> Vec<String> {
+        // Treat every alias as a field of its own, so that the comparison reports it too.
         let mut all = self.clone();
         let mut parts: Vec<&mut Type> = all.types.values_mut().collect();
         while let Some(part) = parts.pop() {

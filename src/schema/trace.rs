@@ -1,7 +1,10 @@
 //! Derives a type's schema by driving its `Deserialize` implementation.
 //!
-//! [`Schema::of`] visits each struct and enum once, and runs a few short probes on each field and
-//! variant. The probes are independent, so an opaque field does not hide its siblings.
+//! [`Schema::of`] visits each struct and enum once, and runs a few [probes](super::probe) on each
+//! field and variant. A probe is one call of `deserialize` that follows a path into the type and
+//! answers one question there, using synthetic values (*samples*) where necessary. A type whose
+//! structure cannot be discovered is *opaque*. The probes are independent, so an opaque field does
+//! not hide its siblings.
 //!
 //! User code may panic on a synthetic value, and the tracer catches that panic. With
 //! `panic = "abort"`, it passes no synthetic values to user code.
@@ -37,7 +40,9 @@ const TRIES_MAX: usize = 1_000;
 
 type Name = &'static str;
 
+/// Walks a type depth-first, and builds its schema from the results of probes.
 struct SchemaTracer<'a> {
+    /// Calls the root type's `deserialize` to run the current probe at the given path.
     read: &'a dyn Fn(&mut TracerState, &[PathStep]),
     state: TracerState,
     path: Vec<PathStep>,
@@ -118,6 +123,7 @@ impl<'a> SchemaTracer<'a> {
         self.state.result.take()
     }
 
+    /// Traces the type one `step` below the current path.
     fn trace_child(&mut self, step: PathStep, variant: &str) -> Type {
         self.path.push(step);
         let part =
@@ -151,6 +157,8 @@ impl<'a> SchemaTracer<'a> {
         found
     }
 
+    /// Traces the contents of a type whose kind is known. serde's data model has neither sets nor
+    /// `NonZero`, so they are recognized by `output_type`, the Rust type name.
     fn trace_kind(&mut self, kind: SerdeKind, output_type: Name, variant: &str) -> Type {
         let outermost = output_type.split('<').next().unwrap_or(output_type);
         let mut nth = |nth| Box::new(self.trace_child(PathStep::Nth(nth), ""));
@@ -176,6 +184,7 @@ impl<'a> SchemaTracer<'a> {
                 Type::Table(key, row, Box::new(stored))
             }
             SerdeKind::Tuple(count) => self.trace_tuple(count),
+            // A struct variant has no type name of its own.
             SerdeKind::Struct("", fields) => self.trace_fields(variant, fields),
             SerdeKind::Struct(name, fields) => {
                 self.trace_named(name, output_type, |tracer, name| {
@@ -190,6 +199,7 @@ impl<'a> SchemaTracer<'a> {
         }
     }
 
+    /// Returns a reference to a struct or enum, calling `trace` to define it on the first visit.
     fn trace_named(
         &mut self,
         name: Name,
@@ -203,12 +213,16 @@ impl<'a> SchemaTracer<'a> {
             (1..).map(|nth| if nth == 1 { name.to_owned() } else { format!("{name}#{nth}") });
         let name = numbered.find(|name| !self.schema.types.contains_key(name)).unwrap_or_default();
         self.schema_names.insert(rust_type, name.clone());
+        // Reserve the name, so that a nested type with the same name gets the next number.
         self.schema.types.insert(name.clone(), Type::Any);
         let found = trace(self, &name);
         self.schema.types.insert(name.clone(), found);
         Type::Named(name)
     }
 
+    /// Traces an enum with `#[serde(tag)]` through serde's errors: an empty map reveals the tag
+    /// field, and an unknown tag reveals the variant names. Any other self-describing type is
+    /// opaque.
     fn trace_tagged(&mut self) -> Type {
         let Some(TypeProbeResult::Rejected(TracerError::MissingField(tag))) =
             self.run_probe(TypeProbe::Tag(None))
@@ -222,6 +236,8 @@ impl<'a> SchemaTracer<'a> {
         Type::Tagged(tag.to_owned(), names.iter().map(|name| (*name).to_owned()).collect())
     }
 
+    /// Traces a tuple's elements, then offers ever shorter tuples to find those that may be
+    /// omitted.
     fn trace_tuple(&mut self, count: usize) -> Type {
         if count > TUPLE_MAX {
             return Type::Tuple(vec![self.trace_child(PathStep::Nth(0), ""); count]);
@@ -237,7 +253,8 @@ impl<'a> SchemaTracer<'a> {
         Type::Tuple(parts)
     }
 
-    /// Records the declaration index of each name, and returns the names grouped by index.
+    /// Records the declaration index of each field or variant name of the type `owner`. Returns the
+    /// names grouped by index, so that each group holds one name and its aliases.
     fn index_names(&mut self, owner: &str, names: &[Name]) -> BTreeMap<u64, Vec<Name>> {
         let (mut by_index, mut places) = (BTreeMap::<u64, Vec<Name>>::new(), BTreeMap::new());
         for (nth, name) in (0..).zip(names) {

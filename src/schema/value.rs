@@ -1,14 +1,17 @@
 //! Checks one encoded command or query against a schema, which may be another member's.
 //!
-//! The resulting [`ValueCheck`] lists the fields that the schema would ignore, and the first
-//! decoding error. The check runs no user code, and its cost is linear in the size of the input.
+//! During a rolling upgrade, this predicts how another application version would decode a request,
+//! by walking its MessagePack tokens alongside that version's schema. The resulting [`ValueCheck`]
+//! lists the fields that the schema would ignore, and the first decoding error. The check runs no
+//! user code, and its cost is linear in the size of the input.
 
 use std::ops::Range;
 
 use super::{Schema, Type, compare::parse_numeric_type, display_name, field_path};
 use crate::encoding::payload::{self, Token, next_token};
 
-/// An upper bound on the nesting depth of an encoded command or query.
+/// An upper bound on the nesting depth of an encoded command or query, just above the encoder's
+/// limit of 128.
 const DEPTH_MAX: usize = 130;
 
 /// How many characters of an untrusted name appear in a message.
@@ -33,6 +36,7 @@ pub(crate) struct IgnoredField {
     pub(crate) is_empty: bool,
     /// Whether every occurrence is empty, `false` or 0.
     pub(crate) is_zero: bool,
+    /// The byte range of each occurrence of the field's name in the encoded value.
     name_ranges: Vec<Range<usize>>,
 }
 
@@ -61,7 +65,7 @@ impl Schema {
     }
 }
 
-/// The nearest type, variant and field.
+/// The type, variant and field that most closely enclose a value. Each is empty if there is none.
 #[derive(Clone, Copy, Default)]
 struct ValueLocation<'a> {
     owner: &'a str,
@@ -71,6 +75,7 @@ struct ValueLocation<'a> {
 }
 
 impl ValueLocation<'_> {
+    /// Formats the enclosing type as `Type` or `Type::Variant`.
     fn owner(self) -> String {
         match self.variant {
             "" => display_name(self.owner),
@@ -81,10 +86,12 @@ impl ValueLocation<'_> {
 
 struct ValueChecker<'a> {
     schema: &'a Schema,
+    /// The length of the whole input, to compute offsets from the remaining bytes.
     input_len: usize,
     result: ValueCheck,
 }
 
+/// Truncates and escapes an untrusted name for use in a message.
 fn sanitize_name(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes)
         .chars()
@@ -102,7 +109,7 @@ impl<'a> ValueChecker<'a> {
         });
     }
 
-    /// Checks one value and returns the remaining input.
+    /// Checks one value against `ty`. Returns the remaining input, or `None` if it is malformed.
     fn check_value<'b>(
         &mut self,
         bytes: &'b [u8],
@@ -110,6 +117,7 @@ impl<'a> ValueChecker<'a> {
         at: ValueLocation<'a>,
     ) -> Option<&'b [u8]> {
         let at = ValueLocation { depth: at.depth + 1, ..at };
+        // References and options recurse without consuming input, so allow four calls per level.
         let (first, mut rest) = next_token(bytes).filter(|_| at.depth < 4 * DEPTH_MAX)?;
         match (ty, first) {
             (Type::Named(name), _) => {
@@ -145,6 +153,8 @@ impl<'a> ValueChecker<'a> {
                 return Some(rest);
             }
             (Type::Fields(_), Token::Map(count)) => return self.check_fields(rest, count, ty, at),
+            // A variant is a map from its name to its content, or just the name if it has no
+            // content.
             (Type::Variants(variants), Token::Map(1) | Token::Text(_)) => {
                 let has_content = matches!(first, Token::Map(_));
                 let (name, rest) = if has_content { next_token(rest)? } else { (first, rest) };
@@ -201,6 +211,8 @@ impl<'a> ValueChecker<'a> {
         }
     }
 
+    /// Checks `count` map entries against the fields of the struct `ty`, and returns the remaining
+    /// input.
     fn check_fields<'b>(
         &mut self,
         mut rest: &'b [u8],
@@ -232,6 +244,8 @@ impl<'a> ValueChecker<'a> {
         Some(rest)
     }
 
+    /// Records the unknown field `name`, unless it is already masked. `value` is the input from the
+    /// field's value onwards. Returns the input after that value.
     #[cold]
     fn record_ignored<'b>(
         &mut self,
@@ -269,9 +283,11 @@ impl<'a> ValueChecker<'a> {
 /// Whether a primitive type can decode `value`, as far as the token shows.
 fn primitive_accepts(primitive: &str, value: Token<'_>) -> bool {
     match (parse_numeric_type(primitive), value) {
+        // Floats accept any number, and 128-bit integers are encoded as bytes.
         (Some(('f', ..)), Token::Int(_) | Token::Float(_))
         | (Some((_, 128, _)), Token::Bytes(_)) => true,
         (Some((kind, bits, takes_zero)), Token::Int(value)) => {
+            // Cap the width so that the shift cannot overflow. A token has at most 64 bits.
             let (bits, is_signed) = (bits.min(100), kind == 'i');
             let end = 1_i128 << (bits - u32::from(is_signed));
             (if is_signed { -end } else { 0 }..end).contains(&value) && (takes_zero || value != 0)
