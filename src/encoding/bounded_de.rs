@@ -25,7 +25,10 @@ const SIZE_HINT_MAX: usize = 1 << 16;
 const HINT_HALVING_STACK_BYTES: usize = 1 << 12;
 
 thread_local! {
+    /// Whether the decoder has skipped a value, such as an unknown field. See
+    /// [`take_ignored_flag`].
     static HAS_IGNORED: Cell<bool> = const { Cell::new(false) };
+    /// The number of nested values that have failed to decode. See [`take_failed_levels`].
     static FAILED_LEVELS: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -66,6 +69,7 @@ pub(crate) struct BoundedDeserializer<T> {
 /// Tracks stack usage relative to a starting address.
 #[derive(Clone, Copy)]
 pub(crate) struct StackBudget {
+    /// The stack address at which measuring started.
     base: usize,
     bytes_max: usize,
 }
@@ -82,6 +86,7 @@ impl StackBudget {
         self.used_bytes() > self.bytes_max
     }
 
+    /// Approximates the stack pointer by taking the address of a local variable.
     #[inline]
     fn current_address() -> usize {
         let here = 0_u8;
@@ -99,6 +104,7 @@ impl StackBudget {
         if self.is_exhausted() { Err(E::custom("the value is nested too deeply")) } else { Ok(()) }
     }
 
+    /// Limits a size hint from the input. The deeper the nesting, the lower the limit.
     fn cap_size_hint(self, hint: Option<usize>) -> Option<usize> {
         let halvings =
             u32::try_from(self.used_bytes() / HINT_HALVING_STACK_BYTES).unwrap_or(u32::MAX);
@@ -134,7 +140,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for BoundedDeserializer<
     }
 }
 
-/// Forwards scalar types directly, since they cannot nest.
+/// Implements `Deserializer` methods for scalars. They forward directly, since scalars cannot nest.
 macro_rules! plain {
     ($($method:ident)*) => {$(
         #[inline]
@@ -144,6 +150,8 @@ macro_rules! plain {
     )*};
 }
 
+/// Implements `Deserializer` methods for types that can nest. Each checks the stack budget and
+/// wraps the visitor, so that the limits also apply at the next level.
 macro_rules! with_parts {
     ($($method:ident($($name:ident: $type:ty),*);)*) => {$(
         #[inline]
@@ -190,6 +198,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<D> {
     }
 }
 
+/// Implements `Visitor` methods for scalars, which forward directly.
 macro_rules! visits {
     ($($method:ident($type:ty);)*) => {$(
         #[inline]
@@ -199,6 +208,8 @@ macro_rules! visits {
     )*};
 }
 
+/// Implements `Visitor` methods for compound values. Each wraps the accessor through which the
+/// visitor reads the nested values.
 macro_rules! visits_parts {
     ($($method:ident($access:ident);)*) => {$(
         #[inline]

@@ -1,8 +1,10 @@
 //! Downgrades a command to the oldest application version in the cluster.
 //!
-//! During a rolling upgrade, the engine has the member with the oldest version decode and re-encode
-//! a newer command. If the result still has the same meaning, it is submitted in place of the
-//! original, so that all members interpret it identically. Otherwise the command is rejected.
+//! The application version is `StateMachine::RELEASE`, which messages call the "release". During a
+//! rolling upgrade, a newer version may create a command with fields that older members do not
+//! know. The member with the oldest version then decodes and re-encodes the command, which drops
+//! those fields. If the result still decodes to the original command, it is submitted in place of
+//! the original, so that all members interpret it identically. Otherwise the command is rejected.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,7 @@ pub(crate) struct DowngradedCommand {
     pub(crate) command: Bytes,
     /// The member that re-encoded the command.
     pub(crate) node: u64,
+    /// That member's application version.
     pub(crate) release: u32,
 }
 

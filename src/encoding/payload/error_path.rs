@@ -19,6 +19,7 @@ pub(super) struct PathTracker<'a> {
     containers: Vec<Container>,
 }
 
+/// A list or map that the decoder has entered.
 struct Container {
     /// The number of items. A map's keys and values count separately.
     len: usize,
@@ -42,6 +43,7 @@ impl<'a> PathTracker<'a> {
         segments.collect::<Vec<_>>().join(".")
     }
 
+    /// Feeds one consumed byte to the tokenizer, and updates the path once a token is complete.
     fn on_byte(&mut self, byte: u8) {
         if self.partial_token.is_empty() {
             // Containers are closed only now, because their last item might have failed to decode.
@@ -53,6 +55,7 @@ impl<'a> PathTracker<'a> {
         }
         self.partial_token.push(byte);
         let Some((token, _)) = next_token(&self.partial_token) else { return };
+        // A map alternates keys and values, so its first, third, fifth... item is a key.
         if let Some(Container { key: Some(key), started, .. }) = self.containers.last_mut()
             && *started % 2 == 1
         {

@@ -16,9 +16,11 @@ pub(crate) struct FieldHashes {
     search_hint: usize,
 }
 
+/// The combined hash of all occurrences of one field path.
 #[derive(Debug)]
 struct FieldHash {
     name: &'static str,
+    /// The index of the enclosing field in `FieldHashes::fields`, or `None` at the top level.
     parent: Option<usize>,
     sum: u64,
 }
@@ -43,6 +45,7 @@ impl FieldHashes {
         index
     }
 
+    /// Leaves the field at `index`, and adds the hash of this occurrence to the field's sum.
     pub(super) fn leave(&mut self, index: usize, hash: u64) {
         let field = &mut self.fields[index];
         field.sum = field.sum.wrapping_add(hash);
@@ -67,6 +70,7 @@ impl FieldHashes {
         Some(changed.iter().find(is_inner).map(ToString::to_string).unwrap_or_default())
     }
 
+    /// Returns the dotted path and summed hash of every field.
     fn paths(&self) -> Vec<(String, u64)> {
         let mut paths: Vec<(String, u64)> = Vec::new();
         for FieldHash { name, parent, sum } in &self.fields {

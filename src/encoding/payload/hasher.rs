@@ -1,8 +1,11 @@
 //! A serializer that hashes a value instead of encoding it.
 //!
-//! [`digest`] is independent of the cluster's encoding. The same traversal can also collect
-//! per-field hashes ([`FieldHashes`]), the observed schema ([`ObservedSchema`]) or round-trip risks
-//! ([`RoundTripRisks`]).
+//! Members compare the [`digest`] of their states to detect divergence. It is the same whether the
+//! cluster uses MessagePack or bincode. The same traversal can also collect:
+//!
+//! - per-field hashes, to name the field in which two values differ ([`FieldHashes`]);
+//! - the fields and variants that occur in the value ([`ObservedSchema`]);
+//! - constructs that may change when encoded and decoded again ([`RoundTripRisks`]).
 //!
 //! # Invariants
 //!
@@ -80,11 +83,13 @@ pub(crate) fn hash_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(
     Ok((hasher.hash, hasher.bytes))
 }
 
-/// Stands in for a map whose entry hashes are already summed. Only [`HashingSerializer`]
-/// understands it.
+/// Stands in for a map whose entry hashes are already summed, so that a disk-backed `Table` can be
+/// hashed without reading its rows. Only [`HashingSerializer`] understands it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MapDigest {
+    /// The wrapping sum of [`hash_entry`] over all entries.
     pub(crate) sum: u64,
+    /// The number of entries.
     pub(crate) count: u64,
 }
 
@@ -106,7 +111,7 @@ impl Serialize for MapDigest {
 /// Constructs that may not survive a round trip, so that the value must be decoded to verify it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RoundTripRisks {
-    /// `Some(None)` or `Some(())`.
+    /// `Some(None)` or `Some(())`, which MessagePack encodes like `None`.
     pub(crate) ambiguous_some: bool,
     /// A 128-bit integer.
     pub(crate) int128: bool,
@@ -197,6 +202,7 @@ struct HashingSerializer {
     hash: u64,
     order: ListOrder,
     stack: StackBudget,
+    /// The current nesting depth.
     levels: usize,
     levels_max: usize,
     /// Whether to yield the CPU periodically.
@@ -222,12 +228,15 @@ pub(super) enum ValueKind {
     Variant,
     List,
     Map,
+    /// A field omitted by `skip_serializing_if`.
     Skipped,
+    /// A struct or tuple, whose element order is always significant.
     Fields,
     /// A 128-bit integer. Used only in the observed schema.
     Int128,
 }
 
+/// Combines two words by multiplying them and XORing the halves of the 128-bit product.
 #[expect(clippy::cast_possible_truncation, reason = "both halves are used")]
 fn mix(one: u64, other: u64) -> u64 {
     let product = u128::from(one ^ SEEDS[0]) * u128::from(other ^ SEEDS[1]);
@@ -253,6 +262,8 @@ impl HashingSerializer {
         Self { collector, ..Self::new(ListOrder::Ignored, levels_max) }
     }
 
+    /// Mixes one token into the hash, or passes it to a collector that needs no hash. `bits` is the
+    /// token's value, or 0 if it has none.
     fn add(&mut self, kind: ValueKind, bits: u64) {
         match &mut self.collector {
             HashCollector::HashOnly | HashCollector::Fields(_) => {}
@@ -296,6 +307,7 @@ impl HashingSerializer {
         self.add_scalar(ValueKind::Int, mix(low, high));
     }
 
+    /// Hashes a string or byte string: a long one by CRC, and a short one eight bytes at a time.
     fn add_bytes(&mut self, kind: ValueKind, bytes: &[u8]) {
         if matches!(self.collector, HashCollector::Risks(_)) {
             return self.add(kind, 0);
@@ -326,6 +338,7 @@ impl HashingSerializer {
         Ok(())
     }
 
+    /// Enters a nesting level. Fails if that exceeds the depth limit or the stack budget.
     fn descend(&mut self) -> Result<(), DigestError> {
         self.check_stack()?;
         self.levels += 1;
@@ -384,7 +397,8 @@ impl HashingSerializer {
         }
     }
 
-    /// Visits a field or element, tracking its scope when collecting the schema.
+    /// Visits a nested value, tracking its scope when collecting the schema. `field` holds the
+    /// type, variant and field names, and is `None` for an element of a collection or tuple.
     fn visit_child<T: Serialize + ?Sized>(
         &mut self,
         field: Option<[&'static str; 3]>,
@@ -416,12 +430,15 @@ type Owner = [&'static str; 2];
 /// Hashes the elements of a list, tuple, map or struct.
 struct CompoundHasher<'a> {
     hasher: &'a mut HashingSerializer,
+    /// The hash before the first element. Saved because unordered elements each start from zero.
     outer_hash: u64,
+    /// The sum of the element hashes if they are unordered. Addition makes their order irrelevant.
     sum: u64,
     count: u64,
     unordered: bool,
     /// The type whose fields are being visited.
     owner: Owner,
+    /// The one-based position of the current field, counting skipped fields.
     field_index: u32,
 }
 
@@ -441,6 +458,7 @@ impl<'a> CompoundHasher<'a> {
         Ok(())
     }
 
+    /// Leaves the compound value, and mixes its elements and their count into the hash.
     fn finish(self) {
         self.hasher.levels -= 1;
         if self.unordered {
@@ -657,6 +675,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
     }
 }
 
+/// Implements serde's traits for compound values with unnamed elements.
 macro_rules! lists {
     ($($trait:ident, $method:ident;)*) => {$(
         impl ser::$trait for CompoundHasher<'_> {
@@ -682,6 +701,7 @@ lists! {
     SerializeTupleVariant, serialize_field;
 }
 
+/// Implements serde's traits for compound values with named fields.
 macro_rules! structs {
     ($($trait:ident)*) => {$(
         impl ser::$trait for CompoundHasher<'_> {
@@ -709,6 +729,7 @@ macro_rules! structs {
 
             fn end(self) -> Result<(), DigestError> {
                 if let HashCollector::Schema(shape) = &mut self.hasher.collector {
+                    // Record the field count under the empty name, to detect an appended field.
                     shape.record_index(self.owner, "", self.field_index);
                 }
                 self.finish();

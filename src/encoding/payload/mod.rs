@@ -4,8 +4,10 @@
 //! [`MSGPACK_PREFIX`] and a bincode payload has no prefix, so readers detect the encoding from the
 //! bytes. The library's own types use [`codec`] instead.
 //!
-//! A value that is known not to survive a round trip is rejected when it is encoded. The error
-//! names the type, the field if it is known, and a remedy.
+//! A value *survives a round trip* if decoding its encoding yields an equal value. A value that is
+//! known not to, such as `Some(None)` in MessagePack, is rejected when it is encoded, because it
+//! would otherwise change silently. The error names the type, the field if it is known, and a
+//! remedy.
 
 pub(crate) mod downgrade;
 mod error_path;
@@ -70,6 +72,7 @@ const ERROR_MARKER: u8 = 0xc1;
 #[derive(Debug, thiserror::Error)]
 #[error("{} cannot be serialized as {encoding}: {reason}. {}", short_type_name(.name), advice(*.encoding))]
 pub(crate) struct EncodeError {
+    /// The name of the value's Rust type.
     name: &'static str,
     encoding: Encoding,
     reason: String,
@@ -87,6 +90,7 @@ pub(crate) fn short_type_name(name: &'static str) -> &'static str {
     &name[name[..end].rfind("::").map_or(0, |at| at + 2)..]
 }
 
+/// Returns the part of an error message that lists the encoding's limitations and the remedy.
 fn advice(encoding: Encoding) -> &'static str {
     match encoding {
         Encoding::MessagePack => {
@@ -106,12 +110,14 @@ pub(crate) trait Payload: Send + Sync {
     /// Encodes the value.
     fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError>;
 
-    /// Returns the application version that created the value.
+    /// Returns the application version (`StateMachine::RELEASE`) that created the value, or 0 if
+    /// the value does not track one.
     fn release(&self) -> u32 {
         0
     }
 
-    /// Whether the given bytes decode to this value.
+    /// Whether the given bytes decode to this value. Only [`VersionedCommand`] implements this, to
+    /// validate a [`downgrade`].
     fn matches_encoded(&self, _bytes: &[u8]) -> bool {
         false
     }
@@ -155,6 +161,8 @@ pub(crate) fn write<T: Serialize + DeserializeOwned>(
     write_nested(value, encoding, Nesting::Message)
 }
 
+/// Encodes a value with the given nesting limit. If it contains a construct that the encoding may
+/// not preserve, decodes it again and compares hashes to verify the round trip.
 fn write_nested<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
@@ -187,7 +195,8 @@ fn write_nested<T: Serialize + DeserializeOwned>(
     Err(to_error(mismatch_message(&field.unwrap_or_default())))
 }
 
-/// Checks that a table entry can be stored. Most entries need not be encoded for that.
+/// Checks that a row of a `Table` survives a round trip. Encodes the row only if a cheap scan finds
+/// a risky construct.
 pub(crate) fn check_row<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
@@ -221,6 +230,7 @@ const ENCODED_UNIT: [u8; 9] = *b"\xff6BMP\xff\xff\xff\xc0";
 pub(crate) fn command_fingerprint(command: &[u8]) -> u64 {
     let loose = strip_msgpack_prefix(command)
         .and_then(|value| msgpack::loose_hash(value, msgpack::LEVELS_MAX));
+    // Fall back to a CRC for bincode. Setting the lowest bit keeps the result nonzero.
     loose.map_or_else(|| crc32fast::hash(command).into(), |(hash, _)| hash) << 1 | 1
 }
 
@@ -254,6 +264,7 @@ fn to_msgpack<T: Serialize>(value: &T) -> Result<Bytes, String> {
     })
 }
 
+/// Describes a failed round trip. `field` is empty if the difference is outside any named field.
 fn mismatch_message(field: &str) -> String {
     match field {
         "" => "the serialized data deserializes to a different value than the original".into(),
@@ -334,7 +345,9 @@ pub(crate) fn read_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, CodecError>
     }
 }
 
+/// The first byte of a table row that is encoded with bincode.
 const BINCODE: u8 = 1;
+/// The first byte of a table row that is encoded with MessagePack.
 const MSGPACK: u8 = 2;
 
 /// Adds the payload prefix to raw MessagePack.
@@ -374,8 +387,9 @@ pub(crate) fn encoding_of(bytes: &[u8]) -> Encoding {
 /// Returns the enum variant name of an encoded command or query, or "" if the bytes have none.
 pub(crate) fn variant_name(bytes: &[u8]) -> &str {
     let Some(value) = bytes.strip_prefix(&MSGPACK_PREFIX) else { return "" };
-    // A variant with content is a map of one entry.
+    // A variant with content is a map of one entry (marker 0x81), whose key is the variant's name.
     let value = value.strip_prefix(&[0x81]).unwrap_or(value);
+    // The name is a `fixstr`, with its length in the marker's low five bits, or a `str 8`.
     let name = match value {
         [short @ 0xa0..=0xbf, rest @ ..] => rest.get(..usize::from(short & 0x1f)),
         [0xd9, length, rest @ ..] => rest.get(..usize::from(*length)),
@@ -389,7 +403,7 @@ pub(crate) fn error_placeholder(error: &EncodeError) -> Bytes {
     [&MSGPACK_PREFIX[..], &[ERROR_MARKER], error.to_string().as_bytes()].concat().into()
 }
 
-/// Streams a state, which may be too large to buffer. Use [`compare`] to check the round trip.
+/// Streams a state, which may be too large to buffer. Use [`check_round_trip`] to verify it.
 pub(crate) fn write_state<T: Serialize>(
     state: &T,
     encoding: Encoding,

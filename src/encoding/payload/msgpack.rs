@@ -5,6 +5,19 @@
 //!
 //! Before a slice is decoded, it is checked to hold exactly one value within the nesting limit,
 //! because `rmp_serde` enforces neither (3Hren/msgpack-rust#381).
+//!
+//! Every MessagePack value starts with a *marker* byte. The parsers below match on these:
+//!
+//! | Marker | Type |
+//! |---|---|
+//! | `00..=7f`, `e0..=ff` | Small integer, stored in the marker |
+//! | `80..=8f`, `90..=9f`, `a0..=bf` | Short map, list or string; length in the low bits |
+//! | `c0`, `c2`, `c3` | Nil, false, true |
+//! | `c4..=c6`, `d9..=db` | Bytes or string, with a 1, 2 or 4-byte length |
+//! | `ca`, `cb` | 32-bit or 64-bit float |
+//! | `cc..=cf`, `d0..=d3` | Unsigned or signed integer of 1, 2, 4 or 8 bytes |
+//! | `dc..=dd`, `de..=df` | List or map, with a 2 or 4-byte length |
+//! | `c1`, `c7..=c9`, `d4..=d8` | Reserved and extension types, which are rejected |
 
 use std::io;
 
@@ -17,7 +30,8 @@ use crate::encoding::bounded_de;
 /// The maximum nesting depth of lists and maps, matching `serde_json`.
 pub(super) const LEVELS_MAX: usize = 128;
 
-/// The limit for a state or a table row, which stores a command's content further down.
+/// The depth limit for a state or a table row. It is higher, because a state may embed a command's
+/// content several levels deep.
 pub(super) const STATE_LEVELS_MAX: usize = 2 * LEVELS_MAX;
 
 pub(super) fn write<T: Serialize + ?Sized>(
@@ -28,6 +42,7 @@ pub(super) fn write<T: Serialize + ?Sized>(
     value.serialize(&mut serializer.with_struct_map().with_human_readable())
 }
 
+/// Decodes a slice that must hold exactly one value, within the depth limit that `nesting` selects.
 pub(super) fn read_nested<T: DeserializeOwned>(
     bytes: &[u8],
     nesting: Nesting,
@@ -46,6 +61,7 @@ pub(super) fn read_nested<T: DeserializeOwned>(
     bounded_de::deserialize(&mut deserializer).map_err(|e| e.to_string())
 }
 
+/// Decodes one value from a stream. Only the stack budget limits its depth.
 pub(super) fn read<T: DeserializeOwned>(input: &mut dyn io::Read) -> io::Result<T> {
     let mut deserializer = rmp_serde::Deserializer::new(input).with_human_readable();
     bounded_de::deserialize(&mut deserializer)
@@ -71,10 +87,12 @@ pub(super) fn extends(new: &[u8], old: &[u8]) -> bool {
         return true;
     }
     match (split_container(new), split_container(old)) {
+        // Two maps: every key-value pair of `old` must have a counterpart in `new`.
         (Some((true, new)), Some((true, old))) => old.chunks_exact(2).all(|field| {
             let found = new.chunks_exact(2).find(|found| found[0] == field[0]);
             found.is_some_and(|found| extends(found[1], field[1]))
         }),
+        // Two lists: the elements must correspond one to one.
         (Some((false, new)), Some((false, old))) => {
             new.len() == old.len() && new.iter().zip(old).all(|(new, old)| extends(new, old))
         }
@@ -94,6 +112,8 @@ pub(super) fn loose_hash(bytes: &[u8], levels: usize) -> Option<(u64, &[u8])> {
         (hash, rest) = loose_hash(rest, levels.checked_sub(1)?)?;
         Some(hash)
     };
+    // The seeds 1 to 4 distinguish lists, maps, map entries and scalars. Hash 0 stands for nil, so
+    // `| 1` keeps lists and scalars nonzero.
     let hash = match first {
         Token::Nil => 0,
         Token::List(count) => (0..count).try_fold(1, |hash, _| Some(mix(hash, next()?) | 1))?,
@@ -147,6 +167,7 @@ pub(crate) enum Token<'a> {
 /// Parses the first token and returns the remaining input.
 pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
     let (&marker, rest) = bytes.split_first()?;
+    // The size of the big-endian number after the marker, which is a value or a length.
     let width = match marker {
         0xc4 | 0xcc | 0xd0 | 0xd9 => 1,
         0xc5 | 0xcd | 0xd1 | 0xda | 0xdc | 0xde => 2,
@@ -167,6 +188,7 @@ pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
         0x00..=0x7f | 0xe0..=0xff => Token::Int(marker.cast_signed().into()),
         0xcc..=0xcf => Token::Int(number.into()),
         0xd0..=0xd3 => {
+            // Shift left and back to sign-extend.
             Token::Int(((number << (64 - 8 * width)).cast_signed() >> (64 - 8 * width)).into())
         }
         0xca => Token::Float(f32::from_bits(number.try_into().ok()?).into()),
@@ -189,6 +211,7 @@ pub(crate) fn skip_first_value(bytes: &[u8]) -> Option<&[u8]> {
     skip_value::<LEVELS_MAX>(bytes)
 }
 
+/// Skips one value that is nested at most `LEVELS` deep, without recursing or allocating.
 fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
     // Count the values remaining in the innermost container and in each enclosing one.
     let mut remaining = 1;
@@ -208,6 +231,7 @@ fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
             Some(rest.get(..length)?.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)))
         };
         let low = |bits: u8| usize::from(marker & bits);
+        // The number of bytes to skip after the marker, and of nested values that follow them.
         let (skipped, values) = match marker {
             0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => (0, 0),
             0xcc | 0xd0 => (1, 0),

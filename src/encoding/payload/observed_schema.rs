@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::hasher::ValueKind;
 
-/// An observation below this number is the index of a field or variant. Any other is a value kind,
-/// encoded as `CONTENT * (depth + 1) + kind`, where `depth` counts collections within the field.
+/// Packs two sorts of observation into one `u32`. A number below this one is the index of a field
+/// or variant. Any other is a [`ValueKind`], encoded as `KIND_STRIDE * (depth + 1) + kind`, where
+/// `depth` counts the collections between the field and the value.
 const KIND_STRIDE: u32 = 1 << 24;
 
 /// The number of collection nesting levels that are distinguished.
@@ -23,6 +24,7 @@ type FieldKey = [&'static str; 3];
 /// The indexes and value kinds observed for each field and variant in a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ObservedSchema {
+    /// See [`KIND_STRIDE`] for the meaning of the numbers.
     observations: BTreeMap<FieldKey, BTreeSet<u32>>,
     current: ValueScope,
 }
@@ -30,7 +32,9 @@ pub(crate) struct ObservedSchema {
 /// The value that is currently being serialized.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ValueScope {
+    /// The nearest enclosing field.
     key: FieldKey,
+    /// The number of collections between that field and the value.
     level: u32,
     /// The first kind seen in this value, ignoring `Option` wrappers.
     kind: Option<ValueKind>,
@@ -47,10 +51,12 @@ pub(crate) fn difference<'a>(one: &'a SchemaSummary, other: &SchemaSummary) -> O
     one.iter().find(differs).map(|(name, _)| name.as_str())
 }
 
+/// Whether two members' observations of one field imply that it has different types.
 fn observations_conflict(ours: &BTreeSet<u32>, theirs: &BTreeSet<u32>) -> bool {
     // A conflict needs an observation unique to each side. A superset may just mean more data.
     theirs.difference(ours).any(|known| {
         ours.difference(theirs).any(|mine| match (mine / KIND_STRIDE, known / KIND_STRIDE) {
+            // Both are indexes, so a field or variant has moved, or the field count has changed.
             (0, 0) => true,
             // A dynamically typed field may hold a number on one member and a string on another.
             // Only a change of integer width, or between string and enum, implies a different type.
@@ -93,6 +99,7 @@ impl ObservedSchema {
         std::mem::replace(&mut self.current, ValueScope { key, level, kind: None })
     }
 
+    /// Records the kind of the value that has just ended, and returns to the `parent` scope.
     pub(super) fn leave(&mut self, parent: ValueScope) {
         let ValueScope { key, level, kind: first } = std::mem::replace(&mut self.current, parent);
         let seen = first.map(|kind| KIND_STRIDE * (level + 1) + kind as u32);
