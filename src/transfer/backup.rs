@@ -1,4 +1,4 @@
-//! Streams backups out of a node, in both modes.
+//! Streams backups out of a node, in both strong (Raft) and eventual mode.
 //!
 //! A backup is one member's snapshot. [`BackupStreams`] serves it in chunks, and [`save`] fetches
 //! the chunks and writes the file, either in a remote client or on the node itself.
@@ -37,11 +37,14 @@ const IDLE_SECONDS: f64 = 60.0;
 #[derive(Debug, Default)]
 pub(crate) struct BackupStreams(tokio::sync::Mutex<BTreeMap<u128, BackupStream>>);
 
+/// One download in progress.
 struct BackupStream {
+    /// Time since the last request.
     idle: Stopwatch,
     reader: SnapshotReader,
     /// The offset of the latest chunk, which is kept in case its response was lost.
     last_offset: u64,
+    /// The latest chunk. It is empty until the first one has been read.
     last_chunk: BackupChunk,
 }
 
@@ -50,6 +53,7 @@ impl BackupStream {
         self.last_offset + self.last_chunk.bytes.len() as u64 >= self.last_chunk.meta.bytes
     }
 
+    /// Makes `last_chunk` the chunk at `offset`, which must be either the latest chunk or the next.
     async fn advance<R: Runtime>(self, offset: u64) -> Result<Self, Error> {
         let Self { mut reader, last_offset, last_chunk, .. } = self;
         let idle = Stopwatch::start();
@@ -112,6 +116,7 @@ impl BackupStreams {
                 return Err(overloaded("backups", "too many backups are in progress on this node"));
             }
             None if offset == 0 => {
+                // Opening may build a snapshot, so do not block other downloads meanwhile.
                 drop(streams);
                 let (meta, reader) = open.await?;
                 streams = self.0.lock().await;

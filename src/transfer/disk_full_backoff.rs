@@ -11,9 +11,11 @@ const REJECTIONS_MAX: u32 = 63;
 /// Counts down the transfers to reject before the next attempt.
 #[derive(Debug, Default)]
 pub(crate) struct DiskFullBackoff {
+    /// The last disk-full error, which is repeated in each rejection.
     reason: String,
     /// The length of the current backoff, in rejected attempts.
     rejections: u32,
+    /// The number of attempts still to reject.
     remaining: u32,
 }
 

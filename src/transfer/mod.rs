@@ -1,4 +1,4 @@
-//! Chunked transfer of snapshots and backups, shared by both modes.
+//! Chunked transfer of snapshots and backups, shared by strong (Raft) and eventual mode.
 
 pub(crate) mod backup;
 mod disk_full_backoff;

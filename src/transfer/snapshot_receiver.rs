@@ -28,12 +28,14 @@ const TRANSFERS_MAX: usize = 4;
 /// The receiving end of snapshot transfers.
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
+    /// `None` once the node has stopped.
     state: Mutex<Option<ReceiverState>>,
 }
 
 #[derive(Debug)]
 struct ReceiverState {
     snapshots: SnapshotStore,
+    /// The open transfers, by the sender's node ID.
     transfers: BTreeMap<u64, IncomingTransfer>,
     /// The lowest usable file ID. Lower IDs may belong to completed files that await installation.
     next_file_id: u64,
@@ -42,6 +44,7 @@ struct ReceiverState {
 
 #[derive(Debug)]
 struct IncomingTransfer {
+    /// The number in the name of the transfer's temporary file.
     file_id: u64,
     writer: PartialSnapshot,
     /// Time since the last chunk.
@@ -88,8 +91,8 @@ impl SnapshotReceiver {
         *self.state.lock().await = None;
     }
 
-    /// Stores a chunk. The inner result is the verified snapshot if this was the last chunk, or
-    /// else the next expected offset.
+    /// Stores a chunk. The inner result is `Ok` with the verified snapshot if this was the last
+    /// chunk. An inner `Err` is not a failure: it holds the next expected offset.
     pub(crate) async fn receive_chunk<R: Runtime>(
         &self,
         chunk: SnapshotChunk,
@@ -129,6 +132,7 @@ impl SnapshotReceiver {
                     ));
                 }
             };
+            // An empty chunk at the end of the file completes the transfer.
             if chunk.bytes.is_empty() && chunk.offset == chunk.total {
                 return writer.finish().map(ReceiveStep::Complete);
             }
@@ -158,6 +162,7 @@ impl SnapshotReceiver {
     }
 }
 
+/// The state of a transfer after one chunk.
 enum ReceiveStep {
     Partial(PartialSnapshot),
     Complete(SnapshotFile),

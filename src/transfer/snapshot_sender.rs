@@ -10,7 +10,7 @@
 //! transfer that makes progress has no time limit.
 //!
 //! An empty final chunk tells the receiver to install the snapshot. The sender waits for that as
-//! long as the receiver responds to probes.
+//! long as the receiver responds to *probes*, which are empty liveness RPCs.
 
 use std::{io, time::Duration};
 
@@ -36,14 +36,15 @@ use crate::{
 pub(crate) enum SnapshotReply<T> {
     /// The chunk was stored. Contains the next expected offset.
     Next(u64),
-    /// The snapshot was installed or found to be stale. Contains the mode-specific response.
+    /// The snapshot was installed or found to be stale. The response's type differs between strong
+    /// (Raft) and eventual mode.
     Done(T),
 }
 
 /// The node that sends a snapshot.
 pub(crate) struct SnapshotSenderInfo {
     pub(crate) node: u64,
-    /// The sender's encoded vote, if any.
+    /// The sender's encoded Raft vote. Empty if it has none.
     pub(crate) vote: Bytes,
     /// The sender's cluster ID, or 0 if the node has none.
     pub(crate) cluster: u64,
@@ -75,7 +76,7 @@ pub(crate) fn warn_corrupt_snapshot<R: Runtime>(warnings: &Warnings<R>, corrupti
 /// Minimum interval between rebuilds, because each failed attempt may fill the disk.
 const REBUILD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Rate-limits the rebuilding of a corrupt snapshot.
+/// Rate-limits the rebuilding of a corrupt snapshot. Holds the time of the last rebuild.
 #[derive(Debug)]
 pub(crate) struct RebuildThrottle<R: Runtime>(Mutex<Option<R::Instant>>);
 
@@ -120,6 +121,7 @@ pub(crate) struct SnapshotTransfer<'a, R: Runtime> {
     started: R::Instant,
     /// The timeout per chunk, which grows on a slow link.
     timeout: Duration,
+    /// Whether to verify the whole file's checksum before sending the first chunk.
     verify_first: bool,
 }
 
@@ -180,6 +182,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             let sent = offset + bytes.len() as u64;
             let chunk = SnapshotChunk { from, vote: vote.clone(), offset, total, bytes };
             let (kind, body) = (Kind::Snapshot, codec::encode(&chunk).into());
+            // In a snapshot message, the header's `request` field carries the sender's cluster ID.
             let message = Message { kind, request: cluster.into(), body };
             let sent_at = R::Instant::now();
             let reply = self.send_chunk(&message, offset == total).await?;
@@ -226,6 +229,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             let now = R::Instant::now();
             match reply {
                 Ok(reply) => {
+                    // Allow the next chunk twice this round-trip time.
                     self.timeout = ((now - sent_at) * 2).max(append_timeout);
                     return Ok(reply);
                 }
@@ -254,6 +258,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         }
     }
 
+    /// Checks that the peer is reachable. Uses the control lane, so as not to queue behind a chunk.
     async fn probe(&self) -> Result<(), CallError> {
         let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
         self.transport
