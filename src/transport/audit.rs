@@ -2,8 +2,8 @@
 //!
 //! The target `sixbells::audit` records rejected callers, and the arrival and outcome of each admin
 //! operation that changes the cluster or copies its state. `sixbells::audit::writes` records each
-//! write at `debug` level. Log searches rely on the fields `client`, `address`, `order` and
-//! `outcome`.
+//! write at `debug` level. Log searches rely on the fields `client`, `address`, `order` (the
+//! operation) and `outcome`. The field `refused` counts rejections.
 //!
 //! Control characters in untrusted text are escaped. To prevent log flooding, repeated denials are
 //! counted and logged once a minute per client and operation.
@@ -57,17 +57,18 @@ pub(crate) struct Principal {
 /// A request whose outcome must be logged.
 #[derive(Debug)]
 pub(crate) enum AuditedRequest {
+    /// An admin operation, with its description.
     AdminOp(String),
     Write,
 }
 
-/// How a request appears in the audit log. This is the same in both modes.
+/// How a request appears in the audit log, in both strong and eventual mode.
 #[derive(Debug, Default)]
 pub(super) struct AuditClass {
     /// The description of the request, if it is an audited admin operation.
     pub(super) admin_op: Option<String>,
-    /// Whether the request only re-encodes a command. That requires the write right, but is not
-    /// logged as a write.
+    /// Whether the request only re-encodes a command for an older application version. That
+    /// requires the write right, but is not logged as a write.
     pub(super) is_reencode: bool,
 }
 
@@ -96,11 +97,13 @@ impl Principal {
         Self { client, address }
     }
 
+    /// Logs the arrival of an admin operation. `order` describes it.
     pub(crate) fn log_request(&self, order: &str) {
         let Self { client, address } = self;
         tracing::info!(target: "sixbells::audit", client, %address, order, outcome = "asked", "order");
     }
 
+    /// Logs denied requests, given as `(operation, count)` pairs.
     fn log_denied(&self, counts: impl IntoIterator<Item = (String, u64)>) {
         let (Self { client, address }, outcome) = (self, "refused: this client lacks the right");
         for (order, refused) in counts {
@@ -116,7 +119,7 @@ impl Principal {
             tracing::info!(target: "sixbells::audit", client, %address, order, outcome, "order");
             return;
         }
-        // Each reply to a proposal begins with its outcome.
+        // Each reply to a proposal begins with its outcome. Opening a session is not a write.
         let failure = match codec::read::<Result<Outcome, Error>>(&mut &reply.body[..]) {
             Ok(Ok(Outcome::Opened(_))) | Err(_) => return,
             Ok(result) => result.and_then(Outcome::into_response).err(),
@@ -152,6 +155,7 @@ pub(crate) fn log_rejected_connections(address: IpAddr, refused: u64, reason: &s
     tracing::warn!(target: "sixbells::audit", %address, refused, reason, "callers refused");
 }
 
+/// Formats the value of the `outcome` field.
 fn outcome(failure: Option<&Error>) -> String {
     failure.map_or_else(|| "done".to_owned(), |error| printable(&error.to_string()))
 }
@@ -188,7 +192,8 @@ impl RejectionCounter {
     }
 }
 
-/// A rate-limited log of unauthorized requests. Pending counts are flushed on drop.
+/// A rate-limited log of unauthorized requests, keyed by client name and IP address. Pending counts
+/// are flushed on drop.
 #[derive(Debug, Default)]
 pub(crate) struct DenialLog(Mutex<BTreeMap<(String, IpAddr), (Principal, RejectionCounter)>>);
 

@@ -26,8 +26,8 @@ use crate::{
 
 /// Encrypts connections and authenticates peers.
 pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
-    /// Loads keys and certificates. `member` is the name that a node's certificate must contain, or
-    /// `None` for a client.
+    /// Loads keys and certificates. A node passes the name that its certificate must contain, and a
+    /// client passes `None`.
     fn open(&self, member: Option<String>) -> Result<(), StartError>;
 
     /// Sets this node's advertised address. Warns, now and after each renewal, if the certificate
@@ -84,6 +84,7 @@ impl PeerStream {
 /// The authenticated identity and rights of a peer.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerIdentity {
+    /// The node IDs that the peer may claim.
     pub(crate) members: MemberScope,
     /// The peer's rights as a client, or `None` if it may not connect as one.
     pub(crate) rights: Option<Rights>,
@@ -96,7 +97,9 @@ pub(crate) struct PeerIdentity {
 /// The members that a peer may act as.
 #[derive(Clone, Debug)]
 pub(crate) enum MemberScope {
+    /// Any member: the peer holds the cluster secret, or the connection is plaintext.
     All,
+    /// No member: the peer has a client credential, or is on the deny list.
     #[cfg_attr(
         not(feature = "tls"),
         expect(dead_code, reason = "only TLS tells clients from members")

@@ -7,9 +7,13 @@
 //! cluster u64 | start u48 | reads u16
 //! ```
 //!
-//! A build that predates this metadata (`bff0375`) sends zeros and ignores the field, so all-zero
-//! metadata must be accepted. The metadata is not authenticated: any peer that can connect can
-//! claim any value.
+//! `start` is the *incarnation*, which identifies one run of a node, and `reads` is the highest
+//! protocol version that the sender supports. The public API also calls this metadata a `passport`.
+//! A *disk ID* identifies a node's data directory, and is recorded in the membership.
+//!
+//! A build that predates this metadata (commit `bff0375`) sends zeros and ignores the field, so
+//! all-zero metadata must be accepted. The metadata is not authenticated: any peer that can connect
+//! can claim any value.
 
 use crate::{
     compat::protocol_version::PROTOCOL_VERSION,
@@ -33,7 +37,7 @@ pub struct HandshakeInfo {
     /// record it.
     #[doc(alias = "incarnation")]
     pub start: u64,
-    /// The newest format version that the node or client can read, or 0 if it does not advertise
+    /// The highest protocol version that the node or client supports, or 0 if it does not advertise
     /// one.
     #[doc(alias = "protocol_version")]
     pub reads: u16,
@@ -46,6 +50,7 @@ pub struct Caller {
     /// The calling node; `None` for a client.
     pub node: Option<u64>,
     /// The caller's handshake metadata.
+    #[doc(alias = "handshake_info")]
     pub passport: HandshakeInfo,
     /// Whether the caller knows the target node's disk ID, which implies that it considers the
     /// target a member of its cluster.
@@ -58,7 +63,8 @@ pub(crate) fn cluster_ids_compatible(one: u64, other: u64) -> bool {
 }
 
 impl HandshakeInfo {
-    /// Creates handshake metadata that advertises this build's format version.
+    /// Creates handshake metadata from a cluster ID and an incarnation, with this build's protocol
+    /// version.
     pub fn new(cluster: u64, start: u64) -> Self {
         Self { cluster, start, reads: PROTOCOL_VERSION }
     }
@@ -96,6 +102,7 @@ impl HandshakeInfo {
         Self { cluster: if to.disk.is_some() { self.cluster } else { 0 }, ..self }
     }
 
+    /// Packs the metadata into the header field, in the layout shown in the module documentation.
     pub(super) fn to_header(self) -> u128 {
         let Self { cluster, start, reads } = self;
         u128::from(cluster) | u128::from(start & INCARNATION_MAX) << 64 | u128::from(reads) << 112

@@ -54,12 +54,14 @@ impl Message {
     }
 }
 
-/// The metadata that accompanies a Raft RPC.
+/// The metadata that accompanies a Raft RPC: the cluster ID in the low 64 bits, and a flag above
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RaftHeader {
     /// The sender's cluster ID, or 0 if the node has none.
     pub(crate) cluster: u64,
-    /// For an append, whether the follower has acknowledged the preceding entry to this leader.
+    /// For AppendEntries, whether the follower has acknowledged the preceding entry to this leader.
+    /// If so, a follower that lacks that entry has lost data.
     pub(crate) prev_acked: bool,
 }
 

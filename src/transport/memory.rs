@@ -3,7 +3,8 @@
 //! [`MemoryNetwork`] creates [`Transport`]s that behave as follows:
 //!
 //! - A cut link drops messages in one direction, and the caller waits until its timeout.
-//! - The cluster name, node ID and disk ID are checked as in the TCP handshake.
+//! - The cluster name, node ID and disk ID (which identifies a data directory) are checked as in
+//!   the TCP handshake.
 //! - A closed transport neither sends nor serves, and its in-flight calls fail.
 //! - Ordering and timing depend only on the runtime, so a deterministic runtime gives a
 //!   deterministic cluster.
@@ -40,7 +41,9 @@ pub struct MemoryNetwork {
 
 #[derive(Default)]
 struct MemoryNetworkState {
+    /// The listening nodes, by address.
     listeners: BTreeMap<String, MemoryListener>,
+    /// The `(from, to)` address pairs whose messages are dropped.
     cut: BTreeSet<(String, String)>,
     /// The one-way latency of every link.
     delay: Duration,
@@ -131,6 +134,7 @@ struct MemoryTransport<R> {
     network: MemoryNetwork,
     addr: String,
     cluster: String,
+    /// `None` for a client.
     identity: Option<Identity>,
     close_signal: CloseSignal,
     runtime: PhantomData<fn() -> R>,
@@ -176,6 +180,7 @@ impl<R: Runtime> MemoryTransport<R> {
             );
             let service = listener.service.clone();
             drop(state);
+            // Report the mismatch to the node, which uses it to detect split brain.
             service.mistaken(self.caller(to));
             return Err(ErrorCode::OtherDisk.because(message));
         }
@@ -191,6 +196,7 @@ impl<R: Runtime> MemoryTransport<R> {
                 .filter(|local| Arc::ptr_eq(&local.close_signal, &self.close_signal))
                 .map(|local| local.service.clone())
         };
+        // A client has no cluster ID or incarnation, so it sends zeros.
         let info = local.map_or_else(|| HandshakeInfo::new(0, 0), |local| local.passport());
         Caller::new(self.identity.as_ref().map(|who| who.node), info, to)
     }
@@ -213,6 +219,7 @@ impl<R: Runtime> MemoryTransport<R> {
                 return Ok(reply);
             }
         }
+        // The request or the reply was dropped, so wait for the caller's timeout.
         std::future::pending().await
     }
 
@@ -232,6 +239,7 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
+        // Cluster ID 0 matches any cluster.
         let call = self.call_explained(0, to, lane, request, timeout);
         Box::pin(async { call.await.map_err(|unanswered| unanswered.error) })
     }

@@ -5,6 +5,11 @@
 //! machine-readable error code ([`ErrorCode`]). [`tcp`] is the production implementation, and
 //! simulated networks implement the same trait.
 //!
+//! A *cluster ID* is chosen at random during bootstrap, and distinguishes clusters of the same
+//! name. A *disk ID* identifies a node's data directory, so that a node that has lost its data
+//! cannot pass for the member that it was. Methods that end in `_explained` add an error code to
+//! the result.
+//!
 //! An implementation must guarantee the following:
 //!
 //! - A message is delivered only to the intended node (matching cluster, node ID and disk ID), and
@@ -12,8 +17,8 @@
 //! - Lanes are independent, so a snapshot cannot delay a heartbeat.
 //! - Messages on [`Lane::Log`] and [`Lane::Snapshot`] are served one at a time, in the order sent.
 //! - Messages may be lost or duplicated, with one exception: if a request on [`Lane::Client`]
-//!   receives a reply, it was served only once. Callers rely on this to treat a rejection as
-//!   definite.
+//!   receives a reply, it was served only once. Callers rely on this to conclude that a rejected
+//!   request was not executed.
 //!
 //! A transport does not retry requests or interpret message bodies.
 
@@ -119,6 +124,7 @@ pub enum CallError {
 #[non_exhaustive]
 pub struct RpcError {
     /// The error code.
+    #[doc(alias = "code")]
     pub fact: ErrorCode,
     /// Whether the message may have been delivered, with a human-readable reason.
     pub error: CallError,
@@ -137,6 +143,7 @@ impl RpcError {
         Self { fact: ErrorCode::Unknown, error }
     }
 
+    /// Whether the message may have reached the peer.
     pub(crate) fn was_sent(&self) -> bool {
         matches!(self.error, CallError::Lost { .. })
     }
@@ -182,6 +189,7 @@ pub trait Service: Send + Sync + 'static {
     /// Returns the handshake metadata that this node presents on inbound and outbound connections.
     #[doc(alias = "handshake_info")]
     fn passport(&self) -> HandshakeInfo {
+        // No cluster ID and no incarnation.
         HandshakeInfo::new(0, 0)
     }
 
@@ -203,6 +211,7 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Returns the authorization that `request` requires.
+    #[doc(alias = "required_access")]
     fn needs(&self, request: &Message) -> RequiredAccess {
         RequiredAccess::of(request.kind)
     }
@@ -241,6 +250,7 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// Each request is handled as by [`serve`](Self::serve) and receives its reply as soon as
     /// possible. A batch has at most 4,096 requests and fits in one frame.
+    #[doc(alias = "serve_batch")]
     fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
         let served = requests.into_iter().map(|request| {
             let (message, answer) = (request.message, request.answer);
@@ -281,7 +291,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     ) -> BoxFuture<'a, Result<Message, CallError>>;
 
     /// Like [`call`](Self::call), but does not send to a node with a different [cluster
-    /// ID](Passport::cluster). An ID of 0 matches any cluster. Transports that do not exchange
+    /// ID](HandshakeInfo::cluster). An ID of 0 matches any cluster. Transports that do not exchange
     /// handshake metadata skip the check.
     fn call_within<'a>(
         &'a self,
@@ -310,8 +320,8 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
         Box::pin(async { Ok(call.await?) })
     }
 
-    /// Returns the [cluster ID](Passport::cluster) that the node presented on the current client
-    /// connection, or 0 if there is no connection or ID.
+    /// Returns the [cluster ID](HandshakeInfo::cluster) that the node presented on the current
+    /// client connection, or 0 if there is no connection or ID.
     fn cluster_of(&self, _node: &Peer) -> u64 {
         0
     }

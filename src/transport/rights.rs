@@ -11,7 +11,8 @@ use super::Kind;
 pub enum Rights {
     /// Run queries, read the status, and follow the change feed.
     Read,
-    /// Also submit commands, and acknowledge revocation notices.
+    /// Also submit commands, and acknowledge revocation notices (eventual mode's reports that a
+    /// response has changed).
     Write,
     /// Also change the membership, transfer leadership and take backups.
     Administer,

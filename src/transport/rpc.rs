@@ -16,6 +16,13 @@
 //! | `Append`, `Vote`, `PreVote`, `Transfer` | Raft RPCs | `Result<_, Error>` |
 //!
 //! Every reply is a `Result` whose error indicates whether the request may have taken effect.
+//!
+//! `ReadStable`, `ProposeAfter`, `ReadAfter` and `Sync` belong to eventual mode, in which any node
+//! accepts writes. A `Token` records what a client has observed there. A *build* is a version of
+//! sixbells, as opposed to the application's version. *Forced recovery* forms a new cluster from a
+//! survivor after quorum loss.
+//!
+//! These types are encoded by position, so fields and variants must keep their order.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,6 +52,7 @@ use crate::{
 /// A node's description of itself, returned in response to a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeInfo {
+    /// The ID of the node's data directory. It changes if the data is lost.
     pub(crate) disk: u64,
     /// Whether the node's log is non-empty.
     pub(crate) initialized: bool,
@@ -56,7 +64,7 @@ pub(crate) struct NodeInfo {
     pub(crate) cluster: u64,
     /// The configured initial members.
     pub(crate) peers: Peers,
-    /// See [`HandshakeInfo::start`](super::HandshakeInfo::start).
+    /// Identifies this run of the node. It increases with each restart.
     pub(crate) incarnation: u64,
     /// Whether the requesting node has been removed from the cluster.
     pub(crate) removed: bool,
@@ -69,7 +77,8 @@ pub(crate) struct NodeInfo {
     pub(crate) wall_time_ms: Option<u64>,
     /// The cluster that this one was force-recovered from, if any.
     pub(crate) recovered_from: Option<PreviousCluster>,
-    /// The known new addresses of members, or `None` if the build predates entries with a token.
+    /// The known new addresses of members, or `None` if the build is too old to report them. Such a
+    /// build also predates log entries with a fencing token.
     pub(crate) moved_peers: Option<Peers>,
     /// A node of another cluster that recently contacted this node, expecting a different disk ID.
     pub(crate) disk_mismatch_from: Option<u64>,
@@ -99,6 +108,7 @@ pub(crate) struct SchemaFingerprints {
 pub(crate) struct ProbeRequest {
     /// The sender's node ID.
     pub(crate) node: u64,
+    /// The ID of the sender's data directory.
     pub(crate) disk: u64,
     /// The proposed cluster ID if this requests a bootstrap vote, or else 0.
     pub(crate) cluster: u64,
@@ -112,10 +122,12 @@ pub(crate) struct ProbeRequest {
 /// offset `total`, and is acknowledged once the snapshot is installed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
+    /// The sender's node ID.
     pub(crate) from: u64,
     /// The sender's vote, encoded by the consensus adapter.
     pub(crate) vote: Bytes,
     pub(crate) offset: u64,
+    /// The size of the whole file.
     pub(crate) total: u64,
     pub(crate) bytes: Bytes,
 }
@@ -123,71 +135,42 @@ pub(crate) struct SnapshotChunk {
 /// The body of a [`Kind::Admin`] request, addressed to the leader or to a specific node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminRequest {
-    Add {
-        node: u64,
-        addr: String,
-    },
-    Remove {
-        node: u64,
-    },
-    Replace {
-        lost: u64,
-        node: u64,
-        addr: String,
-    },
-    TransferLeadership {
-        to: u64,
-    },
+    /// Adds a voter, or promotes a learner.
+    Add { node: u64, addr: String },
+    /// Removes a member.
+    Remove { node: u64 },
+    /// Replaces the member `lost` with a new node.
+    Replace { lost: u64, node: u64, addr: String },
+    /// Transfers leadership to a voter.
+    TransferLeadership { to: u64 },
     /// Fetches a [`BackupChunk`](crate::transfer::backup::BackupChunk). The caller chooses the
     /// download's `id`.
-    Backup {
-        id: u128,
-        offset: u64,
-    },
+    Backup { id: u128, offset: u64 },
     /// Decodes and re-encodes a command on the member with the oldest application version, or on
     /// the receiver if `local` is set. Returns the downgraded command.
-    Reencode {
-        command: Bytes,
-        local: bool,
-    },
+    Reencode { command: Bytes, local: bool },
     /// Takes a snapshot on the receiver.
     Snapshot,
-    /// Like `Backup`, for a member that cannot read `entry`. Does not require a leader.
-    FetchSnapshot {
-        id: u128,
-        offset: u64,
-        entry: LogId,
-    },
+    /// Like `Backup`, for a member that cannot decode `entry` and needs a snapshot that covers it.
+    /// Does not require a leader.
+    FetchSnapshot { id: u128, offset: u64, entry: LogId },
     /// Force-removes permanently lost members. Eventual mode only.
-    Recover {
-        lost: BTreeSet<u64>,
-    },
+    Recover { lost: BTreeSet<u64> },
     /// Forwards a proposal one hop, for a client that cannot reach the leader. The response is the
     /// same as for `Propose`.
-    Forward {
-        proposal: Bytes,
-    },
+    Forward { proposal: Bytes },
     /// Adds a learner.
-    AddLearner {
-        node: u64,
-        addr: String,
-    },
+    AddLearner { node: u64, addr: String },
     /// Executes the operation only if the membership matches. Older builds cannot decode this
     /// variant, and therefore reject it.
-    IfMembers {
-        members: BTreeSet<u64>,
-        op: Box<AdminRequest>,
-    },
+    IfMembers { members: BTreeSet<u64>, op: Box<AdminRequest> },
     /// Appends proposals atomically and in order, as one log entry, and returns [`BatchOutcomes`].
     /// A follower forwards them to the leader unless `forwarded` is set.
-    ProposeBatch {
-        proposals: Vec<Bytes>,
-        forwarded: bool,
-    },
+    ProposeBatch { proposals: Vec<Bytes>, forwarded: bool },
 }
 
-/// The response to [`AdminRequest::ProposeBatch`]. Like every proposal response, it starts with an
-/// outcome.
+/// The response to [`AdminRequest::ProposeBatch`]: the first outcome, then the rest. This way,
+/// every response to a proposal starts with an outcome, which the audit log decodes.
 pub(crate) type BatchOutcomes = (Outcome, Vec<Outcome>);
 
 impl AdminRequest {
@@ -250,16 +233,16 @@ pub(crate) enum StatusRequest {
     EventualStatus,
     /// A ping from the given node. The receiver records the contact and returns `()`.
     Ping(u64),
-    /// Returns the node's `Report`, encoded with field names.
+    /// Returns the node's diagnostic `Report`, encoded with field names.
     Report,
-    /// Returns a `Why` built from all members' reports.
+    /// Returns the cluster diagnosis, built from all members' reports.
     Why,
-    /// Returns the node's `NodeTrace` of a request or of its log entry.
+    /// Returns the node's `NodeTrace` for a request ID, or for the request's log entry if given.
     Trace(u128, Option<LogId>),
     /// Returns a request's `Trace` across all members.
     TraceAll(u128),
-    /// Long-polls for a query result that differs from `seen`. Returns `Option<News>`, with `None`
-    /// on timeout.
+    /// Long-polls for a query result that differs from `seen`. Returns `Option<WatchEvent>`, with
+    /// `None` on timeout.
     Watch { query: Bytes, seen: Option<WatchCursor> },
     /// Runs a query with staleness bounded by `age`. Returns `RawBytes`.
     ReadWithin { query: Bytes, age: Duration },
@@ -267,8 +250,8 @@ pub(crate) enum StatusRequest {
     Changes { from: u64 },
     /// Returns the fields and variants of the state's types, as a `SchemaSummary`.
     SchemaSummary,
-    /// Returns the latest commands up to `upto` as `Option<ChangeBackfill>`, with `None` if the
-    /// node retains none.
+    /// Returns the latest commands up to position `upto`, to refill a member's change feed. The
+    /// response is `Option<ChangeBackfill>`, with `None` if the node retains none.
     ChangeBackfill { upto: u64 },
     /// Reports that a majority just confirmed the leader of `cluster`, in which `member` has disk
     /// ID `disk`. The receiver rejects writes if its own cluster was force-recovered from that one,
@@ -320,6 +303,7 @@ pub(crate) fn decode_status_request(local_mode: Mode, body: &[u8]) -> Result<Sta
     let request = match body {
         [] => StatusRequest::Status,
         body => {
+            // The request is probably a variant that a newer build added.
             codec::decode(body).map_err(|e| Error::refused(ErrorCode::OlderBuild, e.to_string()))?
         }
     };
@@ -389,7 +373,9 @@ pub(crate) fn reply_error(reply: &Message) -> Option<Error> {
 impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
         match error {
+            // A node forwards commands only to the leader, so its caller must find another one.
             CallError::NotSent { .. } => Error::NotLeader { leader: None },
+            // Injected bug: report a lost request as definitely not executed.
             CallError::Lost { .. } if bug_injected(Bug::UnknownAsDefinite) => {
                 Error::Overloaded(error.to_string())
             }

@@ -1,8 +1,9 @@
 //! Encodes and decodes replies in the [negotiated protocol
 //! version](crate::compat::protocol_version).
 //!
-//! New fields must come last, so that each older encoding is a prefix of the newer ones. Log
-//! entries are versioned separately.
+//! Replies are encoded by position, and new fields must come last, so each older encoding is a
+//! prefix of the newer ones. The server truncates its reply for an older requester, and a requester
+//! appends defaults to the reply of an older server. Log entries are versioned separately.
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -18,8 +19,8 @@ use crate::{
     storage::Peers,
 };
 
-/// A reply that has gained fields since format 0, the format of builds that predate protocol
-/// versions (`bff0375`).
+/// A reply that has gained fields since version 0, the format of builds that predate protocol
+/// versions (commit `bff0375`).
 pub(crate) trait Versioned: Serialize + DeserializeOwned {
     /// Encodes the fields added after version `format`, taken from `value` or else their defaults.
     fn encode_fields_after(format: u16, value: Option<&Self>) -> Vec<u8>;
@@ -92,6 +93,7 @@ pub(crate) fn reply<T: Versioned>(request: u128, result: &Result<T, Error>) -> M
     if let Ok(value) = result {
         body.truncate(body.len() - T::encode_fields_after(peer_version, Some(value)).len());
     }
+    // A requester that predates versioning expects its header field to be echoed.
     let request = if peer_version == 0 {
         request
     } else {
@@ -103,6 +105,7 @@ pub(crate) fn reply<T: Versioned>(request: u128, result: &Result<T, Error>) -> M
 /// Decodes a reply, filling in defaults for the fields that the server does not know.
 pub(crate) fn read_reply<T: Versioned>(reply: &Message) -> Result<T, Error> {
     let reply_version = reply.versions().reply;
+    // An error has the same encoding in every version, so it needs no defaults.
     if reply_version >= PROTOCOL_VERSION
         || codec::decode::<Result<(), Error>>(&reply.body).is_ok_and(|r| r.is_err())
     {

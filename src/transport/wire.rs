@@ -8,7 +8,7 @@
 //!
 //! - `length`: the number of bytes that follow it.
 //! - `crc32`: a checksum of everything that follows it.
-//! - `trace`: always 0 without the `otel` feature.
+//! - `trace`: the OpenTelemetry sampling flags, always 0 without the `otel` feature.
 //! - `call`: matches a reply to its request on one connection.
 //! - `remaining`: the time left until the deadline. It is relative, because clocks differ.
 //! - `request`: the request ID, which is stable across retries and nodes. In a handshake, it
@@ -81,11 +81,11 @@ pub enum Kind {
     ReadLocal = 32,
     /// A status request.
     Status = 33,
-    /// A query of the final state in eventual mode.
+    /// In eventual mode, a query of the final state, which excludes writes that may be reordered.
     ReadStable = 34,
-    /// A command with a causal token, in eventual mode.
+    /// In eventual mode, a command that must be ordered after everything the client has observed.
     ProposeAfter = 35,
-    /// A query with a causal token, in eventual mode.
+    /// In eventual mode, a query that must reflect everything the client has observed.
     ReadAfter = 36,
 }
 
@@ -154,7 +154,9 @@ impl Kind {
 /// A message with its call ID and timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
+    /// Matches a reply to its request on one connection.
     pub(crate) call: u64,
+    /// The time left until the caller's deadline. Zero in replies and handshakes.
     pub(crate) remaining: Duration,
     pub(crate) message: Message,
 }
@@ -223,6 +225,7 @@ pub(crate) fn read_frame(input: &mut BytesMut, limit: usize) -> Result<Option<Fr
 
 /// Parses the part of a frame after the checksum.
 fn parse(mut framed: Bytes) -> Result<Frame, FrameError> {
+    // The first four bytes are the version, the kind, the trace flags and a reserved byte.
     let kind = Kind::from_byte(framed[1]).ok_or(FrameError::Kind(framed[1]))?;
     #[cfg(feature = "otel")]
     let trace = framed[2];
@@ -273,16 +276,19 @@ impl SkippedFrame {
 /// The first message on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
+    /// The expected cluster name.
     pub(crate) cluster: String,
     /// The calling node; `None` for a client.
     pub(crate) from: Option<u64>,
     /// The expected node ID, or `None` for any.
     pub(crate) node: Option<u64>,
+    /// The expected ID of the node's data directory, or `None` for any.
     pub(crate) disk: Option<u64>,
+    /// The connection's traffic class, as a [`Lane`] discriminant.
     pub(crate) lane: u8,
 }
 
-/// The answer to [`Hello`], if the right node was reached.
+/// The response to [`Hello`] if the right node was reached, with its node ID and disk ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     pub(crate) node: u64,

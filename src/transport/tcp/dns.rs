@@ -34,6 +34,7 @@ pub(super) struct Resolver(Mutex<BTreeMap<String, DnsEntry>>);
 
 #[derive(Debug, Default)]
 struct DnsEntry {
+    /// The last successful result, or empty if there has been none.
     cached: Vec<SocketAddr>,
     /// The callers waiting for the in-flight lookup, if there is one.
     waiters: Option<Vec<oneshot::Sender<LookupResult>>>,
@@ -54,6 +55,7 @@ impl Resolver {
         }
     }
 
+    /// Joins the in-flight lookup of `addr`, or starts one with `look_up`, which tests replace.
     async fn resolve_with(self: &Arc<Self>, addr: &str, look_up: LookupFn) -> LookupResult {
         let (tx, rx) = oneshot::channel();
         let (cached, is_first) = {
@@ -74,6 +76,7 @@ impl Resolver {
             spawn::<TokioRuntime>(async move { guard.complete(&lookup.await) });
         }
         let timeout = if cached.is_empty() { LOOKUP_TIMEOUT } else { REFRESH_TIMEOUT };
+        // The nested results are those of the timeout, the channel and the lookup.
         match TokioRuntime::timeout(timeout, rx).await {
             Ok(Ok(Ok(found))) => Ok(found),
             // Name servers fail more often than addresses change.
@@ -89,6 +92,7 @@ impl Resolver {
 }
 
 impl LookupGuard {
+    /// Caches a successful result, and sends the result to all waiters.
     fn complete(mut self, result: &LookupResult) {
         let waiting = {
             let mut names = self.resolver.lock();

@@ -21,8 +21,11 @@ pub(super) struct FdBudget {
 }
 
 impl FdBudget {
-    /// Divides `files` descriptors, granting at most the requested `clients` and `handshakes`.
+    /// Divides the available descriptors, granting at most the requested `clients` and
+    /// `handshakes`.
     fn new(files: usize, clients: usize, handshakes: usize) -> Self {
+        // Allow a few connections even under a tiny limit. Members and handshakes each get at most
+        // a quarter, which leaves at least half for clients.
         let free = files.saturating_sub(RESERVED_FDS).max(16);
         let (members, handshakes) =
             (MEMBER_CONNECTIONS_MAX.min(free / 4), handshakes.min(free / 4));

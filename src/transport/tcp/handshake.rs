@@ -5,8 +5,9 @@
 //! message in its body. Both sides check the IDs and the other's [`HandshakeInfo`] before any
 //! request is sent, within time and size limits.
 //!
-//! An address is not enough, because addresses are reused and disks are replaced. A node with a new
-//! disk may have forgotten its votes and acknowledged entries.
+//! An address is not enough, because addresses are reused and disks are replaced. The *disk ID*
+//! identifies a node's data directory. A node with a new one may have forgotten its votes and
+//! acknowledged entries.
 //!
 //! Authentication happens earlier, in TLS. This module checks each claimed node ID against the
 //! [`PeerIdentity`], so another process on a node's host cannot impersonate it. Over plaintext, a
@@ -238,6 +239,7 @@ async fn admit_hello(
         let targets_this_node =
             hello.node == Some(identity.node) && hello.cluster == identity.cluster;
         if is_authenticated && targets_this_node && caller.knows_disk {
+            // Report the disk ID mismatch to the node, which uses it to detect split brain.
             service.mistaken(caller);
         }
         return Err(reason);
@@ -253,6 +255,7 @@ async fn admit_hello(
         let role = if hello.from.is_some() { "member" } else { "client" };
         return Err(ErrorCode::ShutOut.because(format!("the {role} {name} {ACCESS_DENIED}")));
     }
+    // Authorize the caller as the node that it claims to be, or as a client (`None`).
     match hello.from {
         Some(node) if !peer_identity.may_act_as(Some(&identity.cluster), node) => {
             return Err(ErrorCode::CertificateName.because(format!(
@@ -313,10 +316,12 @@ fn identity_mismatch(found: &EndpointId, hello: &Hello) -> Option<CodedError> {
     None
 }
 
+/// Encodes a handshake body, preceded by a format tag.
 fn tagged<T: Serialize>(value: &T) -> Bytes {
     codec::encode_tagged(value).into()
 }
 
+/// Writes one handshake frame. It has no call ID or deadline, so both are zero.
 async fn send<W>(writer: &mut W, kind: Kind, body: Bytes, request: u128) -> Result<(), StreamError>
 where
     W: AsyncWrite + Unpin + Send,

@@ -1,5 +1,7 @@
 //! A link: the outbound connection to one peer on one lane, with automatic reconnection.
 //!
+//! A [`Lane`] is a traffic class, such as heartbeats or snapshots, with its own connection.
+//!
 //! The link's task connects on demand, writes the requests in [`PendingRequests`] and delivers the
 //! replies. It never resends a request, and exits after being idle for [`IDLE_TIMEOUT`].
 //!
@@ -83,6 +85,8 @@ impl LinkTarget {
         Self { cluster, from, service, to, dial_addr, lane, resolver, encryption, idle_timeout }
     }
 
+    /// Returns the metadata for the next handshake. A client sends no cluster ID or incarnation
+    /// (0).
     fn handshake_info(&self) -> HandshakeInfo {
         let service = self.service.get().and_then(Weak::upgrade);
         let local = service.map_or_else(|| HandshakeInfo::new(0, 0), |service| service.passport());
@@ -118,6 +122,7 @@ impl<F: Fn() -> bool> Drop for Link<F> {
 }
 
 impl<F: Fn() -> bool + Send + Sync> Link<F> {
+    /// Runs the link until it is idle and has been unregistered.
     pub(super) async fn run(self) {
         tokio::select! {
             biased;
@@ -135,6 +140,7 @@ async fn reconnect_loop(
     retire: impl Fn() -> bool + Sync + Send,
 ) {
     let mut failures = 0;
+    // Log each distinct error once, so that a dead peer does not flood the log.
     let mut last_logged = String::new();
     loop {
         if calls.queued() == 0 {
@@ -183,6 +189,7 @@ async fn reconnect_loop(
 
 /// Exponential backoff with full jitter, to avoid a thundering herd when a node restarts.
 fn backoff(failures: u32) -> Duration {
+    // Cap the exponent so that the shift cannot overflow.
     let doubled = BACKOFF_BASE.saturating_mul(1 << (failures - 1).min(16));
     let bound = u64::try_from(doubled.min(BACKOFF_MAX).as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(TokioRuntime::random_below(bound + 1))
@@ -218,6 +225,8 @@ async fn dial(
     Ok((reader, writer, revoked, cluster))
 }
 
+/// Connects over TCP, then runs the TLS handshake if TLS is configured. During a migration to TLS,
+/// falls back to plaintext.
 async fn connect(target: &LinkTarget) -> Result<PeerStream, CodedError> {
     let stream = connect_tcp(target).await?;
     let Some(encryption) = &target.encryption else { return Ok(PeerStream::plaintext(stream)) };
@@ -280,6 +289,7 @@ where
     }
 }
 
+/// Delivers replies to their callers until the connection fails, and records whether any arrived.
 async fn read_replies<R>(
     calls: &PendingRequests,
     reader: &mut FrameReader<R>,
@@ -339,6 +349,7 @@ where
     }
 }
 
+/// Completes when a request has timed out without any data from the peer.
 async fn wait_until_silent(calls: &PendingRequests) -> StreamError {
     loop {
         calls.silent.notified().await;

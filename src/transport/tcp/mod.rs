@@ -8,6 +8,9 @@
 //! - Malformed input closes only the connection that it arrived on.
 //! - Once [`Transport::closed`] returns, all tasks have ended and the port is free.
 //!
+//! There is one outbound connection, called a *link*, per peer and [`Lane`] (traffic class). An
+//! idle link *retires*: its task exits, and the next request creates a new link.
+//!
 //! Traffic is neither encrypted nor authenticated unless TLS is configured. Without TLS, use a
 //! trusted network.
 
@@ -79,7 +82,7 @@ pub struct NodeOptions {
     pub cluster: String,
     /// The node ID.
     pub node: u64,
-    /// The disk ID. Callers that expect a different one are rejected.
+    /// The ID of the node's data directory. Callers that expect a different one are rejected.
     pub disk: u64,
     /// The listen address, as `host:port`. Port 0 selects a free port; see
     /// [`TcpTransport::local_addr`].
@@ -113,7 +116,7 @@ pub struct TcpTransport {
     idle_timeout: Option<Duration>,
 }
 
-/// The links in use, by peer and lane.
+/// The request queue of each link in use, by peer. The array has one element per lane.
 #[derive(Debug, Default)]
 struct Links(Mutex<BTreeMap<Peer, [Option<Arc<PendingRequests>>; 4]>>);
 
@@ -197,6 +200,7 @@ impl TcpTransport {
         Some(calls)
     }
 
+    /// Builds the settings for a new link, applying any address override.
     fn target(&self, to: &Peer, lane: Lane) -> LinkTarget {
         let route =
             self.node.as_ref().zip(to.node).and_then(|(options, id)| options.routes.get(&id));
@@ -231,6 +235,7 @@ impl TcpTransport {
         })
     }
 
+    /// Queues a request on the peer's link, and waits for the reply.
     async fn exchange(
         &self,
         cluster: u64,
@@ -274,6 +279,7 @@ impl TcpTransport {
         Ok(listener)
     }
 
+    /// Spawns the server, binding the address first if `bind` was not called.
     async fn start(&self, service: Arc<dyn Service>) -> Result<(), StartError> {
         let options = self.node.as_ref().ok_or_else(|| config_error("a client does not listen"))?;
         let bound = self.bound().take();
@@ -336,6 +342,7 @@ impl Transport for TcpTransport {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
+        // Cluster ID 0 matches any cluster.
         self.call_within(0, to, lane, request, timeout)
     }
 

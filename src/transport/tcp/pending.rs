@@ -1,9 +1,9 @@
-//! Tracks the queued and in-flight requests of one link.
+//! Tracks the queued and in-flight requests of one link (an outbound connection to a peer).
 //!
 //! Callers need to know whether a failed request may have been sent. A request is `queued` until
 //! the writer drains it into a batch, and `sent` from then on. Both maps share one lock, so
-//! cancellation cannot race with the writer. A [`CallFailure`] has `sent: false` only if no byte
-//! reached a socket.
+//! cancellation cannot race with the writer. A [`CallFailure`] reports a request as unsent only if
+//! no byte reached a socket.
 //!
 //! The queue is bounded in count and bytes, and rejects excess requests immediately. Sent requests
 //! do not retain their bodies, and cancelled ones are removed. A request for one cluster is never
@@ -55,6 +55,7 @@ pub(super) struct CallFailure {
     pub(super) reason: CodedError,
 }
 
+/// The request queue that callers share with the link's task.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
     state: Mutex<PendingRequestsState>,
@@ -68,9 +69,12 @@ pub(super) struct PendingRequests {
 
 #[derive(Debug, Default)]
 struct PendingRequestsState {
+    /// The next call ID, which matches a reply to its request.
     next_id: u64,
+    /// Requests that have not been written yet, by call ID.
     queued: SeqMap<QueuedCall>,
     queued_bytes: usize,
+    /// Requests that await a reply, by call ID.
     sent: SeqMap<SentCall>,
     /// A lower bound on all deadlines. `None` implies that there are no requests.
     next_deadline: Option<Instant>,
@@ -80,6 +84,7 @@ struct PendingRequestsState {
     retired: bool,
     /// When the peer last sent data or began to owe a reply. `None` if no reply is outstanding.
     silent_since: Option<Instant>,
+    /// Whether the connection is presumed dead, because a request timed out without any data.
     is_silent: bool,
     /// The number of successful socket reads.
     reads: u64,
@@ -117,6 +122,7 @@ impl CallFailure {
         Self { sent: false, kind, reason: ErrorCode::Unknown.because(reason) }
     }
 
+    /// A failure after the request may have been sent, so its outcome is unknown.
     pub(super) fn lost(kind: &'static str, reason: impl Into<String>) -> Self {
         Self { sent: true, ..Self::not_sent(kind, reason) }
     }
@@ -182,7 +188,8 @@ impl PendingRequests {
         self.lock().queued.len()
     }
 
-    /// Whether a request is queued and at least one other is pending.
+    /// Whether a request is queued and at least one other is pending. More are then likely to
+    /// follow, so batching is worthwhile.
     pub(super) fn is_busy(&self) -> bool {
         let state = self.lock();
         !state.queued.is_empty() && state.queued.len() + state.sent.len() > 1
@@ -219,7 +226,7 @@ impl PendingRequests {
         state.reads += 1;
     }
 
-    /// See [`Transport::reads_from`](crate::transport::Transport::reads_from).
+    /// Returns the number of socket reads, which advances even partway through a large reply.
     pub(super) fn reads(&self) -> u64 {
         self.lock().reads
     }
@@ -257,7 +264,7 @@ impl PendingRequests {
         self.lock().cluster = 0;
     }
 
-    /// See [`Transport::cluster_of`](crate::transport::Transport::cluster_of).
+    /// Returns the connected peer's cluster ID, or 0 if it is unknown.
     pub(super) fn cluster(&self) -> u64 {
         self.lock().cluster
     }
@@ -293,12 +300,12 @@ impl PendingRequests {
         }
     }
 
-    /// Calls may be queued again.
+    /// Accepts requests again, after the reconnection backoff.
     pub(super) fn mark_up(&self) {
         self.lock().down = None;
     }
 
-    /// Ends the link if no call is queued or waits for a reply.
+    /// Ends the link if no request is pending. Returns whether the link has ended.
     pub(super) fn retire_if_idle(&self) -> bool {
         let mut state = self.lock();
         state.retired |= state.queued.is_empty() && state.sent.is_empty();
@@ -395,6 +402,7 @@ pub(super) struct ReplyHandle {
     id: u64,
     timeout: Duration,
     reply: oneshot::Receiver<Result<Message, CallFailure>>,
+    /// Whether the request has ended, so that dropping the handle has nothing to cancel.
     answered: bool,
 }
 

@@ -45,13 +45,16 @@ pub(super) struct PendingHandshakes {
 
 #[derive(Debug, Default)]
 struct HandshakePoolState {
+    /// The slots in use that are open to any address.
     common: OccupiedSlots,
     /// Reserved slots in use, by address. No entry is empty.
     reserved: BTreeMap<IpAddr, OccupiedSlots>,
     next_id: u64,
 }
 
-/// Occupied slots, ordered by whether the peer has sent data and then by arrival.
+/// Occupied slots, as `(has sent data, slot ID) -> (arrival time, eviction signal)`.
+///
+/// Slot IDs increase, so silent peers sort first, and each group is in arrival order.
 #[derive(Debug, Default)]
 struct OccupiedSlots(BTreeMap<(bool, u64), (Instant, Arc<Notify>)>);
 
@@ -115,13 +118,16 @@ impl PendingHandshakes {
             taken < reserved_max && used_by_address < reserved_max.div_ceil(PER_ADDRESS_DIVISOR)
         });
         let evict = |slots: &mut OccupiedSlots| slots.evict_one(TLS_GRACE).is_ok();
+        // Prefer a reserved slot, then a shared one.
         let reserved = if can_reserve {
             known
         } else if state.common.0.len() < self.capacity - reserved_max || evict(&mut state.common) {
             None
         } else {
+            // As a last resort, a known address evicts one of its own connections.
             Some(known.filter(|_| state.update(known, evict) == Some(true))?)
         };
+        // The peer has sent nothing yet, so it has no grace period.
         Some(self.insert(&mut state, reserved, false))
     }
 
@@ -132,6 +138,7 @@ impl PendingHandshakes {
                 let mut state = self.lock();
                 let is_free = state.common.0.len() < self.capacity;
                 match if is_free { Ok(()) } else { state.common.evict_one(PLAINTEXT_GRACE) } {
+                    // Every plaintext peer gets the grace period, as if it had sent data.
                     Ok(()) => return self.insert(&mut state, None, true),
                     Err(delay) => delay,
                 }
@@ -141,6 +148,7 @@ impl PendingHandshakes {
         }
     }
 
+    /// Occupies a reserved slot of the given address, or a shared slot for `None`.
     fn insert(
         self: &Arc<Self>,
         state: &mut HandshakePoolState,
@@ -163,7 +171,7 @@ impl PendingHandshakes {
 }
 
 impl HandshakePoolState {
-    /// Updates the reserved slots of an address if it has any, or the common slots for `None`.
+    /// Updates the reserved slots of an address if it has any, or the shared slots for `None`.
     fn update<T>(
         &mut self,
         reserved: Option<IpAddr>,

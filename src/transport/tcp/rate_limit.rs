@@ -76,6 +76,7 @@ struct WindowCounter {
 }
 
 impl WindowCounter {
+    /// Starts a new window if the current one has ended, and returns the count in the window.
     fn advance(&mut self) -> u32 {
         if self.since.is_none_or(|since| since.elapsed() >= SECOND) {
             (self.since, self.count) = (Some(Instant::now()), 0);
@@ -85,7 +86,8 @@ impl WindowCounter {
 }
 
 impl HandshakeRateLimiter {
-    /// Returns the network of `address` if a peer there authenticated recently.
+    /// Returns the network of `address` (itself, or its /64 for IPv6) if a peer there authenticated
+    /// recently.
     pub(super) fn known_network(&self, address: IpAddr) -> Option<IpAddr> {
         let network = network(address);
         self.lock().by_address.get(&network).is_some_and(AddressStats::is_known).then_some(network)

@@ -43,6 +43,7 @@ struct LimitRejections {
 }
 
 impl RejectionStats {
+    /// Counts a rejection, and logs the limit's warning unless it is already active.
     pub(super) fn record(&self, limit: ConnectionLimit, last_addr: IpAddr) {
         let mut all = self.lock_active();
         let count = all.get(&limit).map_or(0, |rejections| rejections.count) + 1;
@@ -57,6 +58,7 @@ impl RejectionStats {
         self.lock_active().iter().map(|(limit, rejections)| warning(*limit, rejections)).collect()
     }
 
+    /// Locks the map and removes the expired warnings.
     fn lock_active(&self) -> MutexGuard<'_, BTreeMap<ConnectionLimit, LimitRejections>> {
         let mut all = self.0.lock();
         all.retain(|_, rejections| rejections.at.elapsed() < WARNING_TTL);
@@ -100,7 +102,7 @@ fn warning(
 mod tests {
     use super::*;
 
-    /// `why` must report a node that is rejecting clients.
+    /// The cluster diagnosis must report a node that is rejecting clients.
     #[tokio::test(start_paused = true)]
     async fn warning_names_limit_and_expires() {
         let (stats, from) = (RejectionStats::default(), IpAddr::from([10, 0, 0, 9]));

@@ -1,6 +1,7 @@
 //! Queues a connection's replies and writes them in batches.
 //!
-//! A reply holds its request's flow-control slots until it is written, which bounds the queue.
+//! Each connection has a semaphore of flow-control *slots*, which a request acquires in proportion
+//! to its size. The reply holds them until it is written, which bounds the queue.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -25,6 +26,7 @@ pub(super) const SLOTS: u32 = 2_048;
 
 /// A reply waiting to be written.
 pub(super) struct QueuedReply {
+    /// The ID that matches this reply to its request.
     pub(super) call: u64,
     pub(super) message: Message,
     /// Released once the reply is written.
@@ -84,6 +86,7 @@ where
         if let Err(ended) = stream::write_batch(writer, &mut batch).await {
             return ended;
         }
+        // Release the slots of the replies just written.
         held = None;
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the ordered lanes in order across reconnections.
+//! Keeps requests in order across reconnections, on the lanes (traffic classes) that carry log
+//! entries and snapshots.
 //!
 //! A peer may reconnect while a request from its old connection is still buffered or being served.
 //! Serving both connections could process an old batch of entries after a newer one.
@@ -20,6 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{runtime::sync::Mutex, transport::Lane};
 
+/// The ordering state for each sender's node ID and lane.
 #[derive(Debug, Default)]
 pub(super) struct LaneSequencer(Mutex<BTreeMap<(u64, Lane), LaneState>>);
 
@@ -27,6 +29,7 @@ pub(super) struct LaneSequencer(Mutex<BTreeMap<(u64, Lane), LaneState>>);
 struct LaneState {
     /// A single permit, kept alive by the request that holds it even after its connection closes.
     turn: Weak<Semaphore>,
+    /// The generation of the newest connection. Each new connection increments it.
     latest_generation: Arc<AtomicU64>,
 }
 
@@ -58,6 +61,7 @@ impl LaneSequencer {
 }
 
 impl LaneState {
+    /// Supersedes the current connection. Returns `None` if nothing uses the lane any more.
     fn next_ticket(&self) -> Option<LaneTicket> {
         let turn = self.turn.upgrade()?;
         let generation = self.latest_generation.fetch_add(1, SeqCst) + 1;

@@ -3,6 +3,9 @@
 //! Each connection has one task for I/O, and each request runs in its own task. Batchable client
 //! requests of one kind that arrive together share a task, to amortize the service's work.
 //!
+//! A connection carries one [`Lane`] (traffic class), and has a fixed number of flow-control
+//! *slots*. The lanes for log entries and snapshots are *ordered*.
+//!
 //! - A request holds connection slots in proportion to its size until its reply is written. Reading
 //!   stops when they run out, which applies backpressure to a peer that does not read its replies.
 //! - Requests on ordered lanes run one at a time. Client requests share a limit of
@@ -74,6 +77,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
 pub(super) struct ServerLimits {
+    /// The maximum number of client connections.
     pub(super) connections: usize,
     /// Longest frame on [`Lane::Client`].
     pub(super) client_frame_bytes: usize,
@@ -86,7 +90,9 @@ pub(super) struct TcpServer {
     tasks: Arc<TaskGroup>,
     sequencer: LaneSequencer,
     permits: ConnectionPermits,
+    /// Limits concurrent requests from clients.
     client_requests: Arc<Semaphore>,
+    /// Limits concurrent client-lane requests from members, such as forwarded commands.
     member_requests: Arc<Semaphore>,
     handshakes: Arc<PendingHandshakes>,
     rate_limiter: HandshakeRateLimiter,
@@ -102,6 +108,7 @@ struct AcceptedPeer {
     hello: AcceptedHello,
     /// `None` for a member.
     client: Option<ClientAuth>,
+    /// The peer's name and address in the audit log.
     principal: Arc<Principal>,
     reader: FrameReader<ReadHalf>,
     writer: WriteHalf,
@@ -120,8 +127,10 @@ struct ClientAuth {
 /// The state of an established connection.
 struct InboundConnection {
     lane: Lane,
+    /// `None` for a member.
     client: Option<ClientAuth>,
     principal: Arc<Principal>,
+    /// Keeps requests on an ordered lane in order, even across reconnections.
     ticket: LaneTicket,
     slots: Arc<Semaphore>,
     replies: Arc<ReplyQueue>,
@@ -186,6 +195,7 @@ impl TcpServer {
     /// Periodically flushes rejection counts to the audit log.
     async fn audit_flush_loop(&self) {
         loop {
+            // Check several times per interval, because each count has its own due time.
             TokioRuntime::sleep(audit::REPORT_INTERVAL / 6).await;
             self.rate_limiter.flush(audit::REPORT_INTERVAL);
             self.denials.flush(audit::REPORT_INTERVAL);
@@ -219,6 +229,7 @@ impl TcpServer {
         }
     }
 
+    /// Runs the handshakes, then serves the connection until it ends.
     async fn handle_connection(
         self: &Arc<Self>,
         stream: TcpStream,
@@ -303,6 +314,7 @@ impl TcpServer {
             }
         };
         let principal = Arc::new(Principal::new(hello.from, &peer_identity, peer));
+        // A client that could act as any member (plaintext or the cluster secret) is unrestricted.
         let client = hello.from.is_none().then(|| ClientAuth {
             rights: peer_identity
                 .rights
@@ -312,6 +324,7 @@ impl TcpServer {
         Ok(AcceptedPeer { hello, client, principal, reader, writer, revoked })
     }
 
+    /// Records a failed handshake in the metrics, the warnings and the audit log.
     fn record_rejection(&self, rejected: &HandshakeError, peer: SocketAddr) {
         let (label, reason) = match rejected {
             HandshakeError::Refused(reason) => ("identity", reason.clone()),
@@ -369,6 +382,7 @@ impl TcpServer {
         }
     }
 
+    /// Reads requests and writes replies until the connection ends, and returns the reason.
     async fn serve(self: &Arc<Self>, accepted: AcceptedPeer) -> StreamError {
         let AcceptedPeer { hello, client, principal, mut reader, mut writer, revoked } = accepted;
         let AcceptedHello { from, lane, permit: _permit } = hello;
@@ -396,6 +410,7 @@ impl TcpServer {
         }
     }
 
+    /// Reads and dispatches requests. Returns only on an error or an idle timeout.
     async fn read_requests<R>(
         self: &Arc<Self>,
         connection: &InboundConnection,
@@ -417,6 +432,7 @@ impl TcpServer {
             }
             match TokioRuntime::timeout(IDLE_TIMEOUT, reader.fill()).await {
                 Ok(filled) => filled?,
+                // All slots are free, so no request is in flight.
                 Err(_) if connection.slots.available_permits() == SLOTS as usize => {
                     return Err(StreamError::Other("idle timeout"));
                 }
@@ -487,6 +503,7 @@ impl TcpServer {
                 if is_write && audit_writes && !is_reencode {
                     audited = Some(AuditedRequest::Write);
                 }
+                // Attach the authenticated client name, for the state machine.
                 frame.message = self.service.sign(frame.message, name.as_deref());
             }
             if let Some(admin_op) = admin_op {
@@ -553,6 +570,8 @@ impl RequestBatch {
             && self.bytes + message.body.len() <= BATCH_BYTES_MAX
     }
 
+    /// Adds a request, with a callback that releases `permit`, audits the outcome and queues the
+    /// reply.
     fn add(
         &mut self,
         frame: Frame,

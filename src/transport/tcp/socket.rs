@@ -15,6 +15,7 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(25);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_PROBES: u32 = 3;
 
+/// Disables Nagle's algorithm, and enables keepalive where the OS supports it.
 pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = sockopt::set_socket_keepalive(stream, true)

@@ -49,7 +49,8 @@ const TLS_HANDSHAKE: usize = 0x0316;
 const HTTP: usize = u32::from_le_bytes(*b"HTTP") as usize;
 
 impl StreamError {
-    /// Diagnoses a handshake that ended with this error.
+    /// Classifies a handshake that ended with this error. If the peer speaks HTTP or TLS, its first
+    /// bytes show up as an invalid frame length.
     pub(super) fn diagnose(&self, encryption: Option<&dyn Encryption>) -> CodedError {
         let with_code = |code: ErrorCode| code.because(self.to_string());
         match self {
@@ -69,7 +70,7 @@ impl StreamError {
                 }
                 _ => with_code(ErrorCode::Unknown),
             },
-            // It may be a node of another build.
+            // The peer may be a node that runs an incompatible version of sixbells.
             Self::Frame(FrameError::Version { .. } | FrameError::Kind(_)) => {
                 with_code(ErrorCode::Refused)
             }

@@ -1,7 +1,7 @@
 //! A group of tasks that are cancelled together.
 //!
 //! [`TaskGroup::stop`] cancels every task at its next await point, so work that must finish does
-//! not belong here. Tasks spawned afterwards never run. When [`TaskGroup::ended`] returns, all
+//! not belong here. Tasks spawned afterwards never run. When [`TaskGroup::join`] returns, all
 //! tasks have released their resources, including sockets.
 
 use std::{
@@ -21,6 +21,7 @@ pub(super) struct TaskGroup {
     alive: AtomicUsize,
     stopping: AtomicBool,
     stop: Notify,
+    /// Notified when the last task ends.
     ended: Notify,
     /// Keeps tasks on the node's runtime, even if they are spawned from another one.
     spawner: Spawner,
@@ -71,6 +72,7 @@ impl TaskGroup {
     pub(super) async fn join(&self) {
         loop {
             let mut ended = pin!(self.ended.notified());
+            // Register before checking, so that a notification in between is not missed.
             ended.as_mut().enable();
             if self.alive() == 0 {
                 return;
@@ -79,6 +81,7 @@ impl TaskGroup {
         }
     }
 
+    /// Completes once the group is told to stop.
     async fn stopped(&self) {
         let mut stop = pin!(self.stop.notified());
         stop.as_mut().enable();

@@ -3,7 +3,7 @@
 //! [`AccessList`] holds the rules from `Tls::grant`, `Tls::refuse` and `Tls::only_granted`.
 //!
 //! Invariants
-//! - A refusal overrides a grant, whichever was configured first.
+//! - The deny list (`Tls::refuse`) overrides a grant, whichever was configured first.
 //! - Configured names and certificate names are normalised alike before they are compared.
 //! - A wildcard name is a literal name, not a pattern.
 
@@ -52,7 +52,7 @@ impl AccessList {
         name.and_then(|name| self.granted.get(&normalize(name))).copied().or(self.default_rights)
     }
 
-    /// Returns the first of `names` that is refused.
+    /// Returns the first of `names` that is on the deny list.
     pub(super) fn refused(&self, names: &[String]) -> Option<String> {
         names.iter().find(|name| self.refused.contains(&normalize(name))).cloned()
     }
@@ -82,6 +82,7 @@ fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
+/// Whether `name` is a DNS name, optionally with a leading `*.`.
 fn is_valid(name: &str) -> bool {
     let domain = match name.split_once('.') {
         Some(("*", domain)) => domain,

@@ -23,10 +23,11 @@ use tokio_rustls::rustls::{
 use super::configs::{CaRole, CertChain, TlsConfigs};
 use crate::transport::Rights;
 
+/// An Ed25519 private key.
 pub(super) type Seed = [u8; 32];
 pub(super) type CaPublicKey = [u8; 32];
 
-/// The name of every member.
+/// The DNS name in every derived certificate. Roles differ by their CA, not by this name.
 const MEMBER_DNS_NAME: &str = "member.sixbells";
 
 /// The start of every PKCS #8 document with an Ed25519 seed.
@@ -35,6 +36,7 @@ const PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x
 /// The DER prefix of an Ed25519 public key in a trust anchor.
 const SPKI_PREFIX: [u8; 10] = *b"\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
+/// The roles that have a CA. The members' CA must be at index 0.
 const CA_ROLES: [CaRole; 4] = [
     CaRole::Member,
     CaRole::Client(Rights::Administer),
@@ -52,6 +54,7 @@ pub(super) struct CaKeys {
 }
 
 impl CaKeys {
+    /// Trusts every CA derived from `secret`. The first secret's member CA signs our certificate.
     pub(super) fn add_secret(&mut self, secret: &[u8]) -> Result<(), String> {
         for (index, role) in CA_ROLES.into_iter().enumerate() {
             let seed = derive_seed(secret, role)?;
@@ -61,6 +64,8 @@ impl CaKeys {
         Ok(())
     }
 
+    /// Adds a client credential: the private key of its role's CA, and the public key of the
+    /// members' CA. The first credential signs our certificate.
     pub(super) fn add_credential(&mut self, rights: Rights, seed: Seed, members: CaPublicKey) {
         self.signing_key.get_or_insert((CaRole::Client(rights), seed));
         self.authorities.entry(0).or_default().push(members);
@@ -87,6 +92,7 @@ pub(super) fn build_configs(keys: &CaKeys) -> Result<TlsConfigs, String> {
     let (role, seed) = keys.signing_key.as_ref().ok_or("there is no secret")?;
     let chain_and_key = issue_certificate(*role, seed).map_err(|error| error.to_string())?;
     let roots = |index: usize| trust_anchors(CA_ROLES[index], &keys.authorities[&index]);
+    // Only members accept connections. Outbound connections trust only the members' CA (index 0).
     let callers = match role {
         CaRole::Member => {
             (0..CA_ROLES.len()).map(|index| (CA_ROLES[index], roots(index))).collect()
@@ -107,6 +113,7 @@ fn ca_name(role: CaRole) -> &'static str {
     }
 }
 
+/// Generates a key pair, and a certificate for it that the CA of `role` signs.
 pub(super) fn issue_certificate(
     role: CaRole,
     seed: &Seed,
@@ -124,8 +131,10 @@ pub(super) fn issue_certificate(
     Ok((vec![leaf.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
 }
 
+/// Builds a root store that trusts each of `keys` as the CA of `role`.
 pub(super) fn trust_anchors(role: CaRole, keys: &[CaPublicKey]) -> RootCertStore {
-    // A DER-encoded common name. Every length fits in one byte.
+    // The DER encoding of `SET { SEQUENCE { OID 2.5.4.3 (commonName), UTF8String } }`. Every length
+    // fits in one byte.
     let (name, mut subject) = (ca_name(role).as_bytes(), Vec::new());
     let length = u8::try_from(name.len()).unwrap_or(0);
     subject.extend([0x31, length + 9, 0x30, length + 7, 6, 3, 0x55, 4, 3, 0x0c, length]);

@@ -47,7 +47,8 @@ pub(super) type CertChain = Vec<CertificateDer<'static>>;
 pub(super) enum CaRole {
     Member,
     Client(Rights),
-    /// Both members and clients. The names in a certificate distinguish them.
+    /// An operator-supplied CA, which issues for both members and clients. The names in a
+    /// certificate distinguish them.
     Anyone,
 }
 
@@ -56,8 +57,10 @@ pub(super) struct TlsConfigs {
     pub(super) client: Arc<ClientConfig>,
     /// `None` with a client credential, which cannot accept connections.
     pub(super) server: Option<Arc<ServerConfig>>,
-    /// The name that every member has; `None` if members are named by their hosts.
+    /// The name in all certificates derived from a secret. `None` with operator-supplied
+    /// certificates, which are verified against the host name.
     pub(super) server_name: Option<&'static str>,
+    /// One verifier per CA role. The one that accepts an inbound certificate determines its role.
     client_verifiers: Vec<(CaRole, Arc<dyn ClientCertVerifier>)>,
     server_verifier: Arc<WebPkiServerVerifier>,
     /// The chain that this endpoint presents.
@@ -131,6 +134,7 @@ impl TlsConfigs {
             return Err("a node needs the cluster's secret, but this is a client credential".into());
         }
         if self.server_name.is_some() {
+            // A certificate derived from the secret is valid for every member.
             return Ok(());
         }
         let names = dns_names(self.local_chain.first().ok_or("there is no certificate")?)?;
@@ -171,6 +175,7 @@ impl TlsConfigs {
                 .iter()
                 .any(|(_, verifier)| verifier.verify_client_cert(leaf, rest, at).is_ok())
         };
+        // rustls does not expose a certificate's dates, so find them by binary search.
         let bisect = |mut good: Duration, mut bad: Duration| {
             while good.abs_diff(bad) > Duration::from_secs(1) {
                 let middle = (good + bad) / 2;
@@ -236,6 +241,7 @@ fn now() -> UnixTime {
     UnixTime::since_unix_epoch(TokioRuntime::wall())
 }
 
+/// Derives a peer's identity and rights from the role of its CA and the names in its certificate.
 fn peer_identity(
     role: CaRole,
     leaf: &CertificateDer<'_>,

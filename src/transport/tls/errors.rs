@@ -17,7 +17,9 @@ pub(super) const NO_CERTIFICATE: &str = "the peer presented no certificate";
 /// What two endpoints must share to trust each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrustModel {
+    /// The cluster secret, from which the certificates are derived.
     Secret,
+    /// An operator-supplied certificate authority (CA).
     Authority,
 }
 
@@ -142,6 +144,7 @@ fn is_webpki_error(reason: &CertificateError, wanted: &webpki::Error) -> bool {
 pub(super) const X509_V1_ERROR: &str =
     "X.509 version 1 is not supported; reissue the certificate with a subjectAltName";
 
+/// Explains a failed certificate verification outside a handshake.
 pub(super) fn explain_verification(error: &Error, trust: TrustModel) -> String {
     match error {
         Error::InvalidCertificate(reason) => explain_certificate(reason, trust).text,
@@ -158,6 +161,7 @@ fn rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
+/// Explains why a certificate was rejected. In the messages, "it" is the certificate's holder.
 fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedError {
     let invalid = |text: &str| ErrorCode::CertificateInvalid.because(text);
     match reason {
@@ -207,6 +211,7 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
     }
 }
 
+/// Explains a handshake failure that is not a certificate problem, such as a closed connection.
 fn explain_io_error(error: &io::Error, who: &str) -> CodedError {
     match is_hang_up(error) {
         true => ErrorCode::HungUp.because(format!(

@@ -6,7 +6,8 @@
 //!
 //! Invariants
 //! - Only TLS 1.3 is used, and both sides present a certificate.
-//! - A refused name is rejected on inbound and outbound connections, for clients and members.
+//! - A name on the deny list (`Tls::refuse`) is rejected on inbound and outbound connections, for
+//!   clients and members.
 //! - A peer's rights follow from the CA that signed its certificate, or from the names in it.
 //! - Files are reloaded at run time. If they are invalid, the previous configuration stays in use
 //!   and the node warns.
@@ -98,7 +99,7 @@ enum CredentialSource {
 #[derive(Default)]
 struct TlsState {
     configs: Option<Arc<TlsConfigs>>,
-    /// The file contents from which `ready` was built.
+    /// The file contents from which `configs` was built, to detect changes.
     contents: Vec<Vec<u8>>,
     last_reload: Option<Instant>,
     /// Why the last reload failed, if it did.
@@ -109,8 +110,10 @@ struct TlsState {
     member: Option<String>,
     /// The host at which peers reach this node, if known.
     host: Option<String>,
-    /// Whether any certificate so far covered `host`, and whether the active one does not.
+    /// Whether any certificate so far covered `host`. If none did, peers probably use another name,
+    /// so the mismatch is only logged and not reported in the status.
     had_host: bool,
+    /// Whether the active certificate does not cover `host`.
     lacks_host: bool,
 }
 
@@ -296,6 +299,7 @@ impl Tls {
 }
 
 impl CredentialSource {
+    /// Returns the contents of the secret, or of the certificate, key and CA files in that order.
     fn read(&self) -> Result<Vec<Vec<u8>>, String> {
         match self {
             Self::Secret(secret) => secret.read(),
@@ -526,8 +530,9 @@ fn to_owned_chain(certs: Option<&[CertificateDer<'_>]>) -> CertChain {
 
 /// Detects a TLS handshake without consuming any bytes.
 ///
-/// The first byte is not enough, because the length of a 278-byte plaintext hello also starts with
-/// 0x16. The third byte is never 0 in TLS, and always 0 in a plaintext hello.
+/// A TLS handshake starts with the record type 0x16 and the major version 3. The first byte is not
+/// enough, because the length of a 278-byte plaintext hello also starts with 0x16. The third byte
+/// is never 0 in TLS, and always 0 in a plaintext hello.
 async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut start = [0; 3];
     loop {

@@ -1,11 +1,11 @@
 //! The shared cluster secret, and the client credentials derived from it.
 //!
-//! A [`Secret`] is at least 32 random bytes, in hexadecimal. It yields one credential for each
-//! level of [`Rights`].
+//! A [`Secret`] is at least 32 random bytes, in hexadecimal. It yields one certificate authority
+//! (CA) for the members, and one CA and credential for each level of [`Rights`].
 //!
 //! ```text
-//! secret --HKDF--> key of each authority (members, readers, writers, administrators)
-//! credential = the rights, their authority's key, and the public key of the members' authority
+//! secret --HKDF--> private key of each CA (members; clients that read, write or administer)
+//! credential = the rights, their CA's private key, and the public key of the members' CA
 //! ```
 //! Invariants
 //! - A credential reveals neither the secret nor another credential, so a client cannot impersonate
@@ -64,7 +64,9 @@ pub struct Secret {
 
 /// One line of a secret.
 enum SecretLine {
+    /// The bytes of a cluster secret.
     Cluster(Vec<u8>),
+    /// A credential: its rights, their CA's private key, and the public key of the members' CA.
     Client(Rights, Seed, CaPublicKey),
 }
 
@@ -123,6 +125,7 @@ impl Secret {
         Ok(credentials.collect::<Result<Vec<_>, _>>().map_err(failed)?.join("\n"))
     }
 
+    /// Returns the current contents as a single element, rereading the file if there is one.
     pub(super) fn read(&self) -> Result<Vec<Vec<u8>>, String> {
         Ok(vec![match &self.file {
             Some(file) => super::files::read(file)?,
@@ -171,6 +174,7 @@ pub(super) fn build_configs(contents: &[Vec<u8>]) -> Result<TlsConfigs, String> 
     authority::build_configs(&keys)
 }
 
+/// Parses a secret file, skipping a byte order mark, blank lines and `#` comments.
 fn parse_lines(bytes: &[u8]) -> Result<Vec<SecretLine>, String> {
     let text = str::from_utf8(bytes).map_err(|error| {
         format!(
@@ -191,6 +195,7 @@ fn parse_lines(bytes: &[u8]) -> Result<Vec<SecretLine>, String> {
     }
 }
 
+/// Parses a credential (`rights:hex`, with two 32-byte keys) or a cluster secret (`hex`).
 fn parse_line(line: &str) -> Result<SecretLine, String> {
     if let Some((name, digits)) = line.split_once(':') {
         let rights = RIGHTS.iter().find(|(known, _)| *known == name.trim());
