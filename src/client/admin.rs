@@ -6,6 +6,9 @@
 //! addresses. If the addresses belong to two clusters that both have a leader, the client rejects
 //! the operation instead of guessing which cluster was meant.
 //!
+//! A *diagnosis* ([`Why`]) lists the cluster's problems and their remedies. It is computed from one
+//! [`Report`] per member.
+//!
 //! Read-only requests are retried if their connection breaks, and fail with the last error that has
 //! a known cause. An admin operation that may have been executed is never retried. It fails with
 //! `Unknown`.
@@ -163,10 +166,12 @@ impl AdminClient {
             }
         }
         let (responses, other_cluster_findings) = select_main_cluster(responses);
+        // `Why::and` merges the diagnoses of two members.
         let Some(why) = responses.into_iter().reduce(Why::and) else {
             return Err(Error::Unavailable(reasons.join("; ")));
         };
-        // A member that its peers cannot reach may still be reachable from this client.
+        // `silent` lists the members that their peers cannot reach. They may still be reachable
+        // from this client.
         let unreachable: Vec<String> =
             why.silent.values().map(|unreachable| unreachable.addr.clone()).collect();
         let unreachable = unreachable.into_iter().filter(|addr| !self.addrs.contains(addr));
@@ -360,10 +365,12 @@ impl AdminClient {
 
     /// Sends an admin operation to the node at `addr`, without retrying.
     async fn send_op(&self, addr: &str, op: &AdminRequest) -> Result<(), Error> {
+        // A snapshot does not depend on the membership, so it needs no precondition.
         let op = match self.expected_members.clone().filter(|_| *op != AdminRequest::Snapshot) {
             Some(members) => &AdminRequest::IfMembers { members, op: Box::new(op.clone()) },
             None => op,
         };
+        // An admin operation has no request ID (0), and is sent regardless of the cluster ID (0).
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         let to = peer_at(addr);
         let failed = match self
@@ -413,6 +420,7 @@ impl AdminClient {
         members.choose_cluster(&reported, Duration::ZERO)?;
         responses
             .retain(|(reported, _)| cluster_ids_compatible(reported.cluster, members.cluster_id()));
+        // Keyed by `(term, reported by the leader itself)`, so the last entry is the most reliable.
         let mut leader_by_term = BTreeMap::new();
         for (ReportedCluster { addr, .. }, status) in responses {
             let leader_addr = status.leader.and_then(|leader| {
@@ -442,6 +450,7 @@ impl AdminClient {
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
         let (to, started) = (peer_at(addr), Instant::now());
+        // Cluster ID 0 matches any cluster.
         let call =
             |timeout| self.transport.call_explained(0, &to, Lane::Client, request.clone(), timeout);
         let mut reply = call(timeout).await;
@@ -471,6 +480,7 @@ fn more_informative<T>(
     if retry.as_ref().is_err_and(|error| error.fact == ErrorCode::Unknown) { first } else { retry }
 }
 
+/// Returns a peer that matches any node at `addr`.
 fn peer_at(addr: &str) -> Peer {
     Peer { addr: addr.to_owned(), node: None, disk: None }
 }

@@ -7,7 +7,11 @@
 //! 2. [`ClientSession`] assigns a sequence number, opening a session if necessary.
 //! 3. [`ClientCore::call_with_retry`] sends the command and retries it.
 //!
-//! Writes in eventual mode also carry a causal token; see [`ClientCore::propose_after`].
+//! The session deduplicates retries, as in section 6.3 of the Raft dissertation. An error is
+//! *definite* if the command was certainly not executed.
+//!
+//! Strong mode replicates with Raft. In eventual mode, any node accepts writes, which carry a
+//! causal [`Token`] that orders them; see [`ClientCore::propose_after`].
 //!
 //! # Invariants
 //!
@@ -106,6 +110,7 @@ pub(super) struct ClientCore<R: Runtime> {
     clock: Mutex<Token>,
     selector: Mutex<EndpointSelector>,
     budget: Mutex<RetryBudget>,
+    /// The latest liveness probe of each slow node.
     pub(super) probes: ProbeCache<R::Instant>,
     /// The last node that failed a probe during a long poll, and when. Locked while probing.
     pub(super) last_failed_probe: tokio::sync::Mutex<Option<(String, R::Instant)>>,
@@ -135,7 +140,8 @@ impl<R: Runtime> ClientCore<R> {
         })
     }
 
-    /// Runs a user request under the in-flight limit, and records its outcome.
+    /// Runs a user request under the in-flight limit, and records its outcome under the metric
+    /// label `op`. `work` receives the request ID and the deadline.
     pub(super) async fn run_request<T>(
         &self,
         op: &'static str,
@@ -166,6 +172,7 @@ impl<R: Runtime> ClientCore<R> {
     fn start_request(&self) -> (RequestId, R::Instant) {
         let started = R::Instant::now();
         self.budget().deposit(self.uptime(started));
+        // Only strong mode reuses the caller's trace ID as the request ID.
         match self.config.mode {
             Mode::Strong => (new_request_id::<R>(), started),
             Mode::Eventual => (random_request_id::<R>(), started),
@@ -198,6 +205,7 @@ impl<R: Runtime> ClientCore<R> {
         result
     }
 
+    /// Writes a command in strong mode, deduplicated by the session and a sequence number.
     async fn write_in_session(
         &self,
         id: RequestId,
@@ -219,6 +227,7 @@ impl<R: Runtime> ClientCore<R> {
             match &response {
                 Err(Error::SessionExpired) => self.session.on_expired(&sequence),
                 // The client switched clusters, and the command had no effect on the old one.
+                // Learning the ID for the first time (from 0) is not a switch.
                 Err(error) if error.is_definite() && cluster != 0 && switched_cluster() => continue,
                 _ => {}
             }
@@ -298,6 +307,7 @@ impl<R: Runtime> ClientCore<R> {
         self.session.reserve::<R, _>(deadline, open).await
     }
 
+    /// Writes a command that is deduplicated by an idempotency key, and so needs no session.
     async fn write_once(
         &self,
         id: RequestId,
@@ -310,6 +320,8 @@ impl<R: Runtime> ClientCore<R> {
         self.propose(id, RouteTarget::Leader, &|| proposal.clone(), extract, deadline).await
     }
 
+    /// Sends a proposal, with retries. `proposal` builds it for each attempt, and `extract`
+    /// converts the outcome of applying it into the caller's result.
     async fn propose<T>(
         &self,
         id: RequestId,
@@ -335,6 +347,7 @@ impl<R: Runtime> ClientCore<R> {
         self.call_with_retry(&request, deadline).await
     }
 
+    /// Sends a query, with retries, and returns the encoded result. `op` is the metric label.
     pub(super) async fn query(
         &self,
         op: &'static str,
@@ -410,6 +423,7 @@ impl<R: Runtime> ClientCore<R> {
                 aged => return aged,
             }
         }
+        // Eventual mode and older builds cannot bound the staleness.
         Ok(Aged { answer: self.read_local(query).await?, age: None })
     }
 

@@ -28,6 +28,7 @@ const RETRY_COST: u64 = 1_000;
 /// Exponential backoff between the attempts of one request.
 #[derive(Debug)]
 pub(super) struct Backoff {
+    /// The upper bound of the next delay. It doubles after each attempt, up to `cap`.
     bound: Duration,
     cap: Duration,
 }
@@ -49,7 +50,9 @@ impl Backoff {
 /// The retry budget shared by a client and its clones.
 #[derive(Debug)]
 pub(super) struct RetryBudget {
+    /// The tokens credited for each request. A retry costs [`RETRY_COST`] tokens.
     per_request: u64,
+    /// The tokens credited for each elapsed second.
     per_second: u64,
     /// The time up to which `per_second` has been credited. It is measured from one token lifetime
     /// before the client's creation, so a new client starts with a full bucket.
@@ -100,6 +103,7 @@ impl RetryBudget {
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX / 2);
         let ttl_ms = TOKEN_TTL_SECONDS * MILLIS_PER_SECOND;
         let now_ms = (now_ms + ttl_ms).max(self.refilled_until_ms);
+        // Skip any period whose tokens would already have expired.
         self.refilled_until_ms = self.refilled_until_ms.max(now_ms - ttl_ms);
         while self.refilled_until_ms < now_ms {
             let second = self.refilled_until_ms / MILLIS_PER_SECOND;
@@ -121,6 +125,7 @@ impl RetryBudget {
         now_ms
     }
 
+    /// Adds tokens to the counter for `second`, which must be the latest so far.
     fn credit(&mut self, second: u64, tokens: u64) {
         match self.tokens.back_mut() {
             Some((last, sum)) if *last == second => *sum += tokens,

@@ -39,6 +39,7 @@ const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl<R: Runtime> ClientCore<R> {
+    /// Downloads a backup to `path` from the first node that can provide all of it.
     pub(super) async fn fetch_backup(
         &self,
         path: PathBuf,
@@ -62,6 +63,7 @@ impl<R: Runtime> ClientCore<R> {
         Err(last_error)
     }
 
+    /// Fetches the chunk at `offset`, retrying if the connection fails.
     async fn fetch_chunk(&self, addr: &str, id: u128, offset: u64) -> Result<BackupChunk, Error> {
         let body = Bytes::from(codec::encode(&AdminRequest::Backup { id, offset }));
         // The node takes a snapshot before it sends the first chunk.

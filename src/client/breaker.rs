@@ -51,8 +51,11 @@ struct CircuitBreaker {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BreakerState {
+    /// Requests are allowed. `failures` counts consecutive failures.
     Closed { failures: u32 },
+    /// Requests are blocked for `period`.
     Open { period: Duration, until: Duration },
+    /// A probe is in flight. Other requests are blocked until it completes or expires.
     HalfOpen { period: Duration, until: Duration },
 }
 

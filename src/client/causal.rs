@@ -1,8 +1,12 @@
 //! Causal ordering of a client's writes in eventual mode.
 //!
+//! Eventual mode has no leader. Any node accepts a write and gives it a hybrid logical clock
+//! timestamp, and writes are ordered by timestamp. A [`Token`] records what its holder has
+//! observed.
+//!
 //! A client and its clones share one *clock*: the highest timestamp in any write response. Each
 //! command carries the clock, and the accepting node assigns a later timestamp. A causal session
-//! also sends its own [`Token`], which the session stores.
+//! (read-your-writes) also sends its own token.
 //!
 //! Deduplication depends on this order. Each command carries a *floor*, the lowest sequence number
 //! that the client may still retry, and any command ordered after it with a lower sequence number
@@ -118,6 +122,7 @@ impl<R: Runtime> ClientCore<R> {
         Ok(())
     }
 
+    /// Returns the status of the node at `addr`, or of the client's current node.
     pub(super) async fn eventual_status_of(
         &self,
         addr: Option<String>,
@@ -127,6 +132,7 @@ impl<R: Runtime> ClientCore<R> {
             Some(addr) => {
                 let request =
                     ClientRequest { target: RouteTarget::Nearest, ..EVENTUAL_STATUS_REQUEST };
+                // Cluster ID 0 matches any cluster.
                 Ok(self
                     .attempt(&peer(normalize_addr(addr)), 0, &request, R::Instant::now(), deadline)
                     .await?)

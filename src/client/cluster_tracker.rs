@@ -37,10 +37,9 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The client's view of its cluster's identity and membership.
 #[derive(Debug)]
 pub(super) struct ClusterTracker {
-    /// See [`HandshakeInfo::cluster`](crate::transport::HandshakeInfo::cluster). 0 if it is not
-    /// known.
+    /// The random ID that the cluster chose at bootstrap, or 0 if it is not known yet.
     cluster: u64,
-    /// The members' advertised addresses, excluding configured ones.
+    /// The members' advertised addresses by node ID, excluding configured ones.
     discovered: BTreeMap<u64, String>,
     /// When the cluster was last known to have a leader.
     leader_seen_at: Duration,
@@ -147,7 +146,7 @@ impl ClusterTracker {
     /// Chooses the cluster to use. Returns whether the client switched clusters.
     ///
     /// # Errors
-    /// Returns a definite error if the choice is ambiguous.
+    /// Fails if the choice is ambiguous.
     pub(super) fn choose_cluster(
         &mut self,
         reported: &[ReportedCluster],
@@ -165,6 +164,7 @@ impl ClusterTracker {
             return Ok(false);
         }
         let cluster_ids: BTreeSet<u64> = with_id().map(|reported| reported.cluster).collect();
+        // Match on the number of clusters with a leader, and on the current cluster ID (0 if none).
         let chosen = match (with_leader.len(), self.cluster) {
             (1, _) => with_leader.first_key_value().map(|(cluster, _)| *cluster),
             (0, 0) if cluster_ids.len() > 1 => {
@@ -174,6 +174,7 @@ impl ClusterTracker {
                 ));
             }
             (0, 0) => cluster_ids.first().copied(),
+            // No cluster has a leader, so keep the current one.
             (0, _) => None,
             _ => {
                 return Err(Error::refused(

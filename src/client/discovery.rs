@@ -36,6 +36,7 @@ impl<R: Runtime> ClientCore<R> {
         addr: &str,
         deadline: R::Instant,
     ) -> Result<Status, Error> {
+        // Cluster ID 0 matches any cluster.
         let status =
             self.attempt(&peer(addr), 0, &STATUS_REQUEST, R::Instant::now(), deadline).await?;
         self.selector().record_node_id(addr, status.id);
@@ -58,6 +59,7 @@ impl<R: Runtime> ClientCore<R> {
                     pending.insert(addr.clone());
                     in_flight.push(async {
                         let (to, now) = (peer(addr), R::Instant::now());
+                        // The cluster has not been chosen yet, so accept any (ID 0).
                         let response = self.attempt(&to, 0, request, now, deadline).await;
                         (to.addr, response.ok())
                     });
@@ -93,7 +95,7 @@ impl<R: Runtime> ClientCore<R> {
     /// records its members, and returns the status of one of them.
     ///
     /// # Errors
-    /// Returns a definite error if the addresses belong to several clusters.
+    /// Fails if the addresses belong to several clusters.
     pub(super) async fn discover(
         &self,
         addr: String,
@@ -148,6 +150,7 @@ impl<R: Runtime> ClientCore<R> {
         });
     }
 
+    /// Fetches the statuses at `addrs` concurrently, omitting the nodes that fail to respond.
     async fn discover_nodes(
         &self,
         addrs: &[String],
@@ -166,6 +169,7 @@ impl<R: Runtime> ClientCore<R> {
         Ok((self.reported_cluster(addr, &status), status))
     }
 
+    /// Combines a node's status with the cluster ID from its handshake.
     fn reported_cluster(&self, addr: &str, status: &Status) -> ReportedCluster {
         ReportedCluster::new(addr, self.transport.cluster_of(&peer(addr)), status)
     }

@@ -1,8 +1,11 @@
 //! Discovers and caches the encoding that the cluster uses for commands and queries.
 //!
-//! A command is only ever sent in the cluster's encoding, so the client fetches a node's status
-//! before its first request. The command has not been sent at that point, so any error during
-//! discovery is definite.
+//! A command is only ever sent in the cluster's encoding (bincode or MessagePack), so the client
+//! fetches a node's status before its first request. The command has not been sent at that point,
+//! so an error during discovery never means an unknown outcome.
+//!
+//! The status also reports the application version (`release` in the API) that all members support.
+//! A client with a newer version has the cluster check and downgrade each command first.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
@@ -32,7 +35,7 @@ use crate::{
 /// The cluster's encoding, and its agreed application version at the time of discovery.
 #[derive(Debug, Default)]
 pub(super) struct EncodingCache {
-    /// 0 until the encoding is known.
+    /// 0 until the encoding is known, then 1 for bincode or 2 for MessagePack.
     encoding: AtomicU8,
     release: AtomicU32,
 }
@@ -96,6 +99,7 @@ impl<R: Runtime> ClientCore<R> {
             timeout_policy: TimeoutPolicy::Fixed,
         };
         match self.call_with_retry(&request, deadline).await {
+            // Re-encoding executes nothing, so the command's outcome is not in doubt.
             Err(Error::Unknown(reason)) => Err(Error::Unavailable(reason)),
             result => result,
         }
@@ -116,6 +120,7 @@ impl<R: Runtime> ClientCore<R> {
         self.encode_payload(query, encoding)
     }
 
+    /// Encodes a command or query, and enforces the size limit.
     fn encode_payload(&self, payload: &dyn Payload, encoding: Encoding) -> Result<Bytes, Error> {
         let bytes = payload.encode(encoding).map_err(Error::invalid)?;
         check_size("request", bytes.len(), self.config.command_bytes_max)?;
@@ -145,6 +150,8 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
+    /// Fetches and caches the cluster's encoding. Returns `None` if the cluster has not chosen one
+    /// yet, or runs in the other consistency mode.
     async fn fetch_encoding(&self, deadline: R::Instant) -> Result<Option<Encoding>, Error> {
         let found = match self.config.mode {
             Mode::Strong => match self.first_response(&STATUS_REQUEST, deadline).await {

@@ -34,7 +34,7 @@ pub(super) enum ProbeResult {
     Leader,
     /// The node is a follower that has caught up with its leader.
     CaughtUp,
-    /// The node is not known to have caught up with the given leader, or knows no leader.
+    /// The node is not known to have caught up. Holds its leader's ID and address, if it knows one.
     Lagging(Option<(u64, String)>),
     /// The node responds, but is a leader without a majority or runs in eventual mode.
     Alive,
@@ -68,7 +68,7 @@ impl ProbeResult {
     }
 }
 
-/// The latest probe of a node, with its start and end times.
+/// The latest probe of a node, with its start and end times. `I` is the runtime's instant type.
 #[derive(Debug)]
 struct CachedProbe<I> {
     started: I,
@@ -94,6 +94,7 @@ impl<I> Default for ProbeCache<I> {
 }
 
 impl<I> ProbeCache<I> {
+    /// Returns the entry for `addr`, creating it if necessary.
     fn slot(&self, addr: &str) -> Arc<ProbeSlot<I>> {
         let mut slots = self.0.lock();
         if slots.len() > CACHED_PROBES_MAX {
@@ -118,6 +119,8 @@ impl<R: Runtime> ClientCore<R> {
             loop {
                 let round_started = R::Instant::now();
                 let mut last = slot.lock().await;
+                // Reuse a probe that finished while we waited for the lock, or that started
+                // recently.
                 let is_fresh = |last: &&CachedProbe<_>| {
                     last.finished >= round_started || last.started + interval > round_started
                 };
@@ -148,6 +151,8 @@ impl<R: Runtime> ClientCore<R> {
         request: &ClientRequest<'_, T>,
         timeout: Duration,
     ) -> Result<T, AttemptFailure> {
+        // `reads_from` counts socket reads, so it advances whenever bytes arrive. A probe is
+        // harmless in any cluster, so it uses cluster ID 0.
         let (started, progress) = (R::Instant::now(), self.transport.reads_from(to));
         let failure = match self.attempt(to, 0, request, started, started + timeout).await {
             Err(failure @ AttemptFailure::Transport(_)) => failure,
@@ -184,6 +189,7 @@ impl<R: Runtime> ClientCore<R> {
         Some(status)
     }
 
+    /// Determines whether a slow node is alive, and whether it is the leader or has caught up.
     async fn probe_node(&self, to: &Peer, timeout: Duration) -> ProbeResult {
         if self.config.mode == Mode::Eventual {
             let status = self.probe(to, &EVENTUAL_STATUS_REQUEST, timeout).await;

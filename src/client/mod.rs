@@ -6,18 +6,22 @@
 //!
 //! - `EndpointSelector` to find the leader and choose an address, with circuit breakers for failing
 //!   nodes;
-//! - `Members` to track the cluster's identity and membership;
+//! - `ClusterTracker` to track the cluster's identity and membership;
 //! - `Backoff` and `RetryBudget` to pace and limit retries;
 //! - liveness probes (`ProbeResult`) to tell a slow node from a dead or deposed one.
 //!
 //! Requests run in the caller's task. The client spawns tasks only to open a session and to refresh
 //! the membership.
 //!
+//! In eventual mode, a write is *tentative* until all members agree on its position in the order,
+//! and *final* afterwards. Its response is *revoked* if the final order produces a different one.
+//!
 //! # Invariants
 //!
 //! - A retry never applies a command twice, because it reuses the first attempt's sequence number
 //!   or idempotency key.
-//! - An [`Error`] is definite only if every attempt failed definitely.
+//! - An [`Error`] is *definite* (the command was not executed) only if that holds for every
+//!   attempt.
 //! - Exceeding the limit on in-flight requests, retries or request size fails immediately.
 
 mod admin;
@@ -80,7 +84,7 @@ trait ClientBackend: Backend + CausalSessionBackend + ReceiptBackend {
     fn eventual_status(&self, addr: Option<String>)
     -> BoxFuture<'_, Result<EventualStatus, Error>>;
 
-    /// Runs a query against a node's final state.
+    /// Runs a query against a node's final state, which excludes tentative writes.
     fn read_stable<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>>;
 
     /// Writes a backup to a file.
@@ -437,6 +441,7 @@ fn tcp_backend(
 ) -> Result<Arc<dyn ClientBackend>, StartError> {
     let addrs = request::parse_addrs(addrs)?;
     if let Some(encryption) = &encryption {
+        // `None` loads the credentials as a client, which needs no node name in its certificate.
         encryption.open(None)?;
     }
     crate::telemetry::metric::describe();

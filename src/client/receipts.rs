@@ -1,5 +1,9 @@
 //! The client side of [`crate::Receipt`] and of revocation notices.
 //!
+//! In eventual mode, a write's response is *tentative*, because concurrent writes may still be
+//! ordered before it. A *receipt* identifies the write, so that the caller can wait until it is
+//! *settled* (final). If the response changed, the node issues a *revocation notice*.
+//!
 //! Only the node that accepted a write can report its final outcome. The client stores no receipts,
 //! so it tries the nodes in turn until one recognizes the receipt as its own.
 
@@ -22,6 +26,7 @@ use crate::{
 };
 
 impl<R: Runtime> ClientCore<R> {
+    /// Writes a command, and returns its tentative response and its receipt.
     async fn propose_with_receipt(
         &self,
         id: RequestId,
@@ -92,6 +97,7 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
                     };
                     self.call_with_retry(&request, deadline).await
                 };
+                // `None` means that the write is still tentative, so poll again.
                 if let Some(outcome) = self.run_without_limit("settled", work).await? {
                     return Ok(outcome);
                 }
@@ -119,6 +125,8 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
                         decode: &rpc::read_reply::<Vec<_>>,
                         timeout_policy: TimeoutPolicy::Fixed,
                     };
+                    // Notices are specific to one node, so do not fail over. Cluster ID 0 matches
+                    // any cluster.
                     Ok(self.attempt(&to, 0, &request, R::Instant::now(), deadline).await?)
                 };
                 let revoked = self.run_without_limit("revoked_answers", work).await?;

@@ -1,4 +1,4 @@
-//! The retry loop that runs every [`Request`].
+//! The retry loop that runs every [`ClientRequest`].
 //!
 //! All attempts of a request carry the same command, so the cluster can deduplicate them.
 //! `EndpointSelector` chooses the address for each attempt, and [`AttemptErrors`] combines the
@@ -6,16 +6,16 @@
 //!
 //! # Invariants
 //!
-//! - The error is definite only if every attempt failed definitely. If one attempt may have taken
-//!   effect, so may the request.
+//! - The error is *definite* (the command was not executed) only if that holds for every attempt.
+//!   If one attempt may have taken effect, so may the request.
 //! - In eventual mode, `SessionExpired` is returned only if no attempt took effect. Nodes in that
 //!   mode check the session before accepting a command, so the caller may resend it in a new
 //!   session.
 //! - An attempt is limited by the remaining deadline and by `ClientConfig::attempt_timeout`. The
-//!   latter is extended while a healthy node is working on the command or query; see [`Waits`].
+//!   latter is extended while a healthy node is working on the request; see [`TimeoutPolicy`].
 //! - Every attempt after the first is charged to the retry budget, except for following a leader
-//!   redirect and for the first failover to each other node after one did not respond. Retrying a
-//!   load balancer is free if the attempt that it postpones would have been.
+//!   redirect and for the first failover to each other node after one did not respond. If the
+//!   selector retries a load balancer in place of such a failover, that retry is exempt too.
 
 use std::time::Duration;
 
@@ -50,8 +50,8 @@ const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// Combines the errors of a request's failed attempts.
 #[derive(Debug, Default)]
 pub(super) struct AttemptErrors {
-    /// The error message of the first attempt that may have taken effect. An unretryable unknown
-    /// outcome replaces it.
+    /// The error message of the first attempt that may have taken effect. It is replaced if a later
+    /// attempt learns that the command was applied but its response cannot be delivered.
     unknown_outcome: Option<String>,
     /// The latest error, ignoring those that were less specific than their predecessor.
     last: Option<Error>,
@@ -178,6 +178,7 @@ impl<R: Runtime> ClientCore<R> {
         let now = || self.uptime(R::Instant::now());
         let action = self.selector().on_failure(route, addr, &failure, now());
         let mut error = Error::from(failure);
+        // Only eventual mode routes to `AnyNode`.
         let unknown_session =
             route.target == RouteTarget::AnyNode && error == Error::SessionExpired;
         let give_up = unknown_session && errors.is_definite();
@@ -203,7 +204,9 @@ impl<R: Runtime> ClientCore<R> {
             }
             RetryAction::Rediscover if !free && !self.try_acquire_retry() => false,
             RetryAction::Rediscover => match self.rediscover(deadline).await {
+                // The client switched clusters, so retry immediately.
                 Ok(true) => true,
+                // Rediscovery was already charged to the budget, so do not charge this retry again.
                 Ok(false) => self.back_off(backoff, deadline, true).await,
                 Err(error) => {
                     errors.record(error);
@@ -246,6 +249,7 @@ impl<R: Runtime> ClientCore<R> {
             | TimeoutPolicy::WhileReceiving => remaining,
             TimeoutPolicy::Fixed => remaining.min(attempt_timeout),
         };
+        // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
         let message = request.message(forward);
         let mut call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
@@ -294,7 +298,8 @@ impl<R: Runtime> ClientCore<R> {
                 }
                 _ => {}
             }
-            // A status response already lists the members, so it needs no refresh.
+            // A status request carries `REQUEST_HEADER` in place of an ID. Its response already
+            // lists the members, so it needs no refresh.
             request.id != protocol_version::REQUEST_HEADER && selector.take_refresh_due(now)
         };
         if refresh_due && self.config.mode == Mode::Strong {
@@ -315,6 +320,7 @@ impl<R: Runtime> ClientCore<R> {
         if self.selector().has_responded_since(&to.addr, recent_cutoff) {
             return call.await;
         }
+        // Wait briefly first, because a quick response makes the probe unnecessary.
         if let Ok(reply) = R::timeout(attempt_timeout / 10, &mut call).await {
             return reply;
         }
@@ -363,7 +369,7 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     /// Sleeps before a retry. Returns `false` without sleeping if the deadline is too close, or if
-    /// the retry is not `free` and the budget is exhausted.
+    /// the retry needs the budget and the budget is exhausted.
     async fn back_off(&self, backoff: &mut Backoff, deadline: R::Instant, free: bool) -> bool {
         let delay: Duration = backoff.next_delay(R::random_below);
         // Allow for a late timer, so that a deadline error does not replace the real cause.

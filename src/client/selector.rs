@@ -1,10 +1,10 @@
 //! Endpoint selection: chooses the address for each attempt, and the reaction to each failure.
 //!
 //! [`EndpointSelector`] is shared by a client and its clones. It caches the leader, maps node IDs
-//! to addresses, and tracks unreachable and unresponsive addresses. [`Members`] holds the cluster
-//! ID and the membership, and [`RouteState`] holds the routing state of one request. This module
-//! does no I/O: the retry loop passes in the time and each failure, and acts on the returned
-//! [`RetryAction`].
+//! to addresses, and tracks unreachable and unresponsive addresses. [`ClusterTracker`] holds the
+//! cluster ID and the membership, and [`RouteState`] holds the routing state of one request. This
+//! module does no I/O: the retry loop passes in each failure and the time (a `Duration` since the
+//! client's creation), and acts on the returned [`RetryAction`].
 //!
 //! A *configured* address comes from the user. An *advertised* address comes from a node, and may
 //! be *hidden*: not routable from the client because of NAT, a firewall or a load balancer. A
@@ -76,7 +76,7 @@ pub(super) struct EndpointSelector {
     unresponsive: CircuitBreakers,
     /// When each address last responded.
     last_response: BTreeMap<String, Duration>,
-    /// The members of the cluster.
+    /// The cluster's ID and membership.
     members: ClusterTracker,
     /// Until this time, nodes are asked to forward commands to the leader.
     forward_until: Duration,
@@ -96,6 +96,7 @@ pub(super) struct RouteState {
     attempt_started: Duration,
     /// In the first round, failover needs no backoff because the other nodes are still untried.
     first_round: bool,
+    /// The number of redirects followed so far.
     redirects: u32,
     /// The leader's ID and advertised address from the last redirect, if that address is not a
     /// configured one.
@@ -127,8 +128,8 @@ pub(super) enum RetryAction {
     FreeFailover,
     /// Retry after a backoff delay.
     Backoff,
-    /// The leader's advertised address is unreachable. Look for its node ID at the configured
-    /// addresses, then retry.
+    /// The leader, given by its ID and advertised address, is unreachable. Look for its node ID at
+    /// the configured addresses, then retry.
     ResolveLeader(u64, String),
     /// An address now belongs to another cluster. Rediscover which cluster to use, then retry.
     Rediscover,
@@ -245,8 +246,8 @@ impl EndpointSelector {
     /// Returns whether `addr` is untried in this round and is expected to respond.
     fn is_promising(&self, route: &RouteState, addr: &str, now: Duration) -> bool {
         let permitted = self.unreachable.permits(addr, now) && self.unresponsive.permits(addr, now);
-        // These reads ignore the cached leader, so without a cooldown they would keep returning to
-        // a paused node, and every breaker probe would stall one of them.
+        // Reads from the nearest node ignore the cached leader, so without a cooldown they would
+        // keep returning to a paused node, and every breaker probe would stall one of them.
         let cooling_down = route.target == RouteTarget::Nearest
             && self.unresponsive.failed_at(addr).is_some_and(|at| now < at + NEAREST_COOLDOWN);
         permitted && !cooling_down && !route.tried.contains(addr)
@@ -258,6 +259,7 @@ impl EndpointSelector {
         leader.into_iter().chain(self.known_addrs())
     }
 
+    /// Returns the configured addresses, followed by the advertised ones.
     fn known_addrs(&self) -> impl Iterator<Item = &str> {
         // Skip the advertised address of a node whose configured address works.
         let has_working_addr =
@@ -479,6 +481,7 @@ impl EndpointSelector {
                 _ => self.free_failover_or_backoff(route, now),
             };
         }
+        // The request was sent, so the address is reachable even though no response arrived.
         self.unreachable.on_success(addr);
         if self.last_response.contains_key(addr)
             && self.configured.iter().any(|configured| configured == addr)
@@ -542,8 +545,8 @@ impl EndpointSelector {
         }
     }
 
-    /// Handles a redirect in which the node at `from` names `node`, advertised at `hint`, as the
-    /// leader. Returns `false` if the redirect cannot be followed.
+    /// Handles a redirect from the node at `from`, given the leader's ID and advertised address.
+    /// Returns `false` if the redirect cannot be followed.
     pub(super) fn follow_redirect(
         &mut self,
         route: &mut RouteState,
@@ -552,7 +555,8 @@ impl EndpointSelector {
         hint: &str,
         now: Duration,
     ) -> bool {
-        // A node does not redirect to itself, so if `node` maps to `from`, that mapping is stale.
+        // A node does not redirect to itself, so if the leader maps to `from`, that mapping is
+        // stale.
         let is_outdated = self.addr_by_node.get(&node).is_some_and(|known| known == from);
         if is_outdated {
             self.addr_by_node.remove(&node);
@@ -567,6 +571,7 @@ impl EndpointSelector {
         let may_be_reachable = configured || is_outdated && self.configured.len() > 1;
         let is_hidden =
             addr == hint && !may_be_reachable && has_failed && self.has_only_failed(hint);
+        // Injected bug: never fall back to forwarding.
         if is_hidden
             && now >= self.forward_until.max(self.direct_until)
             && !bug_injected(Bug::NotPassedOn)
@@ -594,6 +599,7 @@ impl EndpointSelector {
         true
     }
 
+    /// Stops preferring `addr`, if it is the preferred address.
     fn forget_leader(&mut self, addr: &str) {
         if self.leader.as_deref() == Some(addr) {
             self.leader = None;

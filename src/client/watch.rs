@@ -1,5 +1,8 @@
 //! The client side of [`crate::Watch`] and [`crate::Changes`], implemented by long polling.
 //!
+//! A *watch* yields a query's result whenever it changes. A *change feed* yields every applied
+//! command after a position, as long as some node still retains it.
+//!
 //! Every poll carries the watcher's position, so the client keeps no state and any node can serve
 //! the next poll. A node reports "no change" only while it is in contact with a majority, so a
 //! watch cannot get stuck on a partitioned node. [`WATCHES_MAX`] keeps pending polls from starving
@@ -38,6 +41,7 @@ pub(super) const WATCHES_MAX: usize = 512;
 const FAILOVER_NODES: u32 = 3;
 
 impl<R: Runtime> ClientCore<R> {
+    /// Waits for a query result that differs from the one at `cursor`, or for the first result.
     pub(super) async fn poll_watch(
         &self,
         query: &dyn Payload,
@@ -48,10 +52,12 @@ impl<R: Runtime> ClientCore<R> {
         self.long_poll("watch", StatusRequest::Watch { query, seen: cursor }).await
     }
 
+    /// Waits for the commands applied after position `from`.
     pub(super) async fn poll_changes(&self, from: u64) -> Result<Vec<AppliedCommand>, Error> {
         self.require_strong_mode()?;
         loop {
             let result = self.long_poll("changes", StatusRequest::Changes { from }).await;
+            // Here, `NotYet` means that the node does not retain the changes at this position.
             let Err(Error::NotYet(gap)) = result else { return result };
             // `None` means that another node retains this position, but has no new changes yet.
             if let Some(result) = Box::pin(self.fetch_changes_from_any_node(gap, from)).await? {
@@ -111,6 +117,8 @@ impl<R: Runtime> ClientCore<R> {
         op: &'static str,
         poll: StatusRequest,
     ) -> Result<T, Error> {
+        // A position is valid only in the cluster that issued it. Without one, any cluster (0) will
+        // do.
         let has_position = !matches!(poll, StatusRequest::Watch { seen: None, .. });
         let cluster = if has_position { self.cluster() } else { 0 };
         let poll = Bytes::from(codec::encode(&poll));
@@ -125,6 +133,7 @@ impl<R: Runtime> ClientCore<R> {
             let work = async |id, _| {
                 let deadline = R::Instant::now() + FAILOVER_NODES * self.config.deadline;
                 let (kind, target, body) = (Kind::Status, RouteTarget::Leader, &|| poll.clone());
+                // Wrap `NotYet` in `Ok`, so that it reaches the caller instead of being retried.
                 let decode = &|reply: &Message| match rpc::read_reply::<Option<T>>(reply) {
                     Err(Error::NotYet(reason)) => Ok(Err(Error::NotYet(reason))),
                     result => result.map(Ok),
