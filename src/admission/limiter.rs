@@ -4,6 +4,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
+/// A pool of `max` permits.
 #[derive(Debug)]
 pub(crate) struct ConcurrencyLimit {
     max: usize,

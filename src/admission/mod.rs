@@ -1,8 +1,13 @@
 //! Request validation and admission control.
 //!
 //! At most `Config::in_flight_max` requests and `Config::in_flight_bytes_max` bytes (rounded up to
-//! whole KiB) are in flight. Excess requests are rejected immediately with a definite error,
-//! because queueing them would only make every caller time out.
+//! whole KiB) are in flight. Excess requests are rejected immediately, because queueing them would
+//! only make every caller time out. The error is *definite*: the caller knows that the request was
+//! not executed.
+//!
+//! A command is also validated before it is proposed, because every member must be able to apply it
+//! once it is in the log. It is checked against the [`ClusterVersion`]: the encoding and the
+//! application version (`StateMachine::RELEASE`) that the members have agreed on.
 
 pub(crate) mod limiter;
 pub(crate) mod pending;
@@ -29,15 +34,22 @@ use crate::{
     machine::{erased::ValidateCommand, shard::Shard},
 };
 
+/// A node's limits on incoming commands and queries.
 #[derive(Debug)]
 pub(crate) struct Admission {
+    /// One permit per in-flight request.
     requests: ConcurrencyLimit,
+    /// One permit per KiB of in-flight payload.
     kib: ConcurrencyLimit,
     command_bytes_max: usize,
+    /// The limit on client sessions. It travels in proposals, so that all members evict alike.
     sessions_max: u64,
+    /// The limit on idempotency keys, which also travels in proposals.
     keys_max: u64,
+    /// The number of requests rejected because of overload.
     rejected: AtomicU64,
     schemas: Option<Arc<SchemaRegistry>>,
+    /// The shard that this cluster stores, if the state is sharded.
     group: Option<Shard>,
 }
 
@@ -82,8 +94,10 @@ impl Admission {
         check_size(what, bytes.len(), self.command_bytes_max)
     }
 
-    /// Validates the size, shard and schema of a remote query. A cluster with schema evolution
-    /// rejects bincode, which it could silently decode as a different query.
+    /// Validates the size, shard and schema of a remote query.
+    ///
+    /// A cluster that uses MessagePack rejects bincode. Bincode has no field names, so after a
+    /// schema change it could silently decode as a different query.
     pub(crate) fn validate_query(
         &self,
         query: &[u8],
@@ -108,6 +122,7 @@ impl Admission {
     ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
         self.check_size("command", proposal.command())?;
         let proposal = proposal.with_limits(self.sessions_max, self.keys_max);
+        // The origin distinguishes client commands from the library's internal log entries.
         match proposal.origin() {
             Origin::OpenSession { .. } => {}
             Origin::SetVersion(_) | Origin::SetHlcOffset { .. } | Origin::MarkLearner { .. } => {
@@ -133,6 +148,8 @@ impl Admission {
                         ));
                     }
                     Ok(_) => {
+                        // Decoding sets this flag if it skips an unknown field. Only then is the
+                        // slower schema check needed.
                         if let Some(schemas) = self.schemas.as_ref().filter(|_| take_ignored_flag())
                         {
                             schemas.validate_command(proposal.command())?;
@@ -164,6 +181,7 @@ impl Admission {
         self.rejected.load(Relaxed)
     }
 
+    /// Reserves capacity for one request with a payload of `bytes`, or fails with `Overloaded`.
     pub(crate) fn admit(&self, bytes: usize) -> Result<AdmissionPermit<'_>, Error> {
         let full = |what: &'static str| {
             self.rejected.fetch_add(1, Relaxed);
@@ -185,6 +203,7 @@ pub(crate) fn check_size(what: &str, size: usize, limit: usize) -> Result<(), Er
     }
 }
 
+/// Builds the error for a payload that is not in the cluster's `encoding`.
 fn encoding_mismatch(what: &str, encoding: Encoding) -> Error {
     Error::refused(
         ErrorCode::Misconfigured,

@@ -20,7 +20,8 @@ use crate::{
     transport::{Message, Request, rpc},
 };
 
-/// An admitted request that awaits its result. `A` delivers the response to the caller.
+/// An admitted request that awaits its result. `I` is the runtime's instant type, and `A` is the
+/// callback that delivers the response to the caller.
 pub(crate) struct AdmittedRequest<'a, I, A = Box<dyn FnOnce(Message) + Send>> {
     pub(crate) id: u128,
     pub(crate) deadline: I,
@@ -37,7 +38,10 @@ impl<I> AdmittedRequest<'_, I> {
 /// A batch of waiting requests. A slot becomes `None` once its response is sent.
 pub(crate) type AdmittedBatch<'a, I> = Vec<Option<AdmittedRequest<'a, I>>>;
 
-/// Admits each request or responds with the error. Returns the admitted ones in arrival order.
+/// Admits each request or responds with the error.
+///
+/// `admit` receives a request's body and the time left until its deadline. Returns the admitted
+/// requests in arrival order, and the value that `admit` produced for each.
 pub(crate) fn admit_batch<'a, R: Runtime, T>(
     requests: Vec<Request>,
     admit: impl Fn(Bytes, Duration) -> Result<(T, AdmissionPermit<'a>), Error>,

@@ -1,11 +1,16 @@
 //! Tracks and persists the application schemas of the cluster's members.
 //!
+//! A *schema* describes the application's command, query or state type, and a *fingerprint* is its
+//! hash. During a rolling upgrade, members run different application versions
+//! (`StateMachine::RELEASE`). An older member could silently ignore a new field of a command and
+//! diverge, so each node tracks what its peers can decode.
+//!
 //! [`StartupSchemaCheck`] checks the application's schema against the data directory at startup,
 //! and writes nothing if the check fails. [`SchemaRegistry`] then shares the [`SchemaHistory`]
 //! behind a lock, and persists it in the background so that no request waits for the disk.
 //!
-//! The compatibility rules are in [`SchemaHistory`]. Each mode fetches schemas from its peers
-//! itself.
+//! The compatibility rules are in [`SchemaHistory`]. This module sends no RPCs: strong and eventual
+//! mode each fetch their peers' schemas and pass them in.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,13 +49,16 @@ const SCHEMA_EXCHANGE_VERSION: u16 = 10;
 
 /// Checks an application version against a data directory before the node starts.
 pub(crate) struct StartupSchemaCheck {
+    /// The type-erased functions of the application's state machine.
     machine: MachineVtable,
     history: SchemaHistory,
     history_changed: bool,
+    /// The result of comparing this application's schema with the stored history.
     start: StartupCheck,
 }
 
 impl StartupSchemaCheck {
+    /// Loads the stored history and compares this application's schema with it.
     pub(crate) fn read(machine: MachineVtable, disk: &dyn Disk) -> Result<Self, StartError> {
         let before = markers::read_schema_history(disk)?;
         let mut history = before.clone();
@@ -126,6 +134,7 @@ impl StartupSchemaCheck {
 
 /// The schemas of this node and its peers.
 pub(crate) struct SchemaRegistry {
+    /// This node's schemas. Its fingerprints are those of the command and the state, in that order.
     local: &'static AppSchema,
     machine: MachineVtable,
     history: Mutex<SchemaHistory>,
@@ -136,6 +145,7 @@ pub(crate) struct SchemaRegistry {
     /// Members whose build predates schema exchange, plus `None` once such a client has connected.
     /// They may send fields whose removal was never recorded.
     older_builds: Mutex<BTreeSet<Option<u64>>>,
+    /// Wakes the task that persists the history.
     changed: Notify,
     stopped: AtomicBool,
     /// `None` once the node has stopped.
@@ -155,8 +165,10 @@ impl SchemaRegistry {
         self.history.lock()
     }
 
+    /// Recomputes the cached flag, which lets requests skip the history lock if all schemas match.
     fn update_schemas_differ(&self, history: &SchemaHistory) {
         let differ = history.members().values().any(|theirs| *theirs != self.local.fingerprints.0);
+        // Injected bug: assume that every member has this node's schema.
         self.schemas_differ.store(differ && !bug_injected(Bug::TypesUnasked), Ordering::Relaxed);
     }
 
@@ -164,8 +176,10 @@ impl SchemaRegistry {
         self.schemas_differ.load(Ordering::Relaxed)
     }
 
+    /// Records whether a newly connected member or client supports schema exchange.
     pub(crate) fn on_connected(&self, caller: Caller) {
         let mut older = self.older_builds.lock();
+        // `passport.reads` is the protocol version in the caller's handshake.
         if caller.passport.reads < SCHEMA_EXCHANGE_VERSION {
             older.insert(caller.node);
         } else if caller.node.is_some() {
@@ -173,6 +187,7 @@ impl SchemaRegistry {
         }
     }
 
+    /// Returns the fingerprints that this node reports to its peers.
     pub(crate) fn fingerprints(&self) -> SchemaFingerprints {
         let (command, state) = self.local.fingerprints;
         SchemaFingerprints { command, state, past: fingerprint(&self.history().past) }
@@ -186,8 +201,9 @@ impl SchemaRegistry {
     /// Records the version and fingerprints that a member reported, and returns whether to fetch
     /// its schemas.
     ///
-    /// Unless `knows_all` is set, even a member with identical schemas is queried, to learn those
-    /// of the other members.
+    /// `reported` is `None` if the member's build predates schema exchange. Unless this node
+    /// already knows every member's schema, it also fetches from a member with identical schemas,
+    /// because that member may know the others'.
     pub(crate) fn record_fingerprints(
         &self,
         member: u64,
@@ -265,6 +281,7 @@ impl SchemaRegistry {
             .is_none_or(|schema| schema.state != self.local.state)
     }
 
+    /// Forgets the schemas of nodes that are no longer members.
     pub(crate) fn retain_members(&self, is_member: impl Fn(u64) -> bool) {
         let mut history = self.history();
         self.older_builds.lock().retain(|node| node.is_none_or(&is_member));
@@ -279,6 +296,7 @@ impl SchemaRegistry {
         self.history().members().get(&member).copied()
     }
 
+    /// Returns the command schema fingerprint of an application version, if known.
     pub(crate) fn release_fingerprint(&self, release: u32) -> Option<u64> {
         self.history().release_fingerprint(release)
     }
@@ -330,10 +348,13 @@ impl SchemaRegistry {
         )
     }
 
+    /// Rejects a query with a field that this node would ignore.
     pub(crate) fn validate_query(&self, query: &[u8]) -> Result<(), Error> {
         self.check_unknown_fields("query", &self.local.query, self.machine.reencode_query, query)
     }
 
+    /// Rejects a payload if `schema` would drop a non-empty field that was not deliberately
+    /// removed.
     fn check_unknown_fields(
         &self,
         what: &str,
@@ -352,6 +373,8 @@ impl SchemaRegistry {
         let needed = ignored.find(|field| {
             !field.is_empty && !is_removed(&field.path) && !is_serialize_only(&field.path)
         });
+        // An older build may send a field whose removal was never recorded. That looks like a new
+        // field, so reject nothing while such a build is present.
         match needed.filter(|_| self.older_builds.lock().is_empty()) {
             None => Ok(()),
             Some(field) => Err(Error::refused(
