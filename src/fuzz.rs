@@ -137,6 +137,7 @@ pub(crate) fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) ->
 /// repeating byte patterns.
 fn generate_seeds<T: Serialize + DeserializeOwned>() -> Vec<Vec<u8>> {
     let patterns: [&[u8]; 4] = [&[0], &[1, 0, 0, 0, 0, 0, 0, 0], &[0, 0, 0, 1], &[1, 1, 0]];
+    // 600 bytes is an arbitrary bound on the search.
     let shortest_valid_prefix = |pattern: &&[u8]| {
         let bytes: Vec<u8> = pattern.iter().copied().cycle().take(600).collect();
         (0..bytes.len())
@@ -234,6 +235,7 @@ const FRAME_BYTES: usize = 256;
 /// Decodes the input as a stream of frames, and checks that chunking does not affect the result.
 fn fuzz_frames(bytes: &[u8]) -> bool {
     let found = decode_frames(bytes, bytes.len());
+    // An odd chunk size splits the header fields at varying offsets.
     assert_eq!(decode_frames(bytes, 7), found);
     let fixed = decode_frames(&with_checksums(bytes), bytes.len());
     !found.0.is_empty() || !fixed.0.is_empty()
@@ -274,6 +276,8 @@ fn decode_frames(bytes: &[u8], chunk: usize) -> (Vec<Frame>, Option<FrameError>)
     (found, None)
 }
 
+/// Recomputes each frame's CRC, so that mutated input gets past the checksum. A frame starts with a
+/// 4-byte length and a 4-byte CRC.
 fn with_checksums(stream: &[u8]) -> Vec<u8> {
     let (mut stream, mut offset) = (stream.to_vec(), 0);
     while let Some(length) = stream.get(offset..).and_then(|rest| rest.first_chunk::<4>()) {
@@ -390,6 +394,8 @@ fn fuzz_values(bytes: &[u8]) -> bool {
     try_decode_value(bytes) | try_decode_value(&marked)
 }
 
+/// Returns whether `bytes` decode as a command. Panics if admission accepts a command that does not
+/// decode, or if the value does not round-trip.
 fn try_decode_value(bytes: &[u8]) -> bool {
     let accepted = (TypedMachine::<Keeper>::VTABLE.validate_command)(bytes).is_ok();
     let read = payload::read::<Rich>(bytes);
@@ -405,6 +411,7 @@ fn try_decode_value(bytes: &[u8]) -> bool {
     true
 }
 
+/// Hashes a value for comparison. Unlike `==`, this treats NaN as equal to itself.
 fn digest<T: Serialize>(value: &T) -> Option<u64> {
     hasher::digest(value, hasher::ListOrder::Ignored, usize::MAX).ok()
 }
@@ -426,8 +433,8 @@ pub(crate) fn fuzz_state(bytes: &[u8]) -> bool {
     true
 }
 
-/// Returns two states with a session and an idempotency key: one with a cluster version, and one in
-/// the legacy format without.
+/// Returns two states with a session and an idempotency key. The first records an agreed encoding
+/// and application version, and the second is in the legacy format, which has neither.
 pub(crate) fn sample_appliers() -> [Applier; 2] {
     [Encoding::MessagePack, Encoding::Bincode].map(|encoding| {
         let mut applier = Applier::new(TypedMachine::<Keeper>::boxed());
@@ -442,6 +449,7 @@ pub(crate) fn sample_appliers() -> [Applier; 2] {
         let session = command(Origin::Session { session: 2, sequence: 0, floor: 0 });
         let once = command(Origin::Keyed { key: b"key", keys_max: 9 });
         let proposals = [agree, open, session, once];
+        // The legacy format has no `SetVersion` entry.
         let skipped = usize::from(encoding == Encoding::Bincode);
         for (position, proposal) in (1..).zip(&proposals).skip(skipped) {
             applier.apply(position, proposal).expect("the command is valid");

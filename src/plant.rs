@@ -1,7 +1,8 @@
 //! Hooks for the test kit: injected bugs, buggify points and clock skew.
 //!
-//! Each [`Bug`] is a plausible implementation mistake that the test kit must detect. The functions
-//! that enable the hooks exist only with the `plant` Cargo feature.
+//! Each [`Bug`] is a plausible implementation mistake that the test kit must detect. A buggify
+//! point, as in FoundationDB, forces a legal but unusual path. The functions that enable the hooks
+//! exist only with the `plant` Cargo feature (as in "to plant a bug").
 
 pub use crate::test_hooks::injected_bugs::Bug;
 #[cfg(any(test, feature = "plant"))]

@@ -17,6 +17,7 @@ use tokio::{
 
 use crate::runtime::{AsyncRuntime, TokioRuntime};
 
+/// The size limit for the request head: the request line and the headers.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 
 /// How long a client may take to send its request head, and to close after the response.
@@ -54,6 +55,7 @@ impl HttpResponse {
         Self::new(200, "application/json", body)
     }
 
+    /// Serializes the response. `with_body` is `false` for a HEAD request.
     fn encode(&self, with_body: bool) -> String {
         let Self { status, content_type, body } = self;
         let reason = match status {

@@ -45,16 +45,20 @@ const CONNECTIONS_MAX: usize = 64;
 /// The time limit for a whole request, including its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The data that the admin endpoint reads from a node of either mode.
+/// The data that the admin endpoint reads from a node, in either strong or eventual mode.
 pub(crate) trait AdminSource: Send + Sync + 'static {
+    /// Runs the liveness checks for `/livez`.
     fn alive(&self) -> Health;
+    /// Runs the readiness checks for `/readyz`.
     fn ready(&self) -> Health;
+    /// Renders the metrics in the Prometheus text format.
     fn metrics(&self) -> String;
     fn status_json(&self) -> String;
     /// Returns the members' addresses, as `host:port`.
     fn addresses(&self) -> Vec<String>;
+    /// Diagnoses the whole cluster. A `Why` lists the problems found and their remedies.
     fn why(&self) -> BoxFuture<'_, Why>;
-    /// Returns `None` if the node's mode does not record traces.
+    /// Returns the timeline of a request, or `None` in eventual mode, which records no traces.
     fn trace(&self, _request: u128) -> Option<BoxFuture<'_, Trace>> {
         None
     }
@@ -107,6 +111,7 @@ pub(crate) async fn serve(
     AdminListener(listener, hosts): AdminListener,
     node: Weak<dyn AdminSource>,
 ) -> Result<NodeRuntime, StartError> {
+    // One worker thread is enough for probes and scrapes.
     let ((), threads) = NodeRuntime::launch(1, async move || {
         let listener = TcpListener::from_std(listener);
         let listener = listener.map_err(|error| StartError::io("serve HTTP", error))?;
@@ -117,6 +122,7 @@ pub(crate) async fn serve(
     Ok(threads)
 }
 
+/// Accepts connections, and serves each in its own task.
 async fn accept_loop(listener: TcpListener, hosts: Arc<AllowedHosts>, node: Weak<dyn AdminSource>) {
     let mut connections = VecDeque::new();
     loop {
@@ -152,6 +158,7 @@ async fn read_blocking<T: Send + 'static>(
     TokioRuntime::blocking(move || read(&*node)).await.ok()
 }
 
+/// Checks the `Host` header, and routes the request by its path.
 async fn handle_request(
     node: &Weak<dyn AdminSource>,
     hosts: &AllowedHosts,
@@ -216,6 +223,7 @@ async fn handle_request(
     }
 }
 
+/// Serializes `value`, or returns a JSON object with an `error` key if that fails.
 pub(crate) fn to_json<T: serde::Serialize>(value: &T) -> String {
     serde_json::to_string(value)
         .unwrap_or_else(|error| format!("{{\"error\": {:?}}}", error.to_string()))

@@ -1,8 +1,8 @@
 //! Infers error codes from the messages of older builds.
 //!
-//! Builds that predate error codes (up to `43e5b3a`) send no [`ErrorCode`], and a custom
-//! `Transport` may omit it. This is the only module that classifies errors by their text, and it is
-//! used only when no code is present.
+//! Builds of sixbells that predate error codes (up to commit `43e5b3a`) send no [`ErrorCode`], and
+//! a custom `Transport` may omit it. This is the only module that classifies errors by their text,
+//! and it is used only when no code is present.
 //!
 //! Those builds also search our messages for these phrases. Senders therefore build their messages
 //! from the constants here, which must never change. New error codes need no phrase.
@@ -30,7 +30,8 @@ pub(crate) const DIVERGED: &str = "`apply` is not deterministic, or equal states
 pub(crate) const ENTRIES_LOST: &str = "has lost entries that it had acknowledged";
 pub(crate) const REMOVED: &str = "was removed from the cluster";
 
-// In a warning, this precedes the recovery argument, which ends at a space or semicolon.
+// In the quorum-loss warning, this precedes the value that triggers a forced recovery. The value
+// ends at a space or semicolon.
 pub(crate) const RECOVER: &str = "SIXBELLS_RECOVER=";
 
 /// Maps phrases to error codes. The first match wins.
@@ -143,7 +144,11 @@ pub(crate) fn classify_outcome(text: &str) -> ErrorCode {
     }
 }
 
-/// Parses the lost members and the last log ID from a warning that suggests forced recovery.
+/// Parses the lost members and the last log ID from a warning that suggests forced recovery
+/// (restarting from one survivor after quorum loss).
+///
+/// For example, `2,3@5.160` means that nodes 2 and 3 are lost, and the log ends at term 5, index
+/// 160.
 pub(crate) fn parse_recovery_hint(warning: &str) -> Option<(Vec<u64>, LogId)> {
     let argument = warning.split_once(RECOVER)?.1.split([' ', ';']).next()?;
     let (lost, last) = argument.split_once('@')?;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::runtime::sync::Mutex;
 
-/// The highest protocol version that each peer supports.
+/// The highest protocol version that each peer supports, by node ID.
 #[derive(Debug, Default)]
 pub(crate) struct PeerVersions(Mutex<BTreeMap<u64, u16>>);
 

@@ -4,6 +4,12 @@
 //! version in the header's `request` field, where the oldest builds send 0. The server omits any
 //! newer fields, and reports the version that it chose in the same header field. The oldest builds
 //! just echo the header, which reads as version 0.
+//!
+//! The layout of the 128-bit field, from the most significant bit:
+//!
+//! ```text
+//! magic u64 | cluster tag u32 | reply version u16 | requester's version u16
+//! ```
 
 /// The highest protocol version that this build understands. Nodes and clients announce it in the
 /// handshake. It gates both versioned responses and new kinds of log entries.
@@ -12,7 +18,7 @@ pub(crate) const PROTOCOL_VERSION: u16 = 12;
 /// Marks a `request` field that carries versions: "formats!" in ASCII.
 const MAGIC: u64 = 0x666f_726d_6174_7321;
 
-/// The `request` of a message that asks for a versioned reply.
+/// The header field of a request for a versioned reply. The reply version is not set yet (0).
 pub(crate) const REQUEST_HEADER: u128 = pack_versions(PROTOCOL_VERSION, 0);
 
 /// Like [`REQUEST_HEADER`], but includes the upper half of the sender's cluster ID.
@@ -33,6 +39,7 @@ const fn cluster_tag(cluster: u64) -> u32 {
     if half == 0 && cluster != 0 { 1 } else { half }
 }
 
+/// Builds the header field from the requester's highest version and the reply's version.
 pub(crate) const fn pack_versions(max_version: u16, reply_version: u16) -> u128 {
     (MAGIC as u128) << 64 | (reply_version as u128) << 16 | max_version as u128
 }

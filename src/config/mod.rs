@@ -3,6 +3,9 @@
 //! A node starts only if [`Config::check`] accepts its configuration, which then stays fixed. Nodes
 //! may have different settings. Because `sessions_max` and `keys_max` affect the replicated state,
 //! the proposing node writes its values to the log, and all members apply those.
+//!
+//! Some settings apply only to *eventual mode*, in which any node accepts writes without Raft.
+//! There, an operation is *tentative* until all members agree on its position, and then *final*.
 
 pub(crate) mod address;
 pub(crate) mod mode;
@@ -256,6 +259,7 @@ impl Config {
             .map_or(Ok(()), |violation| Err(StartError::Config(violation)))
     }
 
+    /// Describes the first duration that is out of range, if any.
     fn invalid_duration(&self) -> Option<String> {
         let times = [
             ("heartbeat", self.heartbeat),
@@ -268,6 +272,7 @@ impl Config {
         invalid.map(|(name, time)| format!("{name} is {time:?}; it must be between 1 ms and 1 day"))
     }
 
+    /// Describes the first violated constraint between settings, if any.
     fn conflicting_settings(&self) -> Option<String> {
         let Range { start, end } = self.election_timeout;
         let (heartbeat, request, append) =
@@ -322,9 +327,11 @@ impl Config {
         rules.into_iter().find(|(holds, _)| !holds).map(|(_, message)| message)
     }
 
+    /// Describes the first count or size that is out of range, if any.
     fn invalid_limit(&self) -> Option<String> {
         const ANY: u64 = u64::MAX;
         const BYTES: u64 = PAYLOAD_BYTES_MAX as u64;
+        // Each row is `(name, value, maximum)`. The minimum is always 1.
         let limits = [
             ("threads", self.threads as u64, 1_024),
             ("in_flight_max", self.in_flight_max as u64, ANY),

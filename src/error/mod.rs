@@ -1,7 +1,8 @@
 //! The error types: [`Error`] for requests and [`StartError`] for startup.
 //!
-//! [`Error::is_definite`] tells whether a command may have been applied. Client retries, and the
-//! test kit's choice between `fail` and `info`, depend on that alone.
+//! An error is *definite* ([`Error::is_definite`]) if the command was certainly not applied. Client
+//! retries depend on that alone, as does the Jepsen test kit when it records an operation as failed
+//! (`fail`) or indeterminate (`info`).
 //!
 //! A variant's string may end with an [`ErrorCode`] in brackets, which [`Error::refusal`]
 //! classifies and `Display` omits. Application-level failures are ordinary responses, not errors.
@@ -174,6 +175,7 @@ impl Error {
         if self.is_definite() { self.to_coded().text } else { self.to_string() }
     }
 
+    /// Returns the variant's string, including any `[code]` suffix.
     fn raw_message(&self) -> Option<&str> {
         match self {
             Error::NotLeader { .. } | Error::SessionExpired => None,
@@ -232,7 +234,8 @@ impl Error {
         )
     }
 
-    /// Whether this is an `Unknown` error that a retry cannot resolve.
+    /// Whether the command was applied but its response cannot be delivered. A retry cannot resolve
+    /// this kind of `Unknown` error.
     pub(crate) fn is_unretryable(&self) -> bool {
         matches!(self, Error::Unknown(_)) && self.code() == ErrorCode::CarriedOut
     }
@@ -411,7 +414,7 @@ impl From<Corruption> for io::Error {
     }
 }
 
-/// Creates the error for a shed request, and counts it in the metrics.
+/// Creates the error for a shed request, and counts it under the metric label `reason`.
 pub(crate) fn overloaded(reason: &'static str, text: impl Into<String>) -> Error {
     metric::OVERLOADED.add_labelled(&[("reason", reason)], 1);
     // The deprecated alias of the metric above.

@@ -1,7 +1,7 @@
 //! Error codes for failed RPCs, rejected requests and node failures.
 //!
 //! Code branches on an [`ErrorCode`]. [`CodedError`] adds a message, which is for humans and may
-//! change. Remedies are suggested by [`why`](crate::why).
+//! change. The cluster diagnosis in [`why`](crate::why) suggests remedies.
 //!
 //! | Carrier | Encoding of the code |
 //! |---|---|
@@ -23,7 +23,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Declares [`ErrorCode`], with a stable number and name for each variant.
+/// Declares [`ErrorCode`]. Each row is `number Variant "name";`, with a stable number and name.
 macro_rules! error_codes {
     ($($(#[$doc:meta])* $number:literal $code:ident $name:literal;)*) => {
         /// A machine-readable code for the cause of a failure. Match on it instead of parsing error
@@ -73,7 +73,8 @@ error_codes! {
     13 OtherCluster "other-cluster";
     /// The node at the address has a different ID than expected.
     14 OtherNode "other-node";
-    /// The node's disk ID does not match the membership, which means that it has lost its data.
+    /// The node's disk ID, which identifies its data directory, does not match the membership. This
+    /// means that the node has lost its data.
     15 OtherDisk "other-disk";
     /// One side does not trust the other's secret or certificate authority.
     16 OtherSecret "other-secret";
@@ -138,6 +139,7 @@ error_codes! {
 
 impl ErrorCode {
     /// Attaches a human-readable message to this code.
+    #[doc(alias = "with_message")]
     pub fn because(self, text: impl Into<String>) -> CodedError {
         CodedError { fact: self, text: text.into() }
     }
@@ -216,6 +218,7 @@ impl<'de> Deserialize<'de> for ErrorCode {
 #[non_exhaustive]
 pub struct CodedError {
     /// The error code.
+    #[doc(alias = "code")]
     pub fact: ErrorCode,
     /// The human-readable message.
     pub text: String,

@@ -16,6 +16,8 @@ const BLOCKING_THREADS_MAX: usize = 4_096;
 
 /// The runtime on which a node runs. It is separate from the application's, so that blocking
 /// application tasks cannot delay heartbeats. Dropping it cancels all of its tasks.
+///
+/// The `Option` is `None` only during the drop, because shutting down consumes the runtime.
 pub(crate) struct NodeRuntime(Option<tokio::runtime::Runtime>, Arc<BlockingWatchdog>);
 
 impl NodeRuntime {
@@ -41,6 +43,7 @@ impl NodeRuntime {
         start: impl FnOnce() -> W + Send + 'static,
     ) -> Result<(T, Self), StartError> {
         let runtime = Self::new(workers)?;
+        // Startup runs on its own thread, which inherits the caller's tracing subscriber and span.
         let dispatch = tracing::dispatcher::get_default(Clone::clone);
         let span = tracing::Span::current();
         let (mut result_tx, started) = tokio::sync::oneshot::channel();
@@ -48,6 +51,7 @@ impl NodeRuntime {
             let start = async {
                 match select(pin!(start()), pin!(result_tx.closed())).await {
                     Either::Left((started, _)) => Some(started),
+                    // The caller dropped the future.
                     Either::Right(_) => None,
                 }
             };

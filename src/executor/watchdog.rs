@@ -44,11 +44,14 @@ thread_local! {
 /// Detects user code that blocks all of a node's workers.
 #[derive(Debug)]
 pub(crate) struct BlockingWatchdog {
+    /// Counts calls into user code. It exceeds `calls_finished` while a call is running.
     calls_started: AtomicU64,
     calls_finished: AtomicU64,
     /// Advances as long as the workers still run other tasks.
     ticks: AtomicU64,
+    /// Limits concurrent queries during the cooldown.
     query_permits: Arc<Semaphore>,
+    /// Set from a stall until its cooldown ends.
     recently_blocked: AtomicBool,
     /// Whether a call has been slow during the current cooldown period.
     saw_slow_call: AtomicBool,
@@ -153,6 +156,7 @@ impl BlockingWatchdog {
             let waited = self.close_signal.wait_timeout(closing, CHECK_INTERVAL);
             closing = waited.unwrap_or_else(PoisonError::into_inner).0;
             let (started, ticks) = counters();
+            // It is a stall if user code ran during this interval and the ticker did not.
             let ran = started != before.0 || self.calls_finished.load(Ordering::Relaxed) != started;
             if ran && ticks == before.1 {
                 return !*closing;
@@ -168,6 +172,7 @@ impl BlockingWatchdog {
         self.close_signal.notify_all();
     }
 
+    /// Runs `work` inline, or in `block_in_place` during a cooldown.
     fn run_user_code<T>(&self, work: impl FnOnce() -> T) -> T {
         if !self.recently_blocked.load(Ordering::Relaxed) {
             self.calls_started.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Lets the test kit skew the wall clock of a real process. Requires the `plant` feature.
+//! Lets the test kit skew the wall clock of a real process. Requires the `plant` Cargo feature,
+//! which enables fault injection.
 
 #[cfg(any(test, feature = "plant"))]
 use std::sync::atomic::{AtomicI64, Ordering};

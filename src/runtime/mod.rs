@@ -71,6 +71,7 @@ pub trait Runtime:
     ) -> impl Future<Output = io::Result<T>> + Send;
 
     /// Runs long background work at low CPU priority, such as hashing, writing or dropping a state.
+    #[doc(alias = "low_priority")]
     fn aside<T: Send + 'static>(
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = io::Result<T>> + Send {
@@ -79,6 +80,7 @@ pub trait Runtime:
 
     /// Returns the wall-clock time since the Unix epoch. [Cluster time](crate::At::time) follows
     /// the wall clocks of a majority; Raft's safety does not depend on them.
+    #[doc(alias = "wall_clock")]
     fn wall() -> Duration;
 
     /// Returns a random number in `0..bound`, or 0 if `bound` is 0.

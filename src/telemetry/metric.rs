@@ -5,6 +5,8 @@
 //! for `metrics` 0.24 or 0.25. Supporting only one version would silently lose all metrics in
 //! applications that use the other.
 //!
+//! `metrics_next` is this crate's name for `metrics` 0.25.
+//!
 //! Labels must have low cardinality: reasons, RPC kinds or members, never keys or requests. An
 //! update costs a few atomic operations, and takes no lock unless it has labels.
 
@@ -30,6 +32,7 @@ const COUNT_BOUNDS: [f64; BUCKETS] = [
     16_384.0, 32_768.0,
 ];
 
+/// The number of finite bucket bounds in every histogram.
 const BUCKETS: usize = 16;
 
 /// A latency histogram keeps its sum in nanoseconds, so that an atomic integer can hold it.
@@ -173,6 +176,7 @@ impl Series {
         }
     }
 
+    /// Formats the labels in braces. `bound` adds the `le` label of a histogram bucket.
     fn format_labels(&self, bound: Option<&str>) -> String {
         let escaped =
             |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
@@ -189,6 +193,7 @@ fn decode_gauge(value: u64) -> Option<f64> {
     (value != 0).then(|| f64::from_bits(value.wrapping_sub(1)))
 }
 
+/// Returns a histogram's bucket bounds, and the factor that converts a value for its integer sum.
 fn scale(kind: MetricKind) -> ([f64; BUCKETS], f64) {
     if kind == MetricKind::Numbers {
         (COUNT_BOUNDS, 1.0)
@@ -243,6 +248,7 @@ impl Metric {
         self.with_series(labels, |series| series.record(self.kind, value));
     }
 
+    /// Calls `emit` with the series for `labels`, creating it if necessary.
     fn with_series(&self, labels: Labels<'_>, emit: impl FnOnce(&Series)) {
         let known = self.labelled.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(series) = known.iter().find(|series| series.has_labels(labels)) {
@@ -278,6 +284,7 @@ impl Metric {
         labelled.iter().try_for_each(|sample| sample.render(self.kind, name, out))
     }
 
+    /// Registers the help text with the application's recorders.
     fn describe(&self) {
         let (older, newer) = (self.name.into(), self.name.into());
         let (help, next) = (self.help.into(), self.help.into());
@@ -298,6 +305,8 @@ impl Metric {
     }
 }
 
+/// Declares one static per metric, and a list of all of them. Each row is
+/// `STATIC Kind "name" "help";`.
 macro_rules! table {
     ($($metric:ident $kind:ident $name:literal $help:literal;)*) => {
         $(pub(crate) static $metric: Metric = Metric::new(MetricKind::$kind, $name, $help);)*

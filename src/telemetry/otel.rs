@@ -27,6 +27,7 @@ const SAMPLED: u8 = 2;
 /// span.
 static TRACES: [AtomicU64; 1 << 16] = [const { AtomicU64::new(0) }; 1 << 16];
 
+/// Returns a request's slot, and the tag that identifies the request in that slot.
 #[expect(clippy::cast_possible_truncation, reason = "part of the ID is enough for a cache tag")]
 fn cache_slot(request: RequestId) -> (&'static AtomicU64, u64) {
     let (upper, lower) = ((request >> 64) as u64, request as u64);
@@ -84,6 +85,7 @@ pub(crate) fn attach_to_trace(span: &Span, request: RequestId) {
         TraceId::from_bytes(request.to_be_bytes()),
         SpanId::from_bytes([a, b, c, d, e, f, g, h | 1]),
         TraceFlags::default().with_sampled(is_recorded),
+        // The parent span is remote.
         true,
         TraceState::default(),
     );

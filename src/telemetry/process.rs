@@ -32,6 +32,8 @@ fn read_metrics() -> Option<String> {
     let booted =
         system.lines().find_map(|line| line.strip_prefix("btime "))?.parse::<f64>().ok()?;
     let files = fs::read_dir("/proc/self/fd").ok()?.count();
+    // After the command name, fields 11, 12 and 19 are `utime`, `stime` and `starttime`; see
+    // proc(5).
     let all = [
         ("cpu_seconds_total", "counter", "Total user and system CPU time", ticks(11)? + ticks(12)?),
         ("resident_memory_bytes", "gauge", "Resident memory size", kib("VmRSS:")? as f64 * 1_024.0),

@@ -39,11 +39,13 @@ fn parse_traceparent(text: &str) -> Option<(RequestId, bool)> {
     };
     let (version, trace, parent, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
     let has_valid_length = version != 0 || parts.next().is_none();
+    // The standard forbids version 0xff and all-zero IDs. Bit 0 of the flags means "sampled".
     (has_valid_length && version != 0xff && trace != 0 && parent != 0)
         .then_some((trace, flags & 1 == 1))
 }
 
 thread_local! {
+    /// The trace ID of the future that this thread is polling.
     static CURRENT: Cell<Option<RequestId>> = const { Cell::new(None) };
 }
 
@@ -78,6 +80,7 @@ pub fn within_trace<F: Future>(
     }
 }
 
+/// Polls `future` with the given trace ID set, then restores the previous one, even after a panic.
 fn poll_within<F: Future>(
     id: Option<RequestId>,
     future: Pin<&mut F>,

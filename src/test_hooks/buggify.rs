@@ -13,6 +13,7 @@ const PAUSE_MAX_US: u64 = 400_000;
 /// The upper bound of a shortened timeout, about one round trip with an fsync.
 const TIMEOUT_MAX_US: u64 = 10_000;
 
+/// Declares [`BuggifyPoint`]. Each row is a variant and its label in coverage reports.
 macro_rules! buggify_points {
     ($($point:ident $label:literal,)*) => {
         /// A buggify point: a legal but unusual path that the simulator can force.
@@ -32,6 +33,8 @@ macro_rules! buggify_points {
 }
 
 buggify_points! {
+    // The points that end in `Waits` or `Wait` inject a delay. Those that end in `GivesUp` shorten
+    // an RPC's timeout.
     BatchWaits "a batch waits for the log",
     ReadWaits "a confirmed read waits",
     ApplyWaits "an entry waits to be applied",

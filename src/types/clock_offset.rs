@@ -31,6 +31,7 @@ impl ClockOffset {
     pub(crate) fn from_round_trip(peer_ms: u64, sent_ms: u64, received_ms: u64) -> Option<Self> {
         let rtt_ms = received_ms.checked_sub(sent_ms)?.cast_signed();
         let sampled_at_ms = received_ms.cast_signed();
+        // Injected bug: ignore the round-trip time, so that latency looks like clock skew.
         if bug_injected(Bug::DelayForClock) {
             let ahead_ms = peer_ms.cast_signed() - received_ms.cast_signed();
             return Some(Self {
@@ -89,6 +90,7 @@ impl ClockOffset {
         self.sampled_at_ms += by_ms;
     }
 
+    /// Returns the error bound at local time `wall_ms`, including drift since the measurement.
     fn error_at(&self, wall_ms: i64) -> i64 {
         self.error_ms + wall_ms.saturating_sub(self.measured_at_ms).max(0) / DRIFT_DIVISOR
     }

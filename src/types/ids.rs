@@ -26,6 +26,7 @@ pub struct LogId {
 /// overflow.
 const INDEX_MAX: u64 = 1 << 51;
 
+/// Deserializes a log index, rejecting one above [`INDEX_MAX`].
 fn index<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
     let index = u64::deserialize(input)?;
     let fits = index <= INDEX_MAX;

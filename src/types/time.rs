@@ -1,4 +1,4 @@
-//! Cluster time, which all members agree on.
+//! Cluster time: a replicated timestamp, so that all members apply a command at the same "now".
 //!
 //! [`Time`] is a plain value and never reads a clock. In strong mode, the leader assigns it. In
 //! eventual mode, it comes from the operation's timestamp.
@@ -46,12 +46,15 @@ impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, ms) = (self.0 / 1_000, self.0 % 1_000);
         let (hour, minute, second) = (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
-        // Count days from 1 March of year 0, so that a leap day is the last day of its year. A
-        // 400-year era has 146,097 days.
+        // This is Howard Hinnant's `civil_from_days` algorithm. It counts days from 1 March of year
+        // 0, which is 719,468 days before the epoch, so that a leap day is the last day of its
+        // year. A 400-year era has 146,097 days.
         let days = seconds / 86_400 + 719_468;
         let (era, days) = (days / 146_097, days % 146_097);
+        // Discount the leap days: every 4 years, except every 100, but including every 400.
         let year = (days - days / 1_460 + days / 36_524 - days / 146_096) / 365;
         let days = days - (365 * year + year / 4 - year / 100);
+        // Months count from March (0), and their lengths repeat every 5 months (153 days).
         let month = (5 * days + 2) / 153;
         let day = days - (153 * month + 2) / 5 + 1;
         let (year, month) = (400 * era + year + u64::from(month >= 10), (month + 2) % 12 + 1);
