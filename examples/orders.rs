@@ -169,7 +169,8 @@ async fn insert_orders(shop: &Handle<Shop>, from: u64, rows: u64) -> anyhow::Res
 }
 
 fn memory_mb() -> anyhow::Result<u64> {
-    let status = fs::read_to_string("/proc/self/status")?;
+    let status =
+        fs::read_to_string("/proc/self/status").context("measuring memory requires Linux")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.context("no VmRSS")?.trim().trim_end_matches(" kB");
     Ok(kib.parse::<u64>()? / 1_000)

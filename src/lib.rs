@@ -99,6 +99,11 @@
 //!   connect to a node can read and write. See `docs/security.md`.
 //! - `otel`: OpenTelemetry trace propagation.
 
+// On other systems, report one error and compile nothing else, so that import errors do not bury
+// it. The error is in an attribute, because `cfg` removes everything that follows it.
+#![cfg_attr(not(unix), doc = compile_error!("sixbells requires Linux or macOS; try WSL 2"))]
+#![cfg(unix)]
+
 mod admin;
 mod admission;
 mod client;

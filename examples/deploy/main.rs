@@ -165,8 +165,8 @@ fn node_id_from_env() -> anyhow::Result<u64> {
     if let Some(id) = env_var("NODE")? {
         return id.parse().with_context(|| format!("NODE must be a number, but is {id:?}"));
     }
-    let host =
-        fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name")?;
+    let host = fs::read_to_string("/proc/sys/kernel/hostname")
+        .context("cannot read the host name, which requires Linux; set NODE instead")?;
     let name = host.trim().split('.').next().unwrap_or_default();
     let number = name.rsplit_once('-').and_then(|(_, number)| number.parse::<u64>().ok());
     let id = number.and_then(|number| number.checked_add(1));

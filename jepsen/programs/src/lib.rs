@@ -25,6 +25,11 @@
 //! - [`store`] saves test artifacts, and [`generator`] generates register and set operations. The
 //!   sixbells test kit uses both.
 
+// On other systems, report one error and compile nothing else, so that import errors do not bury
+// it. The error is in an attribute, because `cfg` removes everything that follows it.
+#![cfg_attr(not(unix), doc = compile_error!("sixbells-test requires Linux or macOS; try WSL 2"))]
+#![cfg(unix)]
+
 mod builtin_services;
 pub mod command;
 pub mod generator;

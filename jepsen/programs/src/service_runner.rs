@@ -82,6 +82,11 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         let reason = "--simulated-time works only with Maelstrom nodes, not with a service file";
         return Err(BadArguments(reason.to_owned()).into());
     }
+    if options.nemesis.contains(&Fault::Partition) && !cfg!(target_os = "linux") {
+        let reason = "partitioning a service requires Linux, because it uses /proc to find the \
+                      node that opened a connection; remove `partition` from --nemesis";
+        return Err(BadArguments(reason.to_owned()).into());
+    }
     let seed = options.seed.unwrap_or_else(crate::maelstrom::seed_from_clock);
     let replay = crate::maelstrom::replay_command(options, seed);
     let name = path

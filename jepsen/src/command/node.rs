@@ -15,7 +15,6 @@ use crate::{
 };
 use anyhow::{Context, bail};
 use clap::Args;
-use rustix::process::{Signal, set_parent_process_death_signal};
 use sixbells::transport::tcp::NodeOptions;
 use sixbells::{Config, LogEngine, Mode, Node};
 
@@ -70,8 +69,10 @@ pub(crate) struct NodeArgs {
 /// Runs the command.
 pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<Exit> {
     super::init_logging(std::io::stderr, DEFAULT_LOG_FILTER)?;
-    // A paused node cannot notice that the harness has exited, so have the kernel kill it.
-    set_parent_process_death_signal(Some(Signal::KILL))?;
+    // A paused node cannot notice that the harness has exited, so have the kernel kill it. Other
+    // systems rely on the SIGHUP that POSIX sends to an orphaned, stopped process group.
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     #[cfg(feature = "plant")]
     if let Some(file) = std::env::var_os(crate::cluster::clock_skew::OFFSET_FILE_ENV) {
         crate::cluster::clock_skew::spawn_offset_poller(file.into());

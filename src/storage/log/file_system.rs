@@ -21,7 +21,9 @@ use std::{
     sync::Arc,
 };
 
-use super::{aligned_buf::BLOCK_BYTES, page_cache};
+#[cfg(target_os = "linux")]
+use super::aligned_buf::BLOCK_BYTES;
+use super::page_cache;
 
 /// A file with positional reads and writes. Its methods may be called concurrently.
 pub trait RandomAccessFile: Send + Sync + fmt::Debug {

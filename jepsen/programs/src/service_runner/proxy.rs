@@ -30,7 +30,7 @@ use crate::partition::Link;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of attempts to identify the source node of a connection.
-const OWNER_LOOKUP_ATTEMPTS: usize = 100;
+const OWNER_LOOKUP_ATTEMPTS: usize = if cfg!(target_os = "linux") { 100 } else { 0 };
 
 /// The size of one read from a socket.
 const CHUNK_BYTES: usize = 16 * 1024;
