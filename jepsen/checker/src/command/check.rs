@@ -269,10 +269,15 @@ enum HistorySource<'a> {
 }
 
 impl<'a> HistorySource<'a> {
-    /// Interprets a file argument. For `-`, reads standard input into memory.
+    /// Interprets a file argument. Standard input (`-`) and pipes are read into memory, because a
+    /// check may need a second pass.
     fn from_arg(file: &'a Path) -> anyhow::Result<Self> {
         if file != Path::new(STANDARD_INPUT) {
-            return Ok(HistorySource::File(file));
+            if file.is_file() {
+                return Ok(HistorySource::File(file));
+            }
+            let (name, bytes) = crate::history::stream::read_to_memory(file)?;
+            return Ok(HistorySource::Bytes(name, bytes));
         }
         let mut bytes = Vec::new();
         std::io::stdin().lock().read_to_end(&mut bytes).context("cannot read standard input")?;

@@ -3,6 +3,7 @@
 //! - `check_options`: the options and output of `check`.
 //! - `generate`: synthetic histories in every format.
 //! - `histories`: verdicts and exit codes for recorded histories.
+//! - `inputs`: histories as other tools export them.
 
 #[cfg(test)]
 mod check_options;
@@ -10,3 +11,5 @@ mod check_options;
 mod generate;
 #[cfg(test)]
 mod histories;
+#[cfg(test)]
+mod inputs;

@@ -43,6 +43,25 @@ fn read(text: &str) -> Result<Operations, String> {
     Operations::parse("h", text, Format::Auto).map_err(|error| message(&error))
 }
 
+/// A vector of events needs a second pass, for which a pipe cannot be reopened.
+#[cfg(unix)]
+#[test]
+fn streaming_falls_back_on_a_pipe() {
+    use sixbells_checker::history::stream::{StreamSource, each};
+    use std::os::fd::AsRawFd;
+
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(b"[{:process 0 :type :invoke :f :read}]").unwrap();
+    drop(writer);
+    let path = format!("/dev/fd/{}", reader.as_raw_fd());
+    let source = StreamSource::File(path.as_ref());
+    let streamed = each(source, Format::Auto, &TimeField::Unsaid, Vec::new, |all, operation| {
+        all.push(operation.process);
+        Ok(())
+    });
+    assert_eq!(streamed.unwrap().of, [0]);
+}
+
 /// Replays the saved corpus of the fuzzer in `tests/fuzz`.
 #[test]
 fn fuzz_corpus_is_parsed_or_rejected() {

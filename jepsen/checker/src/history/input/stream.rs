@@ -6,9 +6,9 @@
 //!
 //! If the input is malformed or cannot be streamed, such as an array of events or a gzip file, it
 //! is read again as a whole. That pass produces the error messages, and restarts the callback with
-//! a fresh accumulator.
+//! a fresh accumulator. A pipe cannot be read twice, so it is read into memory first.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
@@ -71,6 +71,14 @@ pub fn each<T>(
     init: impl Fn() -> T,
     mut visit: impl FnMut(&mut T, &Operation) -> Result<(), OpError>,
 ) -> Result<StreamedHistory<T>, InputError> {
+    let (name, contents);
+    let input = match input {
+        StreamSource::File(path) if !path.is_file() => {
+            (name, contents) = read_to_memory(path)?;
+            StreamSource::Bytes(&name, &contents)
+        }
+        input => input,
+    };
     if let Some(result) = try_stream(input, format, time_field, &init, &mut visit) {
         return Ok(result);
     }
@@ -87,6 +95,15 @@ pub fn each<T>(
     }
     let Operations { name, clock, skipped, others, names, .. } = history;
     Ok(StreamedHistory { of: accumulator, name, clock, skipped, others, names })
+}
+
+/// Returns the name and contents of an input that can be read only once, such as a pipe.
+pub(crate) fn read_to_memory(path: &Path) -> Result<(String, Vec<u8>), InputError> {
+    let name = path.display().to_string();
+    match fs::read(path) {
+        Ok(contents) => Ok((name, contents)),
+        Err(error) => Err(InputError { name, line: 0, reason: error.to_string() }),
+    }
 }
 
 /// The streaming fast path. Returns `None` on any error or unsupported input.

@@ -1,0 +1,38 @@
+//! End-to-end tests of histories as other tools export them.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+/// Pipes `input` to `check`, and returns the exit code and everything that was printed.
+fn run(input: &[u8], arguments: &str) -> (i32, String) {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_sixbells-checker"))
+        .arg("check")
+        .args(arguments.split(' '))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code().unwrap(), printed)
+}
+
+/// Asserts the exit code and a part of the output. `model` may be followed by other flags.
+#[track_caller]
+fn assert_check(input: &str, model: &str, code: i32, part: &str) -> String {
+    let (actual, printed) = run(input.as_bytes(), &format!("- --model {model}"));
+    assert!(actual == code && printed.contains(part), "{input}\nexit {actual}: {printed}");
+    printed
+}
+
+/// A vector of events cannot be streamed, and `--github` needs a second pass for line numbers.
+#[cfg(unix)]
+#[test]
+fn transactions_are_read_from_a_pipe() {
+    let vector = b"[{:process 0 :type :invoke :f :txn :value [[:r 1 nil]]}
+        {:process 0 :type :ok :f :txn :value [[:r 1 [7]]]}]";
+    let (code, printed) = run(vector, "/dev/stdin --model list-append --github");
+    assert!(code == 1 && printed.contains("line=1"), "{printed}");
+}
