@@ -362,6 +362,18 @@ fn gzip_and_utf_16_are_read_from_files_and_from_memory() {
     assert!(error.to_string().starts_with("h: a gzip file cannot be followed"));
 }
 
+#[test]
+fn only_errors_may_span_lines_in_history_txt() {
+    let text = include_str!("../histories/register_two-line-error_valid.txt");
+    let trace = text.replace("(second line)", "503 Service Unavailable\n\tat Client.write");
+    assert_eq!(read(&trace).unwrap().skipped.other_lines, 2);
+    for event in ["2 :invoked :read nil", "2 invoke read", "w1\t:okay\t:read", ":ok :read 1"] {
+        let error = read(&text.replace("(second line)", event)).unwrap_err();
+        assert!(error.starts_with("h:3: expected a process"), "{error}");
+    }
+    assert!(read(&format!("{text}(second line)\n")).is_err());
+}
+
 /// Jepsen writes `history.txt` alongside `history.edn`.
 #[test]
 fn a_history_txt_is_read() {

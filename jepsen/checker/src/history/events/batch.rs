@@ -64,6 +64,8 @@ pub(crate) struct Batch {
     pub(crate) negative_times: Vec<(usize, u64)>,
     /// Whether earlier chunks are known to contain events.
     pub(crate) has_earlier_events: bool,
+    /// Whether the latest event of a `history.txt` has an error, which the next line may continue.
+    pub(crate) ends_in_error: bool,
     /// The positions of events without an explicit index.
     unindexed: Vec<usize>,
     /// The `--time-field` setting.

@@ -8,7 +8,8 @@
 //!
 //! Some old histories exist only as logs. After the logger name come the process, type, function,
 //! EDN value and optional error, separated by tabs or spaces. `history.txt` has only those columns,
-//! and no other lines. Log timestamps are not monotonic, so events are ordered by position.
+//! but an error may span several lines. Log timestamps are not monotonic, so events are ordered by
+//! position. A timestamp in place of the error is rejected, because it may contradict that order.
 //!
 //! - Other log lines are skipped and counted. A line that ends after the type is an error, because
 //!   skipping an event could hide a violation.
@@ -22,10 +23,11 @@ use memchr::memmem;
 use smol_str::SmolStr;
 
 use super::edn::{EdnError, EdnReader};
-use crate::history::events::batch::{Batch, ChunkPosition};
+use crate::history::events::batch::{Batch, ChunkPosition, TimeField};
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::parsed_event::ParsedEvent;
 use crate::history::events::process_names::RawProcess;
+use crate::history::events::timestamp::numeric_value;
 use crate::history::events::value::Value;
 use crate::history::{Details, Event, EventType, Process};
 
@@ -53,13 +55,32 @@ pub(crate) fn read_txt_chunk(
 ) -> Result<(), ParseError> {
     for (position, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
         let error_at_line = |reason| ParseError { line: position + 1, reason };
-        let columns =
-            LogColumns::parse(line).ok_or("expected a process, a :type, a function and a value");
-        let parsed = columns.map_err(str::to_owned).and_then(|columns| columns.to_event());
-        parsed.and_then(|parsed| batch.push_parsed(position + 1, parsed)).map_err(error_at_line)?;
+        let Some(columns) = LogColumns::parse(line) else {
+            if batch.ends_in_error && !may_be_malformed_event(line) {
+                batch.skipped.other_lines += 1;
+                continue;
+            }
+            let reason = "expected a process, a :type, a function and a value";
+            return Err(error_at_line(reason.to_owned()));
+        };
+        let parsed = columns.to_event(&batch.time_field).map_err(error_at_line)?;
+        batch.ends_in_error = parsed.event.error().is_some();
+        batch.push_parsed(position + 1, parsed).map_err(error_at_line)?;
     }
     batch.newlines = memchr::memchr_iter(b'\n', text.as_bytes()).count();
     Ok(())
+}
+
+/// Whether `line` resembles an event too closely to be skipped as the continuation of an error.
+fn may_be_malformed_event(line: &str) -> bool {
+    let is_type = |word: &str| EventType::from_name(word.trim_start_matches(':')).is_some();
+    let mut words = line.split_whitespace();
+    let has_process = words.next().is_some_and(|word| word.parse::<u64>().is_ok());
+    let has_type = words.next().is_some_and(|word| word.starts_with(':') || is_type(word));
+    has_process && has_type
+        || line.contains("\t:")
+        || line.split_whitespace().any(|word| word.starts_with(':') && is_type(word))
+        || looks_like_event(line)
 }
 
 /// Parses one chunk of a log.
@@ -80,7 +101,9 @@ pub(crate) fn read_log_chunk(
             batch.skipped.other_lines += u64::from(!line.trim().is_empty());
             continue;
         };
-        let pushed = columns.to_event().and_then(|parsed| batch.push_parsed(position + 1, parsed));
+        let pushed = columns
+            .to_event(&batch.time_field)
+            .and_then(|parsed| batch.push_parsed(position + 1, parsed));
         pushed.map_err(|reason| ParseError { line: position + 1, reason })?;
     }
     batch.newlines = memchr::memchr_iter(b'\n', text.as_bytes()).count();
@@ -135,7 +158,7 @@ impl<'a> LogColumns<'a> {
         Some(Self { process, event_type, rest })
     }
 
-    fn to_event(&self) -> Result<ParsedEvent, String> {
+    fn to_event(&self, time_field: &TimeField) -> Result<ParsedEvent, String> {
         let raw_process =
             RawProcess::from_name(self.process.trim_start_matches(':').trim_matches('"'));
         let nemesis = raw_process == RawProcess::Resolved(Process::Nemesis);
@@ -146,6 +169,17 @@ impl<'a> LogColumns<'a> {
         let (value, error) = match (parse_value_and_error(&mut edn.clone()), is_informational) {
             (Ok((Value::Keyword(error), None)), true) if !nemesis => {
                 (Value::Nil, Some(SmolStr::from(error)))
+            }
+            (Ok((_, Some(extra))), false)
+                if self.event_type == EventType::Invoke
+                    && *time_field != TimeField::Nowhere
+                    && numeric_value(&extra).is_some() =>
+            {
+                return Err(format!(
+                    "the fifth column ({extra}) looks like a timestamp, but Jepsen's text format \
+                     has none: add the tab-separated header `process type f value time` to use \
+                     it, or pass `--time-field none` to order events by line"
+                ));
             }
             (Ok((value, error)), _) => (value, error.map(|error| error.to_name().into())),
             (Err(_), true) => {

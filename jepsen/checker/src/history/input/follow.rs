@@ -68,6 +68,8 @@ pub struct Follower {
     events: usize,
     /// Whether an invocation has been parsed.
     has_invocations: bool,
+    /// Carries [`Batch::ends_in_error`] from one batch to the next.
+    ends_in_error: bool,
     newlines: usize,
     skipped: Skipped,
     time_field: TimeField,
@@ -85,6 +87,7 @@ impl Follower {
             merger: ChunkMerger::default(),
             events: 0,
             has_invocations: false,
+            ends_in_error: false,
             newlines: 0,
             skipped: Skipped::default(),
             time_field: TimeField::Unsaid,
@@ -177,6 +180,7 @@ impl Follower {
         };
         let mut batch = Batch::new(&self.time_field);
         batch.has_earlier_events = self.events > 0;
+        batch.ends_in_error = self.ends_in_error;
         let consumed = match syntax {
             _ if chunk == ChunkPosition::First && syntax.closing_bracket(text).is_some() => {
                 let reason =
@@ -211,6 +215,7 @@ impl Follower {
             },
         )?;
         self.syntax = Some(syntax);
+        self.ends_in_error = batch.ends_in_error;
         self.events += batch.events.len();
         self.has_invocations |=
             batch.events.iter().any(|event| event.event_type == EventType::Invoke);
