@@ -559,6 +559,19 @@ fn undeclared_timestamp_is_detected_across_chunks() {
 }
 
 #[test]
+fn time_may_be_a_date_or_numeric_string() {
+    let json = r#"{"process":0,"type":"invoke","f":"read","time":TIME}"#;
+    let edn = "{:process 0 :type :invoke :f :read :time TIME}";
+    for event in [json, edn, &edn.replace("TIME", "#inst TIME")] {
+        let with_time = |time: &str| read(&event.replace("TIME", &format!("{time:?}")));
+        for time in ["1500000000", "1.5", "1970-01-01T00:00:01.5Z"] {
+            assert_eq!(with_time(time).unwrap().operations[0].invoked, 1_500_000_000);
+        }
+        assert!(with_time("soon").unwrap_err().contains("neither a number nor a date"));
+    }
+}
+
+#[test]
 fn timestamps_may_mix_fractional_and_whole_seconds() {
     let epoch = [
         "1734900000.1",

@@ -28,7 +28,7 @@ pub(crate) struct ParsedEvent {
     pub(crate) key: Option<Value>,
     /// The magnitude of the timestamp, if it is negative. The event's own time is then 0.
     pub(crate) negative_time: Option<u64>,
-    /// Unknown fields, and the time field if it holds fractional seconds.
+    /// Unknown fields, and the time field unless it holds an integer.
     pub(crate) unknown: Fields,
 }
 

@@ -30,7 +30,7 @@ pub(super) struct EdnFields {
     key: Option<Value>,
     /// A bit set of the known keys seen so far.
     seen: u16,
-    /// Unknown fields, and a fractional timestamp.
+    /// Unknown fields, and a timestamp that is not an integer.
     unknown: Vec<(Value, Value)>,
 }
 
@@ -80,8 +80,8 @@ impl EdnFields {
                 match edn.take_small_uint().map(Value::Int).or_else(|| edn.form(depth + 1).ok())? {
                     Value::Int(time) => self.time = Some(time),
                     Value::Nil => {}
-                    seconds @ Value::Float(_) => {
-                        self.unknown.push((Value::Keyword(KEYS[TIME].into()), seconds));
+                    time @ (Value::Float(_) | Value::Text(_) | Value::Tagged(..)) => {
+                        self.unknown.push((Value::Keyword(KEYS[TIME].into()), time));
                     }
                     _ => return None,
                 }

@@ -99,11 +99,13 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
     let event_type = EventType::from_name(&type_name.to_name())
         .ok_or_else(|| format!(":type {type_name} is not one of :invoke, :ok, :fail, :info"))?;
     let index = parse_uint(take_field(&mut fields, "index").filter(is_set), ":index")?;
-    // Fractional seconds stay with the unknown fields, from which `Batch` extracts them.
-    let in_seconds =
-        matches!(fields.get(&Value::Keyword(TIME_FIELD.to_owned())), Some(Value::Float(_)));
+    // Fractions, strings and `#inst` dates stay with the unknown fields, where `Batch` finds them.
+    let is_deferred = matches!(
+        fields.get(&Value::Keyword(TIME_FIELD.to_owned())),
+        Some(Value::Float(_) | Value::Text(_) | Value::Tagged(..))
+    );
     let (time, negative_time) =
-        if in_seconds { (None, None) } else { parse_time(take_field(&mut fields, TIME_FIELD))? };
+        if is_deferred { (None, None) } else { parse_time(take_field(&mut fields, TIME_FIELD))? };
     let log_index = parse_uint(take_field(&mut fields, "log-index"), ":log-index")?;
     let value = take_field(&mut fields, "value");
     let f = parse_name(take_field(&mut fields, "f"))

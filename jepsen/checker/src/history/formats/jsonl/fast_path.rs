@@ -87,7 +87,7 @@ pub(super) struct JsonFields {
     key: Option<Value>,
     /// A bit set of the known keys seen so far.
     seen: u16,
-    /// Unknown fields, and a fractional timestamp.
+    /// Unknown fields, and a timestamp that is not an integer.
     unknown: Vec<(SmolStr, Value)>,
 }
 
@@ -129,7 +129,9 @@ impl<'de> Visitor<'de> for FieldsVisitor {
                 1 => match map.next_value::<ValueField>()?.0 {
                     Value::Int(time) => fields.time = Some(time),
                     Value::Nil => {}
-                    seconds @ Value::Float(_) => fields.unknown.push((TIME_FIELD.into(), seconds)),
+                    time @ (Value::Float(_) | Value::Text(_)) => {
+                        fields.unknown.push((TIME_FIELD.into(), time));
+                    }
                     _ => return Err(fallback_error()),
                 },
                 2 => fields.raw_process = Some(map.next_value::<ProcessField>()?.0),

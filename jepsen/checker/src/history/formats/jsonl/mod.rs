@@ -232,9 +232,9 @@ fn wrap_big_integers(json: &str) -> String {
 }
 
 /// Removes the timestamp. Returns it clamped to 0, and its magnitude if it is negative. Fractional
-/// seconds stay with the unknown fields, from which `Batch` extracts them.
+/// seconds and strings stay with the unknown fields, from which `Batch` extracts them.
 fn take_time(fields: &mut Map<String, Json>) -> Result<(Option<u64>, Option<u64>), String> {
-    if fields.get(TIME_FIELD).is_some_and(Json::is_f64) {
+    if fields.get(TIME_FIELD).is_some_and(|time| time.is_f64() || time.is_string()) {
         return Ok((None, None));
     }
     match fields.get("time").and_then(Json::as_i64).filter(|time| *time < 0) {
