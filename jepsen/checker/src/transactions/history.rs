@@ -199,7 +199,7 @@ impl TxnHistory {
             )
         })?;
         let micro_ops: Result<Vec<[&Value; 3]>, String> =
-            micro_ops.into_iter().map(parse_micro_op).collect();
+            micro_ops.into_iter().map(|op| parse_micro_op(op, has_results)).collect();
         let micro_ops = micro_ops?;
         if has_results {
             check_completion_matches(input, &micro_ops)?;
@@ -415,7 +415,7 @@ struct KeyAccess {
 fn check_completion_matches(input: &Value, completed: &[[&Value; 3]]) -> Result<(), String> {
     let Some(invoked) = input.items() else { return Ok(()) };
     let invoked: Result<Vec<[&Value; 3]>, String> =
-        invoked.into_iter().map(parse_micro_op).collect();
+        invoked.into_iter().map(|op| parse_micro_op(op, false)).collect();
     let invoked = invoked?;
     if invoked.len() != completed.len() {
         let counts = [completed.len(), invoked.len()];
@@ -439,10 +439,14 @@ fn is_read(f: &Value) -> bool {
     matches!(f.to_name().as_str(), "r" | "read")
 }
 
-fn parse_micro_op(value: &Value) -> Result<[&Value; 3], String> {
+/// Parses `[f key value]`. A read may omit its value, unless the transaction `has_results`.
+fn parse_micro_op(value: &Value, has_results: bool) -> Result<[&Value; 3], String> {
     let items = value.items().unwrap_or_default();
-    let three = <[&Value; 3]>::try_from(items).ok();
-    three.ok_or_else(|| format!("a micro-operation must be [f key value], not {value}"))
+    match items[..] {
+        [f, key, value] => Ok([f, key, value]),
+        [f, key] if is_read(f) && !has_results => Ok([f, key, &Value::Nil]),
+        _ => Err(format!("a micro-operation must be [f key value], not {value}")),
+    }
 }
 
 /// Formats a list, showing only its last few elements.

@@ -83,6 +83,7 @@ pub(crate) fn is_read(f: &str) -> bool {
 pub(crate) fn infer_function(event_type: EventType, value: &Value) -> Option<SmolStr> {
     let step = |step: &&Value| match step.items().as_deref() {
         Some([f, _, _]) => ["append", "r", "w"].contains(&f.to_name().as_str()),
+        Some([f, _]) => f.to_name() == "r",
         _ => false,
     };
     let transaction = match value {

@@ -140,7 +140,11 @@ impl AppendList {
     }
 
     /// Parses a transaction's only micro-operation into its function, key and argument.
-    fn parse_micro_op(value: &Value) -> Result<(String, &Value, &Value), String> {
+    /// A read may omit its value in the invocation.
+    fn parse_micro_op(
+        value: &Value,
+        is_invocation: bool,
+    ) -> Result<(String, &Value, &Value), String> {
         let micros =
             value.items().ok_or_else(|| format!("a transaction must be a list, not {value}"))?;
         let [micro] = micros.as_slice() else {
@@ -152,16 +156,19 @@ impl AppendList {
         };
         match micro.items().as_deref() {
             Some([f, key, argument]) => Ok((f.to_name(), key, argument)),
+            Some([f, key]) if is_invocation && f.to_name() == "r" => {
+                Ok((f.to_name(), key, &Value::Nil))
+            }
             _ => Err(format!("a micro-operation must be [f key value], not {micro}")),
         }
     }
 
     fn parse_transaction(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
-        let (f, key, argument) = Self::parse_micro_op(action.input)?;
+        let (f, key, argument) = Self::parse_micro_op(action.input, true)?;
         let value = match (action.outcome, action.value) {
             (Outcome::Ok, Value::Nil) => &Value::Nil,
             (Outcome::Ok, value) => {
-                let (completed_f, completed_key, value) = Self::parse_micro_op(value)?;
+                let (completed_f, completed_key, value) = Self::parse_micro_op(value, false)?;
                 if (&completed_f, completed_key) != (&f, key) {
                     return Err(format!("invoked {}, completed {}", action.input, action.value));
                 }
