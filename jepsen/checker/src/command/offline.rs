@@ -38,7 +38,7 @@ pub(super) enum ModelName {
     Kv,
     /// A set: add, remove, contains, read all. No added element may be lost.
     Set,
-    /// A first-in, first-out queue: enqueue, dequeue.
+    /// A first-in, first-out queue: enqueue, dequeue, drain.
     Queue,
     /// A counter: add, read. If any add returns something other than its argument, all add results
     /// are treated as the new total.
@@ -164,6 +164,10 @@ impl OfflineCheck<'_> {
     pub(super) fn run(mut self, operations: &[Operation]) -> Result<CheckResults, OpError> {
         if let Some(strings) = super::kv::select_string_model(&mut self.model, operations)? {
             return CheckVisitor { check: self, operations }.visit(strings);
+        }
+        if self.model.name == ModelName::Queue {
+            let operations = &Queue::expand_drains(operations, self.model.keyed)?;
+            return self.model.clone().with_model(CheckVisitor { check: self, operations });
         }
         let is_set = self.model.name == ModelName::Set && !self.model.keyed;
         self.model.reads_whole_set = operations.iter().any(|operation| operation.f == "read");

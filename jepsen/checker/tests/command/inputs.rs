@@ -36,3 +36,27 @@ fn transactions_are_read_from_a_pipe() {
     let (code, printed) = run(vector, "/dev/stdin --model list-append --github");
     assert!(code == 1 && printed.contains("line=1"), "{printed}");
 }
+
+#[test]
+fn drain_exposes_lost_repeated_and_reordered_elements() {
+    let enqueues = "0 :invoke :enqueue 1\n0 :ok :enqueue 1\n0 :invoke :enqueue 2\n0 :ok :enqueue 2";
+    for (rest, code) in [
+        ("1 :ok :drain [1 2]", 0),
+        ("1 :ok :drain [1]", 1),
+        ("1 :ok :drain [2 1]", 1),
+        ("1 :ok :drain [1 2 2]", 1),
+        ("1 :ok :drain 1", 254),
+        // The drain took 1 before the other process took 2.
+        ("2 :invoke :dequeue\n2 :ok :dequeue 2\n1 :ok :drain [1]", 0),
+        ("2 :invoke :enqueue 3\n2 :ok :enqueue 3\n1 :ok :drain [1 2]", 0),
+        ("2 :invoke :drain\n2 :ok :drain []\n1 :ok :drain [1]", 1),
+        ("1 :info :drain\n2 :invoke :drain\n2 :ok :drain []", 0),
+        ("1 :fail :drain\n2 :invoke :drain\n2 :ok :drain []", 1),
+    ] {
+        assert_check(&format!("{enqueues}\n1 :invoke :drain\n{rest}\n"), "queue", code, "");
+    }
+    let keyed =
+        "0 :invoke :enqueue [:a 1]\n0 :ok :enqueue\n0 :invoke :drain [:a nil]\n0 :ok :drain";
+    assert_check(&format!("{keyed} [:a [1]]"), "queue --keyed", 0, "");
+    assert_check(&format!("{keyed} [:a []]"), "queue --keyed", 1, "");
+}

@@ -4,11 +4,12 @@
 //! (`deq`, `poll`, `pop`, `take`, `receive`), which returns one. An `ok` dequeue of nil or `:empty`
 //! asserts that the queue was empty, so those values cannot be elements. A failed dequeue asserts
 //! nothing, and a crashed one may or may not have removed an element. Jepsen's `drain` is not a
-//! single atomic call, so it must be recorded as separate dequeues.
+//! single atomic call, so [`Queue::expand_drains`] first rewrites it as dequeues.
 //!
 //! If elements are unique, [`violations`] checks a history in `O(n log n)`, regardless of
 //! concurrency and crashes.
 
+mod drain;
 mod persistent;
 mod violations;
 mod witness;
@@ -19,6 +20,9 @@ use crate::history::{Outcome, Value};
 use crate::linearizable::{Decision, Object};
 
 pub use persistent::Line;
+
+/// The accepted names of the enqueue operation.
+const ENQUEUES: [&str; 5] = ["enqueue", "enq", "offer", "push", "send"];
 
 /// A FIFO queue, initially empty.
 #[derive(Clone, Debug, Default)]
@@ -125,7 +129,7 @@ impl Model for Queue {
 impl HistoryModel for Queue {
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         match action.f {
-            "enqueue" | "enq" | "offer" | "push" | "send" => {
+            f if ENQUEUES.contains(&f) => {
                 let element = action.argument()?.untagged();
                 if is_empty_marker(element) {
                     return Err(format!(
@@ -147,8 +151,8 @@ impl HistoryModel for Queue {
                 Ok((QueueInput::Dequeue, output))
             }
             "drain" => {
-                let reason =
-                    "`drain` is not supported: record each dequeue as a separate operation";
+                let reason = "each `drain` must first be expanded into dequeues: check the \
+                              complete file without --follow, or call `Queue::expand_drains`";
                 Err(reason.to_owned())
             }
             other => Err(format!("the model `queue` has no operation `{other}`")),
