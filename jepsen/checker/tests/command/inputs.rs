@@ -60,3 +60,21 @@ fn drain_exposes_lost_repeated_and_reordered_elements() {
     assert_check(&format!("{keyed} [:a [1]]"), "queue --keyed", 0, "");
     assert_check(&format!("{keyed} [:a []]"), "queue --keyed", 1, "");
 }
+
+#[test]
+fn archives_are_named() {
+    let tar = [&b"history.edn"[..], &[0; 246], b"ustar  \0"].concat();
+    let mut tar_gz = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    tar_gz.write_all(&tar).unwrap();
+    for (start, name) in [
+        (&b"PK\x03\x04\xff"[..], "a zip archive"),
+        (b"\xfd7zXZ\0", "with xz"),
+        (b"BZh91AY&SY\xff", "with bzip2"),
+        (b"\x28\xb5\x2f\xfd", "with zstd"),
+        (&tar, "a tar archive"),
+        (&tar_gz.finish().unwrap(), "a tar archive"),
+    ] {
+        let (code, printed) = run(start, "- --model register");
+        assert!(code == 254 && printed.contains(name), "{printed}");
+    }
+}

@@ -71,6 +71,9 @@ fn with_source<T>(
     let unreadable = |reason| InputError::new(name, ParseError { line: 0, reason });
     let in_memory = |bytes: &[u8]| {
         let text = decode::to_utf8(bytes, decode::DECOMPRESSED_BYTES_MAX).map_err(unreadable)?;
+        if let Some(hint) = unsupported::archive_hint(&text) {
+            return Err(unreadable(hint.to_owned()));
+        }
         let text = line_prefixes::strip_prefixes(&text);
         let source =
             DetectedInput::new(name, InputLocation::Memory(&text), &text, text.len(), format);

@@ -1,7 +1,8 @@
 //! Recognizes unsupported history formats, and tells the user what to provide instead.
 //!
-//! Detection runs only after parsing has failed. Input that starts with a supported event or record
-//! never matches, so a hint cannot hide a real parse error.
+//! Archives are recognized by their magic numbers, and text formats only after parsing has failed.
+//! Input that starts with a supported event or record never matches, so a hint cannot hide a real
+//! parse error.
 
 use serde_json::{Deserializer, Value as Json};
 
@@ -36,7 +37,29 @@ pub(super) fn with_format_hint(error: InputError, start: &[u8]) -> InputError {
     }
 }
 
+/// Returns a hint if the input is an archive, or uses an unsupported compression format.
+pub(super) fn archive_hint(start: &[u8]) -> Option<&'static str> {
+    const TAR: &str = "the input is a tar archive: extract the history with `tar -xf`";
+    const ZIP: &str = "the input is a zip archive: extract the history with `unzip`, or save it \
+                       as CSV if it is a spreadsheet";
+    // The offset of each magic number, its bytes, and the hint.
+    const FORMATS: [(usize, &[u8], &str); 6] = [
+        (0, b"PK\x03\x04", ZIP),
+        (0, b"\xfd7zXZ\0", "the input is compressed with xz: decompress it with `xz -d`"),
+        (4, b"1AY&SY", "the input is compressed with bzip2: decompress it with `bzip2 -d`"),
+        (0, b"\x28\xb5\x2f\xfd", "the input is compressed with zstd: decompress it with `zstd -d`"),
+        (257, b"ustar\0", TAR),
+        (257, b"ustar  \0", TAR),
+    ];
+    FORMATS
+        .into_iter()
+        .find_map(|(offset, magic, hint)| start.get(offset..)?.starts_with(magic).then_some(hint))
+}
+
 fn format_hint(start: &[u8]) -> Option<&'static str> {
+    if let Some(hint) = archive_hint(start) {
+        return Some(hint);
+    }
     if start.starts_with(b"JEPSEN") {
         return Some(JEPSEN_STORE);
     }
