@@ -78,3 +78,12 @@ fn archives_are_named() {
         assert!(code == 254 && printed.contains(name), "{printed}");
     }
 }
+
+#[test]
+fn infinite_return_time_is_an_unknown_outcome() {
+    let history = include_str!("../histories/register_return-at-infinity_invalid.jsonl");
+    for time in ["9223372036854775807", "9223372036854776000", r#"9.223372e18,"type":"ok""#] {
+        let history = history.replace("9223372036854775807", time);
+        assert_check(&history, "register", 1, "write: 0 ok, 0 fail, 1 info\n");
+    }
+}

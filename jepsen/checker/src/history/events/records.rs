@@ -11,7 +11,7 @@
 //! - The conversion never invents an ordering. A record without a client gets its own process.
 //!   Transactions without invocations all get time 0, so only process order constrains them.
 //! - A record with no return time, or with an error but no explicit outcome, has an unknown
-//!   outcome. Its client continues as a new process.
+//!   outcome. So does one that returns at 2^63-1. Its client continues as a new process.
 //! - A field that could affect the outcome or result is interpreted or rejected, never ignored.
 //! - Records with start and end times may appear in any order.
 //!
@@ -23,7 +23,7 @@ use smol_str::SmolStr;
 use super::parse_error::ParseError;
 use super::parsed_event::{self, Fields, ParsedEvent};
 use super::process_names::RawProcess;
-use super::timestamp::{RawTimestamp, TIME_FIELD, numeric_value};
+use super::timestamp::{RawTimestamp, TIME_FIELD, is_infinite, numeric_value};
 use crate::history::{Details, Event, EventType, Process, Value};
 
 // Accepted field names, which are matched ignoring case, `_` and `-`.
@@ -140,6 +140,8 @@ pub(crate) struct RecordConverter {
     awaits_completion: bool,
     /// Whether any counter update has separate input or output fields, and so may return a total.
     has_totals: bool,
+    /// Whether any record has a return time, even an infinite one.
+    has_return_times: bool,
 }
 
 /// One operation, with both its invocation and completion.
@@ -164,6 +166,7 @@ impl RecordConverter {
             pending: Vec::new(),
             awaits_completion: false,
             has_totals: false,
+            has_return_times: false,
         }
     }
 
@@ -193,12 +196,16 @@ impl RecordConverter {
         }
         let raw_process = raw_process.unwrap_or(RawProcess::from_id(self.count));
         self.count += 1;
+        let mut never_returned = false;
         let (invoked, returned) = match self.layout {
             RecordLayout::Intervals(call, end) => {
                 let invoked = take_time(&mut fields, call)?;
                 let invoked =
                     invoked.ok_or_else(|| format!("the record has no `{call}` timestamp"))?;
-                (invoked, take_return_time(&mut fields, end)?)
+                let returned = take_return_time(&mut fields, end)?;
+                self.has_return_times |= returned != Value::Nil;
+                never_returned = is_infinite(&returned);
+                (invoked, if never_returned { None } else { RawTimestamp::parse(end, &returned)? })
             }
             RecordLayout::CompletionsOnly | RecordLayout::Alternating => {
                 (RawTimestamp::default(), Some(RawTimestamp::default()))
@@ -212,6 +219,7 @@ impl RecordConverter {
                     "found an invocation, but the operation on line {first} has none"
                 ));
             }
+            Some(EventType::Ok) if never_returned => EventType::Info,
             Some(EventType::Ok) if returned.is_none() => {
                 return Err("the record has type ok, but no return time".to_owned());
             }
@@ -306,7 +314,7 @@ impl RecordConverter {
     pub(crate) fn finish(mut self) -> Result<Vec<OperationRecord>, ParseError> {
         if let RecordLayout::Intervals(call, end) = self.layout
             && !self.is_empty()
-            && self.pending.iter().all(|record| record.returned.is_none())
+            && !self.has_return_times
         {
             let reason = format!(
                 "no record has a return time: write it as `{end}`. If you recorded a duration, \
@@ -398,8 +406,8 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
 }
 
 /// Removes the return time from the field `end_field`. Fails if it appears under another name.
-fn take_return_time(fields: &mut Fields, end_field: &str) -> Result<Option<RawTimestamp>, String> {
-    let returned = take_time(fields, end_field)?;
+fn take_return_time(fields: &mut Fields, end_field: &str) -> Result<Value, String> {
+    let returned = take_non_nil(fields, &[end_field]);
     let is_end = |(name, value): &&(SmolStr, Value)| {
         INTERVAL_FIELDS.iter().any(|(_, end_field)| matches_name(name, end_field))
             && numeric_value(value).is_some()
@@ -410,7 +418,7 @@ fn take_return_time(fields: &mut Fields, end_field: &str) -> Result<Option<RawTi
         let advice = format!("if that is the return time, name it `{end_field}` in all records");
         return Err(format!("the record has `{name}` instead of `{end_field}`: {advice}"));
     }
-    Ok(returned)
+    Ok(returned.unwrap_or_default())
 }
 
 /// Merges the various error and timeout fields into a single `"error"` field.

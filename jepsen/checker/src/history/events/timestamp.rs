@@ -81,6 +81,17 @@ pub(crate) fn numeric_value(value: &Value) -> Option<f64> {
     }
 }
 
+/// Whether a return time is 2^63-1, which histories for Porcupine use for "never returned". Tools
+/// that store numbers as floats round it, so anything close or larger counts too.
+pub(crate) fn is_infinite(value: &Value) -> bool {
+    const INFINITE_MIN: f64 = 9.22e18;
+    let number = match value {
+        Value::Symbol(digits) | Value::Text(digits) => digits.parse().ok(),
+        other => numeric_value(other),
+    };
+    number.is_some_and(|number| number >= INFINITE_MIN)
+}
+
 fn parse_number(text: &str) -> Option<Value> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit() || b"-.".contains(&byte));
     let float = || text.parse().ok().map(|number| Value::Float(Float(number)));
