@@ -27,6 +27,7 @@ pub mod recorder;
 
 pub use events::batch::TimeField;
 pub use events::event::{Details, Event, EventType, Process};
+pub(crate) use events::hints::InputHints;
 pub use events::process_names::ProcessNames;
 pub use events::value;
 pub use file::{Format, History, InputError, Operations, Skipped};

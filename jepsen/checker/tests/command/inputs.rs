@@ -87,3 +87,15 @@ fn infinite_return_time_is_an_unknown_outcome() {
         assert_check(&history, "register", 1, "write: 0 ok, 0 fail, 1 info\n");
     }
 }
+
+#[test]
+fn timeout_is_a_boolean_only_if_it_holds_both_0_and_1() {
+    let history = include_str!("../histories/register_timeout-as-0-and-1_valid.jsonl");
+    let printed = assert_check(history, "register", 0, "write: 0 ok, 0 fail, 1 info");
+    assert!(!printed.contains("unknown fields"), "{printed}");
+    let setting = r#"{"client":2,"f":"read","value":2,"call":5,"return":6,"timeout":5}"#;
+    assert_check(&format!("{history}{setting}"), "register", 1, "unknown fields: timeout");
+    let only_ones = history.replace(r#","timeout":0"#, "");
+    assert_check(&only_ones, "register", 1, "write: 1 ok");
+    assert_check(&only_ones.replace("timeout", "timed_out"), "register", 0, "1 info");
+}

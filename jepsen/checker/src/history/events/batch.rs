@@ -13,6 +13,7 @@ use std::mem::take;
 use smol_str::SmolStr;
 
 use super::event::{Event, EventType, Process};
+use super::hints::InputHints;
 use super::line_map::LineMap;
 use super::parse_error::ParseError;
 use super::parsed_event::{Fields, ParsedEvent, lookup_path, may_be_time};
@@ -78,6 +79,8 @@ pub(crate) struct Batch {
     pub(crate) fractional_times: Vec<usize>,
     /// Converts records to events, if the input does not consist of ordinary Jepsen events.
     pub(crate) records: Option<Box<RecordConverter>>,
+    /// What the records revealed about their notation.
+    pub(crate) hints: InputHints,
 }
 
 /// Where to find timestamps in events that have no `time` field.
@@ -176,6 +179,7 @@ impl Batch {
     /// Appends the operations that the [`RecordConverter`] buffered until the end of the input.
     pub(crate) fn finish_records(&mut self) -> Result<(), ParseError> {
         let Some(converter) = self.records.take() else { return Ok(()) };
+        self.hints = converter.hints();
         let records = converter.finish()?;
         // The timestamps are already known, so ignore other fields that look like one.
         if !records.is_empty() {

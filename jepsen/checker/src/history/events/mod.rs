@@ -8,6 +8,8 @@
 
 pub(super) mod batch;
 pub(super) mod event;
+pub(super) mod flags;
+pub(super) mod hints;
 pub(super) mod line_map;
 pub(super) mod parse_error;
 pub(super) mod parsed_event;

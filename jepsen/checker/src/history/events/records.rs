@@ -20,6 +20,8 @@
 
 use smol_str::SmolStr;
 
+use super::flags::{TimeoutColumn, parse_flag};
+use super::hints::InputHints;
 use super::parse_error::ParseError;
 use super::parsed_event::{self, Fields, ParsedEvent};
 use super::process_names::RawProcess;
@@ -32,7 +34,6 @@ const FUNCTION_FIELDS: [&str; 3] = ["f", "op", "operation"];
 const OUTCOME_FIELDS: [&str; 3] = ["type", "outcome", "status"];
 const OUTPUT_FIELDS: [&str; 4] = ["output", "result", "return", "ret"];
 const ERROR_FIELDS: [&str; 5] = ["error", "err", "exception", "errormessage", "errmsg"];
-const TIMEOUT_FIELDS: [&str; 2] = ["timeout", "timedout"];
 
 /// Fields that may hold the result of a read, but are too ambiguous to interpret.
 const AMBIGUOUS_RESULT_FIELDS: [&str; 9] =
@@ -142,12 +143,27 @@ pub(crate) struct RecordConverter {
     has_totals: bool,
     /// Whether any record has a return time, even an infinite one.
     has_return_times: bool,
+    timeouts: TimeoutColumn,
+    /// Records with a `timeout` of 1, which cannot be interpreted until the end of the input.
+    deferred: Vec<RawRecord>,
+}
+
+/// A client's record before its fields are interpreted.
+#[derive(Debug)]
+struct RawRecord {
+    line: usize,
+    /// The number of operations before this one in the file.
+    sequence: u64,
+    raw_process: RawProcess,
+    fields: Fields,
 }
 
 /// One operation, with both its invocation and completion.
 #[derive(Debug)]
 pub(crate) struct OperationRecord {
     pub(crate) line: usize,
+    /// The number of operations before this one in the file.
+    sequence: u64,
     /// The completion, which carries all remaining fields of the record.
     pub(crate) completion: ParsedEvent,
     pub(crate) input: Value,
@@ -167,6 +183,8 @@ impl RecordConverter {
             awaits_completion: false,
             has_totals: false,
             has_return_times: false,
+            timeouts: TimeoutColumn::default(),
+            deferred: Vec::new(),
         }
     }
 
@@ -195,7 +213,21 @@ impl RecordConverter {
             };
         }
         let raw_process = raw_process.unwrap_or(RawProcess::from_id(self.count));
+        let record = RawRecord { line, sequence: self.count, raw_process, fields };
         self.count += 1;
+        let timeout = get_field(&record.fields, &["timeout"]);
+        if timeout.is_some_and(|timeout| self.timeouts.observe(timeout)) {
+            self.deferred.push(record);
+        } else {
+            let timed_out = timeout.and_then(parse_flag) == Some(true);
+            self.convert_operation(record, timed_out)?;
+        }
+        Ok(None)
+    }
+
+    /// Interprets a record and buffers its operation. `timed_out` is the meaning of its `timeout`.
+    fn convert_operation(&mut self, record: RawRecord, timed_out: bool) -> Result<(), String> {
+        let RawRecord { line, sequence, raw_process, mut fields } = record;
         let mut never_returned = false;
         let (invoked, returned) = match self.layout {
             RecordLayout::Intervals(call, end) => {
@@ -211,7 +243,7 @@ impl RecordConverter {
                 (RawTimestamp::default(), Some(RawTimestamp::default()))
             }
         };
-        normalize_error(&mut fields);
+        normalize_error(&mut fields, timed_out);
         let outcome = match take_outcome(&mut fields)? {
             Some(EventType::Invoke) => {
                 let first = self.first_line;
@@ -257,13 +289,14 @@ impl RecordConverter {
         }
         self.pending.push(OperationRecord {
             line,
+            sequence,
             completion,
             input,
             is_delta_only,
             invoked,
             returned,
         });
-        Ok(None)
+        Ok(())
     }
 
     /// Adds a nemesis record, which becomes a single event.
@@ -287,6 +320,7 @@ impl RecordConverter {
         let invoked = invoked.unwrap_or_default();
         self.pending.push(OperationRecord {
             line,
+            sequence: self.count,
             completion,
             input: Value::Nil,
             is_delta_only: false,
@@ -310,8 +344,36 @@ impl RecordConverter {
         build_event(RawProcess::from_id(self.count - 1), kind, fields, false)
     }
 
+    /// Returns what the records so far reveal about their notation.
+    pub(crate) fn hints(&self) -> InputHints {
+        InputHints { ambiguous_timeout: self.timeouts.is_ambiguous() }
+    }
+
+    /// Converts the records with a `timeout` of 1, now that the whole column is known.
+    fn convert_deferred(&mut self) -> Result<(), ParseError> {
+        if self.deferred.is_empty() {
+            return Ok(());
+        }
+        let is_boolean = self.timeouts.is_boolean();
+        if is_boolean {
+            // The zeros were interpreted too, so do not report them as unknown fields.
+            for record in &mut self.pending {
+                remove_field(&mut record.completion.unknown, &["timeout"]);
+            }
+        }
+        for record in std::mem::take(&mut self.deferred) {
+            let line = record.line;
+            self.convert_operation(record, is_boolean)
+                .map_err(|reason| ParseError { line, reason })?;
+        }
+        // Restore the file order, which decides between records with equal timestamps.
+        self.pending.sort_by_cached_key(|record| record.sequence);
+        Ok(())
+    }
+
     /// Returns the buffered operations, sorted by invocation time.
     pub(crate) fn finish(mut self) -> Result<Vec<OperationRecord>, ParseError> {
+        self.convert_deferred()?;
         if let RecordLayout::Intervals(call, end) = self.layout
             && !self.is_empty()
             && !self.has_return_times
@@ -398,7 +460,7 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
         return Err(format!("ambiguous outcome ({name} is {flag}): {advice}"));
     }
     match take_non_nil(fields, &["ok", "success"]) {
-        Some(ok) if ok != Value::Bool(true) && outcome.is_none() && !has_error => {
+        Some(ok) if parse_flag(&ok) != Some(true) && outcome.is_none() && !has_error => {
             Err(format!("ambiguous outcome (ok is {ok}): {advice}"))
         }
         _ => Ok(outcome),
@@ -422,14 +484,17 @@ fn take_return_time(fields: &mut Fields, end_field: &str) -> Result<Value, Strin
 }
 
 /// Merges the various error and timeout fields into a single `"error"` field.
-fn normalize_error(fields: &mut Fields) {
+fn normalize_error(fields: &mut Fields, timed_out: bool) {
     let errors = ERROR_FIELDS.map(|name| remove_field(fields, &[name]).filter(is_error));
-    // A numeric timeout is a setting, not an outcome.
-    let timeout = TIMEOUT_FIELDS
-        .into_iter()
-        .find(|name| get_field(fields, &[name]) == Some(&Value::Bool(true)));
-    let timeout =
-        timeout.and_then(|name| remove_field(fields, &[name])).map(|_| Value::from("timeout"));
+    // Unlike `timeout`, a field named `timed_out` cannot be a setting.
+    let timeout = if timed_out {
+        remove_field(fields, &["timeout"])
+    } else if get_field(fields, &["timedout"]).and_then(parse_flag) == Some(true) {
+        remove_field(fields, &["timedout"])
+    } else {
+        None
+    };
+    let timeout = timeout.map(|_| Value::from("timeout"));
     let error = errors.into_iter().flatten().next().or(timeout);
     fields.extend(error.map(|error| ("error".into(), error)));
 }

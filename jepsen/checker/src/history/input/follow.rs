@@ -41,7 +41,7 @@ use crate::history::events::process_names::ProcessNames;
 use crate::history::formats::jepsen::EdnEventReader;
 use crate::history::formats::jsonl::JsonEventReader;
 use crate::history::formats::syntax::{Format, Syntax};
-use crate::history::{Event, EventType, Process, Skipped};
+use crate::history::{Event, EventType, InputHints, Process, Skipped};
 
 // Kept for compatibility with released code.
 #[doc(hidden)]
@@ -118,6 +118,10 @@ impl Follower {
     /// The processes that have names instead of numbers, so far.
     pub fn names(&self) -> &ProcessNames {
         &self.merger.names
+    }
+
+    pub(super) fn hints(&self) -> InputHints {
+        self.merger.hints
     }
 
     /// Returns the number of events parsed so far.

@@ -11,7 +11,7 @@ use crate::history::events::parse_error::ParseError;
 use crate::history::events::parsed_event::Fields;
 use crate::history::events::process_names::ProcessNames;
 use crate::history::pairing::{Clock, Operation, PairingError, pair, pair_owned};
-use crate::history::{Event, Skipped, Value};
+use crate::history::{Event, InputHints, Skipped, Value};
 
 /// A history that was read from a file.
 #[derive(Clone, Debug)]
@@ -31,6 +31,7 @@ pub struct History {
     pub others: Vec<SmolStr>,
     pub(super) lines: LineMap,
     pub(super) unknown_fields: Vec<(usize, Fields)>,
+    pub(crate) hints: InputHints,
 }
 
 /// The operations of a history that was read from a file, without its events.
@@ -52,6 +53,7 @@ pub struct Operations {
     #[doc(alias = "unknown_fields")]
     pub others: Vec<SmolStr>,
     pub(super) lines: LineMap,
+    pub(crate) hints: InputHints,
 }
 
 /// An error in a history file, with its location.
@@ -91,11 +93,19 @@ impl History {
 
     /// Consumes the history and pairs its events into operations without copying them.
     pub fn into_operations(self) -> Result<Operations, InputError> {
-        let Self { name, events, lines, skipped, keyed, names, others, .. } = self;
+        let Self { name, events, lines, skipped, keyed, names, others, hints, .. } = self;
         match pair_owned(events) {
-            Ok((clock, operations)) => {
-                Ok(Operations { name, clock, operations, skipped, keyed, names, others, lines })
-            }
+            Ok((clock, operations)) => Ok(Operations {
+                name,
+                clock,
+                operations,
+                skipped,
+                keyed,
+                names,
+                others,
+                lines,
+                hints,
+            }),
             Err(PairingError { position, reason }) => {
                 let reason = names.in_words(&reason).into_owned();
                 Err(InputError { name, line: lines.line(position), reason })

@@ -30,7 +30,7 @@ use crate::history::events::parse_error::ParseError;
 use crate::history::events::process_names::ProcessNames;
 use crate::history::events::timestamp::NANOS_PER_SECOND;
 use crate::history::events::value::Value;
-use crate::history::{Event, EventType, Process};
+use crate::history::{Event, EventType, InputHints, Process};
 
 /// The state carried from one chunk to the next.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +51,7 @@ pub(super) struct ChunkMerger {
     time_detector: TimeFieldDetector,
     /// The distinct names of unknown fields.
     pub(super) unknown_names: Vec<SmolStr>,
+    pub(super) hints: InputHints,
 }
 
 impl ChunkMerger {
@@ -66,6 +67,8 @@ impl ChunkMerger {
                 self.unknown_names.push(name);
             }
         }
+        // A file of records is always a single batch.
+        self.hints = batch.hints;
         let non_client_events = self.resolve_names(batch);
         self.resolve_keys(batch)?;
         self.normalize_time_unit(batch)?;

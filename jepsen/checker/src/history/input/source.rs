@@ -169,8 +169,18 @@ impl<'a> DetectedInput<'a> {
         skipped.nemesis_events = nemesis.count() as u64;
         let name = self.name.to_owned();
         let keyed = merger.is_keyed();
-        let ChunkMerger { names, unknown_names: others, .. } = merger;
-        Ok(History { name, events, skipped, keyed, names, others, lines, unknown_fields: fields })
+        let ChunkMerger { names, unknown_names: others, hints, .. } = merger;
+        Ok(History {
+            name,
+            events,
+            skipped,
+            keyed,
+            names,
+            others,
+            lines,
+            unknown_fields: fields,
+            hints,
+        })
     }
 
     fn read_operations(&self, config: ParallelConfig) -> Result<Operations, InputError> {
@@ -194,8 +204,18 @@ impl<'a> DetectedInput<'a> {
                 let (clock, operations) = collector.finish();
                 let name = self.name.to_owned();
                 let keyed = merger.is_keyed();
-                let ChunkMerger { names, unknown_names: others, .. } = merger;
-                Ok(Operations { name, clock, operations, skipped, keyed, names, others, lines })
+                let ChunkMerger { names, unknown_names: others, hints, .. } = merger;
+                Ok(Operations {
+                    name,
+                    clock,
+                    operations,
+                    skipped,
+                    keyed,
+                    names,
+                    others,
+                    lines,
+                    hints,
+                })
             }
             _ => self.read_history(ParallelConfig { threads: 1, ..config })?.into_operations(),
         }

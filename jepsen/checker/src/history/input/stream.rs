@@ -22,7 +22,7 @@ use crate::history::events::batch::TimeField;
 use crate::history::events::process_names::ProcessNames;
 use crate::history::formats::syntax::Format;
 use crate::history::pairing::{Clock, Operation, Paired, Pairing};
-use crate::history::{Event, Process, Skipped, SmolStr};
+use crate::history::{Event, InputHints, Process, Skipped, SmolStr};
 
 // Kept for compatibility with released code.
 #[doc(hidden)]
@@ -69,8 +69,19 @@ pub fn each<T>(
     format: Format,
     time_field: &TimeField,
     init: impl Fn() -> T,
-    mut visit: impl FnMut(&mut T, &Operation) -> Result<(), OpError>,
+    visit: impl FnMut(&mut T, &Operation) -> Result<(), OpError>,
 ) -> Result<StreamedHistory<T>, InputError> {
+    each_with_hints(input, format, time_field, init, visit).map(|(history, _)| history)
+}
+
+/// Like [`each()`], but also returns what the parser learned about the notation of the history.
+pub(crate) fn each_with_hints<T>(
+    input: StreamSource<'_>,
+    format: Format,
+    time_field: &TimeField,
+    init: impl Fn() -> T,
+    mut visit: impl FnMut(&mut T, &Operation) -> Result<(), OpError>,
+) -> Result<(StreamedHistory<T>, InputHints), InputError> {
     let (name, contents);
     let input = match input {
         StreamSource::File(path) if !path.is_file() => {
@@ -93,8 +104,8 @@ pub fn each<T>(
         visit(&mut accumulator, operation)
             .map_err(|error| history.error_at(error.index, error.reason))?;
     }
-    let Operations { name, clock, skipped, others, names, .. } = history;
-    Ok(StreamedHistory { of: accumulator, name, clock, skipped, others, names })
+    let Operations { name, clock, skipped, others, names, hints, .. } = history;
+    Ok((StreamedHistory { of: accumulator, name, clock, skipped, others, names }, hints))
 }
 
 /// Returns the name and contents of an input that can be read only once, such as a pipe.
@@ -113,7 +124,7 @@ fn try_stream<T>(
     time_field: &TimeField,
     init: &impl Fn() -> T,
     visit: &mut impl FnMut(&mut T, &Operation) -> Result<(), OpError>,
-) -> Option<StreamedHistory<T>> {
+) -> Option<(StreamedHistory<T>, InputHints)> {
     let (name, mut source): (String, Box<dyn Read + Send + '_>) = match input {
         StreamSource::File(path) => (path.display().to_string(), Box::new(File::open(path).ok()?)),
         StreamSource::Bytes(name, bytes) => (name.to_owned(), Box::new(bytes)),
@@ -144,7 +155,7 @@ fn try_stream<T>(
     };
     // A second thread parses, while this one pairs events and runs the callback.
     let (sender, events) = sync_channel::<Vec<Event>>(READ_AHEAD_CHUNKS);
-    let (names, others, keyed, skipped) = thread::scope(|scope| {
+    let (names, others, keyed, skipped, hints) = thread::scope(|scope| {
         let reader = scope.spawn(move || {
             let mut chunk = vec![0; CHUNK_BYTES];
             loop {
@@ -156,9 +167,10 @@ fn try_stream<T>(
             let names = follower.names().clone();
             let others = follower.others().to_vec();
             let keyed = follower.keyed();
+            let hints = follower.hints();
             let (events, skipped) = follower.finish().ok()?;
             sender.send(events).ok()?;
-            Some((names, others, keyed, skipped))
+            Some((names, others, keyed, skipped, hints))
         });
         // An error drops the receiver, which stops the parser thread.
         let paired = events.into_iter().try_for_each(&mut pair);
@@ -172,5 +184,8 @@ fn try_stream<T>(
         operation.give_up();
         visit(&mut accumulator, &operation).ok()?;
     }
-    (!keyed).then_some(StreamedHistory { of: accumulator, name, clock, skipped, others, names })
+    (!keyed).then_some((
+        StreamedHistory { of: accumulator, name, clock, skipped, others, names },
+        hints,
+    ))
 }

@@ -1,0 +1,8 @@
+//! Facts about how a history was written, which its events do not preserve.
+
+/// What a report needs to know about the notation of a history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct InputHints {
+    /// Whether the `timeout` field was always 1, and was therefore ignored as a setting.
+    pub(crate) ambiguous_timeout: bool,
+}
