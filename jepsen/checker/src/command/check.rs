@@ -111,7 +111,7 @@ const STANDARD_INPUT: &str = "-";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum InputFormat {
-    /// Detect the format from the contents.
+    /// Detect the format from the contents, including CSV and TSV with a header.
     Auto,
     /// Jepsen's history.edn.
     Edn,

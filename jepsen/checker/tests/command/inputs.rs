@@ -99,3 +99,97 @@ fn timeout_is_a_boolean_only_if_it_holds_both_0_and_1() {
     assert_check(&only_ones, "register", 1, "write: 1 ok");
     assert_check(&only_ones.replace("timeout", "timed_out"), "register", 0, "1 info");
 }
+
+/// A history that is valid if `READ` is replaced with 2, and has a stale read with 1.
+const OPERATION_ROWS: &str = "client,f,value,call,return,timeout
+1,read,,1,2,0
+0,write,1,10,20,0
+0,write,2,30,40,0
+2,write,3,41,42,1
+1,read,READ,50,60,0
+";
+
+/// Like [`OPERATION_ROWS`], but with one row per event. Only the timestamps reveal the stale read.
+const EVENT_ROWS: &str = "process,type,f,value,time
+0,invoke,write,1,10
+0,ok,write,1,20
+0,invoke,read,,50
+0,ok,read,READ,60
+1,invoke,write,2,30
+1,ok,write,2,40
+";
+
+#[test]
+fn csv_dialects_give_the_same_report() {
+    for (table, read, code) in [
+        (OPERATION_ROWS, "2", 0),
+        (OPERATION_ROWS, "1", 1),
+        (EVENT_ROWS, "2", 0),
+        (EVENT_ROWS, "1", 1),
+    ] {
+        let csv = table.replace("READ", read);
+        let expected = assert_check(&csv, "register", code, "");
+        let header = csv.lines().next().unwrap();
+        for dialect in [
+            csv.replace(',', ";").replace('\n', "\r\n"),
+            csv.replace(",,", ",\\N,").replace(',', "\t"),
+            csv.replace(',', " | ").replace('\n', "\r"),
+            csv.replace(",0\n", ",f\n").replace(",1\n", ",t\n").replace("write,2", "write,2.0"),
+            format!("\u{feff}{}", csv.to_uppercase()),
+            format!("\"{}\"", csv.trim_end().replace(',', "\",\"").replace('\n', "\"\n\"")),
+            format!("Run 7, by client\n\n{}", csv.replace('\n', "\n,,,,\n\n")),
+            format!("{csv}\u{feff}{header}\n"),
+        ] {
+            assert_check(&dialect, "register", code, expected.lines().last().unwrap());
+        }
+    }
+}
+
+#[test]
+fn malformed_csv_is_rejected_with_line_and_cause() {
+    let csv = OPERATION_ROWS.replace("READ", "1");
+    for (from, to, expected) in [
+        ("0,write,2,", "\r\n\n0,cas,[1,2],", ":6: the header has 6 columns, but this row has 7"),
+        (",60,0", "", ":6: the header has 6 columns, but this row has 4"),
+        ("40,0", "40,\"0", ":4: a quoted cell has no closing quote"),
+        ("timeout", "Value", ":1: the header has two columns named `value`"),
+        (",,1,", ",,1/2/2026,", ":2: call \"1/2/2026\" is neither a number nor a date"),
+        ("30", "1.767E+12", ":4: call 1.767E+12 may have been rounded"),
+        ("42,1", "42,WAHR", ":5: timeout WAHR is not a boolean"),
+        ("client", "3,read,9,1,2,0\nclient", ":1: this row looks like data"),
+        ("client,f,value,call,return,timeout\n", "", ":1: the input looks like CSV"),
+        ("call,return", "from,to", ":2: the row has no type"),
+        ("value", "v", ": the record has no value"),
+    ] {
+        assert_check(&csv.replace(from, to), "register", 254, expected);
+    }
+    assert_check("f;value;call;return\nwrite;1;900;1.500", "register", 254, "1.500 is ambiguous");
+}
+
+#[test]
+fn csv_cells_hold_lists_and_strings() {
+    for cas in [r#"["a","2"]"#, "('a', 2)", "[a 2]"] {
+        let csv = format!("Op;Value;Start Time;End Time\nwrite;a;0,5;1\ncas;{cas};2;3\nread;2;4;5");
+        assert_check(&csv, "cas-register", 0, "max 500 ms");
+    }
+    assert_check("f,value,call,return\nwrite,007,1,2\nread,7,3,4", "register", 1, "");
+    let appends = "f,key,input,output,call,return,zone\nget,k,,,0,0,x\nappend,k,a ,,1,2,x\n\
+                   append,k,b,,3,4,x\nget,k,,a b,5,6,x";
+    assert_check(appends, "kv", 0, "");
+    let transactions = "f,value,call,return\ntxn,[[:append 1 7]],1,2\ntxn,[[:r 1 []]],3,4";
+    assert_check(transactions, "list-append", 1, "");
+}
+
+#[test]
+fn edn_comment_is_not_a_csv_header() {
+    let edn = include_str!("../histories/queue_drain_valid.edn");
+    assert_check(&format!("; process, type, f, value\n{edn}"), "queue", 0, "");
+}
+
+#[test]
+fn both_remedies_for_a_time_in_the_fifth_column_work() {
+    let text = include_str!("../histories/register_time-in-fifth-column_bad-input.tsv");
+    assert_check(text, "register", 254, ":1: the fifth column (10) looks like a timestamp");
+    assert_check(&format!("process\ttype\tf\tvalue\ttime\n{text}"), "register", 1, "");
+    assert_check(text, "register --time-field none", 0, "ordered by line");
+}

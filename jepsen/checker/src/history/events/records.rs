@@ -1,6 +1,6 @@
 //! Converts histories that lack separate invocations or processes to ordinary events.
 //!
-//! The first record determines the [`RecordLayout`] of the file, which may be EDN or JSON:
+//! The first record determines the [`RecordLayout`] of the file, which may be EDN, JSON or CSV:
 //!
 //! ```text
 //! {"client":"w1","f":"read","value":7,"call":1000,"return":4000}   one record per operation
@@ -74,6 +74,44 @@ const INTERVAL_FIELDS: [(&str, &str); 12] = [
     ("invoked", "returned"),
 ];
 
+/// What a known field holds. CSV needs this to find its header and to infer the types of cells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FieldKind {
+    /// The name of a function or outcome.
+    Name,
+    /// An argument or result.
+    Value,
+    Time,
+    /// A boolean that indicates success or failure.
+    Flag,
+    /// A boolean or a duration.
+    Timeout,
+    Other,
+}
+
+impl FieldKind {
+    /// Classifies the field `name`. Returns `None` if it is unknown.
+    pub(crate) fn of(name: &str) -> Option<Self> {
+        let is_in = |names: &[&str]| names.iter().any(|wanted| matches_name(name, wanted));
+        if is_in(&FUNCTION_FIELDS) || is_in(&OUTCOME_FIELDS) {
+            Some(Self::Name)
+        } else if is_in(&[TIME_FIELD])
+            || INTERVAL_FIELDS.iter().any(|(call, end)| is_in(&[call, end]))
+        {
+            Some(Self::Time)
+        } else if is_in(&["value", "input"]) || is_in(&OUTPUT_FIELDS) {
+            Some(Self::Value)
+        } else if is_in(&["ok", "success"]) || is_in(&FAILURE_FLAGS.map(|(name, _)| name)) {
+            Some(Self::Flag)
+        } else if is_in(&["timeout", "timedout"]) {
+            Some(Self::Timeout)
+        } else {
+            (is_in(&CLIENT_FIELDS) || is_in(&ERROR_FIELDS) || is_in(&["key", "logindex"]))
+                .then_some(Self::Other)
+        }
+    }
+}
+
 /// How a file represents operations, if it does not use ordinary events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordLayout {
@@ -98,6 +136,13 @@ impl RecordLayout {
             !is_nemesis && (event_type(fields) != Some(EventType::Info) || is_interval())
         };
         Self::from_record(&records.find(is_client_record)?)
+    }
+
+    /// Returns the layout of a table that has columns for a start and an end time.
+    pub(crate) fn from_columns(names: &[SmolStr]) -> Option<Self> {
+        let has = |wanted| names.iter().any(|name| matches_name(name, wanted));
+        let (call, end) = INTERVAL_FIELDS.into_iter().find(|(call, end)| has(call) && has(end))?;
+        Some(RecordLayout::Intervals(call, end))
     }
 
     /// Detects the layout of a single record.
@@ -395,6 +440,27 @@ impl RecordConverter {
         });
         Ok(self.pending)
     }
+}
+
+/// Whether `fields` are those of an invocation event.
+pub(crate) fn is_invocation(fields: &Fields) -> bool {
+    event_type(fields) == Some(EventType::Invoke)
+}
+
+/// Converts a table row to an ordinary event. Its timestamp stays with the unknown fields.
+pub(crate) fn event_from_row(mut fields: Fields) -> Result<ParsedEvent, String> {
+    let kind = take_outcome(&mut fields)?.ok_or(
+        "the row has no type (invoke, ok, fail or info). If it is a whole operation, name its \
+         timestamp columns `call` and `return`",
+    )?;
+    let process = take_non_nil(&mut fields, &CLIENT_FIELDS)
+        .ok_or_else(|| format!("the row has no process: {}", parsed_event::NO_PROCESS_HINT))?;
+    let is_read =
+        get_field(&fields, &FUNCTION_FIELDS).is_some_and(|f| parsed_event::is_read(&f.to_name()));
+    if is_read && kind == EventType::Ok {
+        check_read_result(&fields, None)?;
+    }
+    build_event(RawProcess::from_name(&process.to_name()), kind, fields, false)
 }
 
 /// Builds an event, without a timestamp, from the remaining fields of a record.

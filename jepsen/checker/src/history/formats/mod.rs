@@ -10,3 +10,4 @@ pub mod jepsen;
 pub mod jsonl;
 pub(super) mod log;
 pub(super) mod syntax;
+pub(super) mod table;

@@ -3,14 +3,14 @@
 use super::edn::EdnReader;
 use super::jepsen::{self, EdnEventReader};
 use super::jsonl::{self, JsonEventReader};
-use super::log;
+use super::{log, table};
 use crate::history::events::batch::ChunkParser;
 use crate::history::events::records::RecordLayout;
 
 /// A history file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Detect the format from the contents.
+    /// Detect the format from the contents. This also recognizes CSV and TSV with a header.
     Auto,
     /// Jepsen's `history.edn`.
     Edn,
@@ -30,6 +30,8 @@ pub(crate) enum Syntax {
     Log,
     /// Jepsen's `history.txt`.
     Txt,
+    /// CSV or TSV with a header.
+    Table,
 }
 
 impl Syntax {
@@ -42,6 +44,7 @@ impl Syntax {
             Format::Log => Syntax::Log,
             Format::Auto if looks_like_json(start) => Syntax::Jsonl,
             Format::Auto if log::looks_like_log(start) => Syntax::Log,
+            Format::Auto if table::has_header(start) => Syntax::Table,
             Format::Auto => Syntax::Edn,
         }
     }
@@ -54,6 +57,7 @@ impl Syntax {
             }
             Syntax::Log => log::read_log_chunk,
             Syntax::Txt => log::read_txt_chunk,
+            Syntax::Table => table::read,
         }
     }
 
@@ -67,6 +71,7 @@ impl Syntax {
                 RecordLayout::detect(std::iter::from_fn(next_record))
             }
             Syntax::Jsonl => RecordLayout::detect(jsonl::leading_records(start)),
+            Syntax::Table => table::record_layout(start),
             Syntax::Log | Syntax::Txt => None,
         }
     }
@@ -76,7 +81,7 @@ impl Syntax {
         match self {
             Syntax::Edn => EdnReader::new(start).enter_sequence().ok()?,
             Syntax::Jsonl => start.trim_start().starts_with('[').then_some(b']'),
-            Syntax::Log | Syntax::Txt => None,
+            Syntax::Log | Syntax::Txt | Syntax::Table => None,
         }
     }
 }

@@ -186,6 +186,10 @@ impl Follower {
         batch.has_earlier_events = self.events > 0;
         batch.ends_in_error = self.ends_in_error;
         let consumed = match syntax {
+            Syntax::Table => {
+                let reason = "cannot follow CSV or TSV: check the complete file".to_owned();
+                Err(ParseError { line: 1, reason })
+            }
             _ if chunk == ChunkPosition::First && syntax.closing_bracket(text).is_some() => {
                 let reason =
                     "cannot follow an array of events: write one event per line".to_owned();
@@ -213,7 +217,7 @@ impl Follower {
             |ParseError { line, reason }| {
                 let line_offset = match syntax {
                     Syntax::Edn | Syntax::Jsonl => self.newlines,
-                    Syntax::Log | Syntax::Txt => 0,
+                    Syntax::Log | Syntax::Txt | Syntax::Table => 0,
                 };
                 self.error(ParseError { line: line - line_offset, reason })
             },

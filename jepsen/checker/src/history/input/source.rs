@@ -1,8 +1,8 @@
 //! Opens a history, detects its format, and chooses between parallel and sequential parsing.
 //!
 //! The format is detected from the contents, not the file name: JSON objects start with `{"`, logs
-//! contain `jepsen.util` lines, and the default is EDN. Gzip and UTF-16 are decoded in memory
-//! first.
+//! contain `jepsen.util` lines, CSV has a header, and the default is EDN. Gzip and UTF-16 are
+//! decoded in memory first.
 //!
 //! Large inputs are parsed in parallel. If that fails, they are parsed again sequentially, which
 //! produces the error messages. Both paths give identical results. Because of this fallback, only
@@ -25,6 +25,7 @@ use crate::history::events::line_map::LineMap;
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::records::{RecordConverter, RecordLayout};
 use crate::history::formats::syntax::{Format, Syntax};
+use crate::history::formats::table;
 use crate::history::pairing::{Clock, OperationCollector};
 use crate::history::{Process, Skipped};
 
@@ -136,7 +137,7 @@ impl<'a> DetectedInput<'a> {
         let closing = syntax.closing_bracket(start);
         let splitter = match syntax {
             Syntax::Edn | Syntax::Jsonl => ChunkSplitter::detect(start),
-            Syntax::Log | Syntax::Txt => ChunkSplitter::default(),
+            Syntax::Log | Syntax::Txt | Syntax::Table => ChunkSplitter::default(),
         };
         let time_field = &TimeField::Unsaid;
         let layout = syntax.record_layout(start);
@@ -228,7 +229,10 @@ impl<'a> DetectedInput<'a> {
         config: ParallelConfig,
         mut sink: impl FnMut(&mut Batch, usize) -> bool,
     ) -> Option<ChunkMerger> {
-        if !should_parallelize(self.bytes, config) || self.layout.is_some() {
+        if !should_parallelize(self.bytes, config)
+            || self.layout.is_some()
+            || self.syntax == Syntax::Table
+        {
             return None;
         }
         let mut sink = |batch: &mut Batch| {
@@ -282,6 +286,14 @@ impl<'a> DetectedInput<'a> {
         batch.records = self.layout.map(|layout| Box::new(RecordConverter::new(layout)));
         let parsed = (self.syntax.parser())(text, ChunkPosition::Whole, &mut batch)
             .and_then(|()| batch.finish_records());
+        // EDN is the fallback, so a table with an unrecognized header ends up in its parser.
+        if parsed.is_err()
+            && self.syntax == Syntax::Edn
+            && batch.forms <= 1
+            && table::lacks_header(text)
+        {
+            return Err(self.error(1, table::NO_HEADER));
+        }
         // A merge error concerns an event before the syntax error, so it takes precedence.
         merger
             .merge(&mut batch)

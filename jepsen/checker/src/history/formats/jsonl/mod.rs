@@ -335,7 +335,7 @@ pub fn from_json(json: Json) -> Result<Value, String> {
 }
 
 /// Parses embedded EDN, which must be exactly one form.
-fn parse_embedded_edn(text: &str) -> Result<Value, String> {
+pub(super) fn parse_embedded_edn(text: &str) -> Result<Value, String> {
     let mut reader = EdnReader::new(text);
     let form = reader.next_form().map_err(|error| error.reason)?;
     let (_, form) = form.ok_or("the EDN is empty")?;

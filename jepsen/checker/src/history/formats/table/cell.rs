@@ -1,0 +1,106 @@
+//! Infers the type of a cell, because CSV has only text.
+//!
+//! A value must parse identically on its own and inside a list, or a write of `7` would not match a
+//! read of `[7]`. Only numbers in their usual notation are converted, so `007` differs from `7`.
+
+use serde_json::Number;
+
+use crate::history::Value;
+use crate::history::events::flags::parse_flag;
+use crate::history::events::records::FieldKind;
+use crate::history::events::timestamp::is_infinite;
+use crate::history::formats::jsonl::{from_json, parse_embedded_edn};
+
+/// How databases and programming languages export a missing value.
+const NULLS: [&str; 10] = ["", "null", "NULL", "nil", "<nil>", "None", "\\N", "NA", "N/A", "NaN"];
+
+/// Parses a cell. `kind` is `None` for an unknown column. An error is the predicate of a sentence
+/// about the cell.
+pub(super) fn parse(
+    cell: &str,
+    kind: Option<FieldKind>,
+    delimiter: u8,
+) -> Result<Value, &'static str> {
+    let text = cell.trim();
+    let value = parse_collection(text).unwrap_or_else(|| parse_scalar(text));
+    match kind {
+        _ if value == Value::Nil => Ok(value),
+        Some(FieldKind::Name) => Ok(Value::Text(value.to_name().to_ascii_lowercase())),
+        Some(FieldKind::Flag) => Ok(parse_flag(&value).map_or(value, Value::Bool)),
+        // A word such as `WAHR` may mean true, so it cannot be ignored as a setting.
+        Some(FieldKind::Timeout)
+            if parse_flag(&value).is_none()
+                && !text.starts_with(|first: char| first.is_ascii_digit() || first == '-') =>
+        {
+            Err("is not a boolean: write true or false")
+        }
+        Some(FieldKind::Time) if is_infinite(&value) => Ok(value),
+        Some(_) if text.contains("E+") && text.replace(',', ".").parse::<f64>().is_ok() => {
+            Err("may have been rounded by a spreadsheet: export the column with all its digits")
+        }
+        // Spreadsheets use semicolons in the locales that have a decimal comma.
+        Some(FieldKind::Time) if delimiter == b';' && text.contains(',') => {
+            Ok(Value::Text(text.replace(',', ".")))
+        }
+        Some(FieldKind::Time) if delimiter == b';' && may_have_thousands_point(text) => {
+            Err("is ambiguous in a file with semicolons: remove the point if it separates \
+                 thousands, or write a decimal comma")
+        }
+        // Spaces in a string value are significant: appending "a " and "b" gives "a b".
+        Some(FieldKind::Value) if matches!(value, Value::Text(_)) => Ok(cell.into()),
+        _ => Ok(value),
+    }
+}
+
+/// Whether `text` is like `1.500`, which means 1500 in locales that have a decimal comma.
+fn may_have_thousands_point(text: &str) -> bool {
+    text.split_once('.')
+        .is_some_and(|(whole, rest)| matches!(whole.parse(), Ok(1..=999_u16)) && rest.len() == 3)
+}
+
+fn parse_scalar(text: &str) -> Value {
+    if NULLS.contains(&text) {
+        return Value::Nil;
+    }
+    match text {
+        "true" | "True" | "TRUE" => Value::Bool(true),
+        "false" | "False" | "FALSE" => Value::Bool(false),
+        _ => match text.strip_prefix(':') {
+            Some(name) => Value::Keyword(name.to_owned()),
+            None => parse_number(text).unwrap_or_else(|| text.into()),
+        },
+    }
+}
+
+fn parse_number(text: &str) -> Option<Value> {
+    // pandas writes 7 as 7.0 in a column that has empty cells.
+    let digits = text.strip_suffix(".0").filter(|digits| !digits.contains('.')).unwrap_or(text);
+    let number = digits.parse::<Number>().ok().filter(|number| number.to_string() == digits)?;
+    from_json(number.into()).ok()
+}
+
+/// Parses a collection in the notation of JSON, Python or EDN.
+fn parse_collection(text: &str) -> Option<Value> {
+    if !text.starts_with(['[', '(', '{']) && !text.starts_with("#{") {
+        return None;
+    }
+    let value = match serde_json::from_str(text) {
+        Ok(json) => from_json(json),
+        // EDN ignores commas, so Python's lists and tuples differ only in their quotes.
+        Err(_) if !text.contains('"') => parse_embedded_edn(&text.replace('\'', "\"")),
+        Err(_) => parse_embedded_edn(text),
+    };
+    value.ok().map(normalize_elements)
+}
+
+/// Gives each element of a list or set the type that it would have in a cell of its own.
+fn normalize_elements(value: Value) -> Value {
+    match value {
+        Value::Vector(items) | Value::List(items) => {
+            Value::Vector(items.into_iter().map(normalize_elements).collect())
+        }
+        Value::Set(items) => Value::Set(items.into_iter().map(normalize_elements).collect()),
+        Value::Text(_) | Value::Symbol(_) | Value::Float(_) => parse_scalar(&value.to_name()),
+        other => other,
+    }
+}

@@ -1,0 +1,127 @@
+//! Parses CSV and TSV, with one row per event or per operation.
+//!
+//! ```text
+//! client,f,value,call,return
+//! 0,write,17,1000,4000
+//! ```
+//!
+//! [`header`] finds the delimiter and the columns, and [`cell`] infers the type of each value. The
+//! rows are then interpreted like JSON records. A title, empty rows and repeats of the header are
+//! skipped. Any other malformed row is an error, because skipping it could hide a violation.
+//!
+//! A table is parsed as a single chunk, because only the first chunk would have the header.
+
+mod cell;
+mod header;
+
+use csv::{ReaderBuilder, StringRecord};
+
+use self::header::Header;
+use crate::history::events::batch::{Batch, ChunkPosition};
+use crate::history::events::parse_error::ParseError;
+use crate::history::events::records::{self, RecordLayout};
+
+/// The accepted delimiters.
+const DELIMITERS: [u8; 4] = *b",;\t|";
+
+/// The error for a table without a usable header.
+pub(crate) const NO_HEADER: &str = "the input looks like CSV or TSV, but its header is missing or not recognized: name the \
+     columns client, f, value, call and return for one row per operation, or process, type, f, \
+     value and time for one row per event";
+
+/// Whether `start` has the header of a history.
+pub(crate) fn has_header(start: &str) -> bool {
+    Header::find(start).is_some()
+}
+
+/// Whether `start` begins with rows of equal width, but has no recognized header.
+pub(crate) fn lacks_header(start: &str) -> bool {
+    let is_table = |delimiter| {
+        let mut widths = rows(start, delimiter, 1).map_while(Result::ok).map(|row| row.cells.len());
+        widths.next().is_some_and(|width| width >= 3 && widths.next() == Some(width))
+    };
+    let first = start.trim_start().lines().next().unwrap_or_default();
+    let may_be_edn = first.contains('{') || first.contains(" :") || first.starts_with(';');
+    !may_be_edn && DELIMITERS.into_iter().any(is_table) && !has_header(start)
+}
+
+/// Detects the record layout. Returns `None` if the rows are ordinary events.
+pub(crate) fn record_layout(start: &str) -> Option<RecordLayout> {
+    let header = Header::find(start)?;
+    let leading = || header.body(start).map_while(|row| header.fields(&row.ok()?.cells).ok());
+    RecordLayout::detect(leading()).or_else(|| {
+        // The first row may have an empty or malformed timestamp.
+        let layout = RecordLayout::from_columns(&header.names)?;
+        (!leading().any(|fields| records::is_invocation(&fields))).then_some(layout)
+    })
+}
+
+/// Parses a whole table.
+pub(crate) fn read(text: &str, _chunk: ChunkPosition, batch: &mut Batch) -> Result<(), ParseError> {
+    let header =
+        Header::find(text).ok_or_else(|| ParseError { line: 1, reason: NO_HEADER.to_owned() })?;
+    header.check_unique_names()?;
+    batch.skipped.other_lines += header.count_title_rows(text)?;
+    for row in header.body(text) {
+        let Row { line, cells } = row?;
+        let pushed = header.fields(&cells).and_then(|fields| match batch.records {
+            Some(_) => batch.push_record(line, fields),
+            None => batch.push_parsed(line, records::event_from_row(fields)?),
+        });
+        pushed.map_err(|reason| ParseError { line, reason })?;
+    }
+    Ok(())
+}
+
+/// A row with at least one non-empty cell.
+struct Row {
+    line: usize,
+    cells: StringRecord,
+}
+
+/// Iterates over the non-empty rows of `text`, which starts on line `first_line` of its file.
+fn rows(
+    text: &str,
+    delimiter: u8,
+    first_line: usize,
+) -> impl Iterator<Item = Result<Row, ParseError>> {
+    let mut reader = ReaderBuilder::new()
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .from_reader(text.as_bytes());
+    let mut cells = StringRecord::new();
+    let mut line = first_line;
+    let mut row_start = 0;
+    let mut row_end = 0;
+    std::iter::from_fn(move || {
+        loop {
+            // The reader's own line numbers do not account for empty lines before a row.
+            let next = text.len() - text[row_end..].trim_start_matches(['\r', '\n']).len();
+            line += count_line_breaks(&text[row_start..next]);
+            row_start = next;
+            match reader.read_record(&mut cells) {
+                Ok(true) => {}
+                Ok(false) => return None,
+                Err(error) => return Some(Err(ParseError { line, reason: error.to_string() })),
+            }
+            row_end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
+            // The reader accepts an unclosed quote, which would swallow the following rows.
+            if cells.as_slice().contains(['\r', '\n'])
+                && text[row_start..row_end].matches('"').count() % 2 == 1
+            {
+                let reason = "a quoted cell has no closing quote".to_owned();
+                return Some(Err(ParseError { line, reason }));
+            }
+            if !cells.as_slice().trim().is_empty() {
+                return Some(Ok(Row { line, cells: cells.clone() }));
+            }
+        }
+    })
+}
+
+/// Counts line breaks, which may be LF, CRLF or CR.
+fn count_line_breaks(text: &str) -> usize {
+    let breaks = memchr::memchr2_iter(b'\r', b'\n', text.as_bytes());
+    breaks.filter(|offset| !text[*offset..].starts_with("\r\n")).count()
+}
