@@ -18,8 +18,8 @@ use crate::budget::Budget;
 use crate::faults;
 use crate::history::edn::EdnReader;
 use crate::history::{
-    Clock, Event, Format, History, InputError, Operation, Operations, Outcome, ProcessNames,
-    Skipped, SmolStr, TimeField, Value,
+    Clock, Event, Format, History, InputError, InputHints, Operation, Operations, Outcome,
+    ProcessNames, Skipped, SmolStr, TimeField, Value,
 };
 use crate::junit::{self, Undecided};
 use crate::page::Page;
@@ -31,12 +31,14 @@ use crate::{Explanation, OpError, Verdict};
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 
+use self::time_scale::{TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
 use super::follow::{FollowOptions, FollowOutcome};
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck};
 use super::{BadArguments, is_user_error};
 
 mod isolation;
+mod time_scale;
 mod unsupported;
 
 /// Check recorded histories against a model.
@@ -65,11 +67,15 @@ pub struct CheckArgs {
     /// Format of the files.
     #[arg(long, value_enum, default_value = "auto")]
     format: InputFormat,
-    /// The timestamp field, if it is not `time`. It may hold nanoseconds, fractional seconds or
-    /// dates. Use `meta.ts` for a nested field, `start,end` if invocations and completions use
+    /// The timestamp field, if it is not `time`. It may hold numbers or dates.
+    /// Use `meta.ts` for a nested field, `start,end` if invocations and completions use
     /// different fields, or `none` to order events by line.
     #[arg(long, value_name = "NAME|none", value_parser = |name: &str| Ok::<_, String>(TimeField::named(name)))]
     time_field: Option<TimeField>,
+    /// The unit of numeric timestamps, for the times in the report. By default, Unix time is
+    /// detected, other integers are nanoseconds, and fractions are seconds.
+    #[arg(long, value_enum, value_name = "UNIT")]
+    time_unit: Option<TimeUnit>,
     /// Time limit for each file. When it is reached, the verdict is unknown.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
@@ -410,7 +416,9 @@ impl CheckArgs {
         // Only the page needs the events.
         let (report, page, line) = match &self.html {
             None => {
-                let history = source.operations(self.format.into(), &time_field)?;
+                let mut history = source.operations(self.format.into(), &time_field)?;
+                let times = self.time_source(&history.name, history.clock, history.hints);
+                let scale = times.rescale(&mut history.operations)?;
                 let Operations { clock, operations, .. } = &history;
                 let mut results = self
                     .check_operations(history.keyed, *clock, operations, &[])
@@ -418,31 +426,36 @@ impl CheckArgs {
                 substitute_all_names(&mut results, &history.names);
                 let line =
                     primary_culprit(&results).map_or(0, |index| history.error_at(index, "").line);
-                let report = self.build_report(
+                let mut report = self.build_report(
                     &history.name,
                     *clock,
                     operations,
                     (&history.skipped, &history.others),
                     results,
                 );
+                report.notes.splice(0..0, scale.notes);
                 (report, None, line)
             }
             Some(_) => {
-                let history = source.history(self.format.into(), &time_field)?;
-                let (clock, operations) = history.operations()?;
+                let mut history = source.history(self.format.into(), &time_field)?;
+                let (clock, mut operations) = history.operations()?;
+                let times = self.time_source(&history.name, clock, history.hints);
+                let scale = times.rescale(&mut operations)?;
+                scale.convert_events(&mut history.events);
                 let mut results = self
                     .check_operations(history.keyed, clock, &operations, &history.events)
                     .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
                 substitute_all_names(&mut results, &history.names);
                 let line = primary_culprit(&results).map_or(0, |index| history.line(index));
                 let order = results.linearization.take();
-                let report = self.build_report(
+                let mut report = self.build_report(
                     &history.name,
                     clock,
                     &operations,
                     (&history.skipped, &history.others),
                     results,
                 );
+                report.notes.splice(0..0, scale.notes);
                 let page = Page::of(&report, &history.events, clock, &operations);
                 (report, Some(Page { order, ..page }.html_of(&history, &[])), line)
             }
@@ -483,6 +496,10 @@ impl CheckArgs {
             reads_whole_set: true,
             add_returns_total: false,
         }
+    }
+
+    fn time_source<'a>(&self, name: &'a str, clock: Clock, hints: InputHints) -> TimeSource<'a> {
+        TimeSource { name, clock, hints, unit: self.time_unit }
     }
 
     fn budget(&self) -> Budget {

@@ -101,6 +101,26 @@ impl Transactions {
         pushed.map_err(|reason| OpError { index: operation.index, reason })
     }
 
+    /// Returns the invocation time of each transaction, and its return time if it committed.
+    #[cfg(feature = "cli")]
+    pub(crate) fn spans(&self) -> impl Iterator<Item = (u64, Option<u64>)> + Clone {
+        self.history
+            .txns
+            .iter()
+            .map(|txn| (txn.invoked, (txn.returned != history::NEVER).then_some(txn.returned)))
+    }
+
+    /// Applies `convert`, which must preserve order, to all timestamps.
+    #[cfg(feature = "cli")]
+    pub(crate) fn convert_times(&mut self, convert: impl Fn(u64) -> u64) {
+        for txn in &mut self.history.txns {
+            txn.invoked = convert(txn.invoked);
+            if txn.returned != history::NEVER {
+                txn.returned = convert(txn.returned);
+            }
+        }
+    }
+
     /// Checks the history against `level`.
     #[doc(alias = "check")]
     pub fn judge(mut self, level: Level, clock: Clock) -> Judgement {

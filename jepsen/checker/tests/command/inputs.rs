@@ -193,3 +193,37 @@ fn both_remedies_for_a_time_in_the_fifth_column_work() {
     assert_check(&format!("process\ttype\tf\tvalue\ttime\n{text}"), "register", 1, "");
     assert_check(text, "register --time-field none", 0, "ordered by line");
 }
+
+#[test]
+fn unix_time_is_shown_relative_to_the_start() {
+    let history = include_str!("../histories/register_unix-milliseconds_invalid.jsonl");
+    let printed = assert_check(history, "register", 1, "250 ms");
+    assert!(printed.contains("(300 ms to 320 ms)"), "{printed}");
+    assert!(printed.contains("first operation, at 2025-12-29T09:20:00.100Z"), "{printed}");
+    let folder = tempfile::tempdir().unwrap();
+    let with_page = format!("register --html {}/page.html", folder.path().display());
+    assert_check(history, &with_page, 1, &printed);
+    assert_check(history, "register --time-unit ns", 1, "250 ns");
+    assert_check(history, "register --time-unit s", 254, "too large for its unit");
+    let transactions = "{:process 0 :type :invoke :value [[:r 1]] :time 1767000000100}
+        {:process 0 :type :ok :value [[:r 1 [7]]] :time 1767000000350}\n";
+    assert_check(transactions, "list-append", 1, "to 250 ms");
+}
+
+#[test]
+fn time_unit_comes_from_flag_field_name_or_magnitude() {
+    for (columns, times, flag, expected) in [
+        ("call,return", "100,350", "", "max 250 ns"),
+        ("call,return", "100,350", " --time-unit ms", "max 250 ms"),
+        ("call,return", "100,100.5", " --time-unit ms", "max 500 µs"),
+        ("start_us,end_us", "100,350", "", "max 250 µs"),
+        ("call,return", "1767000000,1767000012", "", "max 12 s"),
+        ("call,return", "1767000000000100,1767000000000350", "", "max 250 µs"),
+        // A monotonic nanosecond clock, half an hour after boot.
+        ("call,return", "1767000000000,1767000250000", "", "max 250 µs"),
+        ("call,return", "2024-02-29 23:59:59,2024-03-01 00:00:00", "", "2024-02-29T23:59:59.000Z"),
+    ] {
+        let history = format!("f,value,{columns}\nwrite,1,{times}\n");
+        assert_check(&history, &format!("register{flag}"), 0, expected);
+    }
+}

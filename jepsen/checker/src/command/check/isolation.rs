@@ -12,7 +12,7 @@ use super::{
 };
 use crate::command::offline::CheckResults;
 use crate::history::Clock;
-use crate::history::stream::{StreamSource, StreamedHistory, each};
+use crate::history::stream::{StreamSource, StreamedHistory, each_with_hints};
 use crate::page::Page;
 use crate::report::{Check, Report};
 use crate::transactions::{Judgement, Level, Transactions, Workload};
@@ -32,20 +32,28 @@ impl CheckArgs {
             HistorySource::Bytes(name, bytes) => StreamSource::Bytes(name, bytes),
         };
         let init = || (Transactions::new(workload), [0_usize; 3]);
-        let streamed =
-            each(input, self.format.into(), &time_field, init, |(all, counts), operation| {
+        let (streamed, hints) = each_with_hints(
+            input,
+            self.format.into(),
+            &time_field,
+            init,
+            |(all, counts), operation| {
                 counts[operation.outcome as usize] += 1;
                 is_untimed &= unsupported::is_untimed(Clock::Nanoseconds, operation);
                 all.push(operation)
-            })?;
+            },
+        )?;
         let StreamedHistory {
-            of: (transactions, [ok, fail, info]),
+            of: (mut transactions, [ok, fail, info]),
             name,
             clock,
             skipped,
             others,
             names,
         } = streamed;
+        let start = transactions.spans().map(|(invoked, _)| invoked).min().unwrap_or(0);
+        let scale = self.time_source(&name, clock, hints).scale(start, transactions.spans())?;
+        transactions.convert_times(|time| scale.convert(time));
         let is_untimed = is_untimed && clock == Clock::Nanoseconds && ok > 0;
         let strictest =
             if is_untimed { unsupported::default_untimed_level() } else { Level::STRICT };
@@ -70,6 +78,7 @@ impl CheckArgs {
         if clock == Clock::Positions {
             notes.push(LINE_ORDER_NOTE.to_owned());
         }
+        notes.extend_from_slice(&scale.notes);
         notes.extend(is_untimed.then(|| unsupported::UNTIMED_NOTE.to_owned()));
         let results = CheckResults { checks: vec![check], ..CheckResults::default() };
         let culprit = primary_culprit(&results);
@@ -81,7 +90,8 @@ impl CheckArgs {
             .transpose()?
         {
             None => (None, 0),
-            Some(history) => {
+            Some(mut history) => {
+                scale.convert_events(&mut history.events);
                 let (clock, operations) = history.operations()?;
                 let page = Page::of(&report, &history.events, clock, &operations);
                 (

@@ -5,4 +5,8 @@
 pub(crate) struct InputHints {
     /// Whether the `timeout` field was always 1, and was therefore ignored as a setting.
     pub(crate) ambiguous_timeout: bool,
+    /// Whether timestamps were fractions or dates, which the parser has converted from seconds.
+    pub(crate) in_seconds: bool,
+    /// The unit of the timestamps, if a field name such as `start_ms` states it.
+    pub(crate) nanos_per_tick: Option<u64>,
 }

@@ -391,7 +391,14 @@ impl RecordConverter {
 
     /// Returns what the records so far reveal about their notation.
     pub(crate) fn hints(&self) -> InputHints {
-        InputHints { ambiguous_timeout: self.timeouts.is_ambiguous() }
+        let nanos_per_tick = match self.layout {
+            RecordLayout::Intervals("startms", _) => Some(1_000_000),
+            RecordLayout::Intervals("startus", _) => Some(1000),
+            RecordLayout::Intervals("startns" | "callns", _) => Some(1),
+            _ => None,
+        };
+        let ambiguous_timeout = self.timeouts.is_ambiguous();
+        InputHints { ambiguous_timeout, nanos_per_tick, ..InputHints::default() }
     }
 
     /// Converts the records with a `timeout` of 1, now that the whole column is known.

@@ -41,8 +41,8 @@ impl RawTimestamp {
                 Ok(Some(Self { number: seconds_to_nanos(*seconds), has_fraction: true }))
             }
             Value::Float(_) => Err(format!(
-                "{name} {value} is too large for seconds: use fractional seconds or integer \
-                 nanoseconds"
+                "{name} {value} is too large for seconds: use fractional seconds, or integers in \
+                 any unit"
             )),
             Value::Text(text) => match (parse_number(text), parse_date(text)) {
                 (Some(number), _) => Self::parse(name, &number),

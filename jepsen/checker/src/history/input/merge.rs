@@ -67,11 +67,11 @@ impl ChunkMerger {
                 self.unknown_names.push(name);
             }
         }
-        // A file of records is always a single batch.
-        self.hints = batch.hints;
         let non_client_events = self.resolve_names(batch);
         self.resolve_keys(batch)?;
         self.normalize_time_unit(batch)?;
+        // The other hints come from records, and a file of records is always a single batch.
+        self.hints = InputHints { in_seconds: self.in_seconds == Some(true), ..batch.hints };
         self.shift_negative_times(batch)?;
         Self::check_timestamps_present(batch, &non_client_events)?;
         self.detect_time_field(batch, &non_client_events);
