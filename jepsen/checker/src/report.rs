@@ -107,6 +107,11 @@ pub struct Report {
 }
 
 impl Report {
+    /// The note for a `timeout` field that could be a boolean or a setting. The verdict repeats it,
+    /// because the other interpretation could change the verdict.
+    pub(crate) const AMBIGUOUS_TIMEOUT: &str = "`timeout` is always 1, so it was ignored as a \
+        setting; if it means that the operation timed out, rename it to `timed_out`";
+
     /// The note that marks a run without faults. The verdict repeats it, so that such a run is not
     /// mistaken for evidence of fault tolerance.
     pub const NO_FAULTS: &str = "no faults were injected";
@@ -220,6 +225,9 @@ impl Report {
         let mut reason = self.reason(exit);
         if exit != Exit::HarnessFailure && self.notes.iter().any(|note| note == Self::NO_FAULTS) {
             reason += &format!(" ({})", Self::NO_FAULTS);
+        }
+        if self.notes.iter().any(|note| note == Self::AMBIGUOUS_TIMEOUT) {
+            reason += &format!(" ({})", Self::AMBIGUOUS_TIMEOUT);
         }
         format!("{}: {}", colour.verdict(exit.label()), terminal::escape_line(&reason))
     }

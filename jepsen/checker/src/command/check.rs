@@ -31,7 +31,7 @@ use crate::{Explanation, OpError, Verdict};
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 
-use self::time_scale::{TimeSource, TimeUnit};
+use self::time_scale::{TimeScale, TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
 use super::follow::{FollowOptions, FollowOutcome};
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck};
@@ -433,7 +433,7 @@ impl CheckArgs {
                     (&history.skipped, &history.others),
                     results,
                 );
-                report.notes.splice(0..0, scale.notes);
+                report.notes.splice(0..0, notation_notes(history.hints, &scale));
                 (report, None, line)
             }
             Some(_) => {
@@ -455,7 +455,7 @@ impl CheckArgs {
                     (&history.skipped, &history.others),
                     results,
                 );
-                report.notes.splice(0..0, scale.notes);
+                report.notes.splice(0..0, notation_notes(history.hints, &scale));
                 let page = Page::of(&report, &history.events, clock, &operations);
                 (report, Some(Page { order, ..page }.html_of(&history, &[])), line)
             }
@@ -600,6 +600,12 @@ fn ignored_reads_note(operations: &[Operation]) -> Option<String> {
         "ignored {count} {reads} that returned an error (first error: {:?})",
         format!("{first:.80}")
     ))
+}
+
+/// Returns notes about how timestamps and ambiguous fields were interpreted.
+fn notation_notes(hints: InputHints, scale: &TimeScale) -> Vec<String> {
+    let timeout = hints.ambiguous_timeout.then(|| Report::AMBIGUOUS_TIMEOUT.to_owned());
+    scale.notes.iter().cloned().chain(timeout).collect()
 }
 
 /// Returns notes about the input that the parser skipped.

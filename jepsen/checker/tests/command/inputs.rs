@@ -96,7 +96,8 @@ fn timeout_is_a_boolean_only_if_it_holds_both_0_and_1() {
     let setting = r#"{"client":2,"f":"read","value":2,"call":5,"return":6,"timeout":5}"#;
     assert_check(&format!("{history}{setting}"), "register", 1, "unknown fields: timeout");
     let only_ones = history.replace(r#","timeout":0"#, "");
-    assert_check(&only_ones, "register", 1, "write: 1 ok");
+    let printed = assert_check(&only_ones, "register", 1, "write: 1 ok");
+    assert!(printed.lines().last().unwrap().contains("`timeout` is always 1"), "{printed}");
     assert_check(&only_ones.replace("timeout", "timed_out"), "register", 0, "1 info");
 }
 

@@ -78,7 +78,7 @@ impl CheckArgs {
         if clock == Clock::Positions {
             notes.push(LINE_ORDER_NOTE.to_owned());
         }
-        notes.extend_from_slice(&scale.notes);
+        notes.extend(super::notation_notes(hints, &scale));
         notes.extend(is_untimed.then(|| unsupported::UNTIMED_NOTE.to_owned()));
         let results = CheckResults { checks: vec![check], ..CheckResults::default() };
         let culprit = primary_culprit(&results);
