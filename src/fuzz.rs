@@ -19,7 +19,7 @@ use crate::{
     command::{
         applier::{Applier, Outcome},
         batch::ProposalBatch,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
     compat::protocol_version::{self, PROTOCOL_VERSION},
@@ -114,13 +114,13 @@ pub fn unpacked(corpus: &str) -> impl Iterator<Item = Vec<u8>> {
 
 /// The round-trip check and seed generator for one message type that [`codec`] decodes.
 pub(crate) struct MessageFuzzer {
-    read: fn(&[u8]) -> bool,
+    check: fn(&[u8]) -> bool,
     seeds: fn() -> Vec<Vec<u8>>,
 }
 
 impl MessageFuzzer {
     pub(crate) const fn new<T: Serialize + DeserializeOwned>() -> Self {
-        Self { read: check_round_trip::<T>, seeds: generate_seeds::<T> }
+        Self { check: check_round_trip::<T>, seeds: generate_seeds::<T> }
     }
 }
 
@@ -173,11 +173,11 @@ fn all_message_fuzzers() -> impl Iterator<Item = &'static MessageFuzzer> {
 fn fuzz_messages(bytes: &[u8]) -> bool {
     let mut decoded = false;
     for fuzzer in all_message_fuzzers() {
-        decoded |= (fuzzer.read)(bytes);
+        decoded |= (fuzzer.check)(bytes);
     }
     if let Ok(proposal) = Proposal::from_bytes(Bytes::copy_from_slice(bytes)) {
-        let rebuilt = Proposal::new(proposal.request(), proposal.origin(), proposal.command());
-        assert_eq!(rebuilt.origin(), proposal.origin());
+        let rebuilt = Proposal::new(proposal.request_id(), proposal.kind(), proposal.command());
+        assert_eq!(rebuilt.kind(), proposal.kind());
         assert_eq!(rebuilt.command(), proposal.command());
         decoded = true;
     }
@@ -209,16 +209,20 @@ fn fuzz_versioned_reply<T: Versioned>(bytes: &[u8]) -> bool {
 
 fn message_seeds() -> Vec<Vec<u8>> {
     let proposals = [
-        Origin::OpenSession { sessions_max: 9 },
-        Origin::Session { session: 1, sequence: 2, floor: 3 },
-        Origin::Keyed { key: b"order-17", keys_max: 5 },
-        Origin::SetVersion(ClusterVersion { encoding: Encoding::MessagePack, release: 7 }),
-        Origin::StartLeaderTask { term: 4 },
+        ProposalKind::OpenSession { sessions_max: 9 },
+        ProposalKind::Session { session_id: 1, sequence: 2, retry_floor: 3 },
+        ProposalKind::Keyed { key: b"order-17", keys_max: 5 },
+        ProposalKind::SetVersion(ClusterVersion {
+            encoding: Encoding::MessagePack,
+            app_version: 7,
+        }),
+        ProposalKind::StartLeaderTask { term: 4 },
     ]
     .map(|origin| Proposal::new(77, origin, b"command"));
     let several = proposals.iter().collect::<Vec<_>>();
     let batches = [None, Some(Time::from_millis(5))].map(|time| ProposalBatch::new(&several, time));
-    let hello = Hello { cluster: "c".into(), from: Some(1), node: None, disk: Some(3), lane: 1 };
+    let hello =
+        Hello { cluster_name: "c".into(), from: Some(1), node_id: None, disk_id: Some(3), lane: 1 };
     let mut seeds: Vec<Vec<u8>> =
         all_message_fuzzers().flat_map(|fuzzer| (fuzzer.seeds)()).collect();
     seeds.extend(proposals.iter().map(|proposal| proposal.bytes().to_vec()));
@@ -234,16 +238,16 @@ const FRAME_BYTES: usize = 256;
 
 /// Decodes the input as a stream of frames, and checks that chunking does not affect the result.
 fn fuzz_frames(bytes: &[u8]) -> bool {
-    let found = decode_frames(bytes, bytes.len());
+    let decoded = decode_frames(bytes, bytes.len());
     // An odd chunk size splits the header fields at varying offsets.
-    assert_eq!(decode_frames(bytes, 7), found);
-    let fixed = decode_frames(&with_checksums(bytes), bytes.len());
-    !found.0.is_empty() || !fixed.0.is_empty()
+    assert_eq!(decode_frames(bytes, 7), decoded);
+    let decoded_with_checksums = decode_frames(&with_checksums(bytes), bytes.len());
+    !decoded.0.is_empty() || !decoded_with_checksums.0.is_empty()
 }
 
 /// Feeds `bytes` to the frame decoder in chunks, and returns the frames and the first error.
 fn decode_frames(bytes: &[u8], chunk: usize) -> (Vec<Frame>, Option<FrameError>) {
-    let (mut input, mut found, mut skipping) = (BytesMut::new(), Vec::new(), None::<SkippedFrame>);
+    let (mut input, mut frames, mut skipping) = (BytesMut::new(), Vec::new(), None::<SkippedFrame>);
     for chunk in bytes.chunks(chunk.max(1)) {
         input.extend_from_slice(chunk);
         loop {
@@ -261,7 +265,7 @@ fn decode_frames(bytes: &[u8], chunk: usize) -> (Vec<Frame>, Option<FrameError>)
                             wire::read_frame(&mut BytesMut::from(&written[..]), FRAME_BYTES);
                         assert_eq!(again, Ok(Some(frame.clone())));
                     }
-                    found.push(frame);
+                    frames.push(frame);
                 }
                 Err(FrameError::Length { found: length, .. }) if length > FRAME_BYTES => {
                     skipping = SkippedFrame::begin(&mut input);
@@ -269,11 +273,11 @@ fn decode_frames(bytes: &[u8], chunk: usize) -> (Vec<Frame>, Option<FrameError>)
                         break;
                     }
                 }
-                Err(error) => return (found, Some(error)),
+                Err(error) => return (frames, Some(error)),
             }
         }
     }
-    (found, None)
+    (frames, None)
 }
 
 /// Recomputes each frame's CRC, so that mutated input gets past the checksum. A frame starts with a
@@ -295,7 +299,7 @@ fn frame_seeds() -> Vec<Vec<u8>> {
         let message = Message { kind, request: 5, body: Bytes::from_static(b"body") };
         let mut written = Vec::new();
         wire::write_frame(
-            &Frame { call, remaining: std::time::Duration::from_secs(1), message },
+            &Frame { call_id: call, remaining: std::time::Duration::from_secs(1), message },
             &mut written,
         );
         written
@@ -390,8 +394,8 @@ fn value_seeds() -> Vec<Vec<u8>> {
 
 /// Decodes the input as an application command received from a client.
 fn fuzz_values(bytes: &[u8]) -> bool {
-    let marked = payload::with_msgpack_prefix(bytes);
-    try_decode_value(bytes) | try_decode_value(&marked)
+    let prefixed = payload::with_msgpack_prefix(bytes);
+    try_decode_value(bytes) | try_decode_value(&prefixed)
 }
 
 /// Returns whether `bytes` decode as a command. Panics if admission accepts a command that does not
@@ -424,7 +428,10 @@ pub(crate) fn fuzz_state(bytes: &[u8]) -> bool {
     }
     let mut saved = Vec::new();
     if applier.save(&mut saved).is_ok()
-        && applier.capture().into_check().is_ok_and(|check| check(&mut &saved[..]).is_ok())
+        && applier
+            .capture()
+            .into_read_back_check()
+            .is_ok_and(|check| check(&mut &saved[..]).is_ok())
     {
         let mut again = Applier::new(TypedMachine::<Keeper>::boxed());
         again.load(&mut &saved[..]).expect("a saved state must load");
@@ -438,17 +445,17 @@ pub(crate) fn fuzz_state(bytes: &[u8]) -> bool {
 pub(crate) fn sample_appliers() -> [Applier; 2] {
     [Encoding::MessagePack, Encoding::Bincode].map(|encoding| {
         let mut applier = Applier::new(TypedMachine::<Keeper>::boxed());
-        let version = ClusterVersion { encoding, release: 0 };
+        let version = ClusterVersion { encoding, app_version: 0 };
         let command = |origin| {
             let value = Rich::Text("text".into(), 'c');
             let bytes = payload::write(&value, encoding).expect("the value is encodable");
             Proposal::new(1, origin, &bytes)
         };
-        let agree = Proposal::new(1, Origin::SetVersion(version), &[]);
-        let open = Proposal::new(2, Origin::OpenSession { sessions_max: 9 }, &[]);
-        let session = command(Origin::Session { session: 2, sequence: 0, floor: 0 });
-        let once = command(Origin::Keyed { key: b"key", keys_max: 9 });
-        let proposals = [agree, open, session, once];
+        let set_version = Proposal::new(1, ProposalKind::SetVersion(version), &[]);
+        let open_session = Proposal::new(2, ProposalKind::OpenSession { sessions_max: 9 }, &[]);
+        let session = command(ProposalKind::Session { session_id: 2, sequence: 0, retry_floor: 0 });
+        let keyed_write = command(ProposalKind::Keyed { key: b"key", keys_max: 9 });
+        let proposals = [set_version, open_session, session, keyed_write];
         // The legacy format has no `SetVersion` entry.
         let skipped = usize::from(encoding == Encoding::Bincode);
         for (position, proposal) in (1..).zip(&proposals).skip(skipped) {

@@ -48,18 +48,18 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The data that the admin endpoint reads from a node, in either strong or eventual mode.
 pub(crate) trait AdminSource: Send + Sync + 'static {
     /// Runs the liveness checks for `/livez`.
-    fn alive(&self) -> Health;
+    fn liveness(&self) -> Health;
     /// Runs the readiness checks for `/readyz`.
-    fn ready(&self) -> Health;
+    fn readiness(&self) -> Health;
     /// Renders the metrics in the Prometheus text format.
     fn metrics(&self) -> String;
     fn status_json(&self) -> String;
     /// Returns the members' addresses, as `host:port`.
-    fn addresses(&self) -> Vec<String>;
+    fn member_addrs(&self) -> Vec<String>;
     /// Diagnoses the whole cluster. A `Why` lists the problems found and their remedies.
-    fn why(&self) -> BoxFuture<'_, Why>;
+    fn diagnose(&self) -> BoxFuture<'_, Why>;
     /// Returns the timeline of a request, or `None` in eventual mode, which records no traces.
-    fn trace(&self, _request: u128) -> Option<BoxFuture<'_, Trace>> {
+    fn trace(&self, _request_id: u128) -> Option<BoxFuture<'_, Trace>> {
         None
     }
 }
@@ -112,14 +112,14 @@ pub(crate) async fn serve(
     node: Weak<dyn AdminSource>,
 ) -> Result<NodeRuntime, StartError> {
     // One worker thread is enough for probes and scrapes.
-    let ((), threads) = NodeRuntime::launch(1, async move || {
+    let ((), runtime) = NodeRuntime::launch(1, async move || {
         let listener = TcpListener::from_std(listener);
         let listener = listener.map_err(|error| StartError::io("serve HTTP", error))?;
         drop(TokioRuntime::spawn(accept_loop(listener, Arc::new(hosts), node)));
         Ok(())
     })
     .await?;
-    Ok(threads)
+    Ok(runtime)
 }
 
 /// Accepts connections, and serves each in its own task.
@@ -168,11 +168,12 @@ async fn handle_request(
         return HttpResponse::text(503, "The node was shut down.\n".into());
     };
     let panicked = || HttpResponse::text(500, "Internal error; see the node's log.\n".into());
-    let probe = |health: Health| {
+    let health_response = |health: Health| {
         let status = if health.is_ok() { 200 } else { 503 };
         HttpResponse::text(status, health.to_string())
     };
-    let is_allowed = |host| hosts.allows(host) || AllowedHosts::new(&node.addresses()).allows(host);
+    let is_allowed =
+        |host| hosts.allows(host) || AllowedHosts::new(&node.member_addrs()).allows(host);
     if !matches!(path, "/livez" | "/readyz" | "/metrics") && !host.is_none_or(is_allowed) {
         return HttpResponse::text(
             421,
@@ -189,8 +190,10 @@ async fn handle_request(
         "/page.js" => {
             HttpResponse::new(200, "text/javascript; charset=utf-8", include_str!("page.js").into())
         }
-        "/livez" => probe(node.alive()),
-        "/readyz" => read_blocking(node, |node| node.ready()).await.map_or_else(panicked, probe),
+        "/livez" => health_response(node.liveness()),
+        "/readyz" => read_blocking(node, |node| node.readiness())
+            .await
+            .map_or_else(panicked, health_response),
         "/metrics" => {
             let content_type = "text/plain; version=0.0.4; charset=utf-8";
             let metrics = read_blocking(node, |node| node.metrics()).await;
@@ -199,15 +202,15 @@ async fn handle_request(
         "/status" => read_blocking(node, |node| node.status_json())
             .await
             .map_or_else(panicked, HttpResponse::json),
-        "/why" if query == "json" => HttpResponse::json(to_json(&node.why().await)),
-        "/why" => HttpResponse::text(200, node.why().await.to_string()),
+        "/why" if query == "json" => HttpResponse::json(to_json(&node.diagnose().await)),
+        "/why" => HttpResponse::text(200, node.diagnose().await.to_string()),
         "/trace" => match trace_context::parse_request_id(query) {
             None => HttpResponse::text(
                 400,
                 "Missing or invalid request ID. Example: /trace?4bf92f3577b34da6a3ce929d0e0e4736\n"
                     .into(),
             ),
-            Some(request) => match node.trace(request) {
+            Some(request_id) => match node.trace(request_id) {
                 Some(trace) => HttpResponse::text(200, trace.await.to_string()),
                 None => HttpResponse::text(
                     404,

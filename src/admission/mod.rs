@@ -24,7 +24,7 @@ use self::{
 };
 use crate::{
     command::{
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
     config::Config,
@@ -38,19 +38,19 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Admission {
     /// One permit per in-flight request.
-    requests: ConcurrencyLimit,
+    request_limit: ConcurrencyLimit,
     /// One permit per KiB of in-flight payload.
-    kib: ConcurrencyLimit,
+    kib_limit: ConcurrencyLimit,
     command_bytes_max: usize,
     /// The limit on client sessions. It travels in proposals, so that all members evict alike.
     sessions_max: u64,
     /// The limit on idempotency keys, which also travels in proposals.
     keys_max: u64,
     /// The number of requests rejected because of overload.
-    rejected: AtomicU64,
+    rejected_count: AtomicU64,
     schemas: Option<Arc<SchemaRegistry>>,
     /// The shard that this cluster stores, if the state is sharded.
-    group: Option<Shard>,
+    shard: Option<Shard>,
 }
 
 /// The capacity held by an admitted request, released on drop.
@@ -63,14 +63,14 @@ pub(crate) struct AdmissionPermit<'a> {
 impl Admission {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
-            requests: ConcurrencyLimit::new(config.in_flight_max),
-            kib: ConcurrencyLimit::new(kib(config.in_flight_bytes_max)),
+            request_limit: ConcurrencyLimit::new(config.in_flight_max),
+            kib_limit: ConcurrencyLimit::new(kib(config.in_flight_bytes_max)),
             command_bytes_max: config.command_bytes_max,
             sessions_max: config.sessions_max,
             keys_max: config.keys_max,
-            rejected: AtomicU64::new(0),
+            rejected_count: AtomicU64::new(0),
             schemas: None,
-            group: None,
+            shard: None,
         }
     }
 
@@ -80,18 +80,18 @@ impl Admission {
     }
 
     /// Also rejects commands and queries whose keys belong to another shard.
-    pub(crate) fn with_group(self, group: Option<Shard>) -> Self {
-        Self { group, ..self }
+    pub(crate) fn with_shard(self, shard: Option<Shard>) -> Self {
+        Self { shard, ..self }
     }
 
     /// Rejects a query whose key belongs to another shard.
     pub(crate) fn check_query_shard(&self, query: &[u8]) -> Result<(), Error> {
-        self.group.as_ref().map_or(Ok(()), |group| group.check_query(query))
+        self.shard.as_ref().map_or(Ok(()), |shard| shard.check_query(query))
     }
 
     /// Rejects a payload that exceeds the command size limit.
-    pub(crate) fn check_size(&self, what: &str, bytes: &[u8]) -> Result<(), Error> {
-        check_size(what, bytes.len(), self.command_bytes_max)
+    pub(crate) fn check_size(&self, payload_kind: &str, bytes: &[u8]) -> Result<(), Error> {
+        check_size(payload_kind, bytes.len(), self.command_bytes_max)
     }
 
     /// Validates the size, shard and schema of a remote query.
@@ -123,25 +123,27 @@ impl Admission {
         self.check_size("command", proposal.command())?;
         let proposal = proposal.with_limits(self.sessions_max, self.keys_max);
         // The origin distinguishes client commands from the library's internal log entries.
-        match proposal.origin() {
-            Origin::OpenSession { .. } => {}
-            Origin::SetVersion(_) | Origin::SetHlcOffset { .. } | Origin::MarkLearner { .. } => {
+        match proposal.kind() {
+            ProposalKind::OpenSession { .. } => {}
+            ProposalKind::SetVersion(_)
+            | ProposalKind::SetHlcOffset { .. }
+            | ProposalKind::MarkLearner { .. } => {
                 return Err(Error::invalid("only members may propose internal log entries"));
             }
-            Origin::StartLeaderTask { .. } => {
+            ProposalKind::StartLeaderTask { .. } => {
                 return Err(Error::invalid("only members may start a leader task"));
             }
-            Origin::Session { .. } | Origin::Keyed { .. } => {
+            ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {
                 // A positional encoding could decode as a different command after a schema change.
                 if encoding_of(proposal.command()) != version.encoding {
                     return Err(encoding_mismatch("commands", version.encoding));
                 }
                 match validate(proposal.command()) {
-                    Ok(min_release) if min_release > version.release => {
+                    Ok(min_app_version) if min_app_version > version.app_version => {
                         return Err(Error::refused(
                             ErrorCode::OlderRelease,
                             format!(
-                                "this command needs release {min_release} of the application, \
+                                "this command needs release {min_app_version} of the application, \
                                  but not every member runs that release yet. Finish the rolling \
                                  upgrade first"
                             ),
@@ -162,8 +164,8 @@ impl Admission {
                         ));
                     }
                 }
-                if let Some(group) = &self.group {
-                    group.check_command(proposal.command())?;
+                if let Some(shard) = &self.shard {
+                    shard.check_command(proposal.command())?;
                 }
             }
         }
@@ -173,42 +175,42 @@ impl Admission {
 
     /// The number of requests in flight.
     pub(crate) fn in_flight(&self) -> usize {
-        self.requests.in_use()
+        self.request_limit.in_use()
     }
 
     /// The total number of requests rejected because of overload.
     pub(crate) fn rejected_count(&self) -> u64 {
-        self.rejected.load(Relaxed)
+        self.rejected_count.load(Relaxed)
     }
 
     /// Reserves capacity for one request with a payload of `bytes`, or fails with `Overloaded`.
     pub(crate) fn admit(&self, bytes: usize) -> Result<AdmissionPermit<'_>, Error> {
-        let full = |what: &'static str| {
-            self.rejected.fetch_add(1, Relaxed);
-            overloaded(what, format!("too many {what} in flight"))
+        let reject = |resource: &'static str| {
+            self.rejected_count.fetch_add(1, Relaxed);
+            overloaded(resource, format!("too many {resource} in flight"))
         };
-        let request = self.requests.try_acquire(1).ok_or_else(|| full("requests"))?;
-        let kib = self.kib.try_acquire(kib(bytes)).ok_or_else(|| full("bytes"))?;
+        let request = self.request_limit.try_acquire(1).ok_or_else(|| reject("requests"))?;
+        let kib = self.kib_limit.try_acquire(kib(bytes)).ok_or_else(|| reject("bytes"))?;
         Ok(AdmissionPermit { _request: request, _kib: kib })
     }
 }
 
 /// Returns `TooLarge` if `size` exceeds `limit`.
-pub(crate) fn check_size(what: &str, size: usize, limit: usize) -> Result<(), Error> {
+pub(crate) fn check_size(payload_kind: &str, size: usize, limit: usize) -> Result<(), Error> {
     match size <= limit {
         true => Ok(()),
         false => Err(Error::TooLarge(format!(
-            "{what} of {size} bytes exceeds the limit of {limit} bytes"
+            "{payload_kind} of {size} bytes exceeds the limit of {limit} bytes"
         ))),
     }
 }
 
 /// Builds the error for a payload that is not in the cluster's `encoding`.
-fn encoding_mismatch(what: &str, encoding: Encoding) -> Error {
+fn encoding_mismatch(payload_kind: &str, encoding: Encoding) -> Error {
     Error::refused(
         ErrorCode::Misconfigured,
         format!(
-            "this cluster takes {what} in {encoding} encoding. The client either uses an older \
+            "this cluster takes {payload_kind} in {encoding} encoding. The client either uses an older \
              sixbells build, or was previously connected to another cluster. To fix this, \
              upgrade the client and reconnect"
         ),

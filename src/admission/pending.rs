@@ -23,7 +23,7 @@ use crate::{
 /// An admitted request that awaits its result. `I` is the runtime's instant type, and `A` is the
 /// callback that delivers the response to the caller.
 pub(crate) struct AdmittedRequest<'a, I, A = Box<dyn FnOnce(Message) + Send>> {
-    pub(crate) id: u128,
+    pub(crate) request_id: u128,
     pub(crate) deadline: I,
     pub(crate) responder: A,
     pub(crate) _permit: AdmissionPermit<'a>,
@@ -31,7 +31,7 @@ pub(crate) struct AdmittedRequest<'a, I, A = Box<dyn FnOnce(Message) + Send>> {
 
 impl<I> AdmittedRequest<'_, I> {
     pub(crate) fn reply<T: Serialize>(self, result: &Result<T, Error>) {
-        (self.responder)(rpc::reply(self.id, result));
+        (self.responder)(rpc::reply(self.request_id, result));
     }
 }
 
@@ -50,18 +50,18 @@ pub(crate) fn admit_batch<'a, R: Runtime, T>(
     let mut batch = Vec::with_capacity(requests.len());
     let mut admitted = Vec::with_capacity(requests.len());
     for Request { message, remaining, answer: responder } in requests {
-        let Message { request: id, body, .. } = message;
+        let Message { request: request_id, body, .. } = message;
         match isolate_panic(|| admit(body, remaining)) {
             Some(Ok((value, _permit))) => {
                 batch.push(Some(AdmittedRequest {
-                    id,
+                    request_id,
                     deadline: started + remaining,
                     responder,
                     _permit,
                 }));
                 admitted.push(value);
             }
-            Some(Err(error)) => responder(rpc::reply::<()>(id, &Err(error))),
+            Some(Err(error)) => responder(rpc::reply::<()>(request_id, &Err(error))),
             None => {}
         }
     }
@@ -83,8 +83,8 @@ pub(crate) async fn wait_with_deadlines<'a, R: Runtime, T, A>(
 ) -> Option<T> {
     let mut future = pin!(future);
     loop {
-        let soonest = batch.iter().flatten().map(|request| request.deadline).min()?;
-        if let Ok(output) = R::timeout_at(soonest, future.as_mut()).await {
+        let next_deadline = batch.iter().flatten().map(|request| request.deadline).min()?;
+        if let Ok(output) = R::timeout_at(next_deadline, future.as_mut()).await {
             return Some(output);
         }
         let now = R::Instant::now();

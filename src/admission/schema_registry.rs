@@ -54,26 +54,26 @@ pub(crate) struct StartupSchemaCheck {
     history: SchemaHistory,
     history_changed: bool,
     /// The result of comparing this application's schema with the stored history.
-    start: StartupCheck,
+    comparison: StartupCheck,
 }
 
 impl StartupSchemaCheck {
     /// Loads the stored history and compares this application's schema with it.
     pub(crate) fn read(machine: MachineVtable, disk: &dyn Disk) -> Result<Self, StartError> {
-        let before = markers::read_schema_history(disk)?;
-        let mut history = before.clone();
-        let start = history.record_start((machine.app_schema)());
-        Ok(Self { machine, history_changed: history != before, history, start })
+        let stored = markers::read_schema_history(disk)?;
+        let mut history = stored.clone();
+        let comparison = history.record_start((machine.app_schema)());
+        Ok(Self { machine, history_changed: history != stored, history, comparison })
     }
 
     /// Configures `applier` to ignore removed fields when it loads a state.
     pub(crate) fn configure_applier(&self, applier: Applier) -> Applier {
-        applier.with_removed_fields(self.history.past.gone.clone())
+        applier.with_removed_fields(self.history.retired.removed_fields.clone())
     }
 
     /// Whether the logged commands must be passed to [`check`](Self::check).
     pub(crate) fn needs_log(&self) -> bool {
-        self.start.needs_log()
+        self.comparison.needs_log_scan()
     }
 
     /// Fails if this version cannot replay `command` faithfully. `None` stands for the commands
@@ -81,17 +81,21 @@ impl StartupSchemaCheck {
     pub(crate) fn check(&self, disk: &dyn Disk, command: Option<&[u8]>) -> Result<(), StartError> {
         let needs_check = self.needs_log()
             && command.is_none_or(|command| payload::strip_msgpack_prefix(command).is_some());
-        let refusal =
-            needs_check.then(|| self.start.rejection((self.machine.app_schema)(), command));
-        refusal
+        let rejection = needs_check
+            .then(|| self.comparison.rejection_reason((self.machine.app_schema)(), command));
+        rejection
             .flatten()
             .map_or(Ok(()), |reason| Err(markers::incompatible_schema_error(disk, reason)))
     }
 
-    /// Fails if this application version is older than the version `agreed` in the log. Taking a
+    /// Fails if this application version is older than the version `agreed_version` in the log. Taking a
     /// snapshot cannot resolve this.
-    pub(crate) fn check_release(&self, disk: &dyn Disk, agreed: u32) -> Result<(), StartError> {
-        too_old_reason(agreed, self.machine.release)
+    pub(crate) fn check_app_version(
+        &self,
+        disk: &dyn Disk,
+        agreed_version: u32,
+    ) -> Result<(), StartError> {
+        too_old_reason(agreed_version, self.machine.app_version)
             .map_or(Ok(()), |reason| Err(markers::incompatible_schema_error(disk, reason)))
     }
 
@@ -103,12 +107,12 @@ impl StartupSchemaCheck {
         if self.history_changed {
             markers::write_schema_history(&*disk, &self.history)?;
         }
-        for field in &self.start.removed_fields {
+        for field in &self.comparison.removed_fields {
             tracing::info!(
                 "field `{field}` was removed from the schema; its stored values are now ignored"
             );
         }
-        for field in &self.start.lost_fields {
+        for field in &self.comparison.lost_fields {
             tracing::warn!(
                 "this node was rolled back to an application version without `{field}`, and will \
                  lose that field's values. Upgrading it again will not bring them back. If other \
@@ -167,7 +171,10 @@ impl SchemaRegistry {
 
     /// Recomputes the cached flag, which lets requests skip the history lock if all schemas match.
     fn update_schemas_differ(&self, history: &SchemaHistory) {
-        let differ = history.members().values().any(|theirs| *theirs != self.local.fingerprints.0);
+        let differ = history
+            .member_fingerprints()
+            .values()
+            .any(|member_fingerprint| *member_fingerprint != self.local.fingerprints.0);
         // Injected bug: assume that every member has this node's schema.
         self.schemas_differ.store(differ && !bug_injected(Bug::TypesUnasked), Ordering::Relaxed);
     }
@@ -190,7 +197,7 @@ impl SchemaRegistry {
     /// Returns the fingerprints that this node reports to its peers.
     pub(crate) fn fingerprints(&self) -> SchemaFingerprints {
         let (command, state) = self.local.fingerprints;
-        SchemaFingerprints { command, state, past: fingerprint(&self.history().past) }
+        SchemaFingerprints { command, state, history: fingerprint(&self.history().retired) }
     }
 
     /// Encodes this node's schema history for a peer.
@@ -206,45 +213,45 @@ impl SchemaRegistry {
     /// because that member may know the others'.
     pub(crate) fn record_fingerprints(
         &self,
-        member: u64,
+        member_id: u64,
         reported: Option<(u32, SchemaFingerprints)>,
-        knows_all: bool,
+        knows_all_schemas: bool,
     ) -> bool {
-        let matches_local = reported == Some((self.local.release, self.fingerprints()));
+        let matches_local = reported == Some((self.local.app_version, self.fingerprints()));
         let mut history = self.history();
         let already_fetched =
-            reported.is_some() && self.fetched.lock().get(&member) == reported.as_ref();
-        let before = history.members().get(&member).copied();
+            reported.is_some() && self.fetched.lock().get(&member_id) == reported.as_ref();
+        let before = history.member_fingerprints().get(&member_id).copied();
         // Treat a schema that only a newer build can decode as unknown.
-        if !history.record_member_schema(member, reported.map(|(_, reported)| reported.command))
+        if !history.record_member_schema(member_id, reported.map(|(_, reported)| reported.command))
             && already_fetched
         {
-            history.record_member_schema(member, None);
+            history.record_member_schema(member_id, None);
         }
-        if history.members().get(&member).copied() != before {
+        if history.member_fingerprints().get(&member_id).copied() != before {
             self.update_schemas_differ(&history);
             self.changed.notify_one();
         }
-        reported.is_some() && !(matches_local && knows_all) && !already_fetched
+        reported.is_some() && !(matches_local && knows_all_schemas) && !already_fetched
     }
 
     /// Merges a member's schema history, and remembers `reported` to avoid fetching it again.
     pub(crate) fn record_fetched(
         &self,
-        node_id: u64,
-        member: u64,
+        local_id: u64,
+        member_id: u64,
         reported: (u32, SchemaFingerprints),
         encoded: &[u8],
     ) {
-        self.merge_history(node_id, member, encoded);
-        self.fetched.lock().insert(member, reported);
+        self.merge_history(local_id, member_id, encoded);
+        self.fetched.lock().insert(member_id, reported);
     }
 
     /// Merges a member's schema history, as encoded by [`encode_history`](Self::encode_history).
-    pub(crate) fn merge_history(&self, node_id: u64, member: u64, peer_history: &[u8]) {
+    pub(crate) fn merge_history(&self, local_id: u64, member_id: u64, peer_history: &[u8]) {
         if let Some(peer_history) = from_bytes(peer_history) {
             let mut history = self.history();
-            history.merge_from_peer(node_id, member, peer_history);
+            history.merge_from_peer(local_id, member_id, peer_history);
             self.update_schemas_differ(&history);
             self.changed.notify_one();
         }
@@ -252,18 +259,21 @@ impl SchemaRegistry {
 
     /// Finds a member whose last known schema would ignore a field of `command`, and returns the
     /// member and the field.
-    pub(crate) fn ignored_by(
+    pub(crate) fn find_ignored_field(
         &self,
         command: &[u8],
         is_member: impl Fn(u64) -> bool,
     ) -> Option<(u64, String)> {
-        let members = self.schemas_differ().then(|| self.history().members().clone())?;
-        let mut others = members
-            .into_iter()
-            .filter(|(node, types)| !self.is_local_schema(*types) && is_member(*node));
-        others.find_map(|(node, types)| match self.predict_decoding(types, command) {
-            Readability::IgnoresField(field) => Some((node, field)),
-            _ => None,
+        let members =
+            self.schemas_differ().then(|| self.history().member_fingerprints().clone())?;
+        let mut others = members.into_iter().filter(|(node_id, schema_fingerprint)| {
+            !self.is_local_schema(*schema_fingerprint) && is_member(*node_id)
+        });
+        others.find_map(|(node_id, schema_fingerprint)| {
+            match self.predict_decoding(schema_fingerprint, command) {
+                Readability::IgnoresField(field) => Some((node_id, field)),
+                _ => None,
+            }
         })
     }
 
@@ -271,7 +281,7 @@ impl SchemaRegistry {
     /// writes.
     pub(crate) fn incompatibility_with(&self, encoded: &[u8]) -> Option<String> {
         let schema = from_bytes::<SchemaHistory>(encoded)?.into_app_schema()?;
-        schema.rejection(self.local, &self.history().past.gone)
+        schema.rejection_reason(self.local, &self.history().retired.removed_fields)
     }
 
     /// Whether the given peer's state schema differs from this node's, or cannot be decoded.
@@ -292,18 +302,18 @@ impl SchemaRegistry {
     }
 
     /// The fingerprint of a member's command schema, if known.
-    pub(crate) fn member_fingerprint(&self, member: u64) -> Option<u64> {
-        self.history().members().get(&member).copied()
+    pub(crate) fn member_fingerprint(&self, member_id: u64) -> Option<u64> {
+        self.history().member_fingerprints().get(&member_id).copied()
     }
 
     /// Returns the command schema fingerprint of an application version, if known.
-    pub(crate) fn release_fingerprint(&self, release: u32) -> Option<u64> {
-        self.history().release_fingerprint(release)
+    pub(crate) fn app_version_fingerprint(&self, app_version: u32) -> Option<u64> {
+        self.history().app_version_fingerprint(app_version)
     }
 
-    /// Whether `fingerprint` is the command schema of an application version before `release`.
-    pub(crate) fn predates_release(&self, fingerprint: u64, release: u32) -> bool {
-        self.history().is_older_release(fingerprint, release)
+    /// Whether `fingerprint` is the command schema of an application version before `app_version`.
+    pub(crate) fn predates_app_version(&self, fingerprint: u64, app_version: u32) -> bool {
+        self.history().is_older_app_version(fingerprint, app_version)
     }
 
     pub(crate) fn is_local_schema(&self, fingerprint: u64) -> bool {
@@ -321,18 +331,18 @@ impl SchemaRegistry {
     /// peer's re-encoding of it.
     pub(crate) fn is_misread(&self, fingerprint: u64, command: &[u8], reencoded: &[u8]) -> bool {
         // The comparison is meaningless if either side has fields that the other lacks.
-        let unknown = self.local.command.check_value(reencoded);
-        let has_same_fields =
-            unknown.ignored.is_empty() && !self.history().ignores_any(fingerprint, command);
+        let local_check = self.local.command.check_value(reencoded);
+        let has_same_fields = local_check.ignored_fields.is_empty()
+            && !self.history().may_ignore_fields(fingerprint, command);
         let is_unknown_variant =
             matches!(self.predict_decoding(fingerprint, command), Readability::Unreadable(_));
         has_same_fields
-            && (unknown.error.is_none() || is_unknown_variant)
+            && (local_check.error.is_none() || is_unknown_variant)
             && !(self.machine.commands_equal)(command, reencoded)
     }
 
     /// Strips default-valued fields that another member does not know from a local command.
-    pub(crate) fn without_defaults(&self, command: &[u8]) -> Bytes {
+    pub(crate) fn strip_unknown_defaults(&self, command: &[u8]) -> Bytes {
         self.history()
             .mask_unknown_defaults(command, |other| (self.machine.commands_equal)(command, other))
             .into()
@@ -357,7 +367,7 @@ impl SchemaRegistry {
     /// removed.
     fn check_unknown_fields(
         &self,
-        what: &str,
+        payload_kind: &str,
         schema: &Schema,
         reencode: fn(&[u8]) -> Result<Bytes, CodecError>,
         bytes: &[u8],
@@ -365,22 +375,22 @@ impl SchemaRegistry {
         // A type may serialize a field that it does not deserialize.
         let is_serialize_only = |path: &str| {
             reencode(bytes).is_ok_and(|reencoded| {
-                schema.check_value(&reencoded).ignored.iter().any(|field| field.path == path)
+                schema.check_value(&reencoded).ignored_fields.iter().any(|field| field.path == path)
             })
         };
-        let is_removed = |path: &str| self.history().past.gone.contains(path);
-        let mut ignored = schema.check_value(bytes).ignored.into_iter();
-        let needed = ignored.find(|field| {
+        let is_removed = |path: &str| self.history().retired.removed_fields.contains(path);
+        let mut ignored = schema.check_value(bytes).ignored_fields.into_iter();
+        let lost_field = ignored.find(|field| {
             !field.is_empty && !is_removed(&field.path) && !is_serialize_only(&field.path)
         });
         // An older build may send a field whose removal was never recorded. That looks like a new
         // field, so reject nothing while such a build is present.
-        match needed.filter(|_| self.older_builds.lock().is_empty()) {
+        match lost_field.filter(|_| self.older_builds.lock().is_empty()) {
             None => Ok(()),
             Some(field) => Err(Error::refused(
                 ErrorCode::OlderRelease,
                 format!(
-                    "the node would ignore `{0}` in this {what} because its schema has no such \
+                    "the node would ignore `{0}` in this {payload_kind} because its schema has no such \
                      field. To use the field, upgrade the nodes first. If the field was removed \
                      on purpose, list \"{0}\" in `StateMachine::MAY_LOSE`",
                     field.path

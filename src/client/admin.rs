@@ -42,7 +42,7 @@ use crate::{
     transport::{
         CallError, Kind, Lane, Message, Peer, RpcError, Transport, cluster_ids_compatible,
         encryption::Encryption,
-        rpc::{self, AdminRequest, StatusRequest, read_named_reply},
+        rpc::{self, AdminRequest, StatusRequest, read_self_describing_reply},
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
         versioned,
     },
@@ -50,7 +50,7 @@ use crate::{
 };
 
 /// Timeout for a diagnosis. The member has to collect reports from its peers first.
-const WHY_TIMEOUT: Duration = Duration::from_secs(5);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a request trace. The member has to query its peers, some of them twice.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -123,20 +123,22 @@ impl AdminClient {
         tls: impl Into<crate::transport::tls::Tls>,
     ) -> Result<Self, StartError> {
         let encryption: Arc<dyn Encryption> = Arc::new(tls.into());
-        encryption.open(None)?;
+        encryption.load_credentials(None)?;
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
         Self::new(&addrs, cluster.into(), Some(encryption))
     }
 
     fn new(
         addrs: &[String],
-        cluster: String,
+        cluster_name: String,
         encryption: Option<Arc<dyn Encryption>>,
     ) -> Result<Self, StartError> {
         let addrs = parse_addrs(addrs)?;
-        let cluster = if cluster.is_empty() { ANY_CLUSTER.to_owned() } else { cluster };
-        let transport = Arc::new(TcpTransport::client(cluster.clone()).with_encryption(encryption));
-        let config = ClientConfig { cluster, ..ClientConfig::default() };
+        let cluster_name =
+            if cluster_name.is_empty() { ANY_CLUSTER.to_owned() } else { cluster_name };
+        let transport =
+            Arc::new(TcpTransport::client(cluster_name.clone()).with_encryption(encryption));
+        let config = ClientConfig { cluster: cluster_name, ..ClientConfig::default() };
         let core = ClientCore::new(transport.clone(), addrs.clone(), config);
         Ok(Self { transport, addrs, core, expected_members: None })
     }
@@ -161,52 +163,53 @@ impl AdminClient {
         let (mut responses, mut reasons) = (Vec::new(), Vec::new());
         for (addr, response) in self.addrs.iter().zip(requests.await) {
             match response {
-                Ok(why) => responses.push((addr, why)),
+                Ok(diagnosis) => responses.push((addr, diagnosis)),
                 Err(reason) => reasons.push(reason),
             }
         }
         let (responses, other_cluster_findings) = select_main_cluster(responses);
         // `Why::and` merges the diagnoses of two members.
-        let Some(why) = responses.into_iter().reduce(Why::and) else {
+        let Some(diagnosis) = responses.into_iter().reduce(Why::and) else {
             return Err(Error::Unavailable(reasons.join("; ")));
         };
         // `silent` lists the members that their peers cannot reach. They may still be reachable
         // from this client.
         let unreachable: Vec<String> =
-            why.silent.values().map(|unreachable| unreachable.addr.clone()).collect();
+            diagnosis.silent.values().map(|unreachable| unreachable.addr.clone()).collect();
         let unreachable = unreachable.into_iter().filter(|addr| !self.addrs.contains(addr));
         let others =
             join_all(unreachable.map(|addr| async move { self.fetch_diagnosis(&addr).await.ok() }));
         let mut others: Vec<Why> = others.await.into_iter().flatten().collect();
-        others.retain(|other| other.cluster_name() == why.cluster_name());
-        let mut why = others.into_iter().fold(why, Why::and);
-        why.findings.extend(other_cluster_findings);
-        Ok(why)
+        others.retain(|other| other.cluster_name() == diagnosis.cluster_name());
+        let mut diagnosis = others.into_iter().fold(diagnosis, Why::and);
+        diagnosis.findings.extend(other_cluster_findings);
+        Ok(diagnosis)
     }
 
     /// Fetches the diagnosis of the node at `addr`.
     async fn fetch_diagnosis(&self, addr: &str) -> Result<Why, Error> {
-        match read_named_reply::<Why>(
-            &self.query_node(addr, &StatusRequest::Why, WHY_TIMEOUT).await?,
+        match read_self_describing_reply::<Why>(
+            &self.query_node(addr, &StatusRequest::Diagnose, DIAGNOSIS_TIMEOUT).await?,
         ) {
             Err(Error::Refused(_)) => {
                 // An older sixbells build can only report its status.
                 let reply = self.query_node(addr, &StatusRequest::Status, STATUS_TIMEOUT).await?;
                 let status: Status = versioned::read_reply(&reply)?;
-                // Mark the other members as unreachable, so that `why` contacts them directly.
+                // Mark the other members as unreachable, so that `diagnosis` contacts them directly.
                 let others = status.voters.iter().chain(&status.learners);
-                let others =
-                    others.filter(|(node, _)| **node != status.id).map(|(node, member)| {
+                let others = others.filter(|(node_id, _)| **node_id != status.id).map(
+                    |(node_id, member)| {
                         let reason = ErrorCode::Unknown.because(
                             "the member was not contacted, because the reporting node runs an \
                              older sixbells build",
                         );
-                        (*node, UnreachableMember::new(member.addr.clone(), reason))
-                    });
+                        (*node_id, UnreachableMember::new(member.addr.clone(), reason))
+                    },
+                );
                 let others = others.collect();
                 Ok(Why::from_reports(status.id, vec![Report::from_status(status)], others))
             }
-            why => why,
+            diagnosis => diagnosis,
         }
     }
 
@@ -223,7 +226,7 @@ impl AdminClient {
             ))
         })?;
         let traces = join_all(self.addrs.iter().map(async |addr| {
-            read_named_reply::<Trace>(
+            read_self_describing_reply::<Trace>(
                 &self.query_node(addr, &StatusRequest::TraceAll(id), TRACE_TIMEOUT).await?,
             )
         }));
@@ -373,18 +376,18 @@ impl AdminClient {
         // An admin operation has no request ID (0), and is sent regardless of the cluster ID (0).
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         let to = peer_at(addr);
-        let failed = match self
+        let rpc_error = match self
             .transport
             .call_explained(0, &to, Lane::Client, message, ADMIN_OP_TIMEOUT)
             .await
         {
             Ok(reply) => return rpc::read_reply(&reply),
-            Err(failed) => failed,
+            Err(rpc_error) => rpc_error,
         };
-        let text = failed.error.to_string();
-        Err(match failed.error {
+        let text = rpc_error.error.to_string();
+        Err(match rpc_error.error {
             CallError::NotSent { .. } => {
-                Error::from_coded(Error::Unavailable, failed.reason().fact.because(text))
+                Error::from_coded(Error::Unavailable, rpc_error.reason().fact.because(text))
             }
             CallError::Lost { .. } => Error::Unknown(text),
         })
@@ -398,34 +401,35 @@ impl AdminClient {
             let status: Status = versioned::read_reply(&reply)?;
             Ok::<_, Error>((addr, status))
         }));
-        let (mut responses, mut reason) = (Vec::new(), None);
+        let (mut responses, mut best_error) = (Vec::new(), None);
         for status in statuses.await {
             match status {
                 Ok((addr, status)) => {
-                    let cluster = self.transport.cluster_of(&peer_at(addr));
-                    responses.push((ReportedCluster::new(addr, cluster, &status), status));
+                    let cluster_id = self.transport.cluster_of(&peer_at(addr));
+                    responses.push((ReportedCluster::new(addr, cluster_id, &status), status));
                 }
                 Err(error)
-                    if reason
+                    if best_error
                         .as_ref()
                         .is_some_and(|previous| is_less_specific(&error, previous)) => {}
                 // Keep the rejection from a node in eventual mode: the caller falls back on it.
-                Err(_) if matches!(reason, Some(Error::Refused(_))) => {}
-                Err(error) => reason = Some(error),
+                Err(_) if matches!(best_error, Some(Error::Refused(_))) => {}
+                Err(error) => best_error = Some(error),
             }
         }
         let reported: Vec<ReportedCluster> =
             responses.iter().map(|(reported, _)| reported.clone()).collect();
-        let mut members = ClusterTracker::default();
-        members.choose_cluster(&reported, Duration::ZERO)?;
-        responses
-            .retain(|(reported, _)| cluster_ids_compatible(reported.cluster, members.cluster_id()));
+        let mut tracker = ClusterTracker::default();
+        tracker.choose_cluster(&reported, Duration::ZERO)?;
+        responses.retain(|(reported, _)| {
+            cluster_ids_compatible(reported.cluster_id, tracker.cluster_id())
+        });
         // Keyed by `(term, reported by the leader itself)`, so the last entry is the most reliable.
         let mut leader_by_term = BTreeMap::new();
         for (ReportedCluster { addr, .. }, status) in responses {
             let leader_addr = status.leader.and_then(|leader| {
-                let own_addr = (leader == status.id).then_some(addr);
-                own_addr.or_else(|| Some(status.voters.get(&leader)?.addr.clone()))
+                let responder_addr = (leader == status.id).then_some(addr);
+                responder_addr.or_else(|| Some(status.voters.get(&leader)?.addr.clone()))
             });
             let entry = leader_by_term.entry((status.term, status.leader == Some(status.id)));
             let entry = entry.or_insert(None);
@@ -434,7 +438,9 @@ impl AdminClient {
         match leader_by_term.pop_last() {
             Some((_, Some(addr))) => Ok(addr),
             Some((_, None)) => Err(Error::Unavailable("there is no leader".into())),
-            None => Err(reason.unwrap_or_else(|| Error::Unavailable("no member responded".into()))),
+            None => {
+                Err(best_error.unwrap_or_else(|| Error::Unavailable("no member responded".into())))
+            }
         }
     }
 

@@ -47,7 +47,7 @@ use crate::{
     command::{
         applier::Outcome,
         client_session::{ClientSession, SequenceGuard},
-        proposal::{IdempotencyKey, Origin, Proposal},
+        proposal::{IdempotencyKey, Proposal, ProposalKind},
     },
     compat::protocol_version,
     config::mode::Mode,
@@ -107,9 +107,9 @@ pub(super) struct ClientCore<R: Runtime> {
     /// Limits the number of pending watches and change feeds.
     pub(super) watch_limit: ConcurrencyLimit,
     /// In eventual mode, the highest timestamp in any write response to this client.
-    clock: Mutex<Token>,
+    causal_clock: Mutex<Token>,
     selector: Mutex<EndpointSelector>,
-    budget: Mutex<RetryBudget>,
+    retry_budget: Mutex<RetryBudget>,
     /// The latest liveness probe of each slow node.
     pub(super) probes: ProbeCache<R::Instant>,
     /// The last node that failed a probe during a long poll, and when. Locked while probing.
@@ -130,9 +130,9 @@ impl<R: Runtime> ClientCore<R> {
             session: ClientSession::default(),
             in_flight: ConcurrencyLimit::new(config.in_flight_max),
             watch_limit: ConcurrencyLimit::new(WATCHES_MAX),
-            clock: Mutex::default(),
+            causal_clock: Mutex::default(),
             selector: Mutex::new(EndpointSelector::new(addrs)),
-            budget: Mutex::new(RetryBudget::new(&config)),
+            retry_budget: Mutex::new(RetryBudget::new(&config)),
             probes: ProbeCache::default(),
             last_failed_probe: tokio::sync::Mutex::default(),
             encoding: EncodingCache::default(),
@@ -147,15 +147,15 @@ impl<R: Runtime> ClientCore<R> {
         op: &'static str,
         work: impl AsyncFnOnce(RequestId, R::Instant) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (id, started) = self.start_request();
+        let (request_id, started) = self.start_request();
         let result = match self.in_flight.try_acquire(1) {
-            Some(_permit) => work(id, started + self.config.deadline).await,
+            Some(_permit) => work(request_id, started + self.config.deadline).await,
             None => {
                 let limit = self.config.in_flight_max;
                 Err(overloaded("client", format!("{limit} requests are already in flight")))
             }
         };
-        self.finish_request(op, id, started, result)
+        self.finish_request(op, request_id, started, result)
     }
 
     /// Runs a long poll and records its outcome. It does not count towards `in_flight_max`.
@@ -164,14 +164,19 @@ impl<R: Runtime> ClientCore<R> {
         op: &'static str,
         work: impl AsyncFnOnce(RequestId, R::Instant) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (id, started) = self.start_request();
-        self.finish_request(op, id, started, work(id, started + self.config.deadline).await)
+        let (request_id, started) = self.start_request();
+        self.finish_request(
+            op,
+            request_id,
+            started,
+            work(request_id, started + self.config.deadline).await,
+        )
     }
 
     /// Credits the retry budget for a new request, and returns the request's ID and start time.
     fn start_request(&self) -> (RequestId, R::Instant) {
         let started = R::Instant::now();
-        self.budget().deposit(self.uptime(started));
+        self.retry_budget().deposit(self.uptime(started));
         // Only strong mode reuses the caller's trace ID as the request ID.
         match self.config.mode {
             Mode::Strong => (new_request_id::<R>(), started),
@@ -183,7 +188,7 @@ impl<R: Runtime> ClientCore<R> {
     fn finish_request<T>(
         &self,
         op: &'static str,
-        id: RequestId,
+        request_id: RequestId,
         started: R::Instant,
         mut result: Result<T, Error>,
     ) -> Result<T, Error> {
@@ -191,10 +196,10 @@ impl<R: Runtime> ClientCore<R> {
         if self.config.mode == Mode::Strong && op.starts_with("write") {
             let elapsed = R::Instant::now() - started;
             if elapsed >= SLOW_WRITE_THRESHOLD {
-                let request = format_args!("{id:032x}");
+                let request = format_args!("{request_id:032x}");
                 tracing::info!(%request, op, took_ms = elapsed.as_millis(), "slow");
             }
-            result = result.map_err(|error| error.with_request_id(id));
+            result = result.map_err(|error| error.with_request_id(request_id));
         }
         let outcome = match &result {
             Ok(_) => "ok",
@@ -208,27 +213,31 @@ impl<R: Runtime> ClientCore<R> {
     /// Writes a command in strong mode, deduplicated by the session and a sequence number.
     async fn write_in_session(
         &self,
-        id: RequestId,
+        request_id: RequestId,
         command: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         loop {
-            let cluster = self.cluster();
-            let switched_cluster = || cluster != self.cluster() && R::Instant::now() < deadline;
-            let sequence = match self.reserve_sequence(id, deadline).await {
+            let cluster_id = self.current_cluster_id();
+            let switched_cluster =
+                || cluster_id != self.current_cluster_id() && R::Instant::now() < deadline;
+            let sequence = match self.reserve_sequence(request_id, deadline).await {
                 // The client switched clusters while opening the session.
                 Err(_) if switched_cluster() => continue,
                 sequence => sequence?,
             };
-            let (target, proposal) =
-                (RouteTarget::LeaderOf(cluster), || Proposal::new(id, sequence.origin(), command));
+            let (target, proposal) = (RouteTarget::LeaderOf(cluster_id), || {
+                Proposal::new(request_id, sequence.proposal_kind(), command)
+            });
             let response =
-                self.propose(id, target, &proposal, Outcome::into_response, deadline).await;
+                self.propose(request_id, target, &proposal, Outcome::into_response, deadline).await;
             match &response {
                 Err(Error::SessionExpired) => self.session.on_expired(&sequence),
                 // The client switched clusters, and the command had no effect on the old one.
                 // Learning the ID for the first time (from 0) is not a switch.
-                Err(error) if error.is_definite() && cluster != 0 && switched_cluster() => continue,
+                Err(error) if error.is_definite() && cluster_id != 0 && switched_cluster() => {
+                    continue;
+                }
                 _ => {}
             }
             return response;
@@ -238,29 +247,30 @@ impl<R: Runtime> ClientCore<R> {
     /// Proposes the longest prefix of `commands` that fits in one log entry.
     async fn write_in_one_entry(
         &self,
-        id: RequestId,
+        request_id: RequestId,
         commands: &[&dyn Payload],
         deadline: R::Instant,
     ) -> Result<BatchResults, Error> {
         let encode = |command| self.encode_command(command, deadline);
         let commands = encode_prefix(commands, self.config.command_bytes_max, encode).await?;
         loop {
-            let cluster = self.cluster();
+            let cluster_id = self.current_cluster_id();
             let written = async {
                 let mut sequences = Vec::with_capacity(commands.len());
                 for _ in &commands {
-                    sequences.push(self.reserve_sequence(id, deadline).await?);
+                    sequences.push(self.reserve_sequence(request_id, deadline).await?);
                 }
                 let body = &|| {
-                    let proposals = SequenceGuard::encode_proposals(&sequences, id, &commands);
+                    let proposals =
+                        SequenceGuard::encode_proposals(&sequences, request_id, &commands);
                     codec::encode(&AdminRequest::ProposeBatch { proposals, forwarded: false })
                         .into()
                 };
                 let (kind, target, timeout_policy) =
-                    (Kind::Admin, RouteTarget::LeaderOf(cluster), TimeoutPolicy::WhileLeader);
+                    (Kind::Admin, RouteTarget::LeaderOf(cluster_id), TimeoutPolicy::WhileLeader);
                 let request = ClientRequest {
                     kind,
-                    id,
+                    id: request_id,
                     target,
                     body,
                     decode: &rpc::read_reply,
@@ -268,7 +278,7 @@ impl<R: Runtime> ClientCore<R> {
                 };
                 self.session.complete_batch(
                     &sequences,
-                    id,
+                    request_id,
                     self.call_with_retry(&request, deadline).await,
                 )
             };
@@ -276,7 +286,7 @@ impl<R: Runtime> ClientCore<R> {
                 // The client switched clusters, and the commands had no effect on the old one.
                 Err(error)
                     if error.is_definite()
-                        && cluster != self.cluster()
+                        && cluster_id != self.current_cluster_id()
                         && R::Instant::now() < deadline => {}
                 written => return written,
             }
@@ -286,7 +296,7 @@ impl<R: Runtime> ClientCore<R> {
     /// Reserves a sequence number for a command, opening a session if necessary.
     pub(super) async fn reserve_sequence(
         &self,
-        id: RequestId,
+        request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<SequenceGuard, Error> {
         // A retry may open a second session. That is harmless: the unused one is eventually
@@ -297,11 +307,17 @@ impl<R: Runtime> ClientCore<R> {
             async move {
                 // In eventual mode, the session ID derives from the request ID, so a second session
                 // for the same command needs a fresh one.
-                let id =
-                    if core.config.mode == Mode::Eventual { random_request_id::<R>() } else { id };
-                let open =
-                    Proposal::new(id, Origin::OpenSession { sessions_max: USE_LEADER_LIMIT }, &[]);
-                core.propose(id, RouteTarget::Leader, &|| open.clone(), Ok, deadline).await
+                let request_id = if core.config.mode == Mode::Eventual {
+                    random_request_id::<R>()
+                } else {
+                    request_id
+                };
+                let open = Proposal::new(
+                    request_id,
+                    ProposalKind::OpenSession { sessions_max: USE_LEADER_LIMIT },
+                    &[],
+                );
+                core.propose(request_id, RouteTarget::Leader, &|| open.clone(), Ok, deadline).await
             }
         };
         self.session.reserve::<R, _>(deadline, open).await
@@ -310,21 +326,21 @@ impl<R: Runtime> ClientCore<R> {
     /// Writes a command that is deduplicated by an idempotency key, and so needs no session.
     async fn write_once(
         &self,
-        id: RequestId,
+        request_id: RequestId,
         key: &IdempotencyKey,
         command: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
-        let proposal = key.proposal(id, USE_LEADER_LIMIT, command);
+        let proposal = key.proposal(request_id, USE_LEADER_LIMIT, command);
         let extract = Outcome::into_response;
-        self.propose(id, RouteTarget::Leader, &|| proposal.clone(), extract, deadline).await
+        self.propose(request_id, RouteTarget::Leader, &|| proposal.clone(), extract, deadline).await
     }
 
     /// Sends a proposal, with retries. `proposal` builds it for each attempt, and `extract`
     /// converts the outcome of applying it into the caller's result.
     async fn propose<T>(
         &self,
-        id: RequestId,
+        request_id: RequestId,
         target: RouteTarget,
         proposal: &(dyn Fn() -> Proposal + Send + Sync),
         extract: fn(Outcome) -> Result<T, Error>,
@@ -332,7 +348,8 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<T, Error> {
         if self.config.mode == Mode::Eventual {
             let empty_token = Token::default();
-            let proposed = self.propose_after(id, &empty_token, proposal, extract, deadline);
+            let proposed =
+                self.propose_after(request_id, &empty_token, proposal, extract, deadline);
             return Ok(Box::pin(proposed).await?.0);
         }
         let body = &|| proposal().into_bytes();
@@ -342,8 +359,14 @@ impl<R: Runtime> ClientCore<R> {
         } else {
             TimeoutPolicy::Fixed
         };
-        let request =
-            ClientRequest { kind: Kind::Propose, id, target, body, decode, timeout_policy };
+        let request = ClientRequest {
+            kind: Kind::Propose,
+            id: request_id,
+            target,
+            body,
+            decode,
+            timeout_policy,
+        };
         self.call_with_retry(&request, deadline).await
     }
 
@@ -373,12 +396,15 @@ impl<R: Runtime> ClientCore<R> {
     /// Tries a bounded-staleness read on the nearest node, and falls back to a linearizable read.
     async fn read_bounded_staleness(
         &self,
-        age: Duration,
+        max_staleness: Duration,
         query: &dyn Payload,
     ) -> Result<Bytes, Error> {
         let work = async |id, deadline| {
             let query = self.encode_query(query, deadline).await?;
-            let encoded = Bytes::from(codec::encode(&StatusRequest::ReadWithin { query, age }));
+            let encoded = Bytes::from(codec::encode(&StatusRequest::ReadWithin {
+                query,
+                age: max_staleness,
+            }));
             let (kind, target, body) = (Kind::Status, RouteTarget::Nearest, &|| encoded.clone());
             let answer = &rpc::read_reply;
             let request = ClientRequest {
@@ -429,7 +455,7 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Takes one retry from the budget. Returns `false` if the budget is exhausted.
     pub(super) fn try_acquire_retry(&self) -> bool {
-        let granted = self.budget().withdraw(self.uptime(R::Instant::now()));
+        let granted = self.retry_budget().withdraw(self.uptime(R::Instant::now()));
         if granted {
             metric::CLIENT_RETRIES.add(1);
         } else {
@@ -444,12 +470,12 @@ impl<R: Runtime> ClientCore<R> {
         now.saturating_duration_since(self.created_at)
     }
 
-    pub(super) fn clock(&self) -> MutexGuard<'_, Token> {
-        self.clock.lock()
+    pub(super) fn causal_clock(&self) -> MutexGuard<'_, Token> {
+        self.causal_clock.lock()
     }
 
     /// Returns the ID of the client's cluster, or 0 if it is not known yet.
-    pub(super) fn cluster(&self) -> u64 {
+    pub(super) fn current_cluster_id(&self) -> u64 {
         self.selector().cluster_id(RouteTarget::Leader)
     }
 
@@ -457,14 +483,14 @@ impl<R: Runtime> ClientCore<R> {
         self.selector.lock()
     }
 
-    pub(super) fn budget(&self) -> MutexGuard<'_, RetryBudget> {
-        self.budget.lock()
+    pub(super) fn retry_budget(&self) -> MutexGuard<'_, RetryBudget> {
+        self.retry_budget.lock()
     }
 }
 
 impl<R: Runtime> Backend for ClientCore<R> {
     fn cluster_id(&self) -> u64 {
-        self.cluster()
+        self.current_cluster_id()
     }
 
     fn write<'a>(
@@ -520,9 +546,9 @@ impl<R: Runtime> Backend for ClientCore<R> {
     fn watch<'a>(
         &'a self,
         query: &'a dyn Payload,
-        seen: Option<WatchCursor>,
+        cursor: Option<WatchCursor>,
     ) -> BoxFuture<'a, Result<WatchEvent, Error>> {
-        Box::pin(self.poll_watch(query, seen))
+        Box::pin(self.poll_watch(query, cursor))
     }
 
     fn changes(&self, from: u64) -> BoxFuture<'_, Result<Vec<AppliedCommand>, Error>> {

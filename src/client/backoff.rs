@@ -51,10 +51,10 @@ impl Backoff {
 #[derive(Debug)]
 pub(super) struct RetryBudget {
     /// The tokens credited for each request. A retry costs [`RETRY_COST`] tokens.
-    per_request: u64,
+    tokens_per_request: u64,
     /// The tokens credited for each elapsed second.
-    per_second: u64,
-    /// The time up to which `per_second` has been credited. It is measured from one token lifetime
+    tokens_per_second: u64,
+    /// The time up to which `tokens_per_second` has been credited. It is measured from one token lifetime
     /// before the client's creation, so a new client starts with a full bucket.
     refilled_until_ms: u64,
     /// Unused tokens as `(second credited, amount)`, oldest first.
@@ -67,15 +67,20 @@ impl RetryBudget {
             clippy::cast_possible_truncation,
             reason = "ClientConfig::check ensures that the ratio is between 0 and 1"
         )]
-        let per_request = (config.retry_ratio * RETRY_COST as f64).round() as u64;
-        let per_second = u64::from(config.retries_per_second) * RETRY_COST;
-        Self { per_request, per_second, refilled_until_ms: 0, tokens: VecDeque::new() }
+        let tokens_per_request = (config.retry_ratio * RETRY_COST as f64).round() as u64;
+        let tokens_per_second = u64::from(config.retries_per_second) * RETRY_COST;
+        Self {
+            tokens_per_request,
+            tokens_per_second,
+            refilled_until_ms: 0,
+            tokens: VecDeque::new(),
+        }
     }
 
     /// Credits the budget for a new request.
     pub(super) fn deposit(&mut self, now: Duration) {
         let now_ms = self.refill(now);
-        self.credit(now_ms / MILLIS_PER_SECOND, self.per_request);
+        self.credit(now_ms / MILLIS_PER_SECOND, self.tokens_per_request);
     }
 
     /// Takes one retry from the budget, oldest tokens first. Returns `false` if too few are left.
@@ -84,12 +89,12 @@ impl RetryBudget {
         if self.tokens.iter().map(|(_, tokens)| tokens).sum::<u64>() < RETRY_COST {
             return false;
         }
-        let mut due = RETRY_COST;
+        let mut remaining_cost = RETRY_COST;
         while let Some((_, oldest)) = self.tokens.front_mut() {
-            let used = due.min(*oldest);
+            let used = remaining_cost.min(*oldest);
             *oldest -= used;
-            due -= used;
-            if due == 0 {
+            remaining_cost -= used;
+            if remaining_cost == 0 {
                 break;
             }
             self.tokens.pop_front();
@@ -110,7 +115,7 @@ impl RetryBudget {
             let until_ms = ((second + 1) * MILLIS_PER_SECOND).min(now_ms);
             self.credit(
                 second,
-                (until_ms - self.refilled_until_ms) * self.per_second / MILLIS_PER_SECOND,
+                (until_ms - self.refilled_until_ms) * self.tokens_per_second / MILLIS_PER_SECOND,
             );
             self.refilled_until_ms = until_ms;
         }

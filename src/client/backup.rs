@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     backend::ClientCore,
-    request::{AttemptFailure, peer},
+    request::{AttemptFailure, any_node_at},
     retry_loop::is_less_specific,
 };
 use crate::{
@@ -64,15 +64,21 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     /// Fetches the chunk at `offset`, retrying if the connection fails.
-    async fn fetch_chunk(&self, addr: &str, id: u128, offset: u64) -> Result<BackupChunk, Error> {
-        let body = Bytes::from(codec::encode(&AdminRequest::Backup { id, offset }));
+    async fn fetch_chunk(
+        &self,
+        addr: &str,
+        backup_id: u128,
+        offset: u64,
+    ) -> Result<BackupChunk, Error> {
+        let body = Bytes::from(codec::encode(&AdminRequest::Backup { id: backup_id, offset }));
         // The node takes a snapshot before it sends the first chunk.
         let timeout = if offset == 0 { FIRST_CHUNK_TIMEOUT } else { CHUNK_TIMEOUT };
         let (deadline, mut attempts) = (R::Instant::now() + RESUME_TIMEOUT, 0);
         loop {
-            let message = Message { kind: Kind::Admin, request: id, body: body.clone() };
-            let (to, cluster) = (peer(addr), self.cluster());
-            let reply = self.transport.call_explained(cluster, &to, Lane::Client, message, timeout);
+            let message = Message { kind: Kind::Admin, request: backup_id, body: body.clone() };
+            let (to, cluster_id) = (any_node_at(addr), self.current_cluster_id());
+            let reply =
+                self.transport.call_explained(cluster_id, &to, Lane::Client, message, timeout);
             let error = match reply.await {
                 Ok(reply) => return rpc::read_reply(&reply),
                 Err(error) => error,

@@ -20,7 +20,7 @@
 //!   its load to the others could cause a cascading overload.
 //! - A half-open breaker admits one probe at a time. A probe with no outcome expires after
 //!   [`PROBE_TIMEOUT`].
-//! - Only failing addresses are tracked, and at most [`PEERS_MAX`] of them.
+//! - Only failing addresses are tracked, and at most [`BREAKERS_MAX`] of them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -37,7 +37,7 @@ const OPEN_PERIOD_MAX: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of tracked addresses. Redirects can add addresses beyond the configured ones.
-const PEERS_MAX: usize = 256;
+const BREAKERS_MAX: usize = 256;
 
 /// Circuit breakers by address. A missing entry is a closed breaker with no failures.
 #[derive(Debug, Default)]
@@ -61,8 +61,8 @@ enum BreakerState {
 
 impl CircuitBreakers {
     /// Returns whether a request may be sent to `addr` now.
-    pub(super) fn permits(&self, addr: &str, now: Duration) -> bool {
-        self.0.get(addr).is_none_or(|breaker| breaker.state.permits(now))
+    pub(super) fn allows_request(&self, addr: &str, now: Duration) -> bool {
+        self.0.get(addr).is_none_or(|breaker| breaker.state.allows_request(now))
     }
 
     /// Returns whether `addr` has failed since its last success.
@@ -95,7 +95,7 @@ impl CircuitBreakers {
                 "node is not responding; skipping it temporarily (circuit breaker open)"
             );
         }
-        if self.0.len() > PEERS_MAX
+        if self.0.len() > BREAKERS_MAX
             && let Some(oldest) = self.0.iter().min_by_key(|(_, breaker)| breaker.failed_at)
         {
             let oldest = oldest.0.clone();
@@ -119,7 +119,7 @@ impl CircuitBreakers {
 }
 
 impl BreakerState {
-    fn permits(self, now: Duration) -> bool {
+    fn allows_request(self, now: Duration) -> bool {
         match self {
             BreakerState::Closed { .. } => true,
             BreakerState::Open { until, .. } | BreakerState::HalfOpen { until, .. } => now >= until,
@@ -129,7 +129,7 @@ impl BreakerState {
     fn after_attempt(self, now: Duration) -> Self {
         match self {
             BreakerState::Open { period, .. } | BreakerState::HalfOpen { period, .. }
-                if self.permits(now) =>
+                if self.allows_request(now) =>
             {
                 BreakerState::HalfOpen { period, until: now + PROBE_TIMEOUT }
             }
@@ -178,10 +178,10 @@ mod tests {
         for at in 0..100 {
             breakers.on_failure(A, ms(at));
             breakers.on_failure(A, ms(at));
-            assert!(breakers.permits(A, ms(at)));
+            assert!(breakers.allows_request(A, ms(at)));
             breakers.on_success(A);
         }
-        assert!(!opened(0).permits(A, ms(99)));
+        assert!(!opened(0).allows_request(A, ms(99)));
     }
 
     /// Only one caller probes a dead node, and probes become less frequent the longer it is down.
@@ -190,16 +190,16 @@ mod tests {
         let mut breakers = opened(0);
         let mut now = 0;
         for period in [100, 200, 400, 800, 1_600, 2_000, 2_000] {
-            assert!(!breakers.permits(A, ms(now + period - 1)));
+            assert!(!breakers.allows_request(A, ms(now + period - 1)));
             now += period;
-            assert!(breakers.permits(A, ms(now)));
+            assert!(breakers.allows_request(A, ms(now)));
             breakers.on_attempt(A, ms(now));
-            assert!(!breakers.permits(A, ms(now)), "one probe at a time");
+            assert!(!breakers.allows_request(A, ms(now)), "one probe at a time");
             breakers.on_failure(A, ms(now));
         }
         breakers.on_attempt(A, ms(now + 2_000));
         breakers.on_success(A);
-        assert!(breakers.permits(A, ms(now + 2_000)), "closed by the probe");
+        assert!(breakers.allows_request(A, ms(now + 2_000)), "closed by the probe");
     }
 
     /// If the probing request is cancelled, its outcome is never reported.
@@ -207,8 +207,8 @@ mod tests {
     fn abandoned_probe_expires() {
         let mut breakers = opened(0);
         breakers.on_attempt(A, ms(100));
-        assert!(!breakers.permits(A, ms(1_099)));
-        assert!(breakers.permits(A, ms(1_100)));
+        assert!(!breakers.allows_request(A, ms(1_099)));
+        assert!(breakers.allows_request(A, ms(1_100)));
     }
 
     /// Requests that are in flight when a node dies must not count as failed probes.
@@ -216,16 +216,16 @@ mod tests {
     fn failures_while_open_do_not_extend_period() {
         let mut breakers = opened(0);
         (0..1_000).for_each(|_| breakers.on_failure(A, ms(50)));
-        assert!(breakers.permits(A, ms(100)));
+        assert!(breakers.allows_request(A, ms(100)));
     }
 
     #[test]
     fn tracked_addresses_are_bounded() {
         let mut breakers = CircuitBreakers::default();
-        for n in 0..2 * PEERS_MAX as u64 {
+        for n in 0..2 * BREAKERS_MAX as u64 {
             breakers.on_failure(&format!("n{n}"), ms(n));
         }
-        assert_eq!(breakers.0.len(), PEERS_MAX);
+        assert_eq!(breakers.0.len(), BREAKERS_MAX);
         assert!(breakers.0.contains_key("n511") && !breakers.0.contains_key("n255"));
     }
 }

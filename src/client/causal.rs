@@ -25,7 +25,7 @@ use bytes::Bytes;
 
 use super::{
     backend::ClientCore,
-    request::{ClientRequest, RouteTarget, TimeoutPolicy, normalize_addr, peer},
+    request::{ClientRequest, RouteTarget, TimeoutPolicy, any_node_at, normalize_addr},
 };
 use crate::{
     command::{applier::Outcome, client_session::SequenceGuard, proposal::Proposal},
@@ -52,12 +52,12 @@ pub(super) const EVENTUAL_STATUS_REQUEST: ClientRequest<'static, EventualStatus>
 };
 
 impl<R: Runtime> ClientCore<R> {
-    /// Submits a proposal that is ordered after `seen` and after the client's clock. Returns the
+    /// Submits a proposal that is ordered after `causal_token` and after the client's clock. Returns the
     /// result and the node's token.
     pub(super) async fn propose_after<T>(
         &self,
-        id: RequestId,
-        seen: &Token,
+        request_id: RequestId,
+        causal_token: &Token,
         proposal: &(dyn Fn() -> Proposal + Send + Sync),
         extract: fn(Outcome) -> Result<T, Error>,
         deadline: R::Instant,
@@ -65,8 +65,8 @@ impl<R: Runtime> ClientCore<R> {
         let body = || {
             // Building the proposal reads the floor, which must happen before reading the clock.
             let proposal = proposal();
-            let mut token = seen.clone();
-            token.merge_timestamp(&self.clock());
+            let mut token = causal_token.clone();
+            token.merge_timestamp(&self.causal_clock());
             codec::encode(&(token, proposal)).into()
         };
         let decode = |reply: &Message| {
@@ -76,30 +76,31 @@ impl<R: Runtime> ClientCore<R> {
         let (kind, target) = (Kind::ProposeAfter, RouteTarget::AnyNode);
         let request = ClientRequest {
             kind,
-            id,
+            id: request_id,
             target,
             body: &body,
             decode: &decode,
             timeout_policy: TimeoutPolicy::Fixed,
         };
         let (result, token) = self.call_with_retry(&request, deadline).await?;
-        self.clock().merge_timestamp(&token);
+        self.causal_clock().merge_timestamp(&token);
         Ok((result, token))
     }
 
-    /// Writes a command that is ordered after `seen`, opening a new session if necessary.
+    /// Writes a command that is ordered after `causal_token`, opening a new session if necessary.
     pub(super) async fn write_causal(
         &self,
-        id: RequestId,
-        seen: &Token,
+        request_id: RequestId,
+        causal_token: &Token,
         command: &[u8],
         deadline: R::Instant,
     ) -> Result<(Bytes, Token), Error> {
         loop {
-            let sequence = self.reserve_sequence(id, deadline).await?;
-            let proposal = || Proposal::new(id, sequence.origin(), command);
+            let sequence = self.reserve_sequence(request_id, deadline).await?;
+            let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
             let extract = Outcome::into_response;
-            let written = self.propose_after(id, seen, &proposal, extract, deadline).await;
+            let written =
+                self.propose_after(request_id, causal_token, &proposal, extract, deadline).await;
             if !matches!(written, Err(Error::SessionExpired)) {
                 return written;
             }
@@ -134,7 +135,13 @@ impl<R: Runtime> ClientCore<R> {
                     ClientRequest { target: RouteTarget::Nearest, ..EVENTUAL_STATUS_REQUEST };
                 // Cluster ID 0 matches any cluster.
                 Ok(self
-                    .attempt(&peer(normalize_addr(addr)), 0, &request, R::Instant::now(), deadline)
+                    .attempt(
+                        &any_node_at(normalize_addr(addr)),
+                        0,
+                        &request,
+                        R::Instant::now(),
+                        deadline,
+                    )
                     .await?)
             }
             None => self.call_with_retry(&EVENTUAL_STATUS_REQUEST, deadline).await,

@@ -38,9 +38,9 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct ClusterTracker {
     /// The random ID that the cluster chose at bootstrap, or 0 if it is not known yet.
-    cluster: u64,
+    cluster_id: u64,
     /// The members' advertised addresses by node ID, excluding configured ones.
-    discovered: BTreeMap<u64, String>,
+    discovered_addrs: BTreeMap<u64, String>,
     /// When the cluster was last known to have a leader.
     leader_seen_at: Duration,
     /// When the next membership refresh is due.
@@ -55,18 +55,18 @@ pub(super) struct ClusterTracker {
 pub(super) struct ReportedCluster {
     pub(super) addr: String,
     /// The cluster ID, or 0 if the node did not report one.
-    pub(super) cluster: u64,
+    pub(super) cluster_id: u64,
     /// Whether the cluster has a leader.
     pub(super) has_leader: bool,
 }
 
 impl ReportedCluster {
-    pub(super) fn new(addr: &str, cluster: u64, status: &Status) -> Self {
+    pub(super) fn new(addr: &str, cluster_id: u64, status: &Status) -> Self {
         let has_leader = match status.role {
             Role::Leader => status.leads_a_quorum(QUORUM_ACK_TIMEOUT),
             _ => status.leader.is_some(),
         };
-        Self { addr: addr.to_owned(), cluster, has_leader }
+        Self { addr: addr.to_owned(), cluster_id, has_leader }
     }
 }
 
@@ -76,8 +76,8 @@ impl Default for ClusterTracker {
         // The first request discovers the members anyway, so no early refresh is needed.
         let (refresh_at, refresh_interval) = (REFRESH_INTERVAL_MAX, REFRESH_INTERVAL_MIN);
         Self {
-            cluster: 0,
-            discovered,
+            cluster_id: 0,
+            discovered_addrs: discovered,
             leader_seen_at,
             refresh_at,
             refresh_interval,
@@ -88,12 +88,12 @@ impl Default for ClusterTracker {
 
 impl ClusterTracker {
     pub(super) fn cluster_id(&self) -> u64 {
-        self.cluster
+        self.cluster_id
     }
 
     /// Returns the IDs and advertised addresses of the members that the user did not configure.
     pub(super) fn discovered(&self) -> impl Iterator<Item = (u64, &str)> {
-        self.discovered.iter().map(|(node, addr)| (*node, addr.as_str()))
+        self.discovered_addrs.iter().map(|(node, addr)| (*node, addr.as_str()))
     }
 
     /// Records that the cluster has a leader.
@@ -112,12 +112,12 @@ impl ClusterTracker {
         let discovered = members.filter(|(_, member)| !contains_addr(configured, &member.addr));
         let discovered = discovered.map(|(node, member)| (*node, member.addr.clone()));
         let discovered = discovered.take(MEMBERS_MAX).collect();
-        self.refresh_interval = if self.discovered == discovered {
+        self.refresh_interval = if self.discovered_addrs == discovered {
             REFRESH_INTERVAL_MAX.min(2 * self.refresh_interval)
         } else {
             REFRESH_INTERVAL_MIN
         };
-        self.discovered = discovered;
+        self.discovered_addrs = discovered;
         self.refresh_at = now + self.refresh_interval;
     }
 
@@ -128,19 +128,19 @@ impl ClusterTracker {
 
     /// Handles a redirect to an unconfigured address. An unknown leader implies a membership
     /// change.
-    pub(super) fn on_redirect(&mut self, node: u64) {
-        if !self.discovered.contains_key(&node) {
+    pub(super) fn on_redirect(&mut self, leader_id: u64) {
+        if !self.discovered_addrs.contains_key(&leader_id) {
             self.request_refresh();
         }
     }
 
     /// Returns whether a membership refresh is due and, if so, schedules the next one.
-    pub(super) fn take_refresh_due(&mut self, now: Duration) -> bool {
-        let due = now >= self.refresh_at;
-        if due {
+    pub(super) fn try_start_refresh(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.refresh_at;
+        if is_due {
             self.refresh_at = now + self.refresh_interval;
         }
-        due
+        is_due
     }
 
     /// Chooses the cluster to use. Returns whether the client switched clusters.
@@ -152,20 +152,20 @@ impl ClusterTracker {
         reported: &[ReportedCluster],
         now: Duration,
     ) -> Result<bool, Error> {
-        let with_id = || reported.iter().filter(|reported| reported.cluster != 0);
+        let with_id = || reported.iter().filter(|reported| reported.cluster_id != 0);
         let with_leader: BTreeMap<u64, &str> = with_id()
             .filter(|reported| reported.has_leader)
-            .map(|reported| (reported.cluster, &*reported.addr))
+            .map(|reported| (reported.cluster_id, &*reported.addr))
             .collect();
         let may_elect = self.had_leader_recently(now)
-            && with_id().any(|reported| reported.cluster == self.cluster);
-        if with_leader.contains_key(&self.cluster) || may_elect {
+            && with_id().any(|reported| reported.cluster_id == self.cluster_id);
+        if with_leader.contains_key(&self.cluster_id) || may_elect {
             self.is_resolved = true;
             return Ok(false);
         }
-        let cluster_ids: BTreeSet<u64> = with_id().map(|reported| reported.cluster).collect();
+        let cluster_ids: BTreeSet<u64> = with_id().map(|reported| reported.cluster_id).collect();
         // Match on the number of clusters with a leader, and on the current cluster ID (0 if none).
-        let chosen = match (with_leader.len(), self.cluster) {
+        let chosen_id = match (with_leader.len(), self.cluster_id) {
             (1, _) => with_leader.first_key_value().map(|(cluster, _)| *cluster),
             (0, 0) if cluster_ids.len() > 1 => {
                 return Err(Error::Unavailable(
@@ -184,10 +184,10 @@ impl ClusterTracker {
             }
         };
         self.is_resolved = true;
-        let Some(chosen) = chosen else { return Ok(false) };
-        let before = std::mem::replace(&mut self.cluster, chosen);
+        let Some(chosen_id) = chosen_id else { return Ok(false) };
+        let previous_id = std::mem::replace(&mut self.cluster_id, chosen_id);
         self.leader_seen_at = now;
-        Ok(before != 0 && before != chosen)
+        Ok(previous_id != 0 && previous_id != chosen_id)
     }
 }
 
@@ -211,7 +211,7 @@ fn ambiguous_cluster_message(with_leader: &BTreeMap<u64, &str>) -> String {
 #[cfg(test)]
 impl ClusterTracker {
     pub(super) fn set_discovered(&mut self, addrs: &[&str]) {
-        self.discovered = (1..).zip(addrs.iter().map(|addr| (*addr).to_owned())).collect();
+        self.discovered_addrs = (1..).zip(addrs.iter().map(|addr| (*addr).to_owned())).collect();
     }
 }
 
@@ -222,12 +222,16 @@ mod tests {
     const NOW: Duration = Duration::from_secs(60);
 
     fn reported(addr: &str, cluster: u64, has_leader: bool) -> ReportedCluster {
-        ReportedCluster { addr: addr.into(), cluster, has_leader }
+        ReportedCluster { addr: addr.into(), cluster_id: cluster, has_leader }
     }
 
-    /// Returns the view of a client whose cluster last had a leader `led_ago` before `NOW`.
-    fn tracking(cluster: u64, led_ago: Duration) -> ClusterTracker {
-        ClusterTracker { cluster, leader_seen_at: NOW - led_ago, ..ClusterTracker::default() }
+    /// Returns the view of a client whose cluster last had a leader `leaderless_for` before `NOW`.
+    fn tracking(cluster: u64, leaderless_for: Duration) -> ClusterTracker {
+        ClusterTracker {
+            cluster_id: cluster,
+            leader_seen_at: NOW - leaderless_for,
+            ..ClusterTracker::default()
+        }
     }
 
     #[test]
@@ -249,7 +253,7 @@ mod tests {
     #[test]
     fn switches_cluster_only_when_replaced() {
         let (now, long_ago) = (Duration::ZERO, LEADERLESS_TIMEOUT);
-        for (case, before, led_ago, nodes, after) in [
+        for (case, before, leaderless_for, nodes, after) in [
             ("the only one", 0, NOW, vec![reported("a", 7, false)], 7),
             ("a node with an older build", 0, NOW, vec![reported("a", 0, true)], 0),
             (
@@ -272,9 +276,9 @@ mod tests {
             ("no leader", 7, long_ago, vec![reported("a", 8, false)], 7),
             ("no response", 7, long_ago, vec![], 7),
         ] {
-            let mut members = tracking(before, led_ago);
-            let switched = members.choose_cluster(&nodes, NOW).unwrap();
-            assert_eq!(members.cluster_id(), after, "{case}");
+            let mut tracker = tracking(before, leaderless_for);
+            let switched = tracker.choose_cluster(&nodes, NOW).unwrap();
+            assert_eq!(tracker.cluster_id(), after, "{case}");
             assert_eq!(switched, before != 0 && before != after, "{case}");
         }
     }

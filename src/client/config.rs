@@ -139,8 +139,8 @@ impl ClientConfig {
                 "command_bytes_max must be between 1 byte and 16 MiB",
             ),
         ];
-        match rules.into_iter().find(|(holds, _)| !holds) {
-            Some((_, broken)) => Err(StartError::Config(format!("client: {broken}"))),
+        match rules.into_iter().find(|(is_satisfied, _)| !is_satisfied) {
+            Some((_, message)) => Err(StartError::Config(format!("client: {message}"))),
             None => Ok(()),
         }
     }

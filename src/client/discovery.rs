@@ -16,7 +16,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     cluster_tracker::ReportedCluster,
-    request::{ClientRequest, peer},
+    request::{ClientRequest, any_node_at},
 };
 use crate::{
     error::Error,
@@ -37,8 +37,9 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<Status, Error> {
         // Cluster ID 0 matches any cluster.
-        let status =
-            self.attempt(&peer(addr), 0, &STATUS_REQUEST, R::Instant::now(), deadline).await?;
+        let status = self
+            .attempt(&any_node_at(addr), 0, &STATUS_REQUEST, R::Instant::now(), deadline)
+            .await?;
         self.selector().record_node_id(addr, status.id);
         Ok(status)
     }
@@ -51,14 +52,14 @@ impl<R: Runtime> ClientCore<R> {
         request: &ClientRequest<'_, T>,
         deadline: R::Instant,
     ) -> Option<(T, String)> {
-        let mut remaining = self.selector().all_addrs().into_iter();
-        let (mut in_flight, mut pending) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut untried_addrs = self.selector().all_addrs().into_iter();
+        let (mut in_flight, mut pending_addrs) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
-            let hedge_at = match remaining.next() {
+            let hedge_at = match untried_addrs.next() {
                 Some(addr) => {
-                    pending.insert(addr.clone());
+                    pending_addrs.insert(addr.clone());
                     in_flight.push(async {
-                        let (to, now) = (peer(addr), R::Instant::now());
+                        let (to, now) = (any_node_at(addr), R::Instant::now());
                         // The cluster has not been chosen yet, so accept any (ID 0).
                         let response = self.attempt(&to, 0, request, now, deadline).await;
                         (to.addr, response.ok())
@@ -69,15 +70,15 @@ impl<R: Runtime> ClientCore<R> {
             };
             match R::timeout_at(hedge_at, in_flight.next()).await {
                 Ok(Some((addr, Some(response)))) => {
-                    pending.remove(&addr);
+                    pending_addrs.remove(&addr);
                     let now = self.uptime(R::Instant::now());
                     let mut selector = self.selector();
-                    selector.deprioritize(&pending, now);
-                    selector.note_usable(&addr, now);
+                    selector.deprioritize(&pending_addrs, now);
+                    selector.set_preferred_if_unset(&addr, now);
                     return Some((response, addr));
                 }
                 // This attempt failed, so try the next address immediately.
-                Ok(Some((addr, None))) => drop(pending.remove(&addr)),
+                Ok(Some((addr, None))) => drop(pending_addrs.remove(&addr)),
                 Err(_elapsed) if R::Instant::now() < deadline => {}
                 Ok(None) | Err(_) => return None,
             }
@@ -110,10 +111,10 @@ impl<R: Runtime> ClientCore<R> {
         let mut statuses = vec![(self.reported_cluster(&addr, &status), status)];
         statuses.extend(self.discover_nodes(&non_members, deadline).await);
         self.apply_discovery(&statuses)?;
-        let cluster = self.cluster();
+        let cluster_id = self.current_cluster_id();
         let member = statuses
             .into_iter()
-            .find(|(reported, _)| cluster_ids_compatible(reported.cluster, cluster));
+            .find(|(reported, _)| cluster_ids_compatible(reported.cluster_id, cluster_id));
         member
             .map(|(_, status)| status)
             .ok_or_else(|| Error::Unavailable("no member of the client's cluster responded".into()))
@@ -138,8 +139,8 @@ impl<R: Runtime> ClientCore<R> {
     /// Refreshes the membership from the node at `addr` in a background task.
     pub(super) fn spawn_refresh(&self, addr: &str) {
         // A refresh adds load, so it is charged to the retry budget.
-        let granted = self.budget().withdraw(self.uptime(R::Instant::now()));
-        let Some(core) = self.weak_self.upgrade().filter(|_| granted) else { return };
+        let has_budget = self.retry_budget().withdraw(self.uptime(R::Instant::now()));
+        let Some(core) = self.weak_self.upgrade().filter(|_| has_budget) else { return };
         let addr = addr.to_owned();
         spawn::<R>(async move {
             let deadline = R::Instant::now() + core.config.attempt_timeout;
@@ -171,7 +172,7 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Combines a node's status with the cluster ID from its handshake.
     fn reported_cluster(&self, addr: &str, status: &Status) -> ReportedCluster {
-        ReportedCluster::new(addr, self.transport.cluster_of(&peer(addr)), status)
+        ReportedCluster::new(addr, self.transport.cluster_of(&any_node_at(addr)), status)
     }
 
     /// Chooses the cluster and updates its membership. Returns whether the client switched

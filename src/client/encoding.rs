@@ -37,7 +37,7 @@ use crate::{
 pub(super) struct EncodingCache {
     /// 0 until the encoding is known, then 1 for bincode or 2 for MessagePack.
     encoding: AtomicU8,
-    release: AtomicU32,
+    app_version: AtomicU32,
 }
 
 impl EncodingCache {
@@ -72,7 +72,7 @@ impl<R: Runtime> ClientCore<R> {
         };
         let encoded = self.encode_payload(command, encoding)?;
         // Eventual mode has no agreed application version.
-        if command.release() <= self.encoding.release.load(Ordering::Relaxed)
+        if command.app_version() <= self.encoding.app_version.load(Ordering::Relaxed)
             || encoding == Encoding::Bincode
             || self.config.mode == Mode::Eventual
         {
@@ -153,11 +153,11 @@ impl<R: Runtime> ClientCore<R> {
     /// Fetches and caches the cluster's encoding. Returns `None` if the cluster has not chosen one
     /// yet, or runs in the other consistency mode.
     async fn fetch_encoding(&self, deadline: R::Instant) -> Result<Option<Encoding>, Error> {
-        let found = match self.config.mode {
+        let cluster_encoding = match self.config.mode {
             Mode::Strong => match self.first_response(&STATUS_REQUEST, deadline).await {
                 Ok((status, addr)) => {
                     let status = self.discover(addr, status, deadline).await?;
-                    self.encoding.release.store(status.release, Ordering::Relaxed);
+                    self.encoding.app_version.store(status.release, Ordering::Relaxed);
                     Ok(status.encoding)
                 }
                 Err(error) => Err(error),
@@ -167,14 +167,14 @@ impl<R: Runtime> ClientCore<R> {
                 status.map(|(status, _)| status.encoding)
             }
         };
-        let found = match found {
-            Ok(found) => found,
+        let cluster_encoding = match cluster_encoding {
+            Ok(cluster_encoding) => cluster_encoding,
             // The node runs in the other mode. The actual request will report the mismatch.
             Err(Error::Refused(_)) => None,
             Err(Error::Unknown(reason)) => return Err(Error::Unavailable(reason)),
             Err(error) => return Err(error),
         };
-        found.iter().for_each(|encoding| self.encoding.set(*encoding));
-        Ok(found)
+        cluster_encoding.iter().for_each(|encoding| self.encoding.set(*encoding));
+        Ok(cluster_encoding)
     }
 }

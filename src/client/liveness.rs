@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     causal::EVENTUAL_STATUS_REQUEST,
-    request::{AttemptFailure, ClientRequest, TimeoutPolicy, peer},
+    request::{AttemptFailure, ClientRequest, TimeoutPolicy, any_node_at},
     retry_loop::TIMEOUT_PREFIX,
 };
 use crate::{
@@ -71,8 +71,8 @@ impl ProbeResult {
 /// The latest probe of a node, with its start and end times. `I` is the runtime's instant type.
 #[derive(Debug)]
 struct CachedProbe<I> {
-    started: I,
-    finished: I,
+    started_at: I,
+    finished_at: I,
     result: ProbeResult,
 }
 
@@ -118,22 +118,26 @@ impl<R: Runtime> ClientCore<R> {
             let slot = self.probes.slot(&to.addr);
             loop {
                 let round_started = R::Instant::now();
-                let mut last = slot.lock().await;
+                let mut cached = slot.lock().await;
                 // Reuse a probe that finished while we waited for the lock, or that started
                 // recently.
-                let is_fresh = |last: &&CachedProbe<_>| {
-                    last.finished >= round_started || last.started + interval > round_started
+                let is_fresh = |cached: &&CachedProbe<_>| {
+                    cached.finished_at >= round_started
+                        || cached.started_at + interval > round_started
                 };
-                let result = match last.as_ref().filter(is_fresh) {
-                    Some(last) => last.result.clone(),
+                let result = match cached.as_ref().filter(is_fresh) {
+                    Some(cached) => cached.result.clone(),
                     None => {
-                        let started = R::Instant::now();
+                        let started_at = R::Instant::now();
                         let result = self.probe_node(to, interval).await;
-                        let finished = R::Instant::now();
-                        last.insert(CachedProbe { started, finished, result }).result.clone()
+                        let finished_at = R::Instant::now();
+                        cached
+                            .insert(CachedProbe { started_at, finished_at, result })
+                            .result
+                            .clone()
                     }
                 };
-                drop(last);
+                drop(cached);
                 if let Some(failure) = result.to_failure(to, kind, policy) {
                     return failure;
                 }
@@ -153,13 +157,13 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<T, AttemptFailure> {
         // `reads_from` counts socket reads, so it advances whenever bytes arrive. A probe is
         // harmless in any cluster, so it uses cluster ID 0.
-        let (started, progress) = (R::Instant::now(), self.transport.reads_from(to));
+        let (started, reads_before) = (R::Instant::now(), self.transport.reads_from(to));
         let failure = match self.attempt(to, 0, request, started, started + timeout).await {
             Err(failure @ AttemptFailure::Transport(_)) => failure,
             result => return result,
         };
         let now = R::Instant::now();
-        if now < started + timeout || self.transport.reads_from(to) <= progress {
+        if now < started + timeout || self.transport.reads_from(to) <= reads_before {
             return Err(failure);
         }
         let request = ClientRequest { timeout_policy: TimeoutPolicy::WhileReceiving, ..*request };
@@ -173,18 +177,18 @@ impl<R: Runtime> ClientCore<R> {
         mut call: BoxFuture<'_, Result<Message, RpcError>>,
     ) -> Result<Message, RpcError> {
         loop {
-            let progress = self.transport.reads_from(to);
+            let reads_before = self.transport.reads_from(to);
             if let Ok(reply) = R::timeout(self.config.attempt_timeout / 2, &mut call).await {
                 return reply;
             }
-            if self.transport.reads_from(to) <= progress {
+            if self.transport.reads_from(to) <= reads_before {
                 return Err(RpcError::lost(to, format!("{TIMEOUT_PREFIX}attempt_timeout")));
             }
         }
     }
 
     async fn probe_status(&self, addr: &str, timeout: Duration) -> Option<Status> {
-        let status = self.probe(&peer(addr), &STATUS_REQUEST, timeout).await.ok()?;
+        let status = self.probe(&any_node_at(addr), &STATUS_REQUEST, timeout).await.ok()?;
         self.selector().record_node_id(addr, status.id);
         Some(status)
     }
@@ -229,7 +233,7 @@ mod tests {
     fn request_waits_only_for_node_that_can_serve_it() {
         let lagging = ProbeResult::Lagging(Some((2, "b".into())));
         let waits = |result: &ProbeResult, waits| {
-            result.to_failure(&peer("a"), Kind::Read, waits).is_none()
+            result.to_failure(&any_node_at("a"), Kind::Read, waits).is_none()
         };
         let results = [
             ProbeResult::Leader,
@@ -252,8 +256,11 @@ mod tests {
     #[test]
     fn lost_leadership_is_definite_only_for_queries() {
         let is_definite = |kind| {
-            let failure =
-                ProbeResult::Lagging(None).to_failure(&peer("a"), kind, TimeoutPolicy::WhileLeader);
+            let failure = ProbeResult::Lagging(None).to_failure(
+                &any_node_at("a"),
+                kind,
+                TimeoutPolicy::WhileLeader,
+            );
             Error::from(failure.unwrap()).is_definite()
         };
         assert_eq!([Kind::Read, Kind::Propose].map(is_definite), [true, false]);
@@ -264,7 +271,8 @@ mod tests {
     fn lost_leadership_leaves_the_outcome_of_a_batch_unknown() {
         for leader in [None, Some((2, "b".into()))] {
             let probe = ProbeResult::Lagging(leader);
-            let failure = probe.to_failure(&peer("a"), Kind::Admin, TimeoutPolicy::WhileLeader);
+            let failure =
+                probe.to_failure(&any_node_at("a"), Kind::Admin, TimeoutPolicy::WhileLeader);
             assert!(!Error::from(failure.unwrap()).is_definite());
         }
     }

@@ -62,7 +62,7 @@ use crate::{
     },
     handle::{
         Handle,
-        backend::{Aged, Backend, decode_answer},
+        backend::{Aged, Backend, decode_query_result},
         watch::{Changes, Watch},
     },
     machine::StateMachine,
@@ -378,7 +378,7 @@ impl<S: StateMachine> Client<S> {
     /// Fails like [`read`](Self::read). Returns [`Error::Refused`] in strong mode, where every read
     /// is final.
     pub async fn read_stable(&self, query: S::Query) -> Result<S::Answer, Error> {
-        decode_answer(&self.backend.read_stable(&query).await?)
+        decode_query_result(&self.backend.read_stable(&query).await?)
     }
 
     /// Downloads a backup to a local file. See [`Node::backup`](crate::Node::backup). `progress` is
@@ -442,7 +442,7 @@ fn tcp_backend(
     let addrs = request::parse_addrs(addrs)?;
     if let Some(encryption) = &encryption {
         // `None` loads the credentials as a client, which needs no node name in its certificate.
-        encryption.open(None)?;
+        encryption.load_credentials(None)?;
     }
     crate::telemetry::metric::describe();
     let transport =

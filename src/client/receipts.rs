@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{
     backend::ClientCore,
-    request::{ClientRequest, RouteTarget, TimeoutPolicy, normalize_addr, peer},
+    request::{ClientRequest, RouteTarget, TimeoutPolicy, any_node_at, normalize_addr},
 };
 use crate::{
     command::{applier::Outcome, proposal::Proposal},
@@ -40,8 +40,8 @@ impl<R: Runtime> ClientCore<R> {
         loop {
             let sequence = self.reserve_sequence(id, deadline).await?;
             let body = || {
-                let proposal = Proposal::new(id, sequence.origin(), command);
-                codec::encode(&ReceiptRequest::Write(self.clock().clone(), proposal)).into()
+                let proposal = Proposal::new(id, sequence.proposal_kind(), command);
+                codec::encode(&ReceiptRequest::Write(self.causal_clock().clone(), proposal)).into()
             };
             let (kind, target) = (Kind::Admin, RouteTarget::AnyNode);
             let request = ClientRequest {
@@ -56,7 +56,7 @@ impl<R: Runtime> ClientCore<R> {
                 Err(Error::SessionExpired) => self.abandon_session(&sequence, deadline)?,
                 written => {
                     let (response, token, receipt) = written?;
-                    self.clock().merge_timestamp(&token);
+                    self.causal_clock().merge_timestamp(&token);
                     return Ok((response, receipt));
                 }
             }
@@ -79,10 +79,10 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
         })
     }
 
-    fn settled(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>> {
+    fn final_outcome(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>> {
         Box::pin(async move {
             self.require_eventual_mode("a receipt")?;
-            let body = || codec::encode(&ReceiptRequest::Settled(receipt)).into();
+            let body = || codec::encode(&ReceiptRequest::AwaitOutcome(receipt)).into();
             let decode = |reply: &Message| rpc::read_reply::<Option<ReceiptOutcome>>(reply);
             loop {
                 let work = async |id, deadline| {
@@ -112,8 +112,8 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
     ) -> BoxFuture<'a, Result<Vec<RevocationNotice>, Error>> {
         Box::pin(async move {
             self.require_eventual_mode("revoked_answers_of")?;
-            let to = peer(normalize_addr(addr.unwrap_or_default()));
-            let body = || codec::encode(&ReceiptRequest::Revoked { after }).into();
+            let to = any_node_at(normalize_addr(addr.unwrap_or_default()));
+            let body = || codec::encode(&ReceiptRequest::ListRevocations { after }).into();
             loop {
                 let work = async |id, deadline| {
                     let (kind, target) = (Kind::Admin, RouteTarget::Nearest);
@@ -129,9 +129,9 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
                     // any cluster.
                     Ok(self.attempt(&to, 0, &request, R::Instant::now(), deadline).await?)
                 };
-                let revoked = self.run_without_limit("revoked_answers", work).await?;
-                if !revoked.is_empty() {
-                    return Ok(revoked);
+                let notices = self.run_without_limit("revoked_answers", work).await?;
+                if !notices.is_empty() {
+                    return Ok(notices);
                 }
             }
         })

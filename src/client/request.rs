@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Returns a peer that matches any node ID and disk ID at `addr`.
-pub(super) fn peer(addr: impl Into<String>) -> Peer {
+pub(super) fn any_node_at(addr: impl Into<String>) -> Peer {
     Peer { addr: addr.into(), node: None, disk: None }
 }
 

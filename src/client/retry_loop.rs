@@ -27,7 +27,7 @@ use futures_util::{
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     backoff::Backoff,
-    request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, peer},
+    request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, any_node_at},
     selector::{RetryAction, RouteState},
 };
 use crate::{
@@ -54,7 +54,7 @@ pub(super) struct AttemptErrors {
     /// attempt learns that the command was applied but its response cannot be delivered.
     unknown_outcome: Option<String>,
     /// The latest error, ignoring those that were less specific than their predecessor.
-    last: Option<Error>,
+    last_error: Option<Error>,
 }
 
 /// Returns whether `error` explains the failure less well than the previous error. An expired
@@ -67,14 +67,16 @@ pub(super) fn is_less_specific(error: &Error, previous: &Error) -> bool {
 
 impl AttemptErrors {
     pub(super) fn record(&mut self, error: Error) {
-        if error.is_unretryable() || (!error.is_definite() && self.unknown_outcome.is_none()) {
+        if error.is_applied_without_response()
+            || (!error.is_definite() && self.unknown_outcome.is_none())
+        {
             self.unknown_outcome = Some(match &error {
                 Error::Unknown(reason) => reason.clone(),
                 other => other.to_string(),
             });
         }
-        if !self.last.as_ref().is_some_and(|previous| is_less_specific(&error, previous)) {
-            self.last = Some(error);
+        if !self.last_error.as_ref().is_some_and(|previous| is_less_specific(&error, previous)) {
+            self.last_error = Some(error);
         }
     }
 
@@ -85,7 +87,7 @@ impl AttemptErrors {
 
     /// Returns the error for the caller, which is definite only if every attempt's error was.
     pub(super) fn into_error(self) -> Error {
-        match (self.last, self.unknown_outcome) {
+        match (self.last_error, self.unknown_outcome) {
             // This error already implies that an earlier attempt may have been executed.
             (Some(Error::SessionExpired), _) => Error::SessionExpired,
             (_, Some(reason)) => Error::Unknown(reason),
@@ -101,7 +103,7 @@ struct RetryState {
     errors: AttemptErrors,
     backoff: Backoff,
     /// Whether retries bypass the budget. Long polls do, because they add almost no load.
-    free: bool,
+    is_budget_exempt: bool,
 }
 
 impl<R: Runtime> ClientCore<R> {
@@ -129,14 +131,14 @@ impl<R: Runtime> ClientCore<R> {
             if now >= deadline {
                 break;
             }
-            let (to, cluster) = {
+            let (to, cluster_id) = {
                 let mut selector = self.selector();
-                let to = peer(selector.pick(&mut route, self.uptime(now)));
+                let to = any_node_at(selector.pick(&mut route, self.uptime(now)));
                 route.is_forwarded =
                     request.kind == Kind::Propose && selector.is_forwarding(self.uptime(now));
                 (to, selector.cluster_id(request.target))
             };
-            let attempt = self.send(&to, cluster, request, route.is_forwarded, (now, deadline));
+            let attempt = self.send(&to, cluster_id, request, route.is_forwarded, (now, deadline));
             let failure = match attempt.await {
                 Ok(response) => return Ok((response, to.addr)),
                 Err(failure) => failure,
@@ -159,7 +161,7 @@ impl<R: Runtime> ClientCore<R> {
             id: request.id,
             errors,
             backoff,
-            free: request.timeout_policy == TimeoutPolicy::LongPoll,
+            is_budget_exempt: request.timeout_policy == TimeoutPolicy::LongPoll,
         }
     }
 
@@ -172,17 +174,17 @@ impl<R: Runtime> ClientCore<R> {
         failure: AttemptFailure,
         deadline: R::Instant,
     ) -> bool {
-        let RetryState { id, errors, backoff, free } = retry_state;
-        let free = *free;
+        let RetryState { id, errors, backoff, is_budget_exempt } = retry_state;
+        let is_budget_exempt = *is_budget_exempt;
         tracing::debug!(request = format_args!("{id:032x}"), addr, ?failure, "attempt failed");
         let now = || self.uptime(R::Instant::now());
         let action = self.selector().on_failure(route, addr, &failure, now());
         let mut error = Error::from(failure);
         // Only eventual mode routes to `AnyNode`.
-        let unknown_session =
+        let is_unknown_session =
             route.target == RouteTarget::AnyNode && error == Error::SessionExpired;
-        let give_up = unknown_session && errors.is_definite();
-        if unknown_session && !give_up {
+        let give_up = is_unknown_session && errors.is_definite();
+        if is_unknown_session && !give_up {
             // This node does not know the session yet, but an attempt on another node may have
             // taken effect. Keep the session and sequence number so that retries are deduplicated.
             error = Error::NotYet("the contacted node does not know the session".into());
@@ -192,17 +194,23 @@ impl<R: Runtime> ClientCore<R> {
             _ if give_up => false,
             RetryAction::Stop => false,
             RetryAction::Redirect | RetryAction::FreeFailover => true,
-            RetryAction::Failover => free || self.try_acquire_retry(),
-            RetryAction::Backoff => self.back_off(backoff, deadline, free).await,
-            RetryAction::ResolveLeader(node, hint) => {
-                let granted = free || self.try_acquire_retry();
-                if granted {
+            RetryAction::Failover => is_budget_exempt || self.try_acquire_retry(),
+            RetryAction::Backoff => self.back_off(backoff, deadline, is_budget_exempt).await,
+            RetryAction::ResolveLeader(leader_id, advertised_addr) => {
+                let may_retry = is_budget_exempt || self.try_acquire_retry();
+                if may_retry {
                     self.identify_nodes(deadline).await;
-                    self.selector().follow_redirect(route, addr, node, &hint, now());
+                    self.selector().follow_redirect(
+                        route,
+                        addr,
+                        leader_id,
+                        &advertised_addr,
+                        now(),
+                    );
                 }
-                granted
+                may_retry
             }
-            RetryAction::Rediscover if !free && !self.try_acquire_retry() => false,
+            RetryAction::Rediscover if !is_budget_exempt && !self.try_acquire_retry() => false,
             RetryAction::Rediscover => match self.rediscover(deadline).await {
                 // The client switched clusters, so retry immediately.
                 Ok(true) => true,
@@ -216,17 +224,17 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
-    /// Makes a single attempt. The request is delivered only if the node belongs to `cluster` (0
+    /// Makes a single attempt. The request is delivered only if the node belongs to `cluster_id` (0
     /// matches any cluster).
     pub(super) async fn attempt<T>(
         &self,
         to: &Peer,
-        cluster: u64,
+        cluster_id: u64,
         request: &ClientRequest<'_, T>,
         now: R::Instant,
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
-        self.send(to, cluster, request, false, (now, deadline)).await
+        self.send(to, cluster_id, request, false, (now, deadline)).await
     }
 
     /// Like [`attempt`](Self::attempt), but can ask the node to forward a command to the
@@ -234,7 +242,7 @@ impl<R: Runtime> ClientCore<R> {
     async fn send<T>(
         &self,
         to: &Peer,
-        cluster: u64,
+        cluster_id: u64,
         request: &ClientRequest<'_, T>,
         forward: bool,
         (now, deadline): (R::Instant, R::Instant),
@@ -252,7 +260,8 @@ impl<R: Runtime> ClientCore<R> {
         // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
         let message = request.message(forward);
-        let mut call = self.transport.call_explained(cluster, to, Lane::Client, message, timeout);
+        let mut call =
+            self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
         let reply = match request.timeout_policy {
             TimeoutPolicy::Fixed => call.await.map_err(AttemptFailure::Transport),
             TimeoutPolicy::WhileReceiving => Box::pin(self.wait_while_receiving(to, call))
@@ -266,11 +275,14 @@ impl<R: Runtime> ClientCore<R> {
                     break 'reply reply.map_err(AttemptFailure::Transport);
                 }
                 // If the client cannot reach the leader, it has to keep waiting for this node.
-                let leader_hidden = forward
+                let is_leader_unroutable = forward
                     || request.kind != Kind::Propose
                         && self.selector().is_forwarding(self.uptime(now));
-                let policy =
-                    if leader_hidden { TimeoutPolicy::WhileAlive } else { request.timeout_policy };
+                let policy = if is_leader_unroutable {
+                    TimeoutPolicy::WhileAlive
+                } else {
+                    request.timeout_policy
+                };
                 match select(call, self.probe_until_failure(to, request.kind, policy)).await {
                     Either::Left((reply, _)) => reply.map_err(AttemptFailure::Transport),
                     Either::Right((failure, _)) => Err(failure),
@@ -285,24 +297,24 @@ impl<R: Runtime> ClientCore<R> {
         })?;
         let response = (request.decode)(&reply).map_err(AttemptFailure::Response)?;
         let now = self.uptime(R::Instant::now());
-        let refresh_due = {
+        let should_refresh = {
             let mut selector = self.selector();
             selector.on_response(&to.addr, now);
             match (request.kind, request.target) {
                 (Kind::Propose, _) | (_, RouteTarget::AnyNode) => {
                     selector.set_preferred(&to.addr, now);
                 }
-                (Kind::Read, _) => selector.note_usable(&to.addr, now),
+                (Kind::Read, _) => selector.set_preferred_if_unset(&to.addr, now),
                 _ if request.timeout_policy == TimeoutPolicy::LongPoll => {
-                    selector.note_usable(&to.addr, now);
+                    selector.set_preferred_if_unset(&to.addr, now);
                 }
                 _ => {}
             }
             // A status request carries `REQUEST_HEADER` in place of an ID. Its response already
             // lists the members, so it needs no refresh.
-            request.id != protocol_version::REQUEST_HEADER && selector.take_refresh_due(now)
+            request.id != protocol_version::REQUEST_HEADER && selector.try_start_refresh(now)
         };
-        if refresh_due && self.config.mode == Mode::Strong {
+        if should_refresh && self.config.mode == Mode::Strong {
             self.spawn_refresh(&to.addr);
         }
         Ok(response)
@@ -370,11 +382,16 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Sleeps before a retry. Returns `false` without sleeping if the deadline is too close, or if
     /// the retry needs the budget and the budget is exhausted.
-    async fn back_off(&self, backoff: &mut Backoff, deadline: R::Instant, free: bool) -> bool {
+    async fn back_off(
+        &self,
+        backoff: &mut Backoff,
+        deadline: R::Instant,
+        is_budget_exempt: bool,
+    ) -> bool {
         let delay: Duration = backoff.next_delay(R::random_below);
         // Allow for a late timer, so that a deadline error does not replace the real cause.
         let past_deadline = R::Instant::now() + delay + TIMER_RESOLUTION >= deadline;
-        if past_deadline || !(free || self.try_acquire_retry()) {
+        if past_deadline || !(is_budget_exempt || self.try_acquire_retry()) {
             return false;
         }
         R::sleep(delay).await;
@@ -389,7 +406,7 @@ mod tests {
     use super::*;
 
     fn failure(kind: u32) -> AttemptFailure {
-        let (to, reason) = (peer("a"), String::new());
+        let (to, reason) = (any_node_at("a"), String::new());
         match kind {
             0 => AttemptFailure::Transport(RpcError::not_sent(
                 &to,

@@ -62,22 +62,22 @@ const TRACKED_ADDRS_MAX: usize = 256;
 #[derive(Debug)]
 pub(super) struct EndpointSelector {
     /// The configured addresses, in the user's order. Never empty.
-    configured: Vec<String>,
+    configured_addrs: Vec<String>,
     /// The configured address of each node identified so far. Used in place of its advertised
     /// address, which may be hidden.
     addr_by_node: BTreeMap<u64, String>,
     /// The address to try first: the leader's or, while the leader is unknown, that of a node that
     /// responded. In eventual mode, that of the last node to respond.
-    leader: Option<String>,
+    preferred_addr: Option<String>,
     /// Circuit breakers for addresses to which requests could not be sent.
     unreachable: CircuitBreakers,
     /// Circuit breakers for addresses that accepted a request but did not respond. Such a node may
     /// still be the leader, so redirects to it are followed.
     unresponsive: CircuitBreakers,
     /// When each address last responded.
-    last_response: BTreeMap<String, Duration>,
+    last_response_at: BTreeMap<String, Duration>,
     /// The cluster's ID and membership.
-    members: ClusterTracker,
+    tracker: ClusterTracker,
     /// Until this time, nodes are asked to forward commands to the leader.
     forward_until: Duration,
     /// The length of the latest forwarding period.
@@ -95,7 +95,7 @@ pub(super) struct RouteState {
     /// When the current attempt started.
     attempt_started: Duration,
     /// In the first round, failover needs no backoff because the other nodes are still untried.
-    first_round: bool,
+    is_first_round: bool,
     /// The number of redirects followed so far.
     redirects: u32,
     /// The leader's ID and advertised address from the last redirect, if that address is not a
@@ -109,7 +109,7 @@ pub(super) struct RouteState {
     /// load balancer.
     suspected_balancer: Option<String>,
     /// Whether the current attempt is a retry of `suspected_balancer`.
-    retrying_balancer: bool,
+    is_retrying_balancer: bool,
     /// Whether the current attempt asks the node to forward a command to the leader.
     pub(super) is_forwarded: bool,
 }
@@ -138,19 +138,19 @@ pub(super) enum RetryAction {
 impl RouteState {
     pub(super) fn new(target: RouteTarget) -> Self {
         let (tried, permanent_failures) = (BTreeSet::new(), BTreeSet::new());
-        let (attempt_started, first_round, redirects) = (Duration::ZERO, true, 0);
+        let (attempt_started, is_first_round, redirects) = (Duration::ZERO, true, 0);
         let (advertised_leader, saw_other_cluster) = (None, false);
         Self {
             target,
             tried,
             attempt_started,
-            first_round,
+            is_first_round,
             redirects,
             advertised_leader,
             permanent_failures,
             saw_other_cluster,
             suspected_balancer: None,
-            retrying_balancer: false,
+            is_retrying_balancer: false,
             is_forwarded: false,
         }
     }
@@ -163,15 +163,15 @@ impl EndpointSelector {
         assert!(!addrs.is_empty(), "a client needs an address");
         let (unreachable, unresponsive) = (CircuitBreakers::default(), CircuitBreakers::default());
         let (addr_by_node, last_response) = (BTreeMap::new(), BTreeMap::new());
-        let members = ClusterTracker::default();
+        let tracker = ClusterTracker::default();
         Self {
-            configured: addrs,
+            configured_addrs: addrs,
             addr_by_node,
-            leader: None,
+            preferred_addr: None,
             unreachable,
             unresponsive,
-            last_response,
-            members,
+            last_response_at: last_response,
+            tracker,
             forward_until: Duration::ZERO,
             forward_period: Duration::ZERO,
             direct_until: Duration::ZERO,
@@ -181,8 +181,8 @@ impl EndpointSelector {
     /// Returns the ID of the cluster that a request must go to, or 0 if it is not known yet.
     pub(super) fn cluster_id(&self, target: RouteTarget) -> u64 {
         match target {
-            RouteTarget::LeaderOf(cluster) if cluster != 0 => cluster,
-            _ => self.members.cluster_id(),
+            RouteTarget::LeaderOf(cluster_id) if cluster_id != 0 => cluster_id,
+            _ => self.tracker.cluster_id(),
         }
     }
 
@@ -198,17 +198,17 @@ impl EndpointSelector {
 
     /// Returns whether `addr` has failed and has never responded.
     fn has_only_failed(&self, addr: &str) -> bool {
-        !self.is_healthy(addr) && !self.last_response.contains_key(addr)
+        !self.is_healthy(addr) && !self.last_response_at.contains_key(addr)
     }
 
     /// Returns whether `addr` is only advertised, not configured, and has never responded.
     pub(super) fn may_be_hidden(&self, addr: &str) -> bool {
-        !self.configured.iter().any(|configured| configured == addr)
-            && !self.last_response.contains_key(addr)
+        !self.configured_addrs.iter().any(|configured| configured == addr)
+            && !self.last_response_at.contains_key(addr)
     }
 
     pub(super) fn has_responded_since(&self, addr: &str, since: Duration) -> bool {
-        self.last_response.get(addr).is_some_and(|last_response| *last_response >= since)
+        self.last_response_at.get(addr).is_some_and(|last_response| *last_response >= since)
     }
 
     /// Chooses the address for a request's next attempt, starting a new round if necessary.
@@ -217,12 +217,12 @@ impl EndpointSelector {
         let balancer = route
             .suspected_balancer
             .clone()
-            .filter(|_| !route.retrying_balancer && self.is_next_hidden(route, now));
-        route.retrying_balancer = balancer.is_some();
+            .filter(|_| !route.is_retrying_balancer && self.is_next_hidden(route, now));
+        route.is_retrying_balancer = balancer.is_some();
         let chosen = balancer.or_else(|| self.next_untried(route, now).map(str::to_owned));
         let addr = chosen.unwrap_or_else(|| {
             route.tried.clear();
-            route.first_round = false;
+            route.is_first_round = false;
             let oldest_failure =
                 || self.unreachable.least_recently_failed(self.preference_order(route));
             let addr = self.next_untried(route, now).or_else(oldest_failure);
@@ -237,15 +237,17 @@ impl EndpointSelector {
     /// Returns an address that is untried in this round and not blocked as unreachable.
     /// Unresponsive addresses come last.
     fn next_untried(&self, route: &RouteState, now: Duration) -> Option<&str> {
-        let reachable =
-            |addr: &&str| !route.tried.contains(*addr) && self.unreachable.permits(addr, now);
-        let best = self.preference_order(route).find(|addr| self.is_promising(route, addr, now));
+        let reachable = |addr: &&str| {
+            !route.tried.contains(*addr) && self.unreachable.allows_request(addr, now)
+        };
+        let best = self.preference_order(route).find(|addr| self.is_candidate(route, addr, now));
         best.or_else(|| self.preference_order(route).find(reachable))
     }
 
     /// Returns whether `addr` is untried in this round and is expected to respond.
-    fn is_promising(&self, route: &RouteState, addr: &str, now: Duration) -> bool {
-        let permitted = self.unreachable.permits(addr, now) && self.unresponsive.permits(addr, now);
+    fn is_candidate(&self, route: &RouteState, addr: &str, now: Duration) -> bool {
+        let permitted = self.unreachable.allows_request(addr, now)
+            && self.unresponsive.allows_request(addr, now);
         // Reads from the nearest node ignore the cached leader, so without a cooldown they would
         // keep returning to a paused node, and every breaker probe would stall one of them.
         let cooling_down = route.target == RouteTarget::Nearest
@@ -255,7 +257,8 @@ impl EndpointSelector {
 
     /// Returns the addresses in order of preference for this request.
     fn preference_order(&self, route: &RouteState) -> impl Iterator<Item = &str> {
-        let leader = self.leader.as_deref().filter(|_| route.target != RouteTarget::Nearest);
+        let leader =
+            self.preferred_addr.as_deref().filter(|_| route.target != RouteTarget::Nearest);
         leader.into_iter().chain(self.known_addrs())
     }
 
@@ -265,25 +268,25 @@ impl EndpointSelector {
         let has_working_addr =
             |node: u64| self.addr_by_node.get(&node).is_some_and(|addr| self.is_healthy(addr));
         let discovered =
-            self.members.discovered().filter(move |(node, _)| !has_working_addr(*node));
-        self.configured.iter().map(String::as_str).chain(discovered.map(|(_, addr)| addr))
+            self.tracker.discovered().filter(move |(node, _)| !has_working_addr(*node));
+        self.configured_addrs.iter().map(String::as_str).chain(discovered.map(|(_, addr)| addr))
     }
 
     /// Prefers `addr` from now on. Its node executed a command, so it is the leader, or it served a
     /// request in eventual mode.
     pub(super) fn set_preferred(&mut self, addr: &str, now: Duration) {
-        self.members.on_leader_seen(now);
-        if self.leader.as_deref() != Some(addr) {
-            self.leader = Some(addr.to_owned());
+        self.tracker.on_leader_seen(now);
+        if self.preferred_addr.as_deref() != Some(addr) {
+            self.preferred_addr = Some(addr.to_owned());
         }
     }
 
     /// Prefers `addr` unless an address is preferred already. Any node can serve a read, so a
     /// successful read does not identify the leader.
-    pub(super) fn note_usable(&mut self, addr: &str, now: Duration) {
-        self.members.on_leader_seen(now);
-        if self.leader.is_none() {
-            self.leader = Some(addr.to_owned());
+    pub(super) fn set_preferred_if_unset(&mut self, addr: &str, now: Duration) {
+        self.tracker.on_leader_seen(now);
+        if self.preferred_addr.is_none() {
+            self.preferred_addr = Some(addr.to_owned());
         }
     }
 
@@ -291,14 +294,14 @@ impl EndpointSelector {
     pub(super) fn on_response(&mut self, addr: &str, now: Duration) {
         self.unreachable.on_success(addr);
         self.unresponsive.on_success(addr);
-        if let Some(last_response) = self.last_response.get_mut(addr) {
+        if let Some(last_response) = self.last_response_at.get_mut(addr) {
             *last_response = now;
             return;
         }
-        if self.last_response.len() == TRACKED_ADDRS_MAX {
-            self.last_response.clear();
+        if self.last_response_at.len() == TRACKED_ADDRS_MAX {
+            self.last_response_at.clear();
         }
-        self.last_response.insert(addr.to_owned(), now);
+        self.last_response_at.insert(addr.to_owned(), now);
     }
 
     /// Counts `addrs` as unresponsive, because another node responded while they were still
@@ -307,18 +310,18 @@ impl EndpointSelector {
         addrs.iter().for_each(|addr| self.unresponsive.on_failure(addr, now));
     }
 
-    /// Records that `node` listens at `addr`, if that is a configured address.
-    pub(super) fn record_node_id(&mut self, addr: &str, node: u64) {
-        if self.configured.iter().any(|known| known == addr) {
+    /// Records that `node_id` listens at `addr`, if that is a configured address.
+    pub(super) fn record_node_id(&mut self, addr: &str, node_id: u64) {
+        if self.configured_addrs.iter().any(|known| known == addr) {
             self.addr_by_node.retain(|_, known| known != addr);
-            self.addr_by_node.insert(node, addr.to_owned());
+            self.addr_by_node.insert(node_id, addr.to_owned());
         }
     }
 
     /// Returns the configured addresses whose node ID is unknown.
     pub(super) fn unidentified_addrs(&self) -> Vec<String> {
         let known: BTreeSet<_> = self.addr_by_node.values().collect();
-        self.configured.iter().filter(|addr| !known.contains(addr)).cloned().collect()
+        self.configured_addrs.iter().filter(|addr| !known.contains(addr)).cloned().collect()
     }
 
     /// Returns the configured addresses that are missing from the membership reported by `addr`,
@@ -331,31 +334,34 @@ impl EndpointSelector {
                 && self.is_healthy(configured)
                 && !contains_addr(&members, configured)
         };
-        let non_members =
-            self.configured.iter().filter(|_| !self.members.is_resolved).filter(is_non_member);
+        let non_members = self
+            .configured_addrs
+            .iter()
+            .filter(|_| !self.tracker.is_resolved)
+            .filter(is_non_member);
         non_members.cloned().collect()
     }
 
     /// Updates the membership from status responses, ignoring those of other clusters.
     pub(super) fn update_members(&mut self, statuses: &[(ReportedCluster, Status)], now: Duration) {
-        let cluster = self.members.cluster_id();
-        let ours = statuses
+        let cluster_id = self.tracker.cluster_id();
+        let same_cluster = statuses
             .iter()
-            .filter(|(reported, _)| cluster_ids_compatible(reported.cluster, cluster));
+            .filter(|(reported, _)| cluster_ids_compatible(reported.cluster_id, cluster_id));
         // The node with the most up-to-date log has the latest membership.
-        let newest = ours.max_by_key(|(_, status)| (status.term, status.last_log_index));
+        let newest = same_cluster.max_by_key(|(_, status)| (status.term, status.last_log_index));
         if let Some((_, status)) = newest {
-            self.members.update(status, &self.configured, now);
+            self.tracker.update(status, &self.configured_addrs, now);
         }
     }
 
     /// Returns whether a membership refresh is due and, if so, schedules the next one.
-    pub(super) fn take_refresh_due(&mut self, now: Duration) -> bool {
-        self.members.take_refresh_due(now)
+    pub(super) fn try_start_refresh(&mut self, now: Duration) -> bool {
+        self.tracker.try_start_refresh(now)
     }
 
     pub(super) fn had_leader_recently(&self, now: Duration) -> bool {
-        self.members.had_leader_recently(now)
+        self.tracker.had_leader_recently(now)
     }
 
     /// Chooses the cluster to use. Returns whether the client switched clusters.
@@ -364,7 +370,7 @@ impl EndpointSelector {
         reported: &[ReportedCluster],
         now: Duration,
     ) -> Result<bool, Error> {
-        self.members.choose_cluster(reported, now)
+        self.tracker.choose_cluster(reported, now)
     }
 
     /// Records a failed attempt at `addr` and decides what the request does next.
@@ -376,7 +382,7 @@ impl EndpointSelector {
         now: Duration,
     ) -> RetryAction {
         route.tried.insert(addr.to_owned());
-        if self.cluster_id(route.target) != self.members.cluster_id() {
+        if self.cluster_id(route.target) != self.tracker.cluster_id() {
             // The client has switched clusters, but this request is bound to the old one.
             return RetryAction::Stop;
         }
@@ -386,8 +392,8 @@ impl EndpointSelector {
                 // Rediscover before trying advertised addresses that have never responded, because
                 // each of them may use up a full attempt timeout.
                 let is_known = |addr: &str| {
-                    self.last_response.contains_key(addr)
-                        || self.configured.iter().any(|configured| configured == addr)
+                    self.last_response_at.contains_key(addr)
+                        || self.configured_addrs.iter().any(|configured| configured == addr)
                 };
                 let exhausted = action == RetryAction::Backoff
                     || action != RetryAction::Stop
@@ -410,18 +416,18 @@ impl EndpointSelector {
                 RetryAction::Redirect
             }
             Error::TooLarge(_) | Error::Refused(_) => RetryAction::Stop,
-            error if error.is_unretryable() => RetryAction::Stop,
+            error if error.is_applied_without_response() => RetryAction::Stop,
             Error::SessionExpired if route.target != RouteTarget::AnyNode => RetryAction::Stop,
             _ if route.target == RouteTarget::Nearest => RetryAction::Stop,
-            Error::NotLeader { leader: Some((node, hint)) } => {
-                if self.follow_redirect(route, addr, *node, hint, now) {
+            Error::NotLeader { leader: Some((leader_id, advertised_addr)) } => {
+                if self.follow_redirect(route, addr, *leader_id, advertised_addr, now) {
                     return RetryAction::Redirect;
                 }
-                self.forget_leader(addr);
+                self.clear_preferred(addr);
                 RetryAction::Backoff
             }
             Error::NotLeader { leader: None } | Error::Unknown(_) | Error::Stopped(_) => {
-                self.forget_leader(addr);
+                self.clear_preferred(addr);
                 RetryAction::Backoff
             }
             Error::Overloaded(_)
@@ -433,7 +439,7 @@ impl EndpointSelector {
                     return self.failover_or_backoff(route, now);
                 }
                 // Stay with a busy leader, because the other nodes would only redirect to it.
-                if self.leader.as_deref() == Some(addr) {
+                if self.preferred_addr.as_deref() == Some(addr) {
                     route.tried.remove(addr);
                 }
                 RetryAction::Backoff
@@ -449,12 +455,12 @@ impl EndpointSelector {
         error: &RpcError,
         now: Duration,
     ) -> RetryAction {
-        let was_leader = self.leader.as_deref() == Some(addr);
-        self.forget_leader(addr);
+        let was_leader = self.preferred_addr.as_deref() == Some(addr);
+        self.clear_preferred(addr);
         if !error.was_sent() {
             self.unreachable.on_failure(addr, now);
             if was_leader {
-                self.members.request_refresh();
+                self.tracker.request_refresh();
             }
             if matches!(error.fact, ErrorCode::Unknown | ErrorCode::Deadline) {
                 // The host may be down, in which case every retry would use up a full timeout.
@@ -472,24 +478,26 @@ impl EndpointSelector {
                 // A load balancer may front several nodes, so try each address twice.
                 let all_permanent =
                     self.known_addrs().all(|known| route.permanent_failures.contains(known));
-                if all_permanent && !route.first_round {
+                if all_permanent && !route.is_first_round {
                     return RetryAction::Stop;
                 }
             }
             return match route.advertised_leader.take() {
-                Some((node, hint)) if hint == addr => RetryAction::ResolveLeader(node, hint),
+                Some((leader_id, advertised_addr)) if advertised_addr == addr => {
+                    RetryAction::ResolveLeader(leader_id, advertised_addr)
+                }
                 _ => self.free_failover_or_backoff(route, now),
             };
         }
         // The request was sent, so the address is reachable even though no response arrived.
         self.unreachable.on_success(addr);
-        if self.last_response.contains_key(addr)
-            && self.configured.iter().any(|configured| configured == addr)
+        if self.last_response_at.contains_key(addr)
+            && self.configured_addrs.iter().any(|configured| configured == addr)
         {
             route.suspected_balancer = Some(addr.to_owned());
         }
         if self
-            .last_response
+            .last_response_at
             .get(addr)
             .is_some_and(|last_response| *last_response > route.attempt_started)
         {
@@ -500,8 +508,10 @@ impl EndpointSelector {
         self.unresponsive.on_failure(addr, now);
         match route.advertised_leader.take() {
             // A firewall may be silently dropping traffic to the advertised address.
-            Some((node, hint)) if hint == addr && self.has_only_failed(addr) => {
-                RetryAction::ResolveLeader(node, hint)
+            Some((leader_id, advertised_addr))
+                if advertised_addr == addr && self.has_only_failed(addr) =>
+            {
+                RetryAction::ResolveLeader(leader_id, advertised_addr)
             }
             _ => self.free_failover_or_backoff(route, now),
         }
@@ -511,11 +521,14 @@ impl EndpointSelector {
     /// then waste a full attempt timeout.
     fn is_next_hidden(&self, route: &RouteState, now: Duration) -> bool {
         let is_hidden = |addr| self.may_be_hidden(addr) && self.has_only_failed(addr);
-        let is_not_leader = |next: &str| self.leader.as_deref() != Some(next);
+        let is_not_leader = |next: &str| self.preferred_addr.as_deref() != Some(next);
         self.next_untried(route, now)
             .is_some_and(|next| self.may_be_hidden(next) && is_not_leader(next))
             && self.known_addrs().any(is_hidden)
-            && self.last_response.keys().all(|responder| self.configured.contains(responder))
+            && self
+                .last_response_at
+                .keys()
+                .all(|responder| self.configured_addrs.contains(responder))
     }
 
     /// Like `failover_or_backoff`, but waives the retry budget if the next address has no failures.
@@ -538,8 +551,8 @@ impl EndpointSelector {
     /// Fails over immediately in the first round if a promising address is left, or else backs off.
     fn failover_or_backoff(&self, route: &RouteState, now: Duration) -> RetryAction {
         let has_alternative =
-            || self.preference_order(route).any(|addr| self.is_promising(route, addr, now));
-        match route.first_round && has_alternative() {
+            || self.preference_order(route).any(|addr| self.is_candidate(route, addr, now));
+        match route.is_first_round && has_alternative() {
             true => RetryAction::Failover,
             false => RetryAction::Backoff,
         }
@@ -551,26 +564,29 @@ impl EndpointSelector {
         &mut self,
         route: &mut RouteState,
         from: &str,
-        node: u64,
-        hint: &str,
+        leader_id: u64,
+        advertised_addr: &str,
         now: Duration,
     ) -> bool {
         // A node does not redirect to itself, so if the leader maps to `from`, that mapping is
         // stale.
-        let is_outdated = self.addr_by_node.get(&node).is_some_and(|known| known == from);
-        if is_outdated {
-            self.addr_by_node.remove(&node);
+        let is_mapping_stale = self.addr_by_node.get(&leader_id).is_some_and(|known| known == from);
+        if is_mapping_stale {
+            self.addr_by_node.remove(&leader_id);
         }
-        let configured = self.configured.iter().any(|known| known == hint);
-        let addr = match self.addr_by_node.get(&node) {
-            Some(known) if !configured => known,
-            _ => hint,
+        let is_configured = self.configured_addrs.iter().any(|known| known == advertised_addr);
+        let addr = match self.addr_by_node.get(&leader_id) {
+            Some(known) if !is_configured => known,
+            _ => advertised_addr,
         };
-        let has_failed = route.tried.contains(hint) || !self.unreachable.permits(hint, now);
+        let has_failed = route.tried.contains(advertised_addr)
+            || !self.unreachable.allows_request(advertised_addr, now);
         // The leader may now be at another configured address.
-        let may_be_reachable = configured || is_outdated && self.configured.len() > 1;
-        let is_hidden =
-            addr == hint && !may_be_reachable && has_failed && self.has_only_failed(hint);
+        let may_be_reachable = is_configured || is_mapping_stale && self.configured_addrs.len() > 1;
+        let is_hidden = addr == advertised_addr
+            && !may_be_reachable
+            && has_failed
+            && self.has_only_failed(advertised_addr);
         // Injected bug: never fall back to forwarding.
         if is_hidden
             && now >= self.forward_until.max(self.direct_until)
@@ -580,29 +596,32 @@ impl EndpointSelector {
             self.forward_period =
                 (2 * self.forward_period).clamp(FORWARD_PERIOD_MIN, FORWARD_PERIOD_MAX);
             self.forward_until = now + self.forward_period;
-            self.leader = None;
-            route.tried.retain(|tried| !self.configured.contains(tried));
+            self.preferred_addr = None;
+            route.tried.retain(|tried| !self.configured_addrs.contains(tried));
             return true;
         }
-        if route.redirects == REDIRECTS_MAX || addr == from || !self.unreachable.permits(addr, now)
+        if route.redirects == REDIRECTS_MAX
+            || addr == from
+            || !self.unreachable.allows_request(addr, now)
         {
             return false;
         }
         let addr = addr.to_owned();
-        if !configured && !self.addr_by_node.contains_key(&node) {
-            self.members.on_redirect(node);
+        if !is_configured && !self.addr_by_node.contains_key(&leader_id) {
+            self.tracker.on_redirect(leader_id);
         }
         route.redirects += 1;
         route.tried.remove(&addr);
-        route.advertised_leader = (addr == hint && !configured).then(|| (node, addr.clone()));
-        self.leader = Some(addr);
+        route.advertised_leader =
+            (addr == advertised_addr && !is_configured).then(|| (leader_id, addr.clone()));
+        self.preferred_addr = Some(addr);
         true
     }
 
     /// Stops preferring `addr`, if it is the preferred address.
-    fn forget_leader(&mut self, addr: &str) {
-        if self.leader.as_deref() == Some(addr) {
-            self.leader = None;
+    fn clear_preferred(&mut self, addr: &str) {
+        if self.preferred_addr.as_deref() == Some(addr) {
+            self.preferred_addr = None;
         }
     }
 }
@@ -612,7 +631,7 @@ mod tests {
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
-    use crate::client::request::peer;
+    use crate::client::request::any_node_at;
 
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
@@ -623,11 +642,17 @@ mod tests {
     }
 
     fn not_sent() -> AttemptFailure {
-        AttemptFailure::Transport(RpcError::not_sent(&peer("a"), ErrorCode::Unknown.because("")))
+        AttemptFailure::Transport(RpcError::not_sent(
+            &any_node_at("a"),
+            ErrorCode::Unknown.because(""),
+        ))
     }
 
     fn hung_up() -> AttemptFailure {
-        AttemptFailure::Transport(RpcError::not_sent(&peer("a"), ErrorCode::HungUp.because("")))
+        AttemptFailure::Transport(RpcError::not_sent(
+            &any_node_at("a"),
+            ErrorCode::HungUp.because(""),
+        ))
     }
 
     fn redirect(node: u64, addr: &str) -> AttemptFailure {
@@ -658,7 +683,7 @@ mod tests {
     /// `d` was unreachable.
     fn with_hidden_members() -> EndpointSelector {
         let mut selector = EndpointSelector::new(vec!["a".into()]);
-        selector.members.set_discovered(&["b", "c", "d"]);
+        selector.tracker.set_discovered(&["b", "c", "d"]);
         selector.on_response("a", ms(0));
         selector.unreachable.on_failure("d", ms(0));
         selector
@@ -670,7 +695,7 @@ mod tests {
         mut selector: EndpointSelector,
         later: Option<&AttemptFailure>,
     ) -> [(String, RetryAction); N] {
-        let lost = AttemptFailure::Transport(RpcError::lost(&peer("a"), String::new()));
+        let lost = AttemptFailure::Transport(RpcError::lost(&any_node_at("a"), String::new()));
         let (mut route, mut first) = (RouteState::new(RouteTarget::Leader), Some(lost.clone()));
         [(); N].map(|()| {
             let addr = selector.pick(&mut route, ms(1));
@@ -873,7 +898,7 @@ mod tests {
                 let mut route = RouteState::new(RouteTarget::Nearest);
                 for _ in 0..rng.random_range(1..6) {
                     now += ms(rng.random_range(0..300));
-                    let permitted = |addr: &String| selector.unreachable.permits(addr, now);
+                    let permitted = |addr: &String| selector.unreachable.allows_request(addr, now);
                     let any_permitted = failed_at.keys().any(permitted);
                     let oldest = failed_at.values().min().copied().flatten();
                     let before: BTreeMap<_, _> =

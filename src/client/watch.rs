@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::{
     backend::ClientCore,
-    request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, peer},
+    request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, any_node_at},
 };
 use crate::{
     config::mode::Mode,
@@ -58,18 +58,20 @@ impl<R: Runtime> ClientCore<R> {
         loop {
             let result = self.long_poll("changes", StatusRequest::Changes { from }).await;
             // Here, `NotYet` means that the node does not retain the changes at this position.
-            let Err(Error::NotYet(gap)) = result else { return result };
+            let Err(Error::NotYet(gap_message)) = result else { return result };
             // `None` means that another node retains this position, but has no new changes yet.
-            if let Some(result) = Box::pin(self.fetch_changes_from_any_node(gap, from)).await? {
+            if let Some(result) =
+                Box::pin(self.fetch_changes_from_any_node(gap_message, from)).await?
+            {
                 return Ok(result);
             }
         }
     }
 
-    /// Tries each node once after one reported a `gap`, because another may retain more history.
+    /// Tries each node once after one reported a `gap_message`, because another may retain more history.
     async fn fetch_changes_from_any_node(
         &self,
-        gap: String,
+        gap_message: String,
         from: u64,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
         let poll = Bytes::from(codec::encode(&StatusRequest::Changes { from }));
@@ -77,13 +79,13 @@ impl<R: Runtime> ClientCore<R> {
         let (body, decode) = (&|| poll.clone(), &rpc::read_reply::<Option<Vec<AppliedCommand>>>);
         let request =
             ClientRequest { kind, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed };
-        let cluster = self.cluster();
+        let cluster_id = self.current_cluster_id();
         let addrs = self.selector().all_addrs();
         let mut unreachable = Vec::new();
         for addr in &addrs {
             let now = R::Instant::now();
             let deadline = now + self.config.attempt_timeout;
-            match self.attempt(&peer(addr), cluster, &request, now, deadline).await {
+            match self.attempt(&any_node_at(addr), cluster_id, &request, now, deadline).await {
                 Ok(result) => return Ok(result),
                 Err(AttemptFailure::Response(Error::NotYet(_) | Error::Refused(_))) => {}
                 Err(_) => unreachable.push(addr),
@@ -104,7 +106,7 @@ impl<R: Runtime> ClientCore<R> {
                 result => return result,
             }
         }
-        Err(missing_changes_error(&gap, &unreachable, addrs.len()))
+        Err(missing_changes_error(&gap_message, &unreachable, addrs.len()))
     }
 
     fn require_strong_mode(&self) -> Result<(), Error> {
@@ -120,7 +122,7 @@ impl<R: Runtime> ClientCore<R> {
         // A position is valid only in the cluster that issued it. Without one, any cluster (0) will
         // do.
         let has_position = !matches!(poll, StatusRequest::Watch { seen: None, .. });
-        let cluster = if has_position { self.cluster() } else { 0 };
+        let cluster_id = if has_position { self.current_cluster_id() } else { 0 };
         let poll = Bytes::from(codec::encode(&poll));
         let limit_error = || {
             overloaded(
@@ -149,7 +151,7 @@ impl<R: Runtime> ClientCore<R> {
                 self.call_with_retry(&request, deadline).await?
             };
             let result = self.run_without_limit(op, work).await.map_err(explain_older_build)?;
-            check_same_cluster(cluster, self.cluster())?;
+            check_same_cluster(cluster_id, self.current_cluster_id())?;
             if let Some(result) = result {
                 return Ok(result);
             }

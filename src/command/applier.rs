@@ -6,7 +6,7 @@
 //! caller's job.
 //!
 //! A *proposal* is an application command or an internal request, such as opening a session; its
-//! [`Origin`] says which. A *position* is a number that gives a proposal's place in the total
+//! [`ProposalKind`] says which. A *position* is a number that gives a proposal's place in the total
 //! order. *Cluster time* is the clock reading that the leader stores in log entries, so that all
 //! members apply them at the same time value. The *application version* is `StateMachine::RELEASE`,
 //! whereas a *build* is a version of sixbells itself.
@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     batch, fencing,
     key_expiry::{ExpiryIndex, KeyRetention},
-    proposal::{Origin, Proposal},
+    proposal::{Proposal, ProposalKind},
     session::{DedupResult, KeyEviction, SessionTable},
     trailer::{IncompatibleState, StateTrailer},
     version::{ClusterVersion, too_old_reason},
@@ -64,14 +64,14 @@ pub(crate) enum Outcome {
     /// Not applied: the session has too many commands in flight.
     WindowFull,
     /// The proposal changed a cluster setting, and has no result.
-    Nothing,
+    NoResult,
     /// Not applied: the idempotency key was used by a different command, which had this response.
     /// [`for_caller`](Self::for_caller) converts this variant, so it is never sent over the wire.
     KeyReused(Bytes),
 }
 
 /// Builds the error for an idempotency key that was used by a different command.
-pub(crate) fn key_reused() -> Error {
+pub(crate) fn key_reused_error() -> Error {
     Error::refused(
         ErrorCode::KeyReused,
         "this idempotency key was already used for a different command. If this is a retry, the \
@@ -81,7 +81,7 @@ pub(crate) fn key_reused() -> Error {
 
 impl Outcome {
     /// Returns the size in bytes of a `Response`, or 0 for any other variant.
-    pub(crate) fn len(&self) -> usize {
+    pub(crate) fn response_len(&self) -> usize {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
     }
 
@@ -89,7 +89,7 @@ impl Outcome {
     /// set.
     pub(crate) fn for_caller(self, rejects_reuse: bool) -> Result<Self, Error> {
         match self {
-            Outcome::KeyReused(_) if rejects_reuse => Err(key_reused()),
+            Outcome::KeyReused(_) if rejects_reuse => Err(key_reused_error()),
             Outcome::KeyReused(response) => Ok(Outcome::Response(response)),
             outcome => Ok(outcome),
         }
@@ -105,7 +105,7 @@ impl Outcome {
             Outcome::Opened(_) => u64::MAX,
             Outcome::Expired => u64::MAX - 1,
             Outcome::WindowFull => u64::MAX - 2,
-            Outcome::Nothing => u64::MAX - 3,
+            Outcome::NoResult => u64::MAX - 3,
         }
     }
 
@@ -117,7 +117,7 @@ impl Outcome {
             Outcome::WindowFull => {
                 Err(overloaded("session", "too many commands in flight for this session"))
             }
-            Outcome::Opened(_) | Outcome::Nothing => Err(Error::Unknown(format!(
+            Outcome::Opened(_) | Outcome::NoResult => Err(Error::Unknown(format!(
                 "internal error: a command returned the wrong kind of outcome ({self:?})"
             ))),
         }
@@ -151,32 +151,35 @@ pub(crate) struct Applier {
     /// The agreed encoding and application version, or `None` until the log has set them.
     version: Option<ClusterVersion>,
     /// The cluster time, or `None` until all members support it.
-    time: Option<Time>,
+    cluster_time: Option<Time>,
     /// The last fencing token issued to a leader task, or 0 until all members support tokens.
     fencing_token: u64,
     key_expiry: ExpiryIndex,
     /// If the idempotency keys exceed their memory budget, the time at which some will expire.
     keys_full_until: Option<Time>,
     /// The number of retries deduplicated since this process started. Not replicated.
-    duplicates: u64,
+    duplicate_count: u64,
     /// The positions of the retries that the caller has not collected yet. Not replicated.
     duplicate_positions: Vec<u64>,
     /// The application version that is in effect until the members agree on one. Set only in
     /// eventual mode; see `eventual::members::version`.
-    initial_release: Option<u32>,
+    initial_app_version: Option<u32>,
     /// How far the HLC runs ahead of the wall clock in eventual mode. See
     /// `eventual::replica::clock_skew`.
     hlc_offset_ms: u64,
     /// The IDs of all nodes ever added as permanent learners (read replicas that are not awaiting
     /// promotion). Node IDs are not reused, so none is removed.
-    learners: Arc<BTreeSet<u64>>,
+    learner_ids: Arc<BTreeSet<u64>>,
     trailer: StateTrailer,
 }
 
 impl Applier {
     /// Creates an applier for eventual mode, where positions can change until the order is final.
-    pub(crate) fn new_eventual(machine: Box<dyn DynStateMachine>, initial_release: u32) -> Self {
-        Self { initial_release: Some(initial_release), ..Self::new(machine) }
+    pub(crate) fn new_eventual(
+        machine: Box<dyn DynStateMachine>,
+        initial_app_version: u32,
+    ) -> Self {
+        Self { initial_app_version: Some(initial_app_version), ..Self::new(machine) }
     }
 
     /// Creates an applier for strong mode.
@@ -186,15 +189,15 @@ impl Applier {
             machine,
             sessions,
             version: None,
-            time: None,
+            cluster_time: None,
             fencing_token: 0,
             key_expiry: ExpiryIndex::default(),
             keys_full_until: None,
-            duplicates: 0,
+            duplicate_count: 0,
             duplicate_positions,
-            initial_release: None,
+            initial_app_version: None,
             hlc_offset_ms: 0,
-            learners: Arc::default(),
+            learner_ids: Arc::default(),
             trailer: StateTrailer::default(),
         }
     }
@@ -208,37 +211,37 @@ impl Applier {
     /// Advances the cluster time at position `position`, and fires the timers that are due. Returns
     /// whether there were any. Time never moves backwards.
     pub(crate) fn advance_time(&mut self, position: u64, time: Time) -> bool {
-        let now = self.time.map_or(time, |last| last.max(time));
-        self.time = Some(now);
-        let is_due = self.machine.due().is_some_and(|due| due <= now);
+        let now = self.cluster_time.map_or(time, |last| last.max(time));
+        self.cluster_time = Some(now);
+        let is_due = self.machine.next_deadline().is_some_and(|due| due <= now);
         if is_due {
-            let context = self.context(position, None);
+            let context = self.apply_context(position, None);
             self.machine.tick(&context);
         }
         is_due
     }
 
     /// Returns when the state machine's next timer is due.
-    pub(crate) fn due(&self) -> Option<Time> {
-        self.machine.due()
+    pub(crate) fn next_timer_at(&self) -> Option<Time> {
+        self.machine.next_deadline()
     }
 
     /// Returns the cluster time as of the last timestamped entry.
     pub(crate) fn time(&self) -> Option<Time> {
-        self.time
+        self.cluster_time
     }
 
     /// Builds the [`At`] that tells the state machine a command's application version, log index,
     /// client and time. The position must be final.
-    fn context(&self, position: u64, client: Option<&str>) -> At {
-        let release = if !bug_injected(Bug::ReleaseAhead) {
-            self.version.unwrap_or(ClusterVersion::LEGACY).release
+    fn apply_context(&self, position: u64, client: Option<&str>) -> At {
+        let app_version = if !bug_injected(Bug::ReleaseAhead) {
+            self.version.unwrap_or(ClusterVersion::LEGACY).app_version
         } else {
             // Injected bug: uses this binary's version before the members have agreed on it.
-            self.machine.release()
+            self.machine.app_version()
         };
-        let time = self.time.unwrap_or_default();
-        At::new(release, Some(position >> batch::POSITION_BITS), client, time, position)
+        let time = self.cluster_time.unwrap_or_default();
+        At::new(app_version, Some(position >> batch::POSITION_BITS), client, time, position)
     }
 
     /// Applies the proposal at position `position`.
@@ -252,12 +255,13 @@ impl Applier {
         position: u64,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
-        let duplicates = self.duplicates;
-        Ok(match self.apply_with(position, position, None, proposal)? {
-            Outcome::Response(first)
-                if self.duplicates > duplicates && self.sessions.is_key_reused(proposal) =>
+        let duplicates_before = self.duplicate_count;
+        Ok(match self.apply_in_order(position, position, None, proposal)? {
+            Outcome::Response(original_response)
+                if self.duplicate_count > duplicates_before
+                    && self.sessions.is_key_reused(proposal) =>
             {
-                Outcome::KeyReused(first)
+                Outcome::KeyReused(original_response)
             }
             outcome => outcome,
         })
@@ -269,14 +273,14 @@ impl Applier {
     ///
     /// `accepted_at` is when a node accepted the proposal in eventual mode. Strong mode passes
     /// `None` to use the cluster time.
-    pub(crate) fn apply_with(
+    pub(crate) fn apply_in_order(
         &mut self,
         position: u64,
         new_session_id: u64,
         accepted_at: Option<Time>,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
-        let dedup = match self.sessions.check(position, proposal.origin()) {
+        let dedup = match self.sessions.check(position, proposal.kind()) {
             // Injected bug: applies a retry a second time.
             DedupResult::Duplicate(_) if bug_injected(Bug::NoDedup) => DedupResult::Apply,
             dedup => dedup,
@@ -291,7 +295,7 @@ impl Applier {
         accepted_at: Time,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
-        let dedup = self.sessions.check_late(position, proposal.origin());
+        let dedup = self.sessions.check_late(position, proposal.kind());
         self.execute(position, position, Some(accepted_at), proposal, dedup)
     }
 
@@ -305,10 +309,10 @@ impl Applier {
         proposal: &Proposal,
         dedup: DedupResult,
     ) -> Result<Outcome, CodecError> {
-        let origin = proposal.origin();
+        let kind = proposal.kind();
         match dedup {
             DedupResult::Duplicate(response) => {
-                self.duplicates += 1;
+                self.duplicate_count += 1;
                 self.duplicate_positions.push(position);
                 metric::DEDUP_HITS.add(1);
                 Ok(Outcome::Response(response))
@@ -316,30 +320,30 @@ impl Applier {
             DedupResult::Expired => Ok(Outcome::Expired),
             DedupResult::WindowFull => Ok(Outcome::WindowFull),
             DedupResult::Apply => {
-                match origin {
-                    Origin::OpenSession { sessions_max } => {
+                match kind {
+                    ProposalKind::OpenSession { sessions_max } => {
                         return Ok(Outcome::Opened(self.sessions.open(
                             position,
                             new_session_id,
                             sessions_max,
                         )));
                     }
-                    Origin::SetVersion(version) => {
-                        self.check_release(version)?;
+                    ProposalKind::SetVersion(version) => {
+                        self.check_app_version(version)?;
                         // Several members may propose a version, and an older one may arrive last.
                         self.version =
                             Some(self.version.map_or(version, |current| ClusterVersion {
-                                release: current.release.max(version.release),
+                                app_version: current.app_version.max(version.app_version),
                                 ..current
                             }));
-                        return Ok(Outcome::Nothing);
+                        return Ok(Outcome::NoResult);
                     }
-                    Origin::StartLeaderTask { term } => {
-                        let now = self.time.unwrap_or_default();
+                    ProposalKind::StartLeaderTask { term } => {
+                        let now = self.cluster_time.unwrap_or_default();
                         self.fencing_token = fencing::next_token(self.fencing_token, term, now);
                         return Ok(Outcome::Opened(self.fencing_token));
                     }
-                    Origin::SetHlcOffset { ms } => {
+                    ProposalKind::SetHlcOffset { offset_ms: ms } => {
                         // Several members may propose an offset, so keep the largest.
                         if ms > self.hlc_offset_ms {
                             self.hlc_offset_ms = ms;
@@ -349,19 +353,23 @@ impl Applier {
                             // after them.
                             self.sessions = std::mem::take(&mut self.sessions).renumbered();
                         }
-                        return Ok(Outcome::Nothing);
+                        return Ok(Outcome::NoResult);
                     }
-                    Origin::MarkLearner { node } => {
-                        Arc::make_mut(&mut self.learners).insert(node);
-                        return Ok(Outcome::Nothing);
+                    ProposalKind::MarkLearner { node_id: node } => {
+                        Arc::make_mut(&mut self.learner_ids).insert(node);
+                        return Ok(Outcome::NoResult);
                     }
-                    Origin::Session { .. } | Origin::Keyed { .. } => {}
+                    ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {}
                 }
                 let context = match accepted_at {
-                    None => self.context(position, proposal.client()),
-                    Some(time) => {
-                        At::new(self.effective_release(), None, proposal.client(), time, position)
-                    }
+                    None => self.apply_context(position, proposal.client()),
+                    Some(time) => At::new(
+                        self.effective_app_version(),
+                        None,
+                        proposal.client(),
+                        time,
+                        position,
+                    ),
                 };
                 let response = self.machine.apply(proposal.command(), &context)?;
                 let eviction = proposal
@@ -369,7 +377,7 @@ impl Applier {
                     .map(|retention| self.advance_key_expiry(position, retention));
                 self.sessions.record(
                     position,
-                    (origin, proposal.command()),
+                    (kind, proposal.command()),
                     response.clone(),
                     eviction,
                 );
@@ -390,43 +398,43 @@ impl Applier {
 
     /// Returns all nodes that were ever added as permanent learners.
     pub(crate) fn learners(&self) -> &Arc<BTreeSet<u64>> {
-        &self.learners
+        &self.learner_ids
     }
 
     /// Returns the application version of this binary.
-    pub(crate) fn binary_release(&self) -> u32 {
-        self.machine.release()
+    pub(crate) fn binary_app_version(&self) -> u32 {
+        self.machine.app_version()
     }
 
     /// Overrides the initial application version given to [`new_eventual`](Self::new_eventual).
-    pub(crate) fn set_initial_release(&mut self, release: u32) {
-        self.initial_release = Some(release);
+    pub(crate) fn set_initial_app_version(&mut self, app_version: u32) {
+        self.initial_app_version = Some(app_version);
     }
 
     /// Returns the application version under which eventual mode applies the next command.
-    pub(crate) fn effective_release(&self) -> u32 {
-        let agreed = self.version.and_then(ClusterVersion::agreed_release);
-        agreed.or(self.initial_release).unwrap_or(self.machine.release())
+    pub(crate) fn effective_app_version(&self) -> u32 {
+        let agreed = self.version.and_then(ClusterVersion::agreed_app_version);
+        agreed.or(self.initial_app_version).unwrap_or(self.machine.app_version())
     }
 
     /// Returns whether the late proposals in `order` can be applied now, after all the others, with
     /// the same state, sessions and responses as if they had been applied in order.
     ///
-    /// `before` is the state that precedes `order`, and `tentative_count` is the number of
+    /// `state_before` is the state that precedes `order`, and `tentative_count` is the number of
     /// proposals that can still be reordered.
     pub(crate) fn commutes(
         &self,
         order: &[(&Proposal, IsLate)],
-        before: &Self,
+        state_before: &Self,
         tentative_count: u64,
     ) -> bool {
         let is_independent = |index: usize| {
-            self.sessions.is_independent(order, index, &before.sessions, tentative_count)
+            self.sessions.is_independent(order, index, &state_before.sessions, tentative_count)
         };
         let mut late = (0..order.len()).filter(|index| order[*index].1);
         late.all(is_independent) && {
-            let from = order.iter().position(|(_, late)| *late).unwrap_or(order.len());
-            let order = &order[from..];
+            let first_late_index = order.iter().position(|(_, late)| *late).unwrap_or(order.len());
+            let order = &order[first_late_index..];
             let commands: Vec<_> =
                 order.iter().map(|(proposal, late)| (proposal.command(), *late)).collect();
             self.machine.commutes(&commands)
@@ -435,8 +443,11 @@ impl Applier {
 
     /// Records the cluster time at `position`, and returns which idempotency keys may be evicted.
     fn advance_key_expiry(&mut self, position: u64, retention: KeyRetention) -> KeyEviction {
-        let retain_from =
-            self.key_expiry.advance(position, self.time.unwrap_or_default(), retention.period);
+        let retain_from = self.key_expiry.advance(
+            position,
+            self.cluster_time.unwrap_or_default(),
+            retention.period,
+        );
         KeyEviction { retain_from, bytes_max: retention.bytes_max }
     }
 
@@ -455,13 +466,13 @@ impl Applier {
     }
 
     /// Evaluates a watched query. Returns the result's hash, and also the encoded result if
-    /// `wanted` accepts that hash. See [`DynStateMachine::query_if_changed`].
+    /// `is_hash_wanted` accepts that hash. See [`DynStateMachine::query_if_changed`].
     pub(crate) fn poll_watch(
         &self,
         query: &[u8],
-        wanted: &dyn Fn(u64) -> bool,
+        is_hash_wanted: &dyn Fn(u64) -> bool,
     ) -> Result<(u64, Option<Bytes>), CodecError> {
-        self.machine.query_if_changed(query, wanted)
+        self.machine.query_if_changed(query, is_hash_wanted)
     }
 
     /// Returns the positions of the duplicates detected since the last call.
@@ -475,15 +486,15 @@ impl Applier {
             machine: self.machine.capture(),
             sessions: self.sessions.clone(),
             version: self.version,
-            time: self.time,
+            cluster_time: self.cluster_time,
             fencing_token: self.fencing_token,
             key_expiry: self.key_expiry.clone(),
             keys_full_until: self.keys_full_until,
-            duplicates: self.duplicates,
+            duplicate_count: self.duplicate_count,
             duplicate_positions: Vec::new(),
-            initial_release: self.initial_release,
+            initial_app_version: self.initial_app_version,
             hlc_offset_ms: self.hlc_offset_ms,
-            learners: self.learners.clone(),
+            learner_ids: self.learner_ids.clone(),
             trailer: self.trailer.clone(),
         }
     }
@@ -494,12 +505,12 @@ impl Applier {
     }
 
     /// Returns the initial state, keeping this node's settings and statistics.
-    pub(crate) fn fresh(&self) -> Self {
-        let (duplicates, initial_release) = (self.duplicates, self.initial_release);
+    pub(crate) fn to_initial_state(&self) -> Self {
+        let (duplicates, initial_app_version) = (self.duplicate_count, self.initial_app_version);
         Self {
-            duplicates,
-            initial_release,
-            trailer: self.trailer.fresh(),
+            duplicate_count: duplicates,
+            initial_app_version,
+            trailer: self.trailer.without_row_schemas(),
             ..Self::new(self.machine.initial_state())
         }
     }
@@ -522,13 +533,13 @@ impl Applier {
     }
 
     /// Fails if this binary's application version is older than the cluster's.
-    fn check_release(&self, version: ClusterVersion) -> Result<(), CodecError> {
+    fn check_app_version(&self, version: ClusterVersion) -> Result<(), CodecError> {
         // Strong mode (`None`) and eventual mode (`Some`) store the version differently.
-        let agreed = match self.initial_release {
-            None => version.release,
-            Some(_) => version.agreed_release().unwrap_or(0),
+        let agreed = match self.initial_app_version {
+            None => version.app_version,
+            Some(_) => version.agreed_app_version().unwrap_or(0),
         };
-        too_old_reason(agreed, self.machine.release())
+        too_old_reason(agreed, self.machine.app_version())
             .map_or(Ok(()), |reason| Err(CodecError::Unencodable(reason)))
     }
 
@@ -546,44 +557,49 @@ impl Applier {
         self.version = Some(version);
         // Some members of the new cluster may not support time-based key retention.
         self.key_expiry = ExpiryIndex::default();
-        self.learners = Arc::default();
+        self.learner_ids = Arc::default();
         Ok(())
     }
 
     /// Enables cluster time from the first entry on. All members of the new cluster must support
     /// it.
     pub(crate) fn enable_time(&mut self) {
-        self.time.get_or_insert_default();
+        self.cluster_time.get_or_insert_default();
     }
 
-    /// Makes future fencing tokens exceed `floor`. A restored cluster needs this, because it does
+    /// Makes future fencing tokens exceed `min_token`. A restored cluster needs this, because it does
     /// not know the last tokens that the old cluster issued.
-    pub(crate) fn raise_fencing_token(&mut self, floor: u64) {
+    pub(crate) fn raise_fencing_token(&mut self, min_token: u64) {
         // Injected bug: a restored cluster can issue lower tokens than the old cluster did.
         if !bug_injected(Bug::TokenFalls) {
-            self.fencing_token = self.fencing_token.max(floor);
+            self.fencing_token = self.fencing_token.max(min_token);
         }
     }
 
     /// Converts an eventual-mode state to the strong-mode form, which backups also use.
     pub(crate) fn into_strong(self) -> Self {
-        let release = self.effective_release();
-        let version = self.version.map(|version| ClusterVersion { release, ..version });
+        let app_version = self.effective_app_version();
+        let version = self.version.map(|version| ClusterVersion { app_version, ..version });
         let sessions = self.sessions.renumbered();
-        Self { version, sessions, initial_release: None, hlc_offset_ms: 0, ..self }
+        Self { version, sessions, initial_app_version: None, hlc_offset_ms: 0, ..self }
     }
 
     /// Converts a strong-mode state for a new eventual-mode cluster that uses `encoding`.
     pub(crate) fn into_eventual(mut self, encoding: Encoding) -> Result<Self, CodecError> {
-        let release = self.version.unwrap_or(ClusterVersion::LEGACY).release;
-        self.adopt_version(ClusterVersion::with_release(encoding, release))?;
-        Ok(Self { initial_release: Some(release), time: None, fencing_token: 0, ..self })
+        let app_version = self.version.unwrap_or(ClusterVersion::LEGACY).app_version;
+        self.adopt_version(ClusterVersion::with_agreed_app_version(encoding, app_version))?;
+        Ok(Self {
+            initial_app_version: Some(app_version),
+            cluster_time: None,
+            fencing_token: 0,
+            ..self
+        })
     }
 
     /// Returns the session table in the form that is saved and compared. In eventual mode, members
     /// agree only on the order of positions, so the positions are replaced with their ranks.
     fn canonical_sessions(&self) -> std::borrow::Cow<'_, SessionTable> {
-        match self.initial_release {
+        match self.initial_app_version {
             None => std::borrow::Cow::Borrowed(&self.sessions),
             Some(_) => std::borrow::Cow::Owned(self.sessions.clone().renumbered()),
         }
@@ -610,8 +626,8 @@ impl Applier {
 
     /// Serializes the header, including the session table.
     pub(crate) fn save_header(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        if !self.learners.is_empty() {
-            codec::write(&(LEARNERS_TAG, &*self.learners), out)?;
+        if !self.learner_ids.is_empty() {
+            codec::write(&(LEARNERS_TAG, &*self.learner_ids), out)?;
         }
         if self.hlc_offset_ms != 0 {
             codec::write(&(HLC_OFFSET_TAG, self.hlc_offset_ms), out)?;
@@ -622,7 +638,7 @@ impl Applier {
         if self.fencing_token != 0 {
             codec::write(&(TOKEN_TAG, self.fencing_token), out)?;
         }
-        match (self.time, &self.version) {
+        match (self.cluster_time, &self.version) {
             (Some(time), version) => codec::write(&(TIME_TAG, time, version), out)?,
             (None, Some(version)) => codec::write(&(VERSION_TAG, version), out)?,
             (None, None) => {}
@@ -651,7 +667,7 @@ impl Applier {
 
     /// Consumes the state, and returns a check that the output of [`save`](Self::save) loads back
     /// as the same state.
-    pub(crate) fn into_check(self) -> io::Result<ReadBackCheck> {
+    pub(crate) fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
         let check = self.machine.round_trip_check(self.encoding())?;
         Ok(Box::new(move |saved| {
             let _ = load_header(saved)?;
@@ -673,7 +689,7 @@ impl Applier {
         // Keep the original error even if this second pass fails.
         let _ = reread(&mut |input| {
             // Skip the IDs of removed nodes, which precede the state in the file.
-            let _retired: BTreeSet<u64> = codec::read(input)?;
+            let _removed_node_ids: BTreeSet<u64> = codec::read(input)?;
             let version = load_header(input)?.version.unwrap_or(ClusterVersion::LEGACY);
             path = self.machine.decode_error_path(version.encoding, input);
             Ok(())
@@ -696,7 +712,7 @@ impl Applier {
             let sessions = self.canonical_sessions();
             let sessions =
                 hasher::digest(&sessions.hash_input(), hasher::ListOrder::Significant, usize::MAX);
-            let time = self.time.unwrap_or_default().as_millis().rotate_left(32);
+            let time = self.cluster_time.unwrap_or_default().as_millis().rotate_left(32);
             return Ok(self.machine.digest()? ^ sessions.map_err(io::Error::other)? ^ time);
         }
         // This must match the hash computed by builds that predate cluster versions (`bff0375`).
@@ -709,7 +725,7 @@ impl Applier {
     /// Replaces the state with one that [`Applier::save`] wrote. On error the state is unchanged.
     pub(crate) fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
         let StateHeader {
-            learners,
+            learner_ids: learners,
             hlc_offset_ms,
             key_expiry,
             fencing_token,
@@ -717,20 +733,20 @@ impl Applier {
             version,
             sessions,
         } = load_header(input)?;
-        self.check_release(version.unwrap_or(ClusterVersion::LEGACY))?;
+        self.check_app_version(version.unwrap_or(ClusterVersion::LEGACY))?;
         if time.is_none() && version.is_none() && sessions.len() + sessions.key_count() == 0 {
             // Nothing has been applied and no encoding has been agreed on. Skip the saved initial
             // state: it is in bincode, which cannot be decoded if the schema has evolved since.
             io::copy(input, &mut io::sink())?;
-            (self.fencing_token, self.learners) = (fencing_token, Arc::new(learners));
+            (self.fencing_token, self.learner_ids) = (fencing_token, Arc::new(learners));
             return Ok(());
         }
         let encoding = version.unwrap_or(ClusterVersion::LEGACY).encoding;
         let machine = self.machine.read(encoding, input)?;
         let (trailer, fingerprints) = self.trailer.read(&*machine, encoding, input)?;
         (self.machine, self.trailer) = (machine, trailer);
-        self.learners = Arc::new(learners);
-        (self.hlc_offset_ms, self.key_expiry, self.fencing_token, self.time) =
+        self.learner_ids = Arc::new(learners);
+        (self.hlc_offset_ms, self.key_expiry, self.fencing_token, self.cluster_time) =
             (hlc_offset_ms, key_expiry, fencing_token, time);
         (self.version, self.sessions) =
             (version, sessions.with_fingerprints(&fingerprints).recount_key_bytes());
@@ -742,14 +758,14 @@ impl Applier {
     }
 
     /// Returns the number of duplicates detected since this process started.
-    pub(crate) fn duplicates(&self) -> u64 {
-        self.duplicates
+    pub(crate) fn duplicate_count(&self) -> u64 {
+        self.duplicate_count
     }
 }
 
 /// The part of a serialized state that precedes the state machine.
 struct StateHeader {
-    learners: BTreeSet<u64>,
+    learner_ids: BTreeSet<u64>,
     hlc_offset_ms: u64,
     key_expiry: ExpiryIndex,
     fencing_token: u64,
@@ -783,7 +799,7 @@ fn load_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
             // These bytes are not a tag, but the start of the session table.
             let sessions = codec::read(&mut io::Read::chain(&tag[..], input))?;
             return Ok(StateHeader {
-                learners,
+                learner_ids: learners,
                 hlc_offset_ms,
                 key_expiry,
                 fencing_token,
@@ -794,7 +810,7 @@ fn load_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
         }
     };
     Ok(StateHeader {
-        learners,
+        learner_ids: learners,
         hlc_offset_ms,
         key_expiry,
         fencing_token,
@@ -815,8 +831,8 @@ mod tests {
     };
 
     fn add(session: u64, sequence: u64, n: u64) -> Proposal {
-        let origin = Origin::Session { session, sequence, floor: 0 };
-        Proposal::new(1, origin, &codec::encode(&n))
+        let kind = ProposalKind::Session { session_id: session, sequence, retry_floor: 0 };
+        Proposal::new(1, kind, &codec::encode(&n))
     }
 
     fn response(n: u64) -> Outcome {
@@ -828,7 +844,7 @@ mod tests {
     #[test]
     fn retry_is_deduplicated_after_snapshot_restore() {
         let mut before = Applier::new(TypedMachine::<Sum>::boxed());
-        let open = Proposal::new(0, Origin::OpenSession { sessions_max: 8 }, &[]);
+        let open = Proposal::new(0, ProposalKind::OpenSession { sessions_max: 8 }, &[]);
         assert_eq!(before.apply(3, &open).unwrap(), Outcome::Opened(3));
         assert_eq!(before.apply(4, &add(3, 0, 10)).unwrap(), response(10));
 
@@ -839,7 +855,7 @@ mod tests {
 
         assert_eq!(after.apply(5, &add(3, 0, 10)).unwrap(), response(10));
         assert_eq!(after.apply(6, &add(3, 1, 5)).unwrap(), response(15));
-        assert_eq!(after.duplicates(), 1);
+        assert_eq!(after.duplicate_count(), 1);
     }
 
     /// Two runs of the leader task in one term need different tokens, even across a snapshot, so
@@ -850,7 +866,7 @@ mod tests {
         let mut last = 3;
         for position in 1..=4 {
             applier.advance_time(position, Time::from_millis(1_000));
-            let begin = Proposal::new(1, Origin::StartLeaderTask { term: 3 }, &[]);
+            let begin = Proposal::new(1, ProposalKind::StartLeaderTask { term: 3 }, &[]);
             let Outcome::Opened(token) = applier.apply(position, &begin).unwrap() else { panic!() };
             assert!(token > last, "{token} after {last}");
             last = token;
@@ -890,23 +906,23 @@ mod tests {
         }
         let mut applier = Applier::new(TypedMachine::<Alarm>::boxed());
         let mut at = 0;
-        let mut wake = |ms, alarm_ms: u64| {
+        let mut set_alarm = |ms, alarm_ms: u64| {
             at += 1;
             applier.advance_time(at, Time::from_millis(ms));
             let key = at.to_le_bytes();
-            let origin = Origin::Keyed { key: &key, keys_max: 99 };
-            let set = Proposal::new(at.into(), origin, &codec::encode(&alarm_ms));
+            let kind = ProposalKind::Keyed { key: &key, keys_max: 99 };
+            let set = Proposal::new(at.into(), kind, &codec::encode(&alarm_ms));
             match applier.apply(at, &set).unwrap() {
                 Outcome::Response(fired) => codec::decode::<u64>(&fired).unwrap(),
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!(wake(1_000, 10), 0);
-        assert_eq!(wake(1_009, 10), 0, "rescheduled before it was due");
-        assert_eq!(wake(1_019, 50), 1);
-        assert_eq!(wake(1_020, 20), 1, "fires only once");
-        assert_eq!(wake(900, 0), 1, "time is monotonic, so it is still 1020");
-        assert_eq!(wake(900, 0), 2);
+        assert_eq!(set_alarm(1_000, 10), 0);
+        assert_eq!(set_alarm(1_009, 10), 0, "rescheduled before it was due");
+        assert_eq!(set_alarm(1_019, 50), 1);
+        assert_eq!(set_alarm(1_020, 20), 1, "fires only once");
+        assert_eq!(set_alarm(900, 0), 1, "time is monotonic, so it is still 1020");
+        assert_eq!(set_alarm(900, 0), 2);
     }
 
     /// A snapshot taken before the first command must still load after a schema change.
@@ -934,7 +950,7 @@ mod tests {
     #[test]
     fn undecodable_command_changes_nothing() {
         let mut applier = Applier::new(TypedMachine::<Sum>::boxed());
-        let bad = Proposal::new(1, Origin::Keyed { key: b"k", keys_max: 9 }, b"not a u64");
+        let bad = Proposal::new(1, ProposalKind::Keyed { key: b"k", keys_max: 9 }, b"not a u64");
         assert!(TypedMachine::<Sum>::validate_command(bad.command()).is_err());
         assert!(applier.apply(1, &bad).is_err());
         assert_eq!(applier.query(&[]).unwrap(), codec::encode(&0_u64));
@@ -944,8 +960,11 @@ mod tests {
     #[test]
     fn failed_load_leaves_state_unchanged() {
         let mut applier = Applier::new(TypedMachine::<Sum>::boxed());
-        let once =
-            Proposal::new(1, Origin::Keyed { key: b"k", keys_max: 9 }, &codec::encode(&7_u64));
+        let once = Proposal::new(
+            1,
+            ProposalKind::Keyed { key: b"k", keys_max: 9 },
+            &codec::encode(&7_u64),
+        );
         applier.apply(1, &once).unwrap();
         let mut saved = Vec::new();
         applier.save(&mut saved).unwrap();

@@ -25,7 +25,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::proposal::Proposal;
 use crate::{
-    encoding::codec::{CodecError, FORMAT},
+    encoding::codec::{CodecError, FORMAT_VERSION},
     types::time::Time,
 };
 
@@ -71,16 +71,16 @@ impl ProposalBatch {
         if let ([one], None) = (proposals, time) {
             let bytes = one.bytes();
             // Copy a small proposal, or the log would keep a much larger receive buffer alive.
-            let large = bytes.len() >= ZERO_COPY_BYTES_MIN;
-            return Self(if large { bytes.clone() } else { Bytes::copy_from_slice(bytes) });
+            let is_large = bytes.len() >= ZERO_COPY_BYTES_MIN;
+            return Self(if is_large { bytes.clone() } else { Bytes::copy_from_slice(bytes) });
         }
         let size =
             proposals.iter().map(|proposal| LENGTH_BYTES + proposal.bytes().len()).sum::<usize>();
         let mut bytes = Vec::with_capacity(TIMED_HEADER_BYTES + size);
         match time {
-            None => bytes.extend_from_slice(&[FORMAT, KIND_BATCH]),
+            None => bytes.extend_from_slice(&[FORMAT_VERSION, KIND_BATCH]),
             Some(time) => {
-                bytes.extend_from_slice(&[FORMAT, KIND_TIMED_BATCH]);
+                bytes.extend_from_slice(&[FORMAT_VERSION, KIND_TIMED_BATCH]);
                 bytes.extend_from_slice(&time.as_millis().to_le_bytes());
             }
         }
@@ -156,8 +156,8 @@ impl ProposalBatch {
     /// Returns the size of the header, or `None` if this is a bare proposal.
     fn header_len(&self) -> Option<usize> {
         match self.0.get(..2)? {
-            [FORMAT, KIND_BATCH] => Some(2),
-            [FORMAT, KIND_TIMED_BATCH] => Some(TIMED_HEADER_BYTES),
+            [FORMAT_VERSION, KIND_BATCH] => Some(2),
+            [FORMAT_VERSION, KIND_TIMED_BATCH] => Some(TIMED_HEADER_BYTES),
             _ => None,
         }
     }
@@ -200,11 +200,11 @@ impl<'de> Deserialize<'de> for ProposalBatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::proposal::Origin;
+    use crate::command::proposal::ProposalKind;
 
     fn proposal(n: u64) -> Proposal {
-        let origin = Origin::Session { session: 1, sequence: n, floor: 0 };
-        Proposal::new(u128::from(n), origin, &n.to_le_bytes())
+        let kind = ProposalKind::Session { session_id: 1, sequence: n, retry_floor: 0 };
+        Proposal::new(u128::from(n), kind, &n.to_le_bytes())
     }
 
     fn batch(count: u64) -> (Vec<Proposal>, ProposalBatch) {
@@ -250,8 +250,8 @@ mod tests {
     #[test]
     fn only_small_proposals_are_copied() {
         let is_copied = |command: usize| {
-            let origin = Origin::Session { session: 1, sequence: 1, floor: 0 };
-            let proposal = Proposal::new(7, origin, &vec![0; command]);
+            let kind = ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 0 };
+            let proposal = Proposal::new(7, kind, &vec![0; command]);
             ProposalBatch::new(&[&proposal], None).bytes().as_ptr() != proposal.bytes().as_ptr()
         };
         assert!(is_copied(128));
@@ -283,7 +283,7 @@ mod tests {
             wrong[2..6].copy_from_slice(&length.to_le_bytes());
             assert!(ProposalBatch::from_bytes(wrong.into()).is_err(), "a length of {length}");
         }
-        let mut nested = vec![FORMAT, KIND_BATCH];
+        let mut nested = vec![FORMAT_VERSION, KIND_BATCH];
         for _ in 0..2 {
             nested.extend_from_slice(&u32::try_from(bytes.len()).unwrap().to_le_bytes());
             nested.extend_from_slice(bytes);

@@ -23,9 +23,9 @@ use tracing::Instrument;
 
 use super::{
     applier::Outcome,
-    proposal::{Origin, Proposal},
+    proposal::{Proposal, ProposalKind},
     seq_map::SeqMap,
-    session::WINDOW,
+    session::SEQUENCE_WINDOW,
 };
 use crate::{
     error::Error,
@@ -42,7 +42,7 @@ use crate::{
 pub(crate) struct ClientSession {
     current: Arc<Mutex<Option<Arc<ActiveSession>>>>,
     /// Held by the task that opens a session.
-    opening: Arc<tokio::sync::Mutex<()>>,
+    open_lock: Arc<tokio::sync::Mutex<()>>,
     /// Incremented by [`Self::reset`], to invalidate a session that is still being opened.
     generation: Arc<AtomicU64>,
 }
@@ -64,7 +64,7 @@ pub(crate) struct SequenceGuard {
 impl ClientSession {
     /// Reserves a sequence number for a new command.
     ///
-    /// `open` must propose an [`Origin::OpenSession`]. It runs if there is no session or the
+    /// `open` must propose an [`ProposalKind::OpenSession`]. It runs if there is no session or the
     /// session's window is full, so that one stuck command cannot block later ones. Concurrent
     /// callers wait for the same new session.
     ///
@@ -102,7 +102,7 @@ impl ClientSession {
         &self,
         open: impl Future<Output = Result<Outcome, Error>> + Send + 'static,
     ) -> Result<SequenceGuard, Error> {
-        let opening = self.opening.clone().lock_owned().await;
+        let opening = self.open_lock.clone().lock_owned().await;
         if let Some(guard) = self.try_reserve() {
             return Ok(guard);
         }
@@ -145,12 +145,12 @@ impl ClientSession {
     pub(crate) fn complete_batch(
         &self,
         guards: &[SequenceGuard],
-        request: RequestId,
+        request_id: RequestId,
         outcomes: Result<(Outcome, Vec<Outcome>), Error>,
     ) -> Result<Vec<Result<Bytes, Error>>, Error> {
         let (first, others) = match outcomes {
             Err(error) if !error.is_definite() => {
-                return Ok(vec![Err(error.with_request_id(request)); guards.len()]);
+                return Ok(vec![Err(error.with_request_id(request_id)); guards.len()]);
             }
             outcomes => outcomes?,
         };
@@ -200,25 +200,31 @@ impl SequenceGuard {
     /// Encodes one attempt of each command, using the corresponding sequence number.
     pub(crate) fn encode_proposals(
         guards: &[Self],
-        request: RequestId,
+        request_id: RequestId,
         commands: &[Bytes],
     ) -> Vec<Bytes> {
         let pairs = guards.iter().zip(commands);
         pairs
-            .map(|(guard, command)| Proposal::new(request, guard.origin(), command).into_bytes())
+            .map(|(guard, command)| {
+                Proposal::new(request_id, guard.proposal_kind(), command).into_bytes()
+            })
             .collect()
     }
 
     /// Returns the session ID, sequence number and current floor to send with the next attempt.
-    pub(crate) fn origin(&self) -> Origin<'static> {
+    pub(crate) fn proposal_kind(&self) -> ProposalKind<'static> {
         let mut sequencer = self.session.sequencer();
         let mut sequence = self.sequence;
         if bug_injected(Bug::FreshRetry) {
             // Injected bug: each retry gets a new sequence number, so it is not deduplicated.
-            sequence = sequencer.next;
-            sequencer.next += 1;
+            sequence = sequencer.next_sequence;
+            sequencer.next_sequence += 1;
         }
-        Origin::Session { session: self.session.id, sequence, floor: sequencer.floor() }
+        ProposalKind::Session {
+            session_id: self.session.id,
+            sequence,
+            retry_floor: sequencer.retry_floor(),
+        }
     }
 }
 
@@ -231,19 +237,19 @@ impl Drop for SequenceGuard {
 /// Numbers the commands of one session.
 #[derive(Debug, Default)]
 struct Sequencer {
-    next: u64,
+    next_sequence: u64,
     in_flight: SeqMap<()>,
 }
 
 impl Sequencer {
-    /// Returns the next sequence number, or `None` if it would be [`WINDOW`] or more above the
+    /// Returns the next sequence number, or `None` if it would be [`SEQUENCE_WINDOW`] or more above the
     /// floor.
     fn acquire(&mut self) -> Option<u64> {
-        if self.next - self.floor() >= WINDOW {
+        if self.next_sequence - self.retry_floor() >= SEQUENCE_WINDOW {
             return None;
         }
-        let sequence = self.next;
-        self.next += 1;
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
         self.in_flight.push(sequence, ());
         Some(sequence)
     }
@@ -254,8 +260,8 @@ impl Sequencer {
     }
 
     /// Returns the lowest sequence number that is not finished.
-    fn floor(&self) -> u64 {
-        self.in_flight.first_key().unwrap_or(self.next)
+    fn retry_floor(&self) -> u64 {
+        self.in_flight.first_key().unwrap_or(self.next_sequence)
     }
 }
 
@@ -271,17 +277,17 @@ mod tests {
 
     #[test]
     fn floor_advances_past_finished_commands() {
-        let mut sender = Sequencer::default();
-        let numbers: Vec<_> = (0..3).filter_map(|_| sender.acquire()).collect();
-        assert_eq!((numbers, sender.floor()), (vec![0, 1, 2], 0));
-        sender.release(1);
-        assert_eq!(sender.floor(), 0);
-        sender.release(0);
-        assert_eq!(sender.floor(), 2);
-        sender.release(2);
-        assert_eq!(sender.floor(), 3);
-        let held: Vec<_> = std::iter::from_fn(|| sender.acquire()).collect();
-        assert_eq!(held.len() as u64, WINDOW, "then the window is full");
+        let mut sequencer = Sequencer::default();
+        let numbers: Vec<_> = (0..3).filter_map(|_| sequencer.acquire()).collect();
+        assert_eq!((numbers, sequencer.retry_floor()), (vec![0, 1, 2], 0));
+        sequencer.release(1);
+        assert_eq!(sequencer.retry_floor(), 0);
+        sequencer.release(0);
+        assert_eq!(sequencer.retry_floor(), 2);
+        sequencer.release(2);
+        assert_eq!(sequencer.retry_floor(), 3);
+        let held: Vec<_> = std::iter::from_fn(|| sequencer.acquire()).collect();
+        assert_eq!(held.len() as u64, SEQUENCE_WINDOW, "then the window is full");
     }
 
     /// A deadline that the tests do not reach.
@@ -302,8 +308,8 @@ mod tests {
         let reserve = || client.reserve::<TokioRuntime, _>(far_deadline(), || open(opened.clone()));
         let (a, b) = tokio::join!(reserve(), reserve());
         let (a, b) = (a.unwrap(), b.unwrap());
-        assert_eq!(a.origin(), Origin::Session { session: 1, sequence: 0, floor: 0 });
-        assert_eq!(b.origin(), Origin::Session { session: 1, sequence: 1, floor: 0 });
+        assert_eq!(a.proposal_kind(), ProposalKind::Session { session_id: 1, sequence: 0, retry_floor: 0 });
+        assert_eq!(b.proposal_kind(), ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 0 });
         client.on_expired(&a);
         let c = reserve().await.unwrap();
         client.on_expired(&b);
@@ -322,7 +328,10 @@ mod tests {
             assert!(cancelled.is_err(), "there is no session yet");
         }
         let guard = guard().await.unwrap();
-        assert_eq!(guard.origin(), Origin::Session { session: 1, sequence: 1, floor: 1 });
+        assert_eq!(
+            guard.proposal_kind(),
+            ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 1 }
+        );
         assert_eq!(opened.load(Ordering::Relaxed), 1);
     }
 }

@@ -18,11 +18,12 @@ pub(crate) fn outvoted_by(
     peer_hashes: &BTreeMap<u64, u64>,
     wins_ties: bool,
 ) -> Option<u64> {
-    let held_by = |hash: u64| peer_hashes.values().filter(|other| **other == hash).count();
-    let local_votes = held_by(local_hash) + 1;
+    let peer_votes_for = |hash: u64| peer_hashes.values().filter(|other| **other == hash).count();
+    let local_votes = peer_votes_for(local_hash) + 1;
     let different = peer_hashes.iter().filter(|(_, hash)| **hash != local_hash);
-    let (node, rival_votes) =
-        different.map(|(node, hash)| (*node, held_by(*hash))).max_by_key(|(_, count)| *count)?;
+    let (node, rival_votes) = different
+        .map(|(node, hash)| (*node, peer_votes_for(*hash)))
+        .max_by_key(|(_, count)| *count)?;
     (rival_votes > local_votes || rival_votes == local_votes && !wins_ties).then_some(node)
 }
 

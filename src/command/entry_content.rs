@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     batch::ProposalBatch,
-    proposal::{Origin, Proposal},
+    proposal::{Proposal, ProposalKind},
 };
 
 /// The decoded contents of a log record.
@@ -49,14 +49,14 @@ impl From<&ProposalBatch> for Content {
 }
 
 fn describe(proposal: &Proposal) -> Content {
-    match proposal.origin() {
-        Origin::OpenSession { .. } => Content::Open,
-        Origin::SetVersion(_) | Origin::SetHlcOffset { .. } | Origin::MarkLearner { .. } => {
-            Content::Agreement
-        }
-        Origin::StartLeaderTask { .. } => Content::Begin,
-        Origin::Session { .. } | Origin::Keyed { .. } => {
-            Content::Command { request: proposal.request() }
+    match proposal.kind() {
+        ProposalKind::OpenSession { .. } => Content::Open,
+        ProposalKind::SetVersion(_)
+        | ProposalKind::SetHlcOffset { .. }
+        | ProposalKind::MarkLearner { .. } => Content::Agreement,
+        ProposalKind::StartLeaderTask { .. } => Content::Begin,
+        ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {
+            Content::Command { request: proposal.request_id() }
         }
     }
 }

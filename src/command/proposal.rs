@@ -1,5 +1,5 @@
 //! The wire and log format of a proposal: an opaque application command, or an internal request
-//! such as opening a session. Its [`Origin`] gives the kind, and identifies a command across
+//! such as opening a session. Its [`ProposalKind`] gives the kind, and identifies a command across
 //! retries.
 //!
 //! The command is encoded once by its sender, and those bytes pass unchanged through the network
@@ -43,7 +43,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use super::{key_expiry::KeyRetention, version::ClusterVersion};
 use crate::{
     config::Config,
-    encoding::codec::{CodecError, FORMAT},
+    encoding::codec::{CodecError, FORMAT_VERSION},
     types::ids::RequestId,
 };
 
@@ -75,19 +75,24 @@ pub(crate) struct IdempotencyKey {
 
 impl IdempotencyKey {
     /// Builds the proposal that submits `command` under this key.
-    pub(crate) fn proposal(&self, request: RequestId, keys_max: u64, command: &[u8]) -> Proposal {
-        let origin = Origin::Keyed { key: &self.bytes, keys_max };
-        Proposal::new(request, origin, command).with_reject_reuse(self.rejects_reuse)
+    pub(crate) fn proposal(
+        &self,
+        request_id: RequestId,
+        keys_max: u64,
+        command: &[u8],
+    ) -> Proposal {
+        let kind = ProposalKind::Keyed { key: &self.bytes, keys_max };
+        Proposal::new(request_id, kind, command).with_reject_reuse(self.rejects_reuse)
     }
 }
 
 /// A proposal's kind and, for a command, the identity by which retries are recognized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin<'a> {
+pub(crate) enum ProposalKind<'a> {
     /// Opens a session and returns its ID. The table retains `sessions_max` sessions.
     OpenSession { sessions_max: u64 },
-    /// A command in a session. The client will not retry any sequence number below `floor`.
-    Session { session: u64, sequence: u64, floor: u64 },
+    /// A command in a session. The client will not retry any sequence number below `retry_floor`.
+    Session { session_id: u64, sequence: u64, retry_floor: u64 },
     /// A command with an idempotency key. The table retains `keys_max` keys.
     Keyed { key: &'a [u8], keys_max: u64 },
     /// Sets the cluster version.
@@ -95,9 +100,9 @@ pub(crate) enum Origin<'a> {
     /// Starts a leader task in `term`, and returns its fencing token.
     StartLeaderTask { term: u64 },
     /// Sets how far eventual mode's hybrid logical clock runs ahead of the wall clock.
-    SetHlcOffset { ms: u64 },
+    SetHlcOffset { offset_ms: u64 },
     /// Marks a node as a permanent learner: a read replica that is not awaiting promotion.
-    MarkLearner { node: u64 },
+    MarkLearner { node_id: u64 },
 }
 
 /// A well-formed proposal. Clones share the bytes.
@@ -105,44 +110,48 @@ pub(crate) enum Origin<'a> {
 pub(crate) struct Proposal(Bytes);
 
 impl Proposal {
-    pub(crate) fn new(request: RequestId, origin: Origin<'_>, command: &[u8]) -> Self {
-        Self::encode(None, request, origin, command)
+    pub(crate) fn new(request_id: RequestId, kind: ProposalKind<'_>, command: &[u8]) -> Self {
+        Self::encode(None, request_id, kind, command)
     }
 
     fn encode(
         client: Option<&str>,
-        request: RequestId,
-        origin: Origin<'_>,
+        request_id: RequestId,
+        kind: ProposalKind<'_>,
         command: &[u8],
     ) -> Self {
-        let (kind, a, b, c, key): (u8, u64, u64, u64, &[u8]) = match origin {
-            Origin::OpenSession { sessions_max } => (KIND_OPEN_SESSION, sessions_max, 0, 0, &[]),
-            Origin::Session { session, sequence, floor } => {
-                (KIND_SESSION, session, sequence, floor, &[])
+        let (kind_code, a, b, c, key): (u8, u64, u64, u64, &[u8]) = match kind {
+            ProposalKind::OpenSession { sessions_max } => {
+                (KIND_OPEN_SESSION, sessions_max, 0, 0, &[])
             }
-            Origin::Keyed { key, keys_max } => (KIND_KEYED, keys_max, key.len() as u64, 0, key),
-            Origin::SetVersion(version) => {
-                let (encoding, release) = version.to_words();
-                (KIND_SET_VERSION, encoding, release, 0, &[])
+            ProposalKind::Session { session_id: session, sequence, retry_floor } => {
+                (KIND_SESSION, session, sequence, retry_floor, &[])
             }
-            Origin::StartLeaderTask { term } => (KIND_LEADER_TASK, term, 0, 0, &[]),
-            Origin::SetHlcOffset { ms } => (KIND_HLC_OFFSET, ms, 0, 0, &[]),
-            Origin::MarkLearner { node } => (KIND_LEARNER, node, 0, 0, &[]),
+            ProposalKind::Keyed { key, keys_max } => {
+                (KIND_KEYED, keys_max, key.len() as u64, 0, key)
+            }
+            ProposalKind::SetVersion(version) => {
+                let (encoding, app_version) = version.to_words();
+                (KIND_SET_VERSION, encoding, app_version, 0, &[])
+            }
+            ProposalKind::StartLeaderTask { term } => (KIND_LEADER_TASK, term, 0, 0, &[]),
+            ProposalKind::SetHlcOffset { offset_ms: ms } => (KIND_HLC_OFFSET, ms, 0, 0, &[]),
+            ProposalKind::MarkLearner { node_id: node } => (KIND_LEARNER, node, 0, 0, &[]),
         };
         // Overlong names are already rejected when the client connects.
-        let named = client.and_then(|name| Some((u8::try_from(name.len()).ok()?, name)));
+        let client_field = client.and_then(|name| Some((u8::try_from(name.len()).ok()?, name)));
         let prefix_len = HEADER_BYTES + key.len() + client.map_or(0, |name| 1 + name.len());
         let mut bytes = Vec::with_capacity(prefix_len + command.len());
         bytes.extend_from_slice(&[
-            FORMAT,
-            if named.is_some() { kind | FLAG_CLIENT_NAME } else { kind },
+            FORMAT_VERSION,
+            if client_field.is_some() { kind_code | FLAG_CLIENT_NAME } else { kind_code },
         ]);
-        bytes.extend_from_slice(&request.to_le_bytes());
+        bytes.extend_from_slice(&request_id.to_le_bytes());
         for word in [a, b, c] {
             bytes.extend_from_slice(&word.to_le_bytes());
         }
         bytes.extend_from_slice(key);
-        if let Some((length, name)) = named {
+        if let Some((length, name)) = client_field {
             bytes.push(length);
             bytes.extend_from_slice(name.as_bytes());
         }
@@ -163,14 +172,14 @@ impl Proposal {
             reason: reason.to_owned(),
         };
         match bytes.first() {
-            Some(&FORMAT) => {}
+            Some(&FORMAT_VERSION) => {}
             Some(&found) => return Err(CodecError::Format { found }),
             None => return Err(malformed("no bytes")),
         }
         if bytes.len() < HEADER_BYTES {
             return Err(malformed("the data is shorter than its header"));
         }
-        match kind(bytes) {
+        match kind_byte(bytes) {
             kind if kind != KIND_KEYED && Self::has_reject_reuse_flag(bytes) => {
                 return Err(malformed("the check flag is set without an idempotency key"));
             }
@@ -183,7 +192,7 @@ impl Proposal {
                 return Err(malformed("the proposal is shorter than its key"));
             }
             KIND_KEYED => {}
-            KIND_SET_VERSION if version(bytes).is_some() => {}
+            KIND_SET_VERSION if decode_version(bytes).is_some() => {}
             kind => return Err(malformed(&format!("unknown kind {kind}"))),
         }
         match client_name(bytes) {
@@ -223,7 +232,7 @@ impl Proposal {
     pub(crate) fn with_client(self, client: Option<&str>) -> Self {
         match client == self.client() {
             true => self,
-            false => Self::encode(client, self.request(), self.origin(), self.command())
+            false => Self::encode(client, self.request_id(), self.kind(), self.command())
                 .with_reject_reuse(self.rejects_reuse()),
         }
     }
@@ -236,19 +245,19 @@ impl Proposal {
     /// Applies the proposing node's limits, and clears the key retention. A client must not control
     /// the session table, which all clients share.
     pub(crate) fn with_limits(self, sessions_max: u64, keys_max: u64) -> Self {
-        let origin = match self.origin() {
-            Origin::OpenSession { .. } => Origin::OpenSession { sessions_max },
-            Origin::Keyed { key, .. } => Origin::Keyed { key, keys_max },
-            Origin::Session { .. }
-            | Origin::SetVersion(_)
-            | Origin::StartLeaderTask { .. }
-            | Origin::SetHlcOffset { .. }
-            | Origin::MarkLearner { .. } => return self,
+        let kind = match self.kind() {
+            ProposalKind::OpenSession { .. } => ProposalKind::OpenSession { sessions_max },
+            ProposalKind::Keyed { key, .. } => ProposalKind::Keyed { key, keys_max },
+            ProposalKind::Session { .. }
+            | ProposalKind::SetVersion(_)
+            | ProposalKind::StartLeaderTask { .. }
+            | ProposalKind::SetHlcOffset { .. }
+            | ProposalKind::MarkLearner { .. } => return self,
         };
-        if origin == self.origin() && self.key_retention().is_none() {
+        if kind == self.kind() && self.key_retention().is_none() {
             return self;
         }
-        Self::encode(self.client(), self.request(), origin, self.command())
+        Self::encode(self.client(), self.request_id(), kind, self.command())
             .with_reject_reuse(self.rejects_reuse())
     }
 
@@ -261,26 +270,28 @@ impl Proposal {
     }
 
     /// Returns the request ID, which follows the format and kind bytes.
-    pub(crate) fn request(&self) -> RequestId {
+    pub(crate) fn request_id(&self) -> RequestId {
         let bytes = self.0[2..18].try_into().expect("invariant: the header is complete");
         RequestId::from_le_bytes(bytes)
     }
 
-    pub(crate) fn origin(&self) -> Origin<'_> {
-        match kind(&self.0) {
-            KIND_OPEN_SESSION => Origin::OpenSession { sessions_max: header_word(&self.0, 0) },
-            KIND_SESSION => Origin::Session {
-                session: header_word(&self.0, 0),
-                sequence: header_word(&self.0, 1),
-                floor: header_word(&self.0, 2),
-            },
-            KIND_LEADER_TASK => Origin::StartLeaderTask { term: header_word(&self.0, 0) },
-            KIND_HLC_OFFSET => Origin::SetHlcOffset { ms: header_word(&self.0, 0) },
-            KIND_LEARNER => Origin::MarkLearner { node: header_word(&self.0, 0) },
-            KIND_SET_VERSION => {
-                Origin::SetVersion(version(&self.0).expect("invariant: the version was validated"))
+    pub(crate) fn kind(&self) -> ProposalKind<'_> {
+        match kind_byte(&self.0) {
+            KIND_OPEN_SESSION => {
+                ProposalKind::OpenSession { sessions_max: header_word(&self.0, 0) }
             }
-            _ => Origin::Keyed {
+            KIND_SESSION => ProposalKind::Session {
+                session_id: header_word(&self.0, 0),
+                sequence: header_word(&self.0, 1),
+                retry_floor: header_word(&self.0, 2),
+            },
+            KIND_LEADER_TASK => ProposalKind::StartLeaderTask { term: header_word(&self.0, 0) },
+            KIND_HLC_OFFSET => ProposalKind::SetHlcOffset { offset_ms: header_word(&self.0, 0) },
+            KIND_LEARNER => ProposalKind::MarkLearner { node_id: header_word(&self.0, 0) },
+            KIND_SET_VERSION => ProposalKind::SetVersion(
+                decode_version(&self.0).expect("invariant: the version was validated"),
+            ),
+            _ => ProposalKind::Keyed {
                 key: &self.0[HEADER_BYTES..HEADER_BYTES + key_len(&self.0)],
                 keys_max: header_word(&self.0, 0),
             },
@@ -289,7 +300,7 @@ impl Proposal {
 
     /// Returns the key retention policy, if the proposal has one.
     pub(crate) fn key_retention(&self) -> Option<KeyRetention> {
-        if kind(&self.0) == KIND_KEYED {
+        if kind_byte(&self.0) == KIND_KEYED {
             KeyRetention::from_word(header_word(&self.0, 2))
         } else {
             None
@@ -305,13 +316,14 @@ impl Proposal {
     }
 
     pub(crate) fn command(&self) -> &[u8] {
-        let name = client_name(&self.0).flatten().map_or(0, |name| 1 + name.len());
-        &self.0[HEADER_BYTES + key_len(&self.0) + name..]
+        let client_field_len =
+            client_name(&self.0).flatten().map_or(0, |client_field_len| 1 + client_field_len.len());
+        &self.0[HEADER_BYTES + key_len(&self.0) + client_field_len..]
     }
 }
 
 /// Returns the kind byte without its flags.
-fn kind(proposal: &[u8]) -> u8 {
+fn kind_byte(proposal: &[u8]) -> u8 {
     proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE)
 }
 
@@ -331,13 +343,13 @@ fn header_word(proposal: &[u8], n: usize) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-fn version(proposal: &[u8]) -> Option<ClusterVersion> {
+fn decode_version(proposal: &[u8]) -> Option<ClusterVersion> {
     ClusterVersion::from_words((header_word(proposal, 0), header_word(proposal, 1)))
 }
 
 /// Returns the length of the idempotency key, or 0 if the proposal has none.
 fn key_len(proposal: &[u8]) -> usize {
-    if kind(proposal) == KIND_KEYED {
+    if kind_byte(proposal) == KIND_KEYED {
         usize::try_from(header_word(proposal, 1)).unwrap_or(usize::MAX)
     } else {
         0
@@ -346,7 +358,7 @@ fn key_len(proposal: &[u8]) -> usize {
 
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x} {:?} {} bytes", self.request(), self.origin(), self.command().len())
+        write!(f, "{:032x} {:?} {} bytes", self.request_id(), self.kind(), self.command().len())
     }
 }
 
@@ -369,42 +381,46 @@ mod tests {
 
     #[test]
     fn every_origin_round_trips() {
-        for origin in [
-            Origin::SetVersion(ClusterVersion { encoding: Encoding::MessagePack, release: 7 }),
-            Origin::StartLeaderTask { term: 4 },
-            Origin::SetHlcOffset { ms: 5 },
-            Origin::MarkLearner { node: 4 },
-            Origin::OpenSession { sessions_max: 9 },
-            Origin::Session { session: 1, sequence: 2, floor: 3 },
-            Origin::Keyed { key: b"order-17", keys_max: 5 },
+        for kind in [
+            ProposalKind::SetVersion(ClusterVersion {
+                encoding: Encoding::MessagePack,
+                app_version: 7,
+            }),
+            ProposalKind::StartLeaderTask { term: 4 },
+            ProposalKind::SetHlcOffset { offset_ms: 5 },
+            ProposalKind::MarkLearner { node_id: 4 },
+            ProposalKind::OpenSession { sessions_max: 9 },
+            ProposalKind::Session { session_id: 1, sequence: 2, retry_floor: 3 },
+            ProposalKind::Keyed { key: b"order-17", keys_max: 5 },
         ] {
-            let encoded = Proposal::new(77, origin, b"command");
+            let encoded = Proposal::new(77, kind, b"command");
             let read = Proposal::from_bytes(encoded.bytes().clone()).unwrap();
             assert_eq!(
-                (read.request(), read.origin(), read.command()),
-                (77, origin, &b"command"[..])
+                (read.request_id(), read.kind(), read.command()),
+                (77, kind, &b"command"[..])
             );
             assert_eq!(read.key_retention(), None);
         }
         let retention =
             KeyRetention { period: std::time::Duration::from_secs(60), bytes_max: 1 << 20 };
-        let once = Proposal::new(77, Origin::Keyed { key: b"order-17", keys_max: 5 }, b"command");
+        let once =
+            Proposal::new(77, ProposalKind::Keyed { key: b"order-17", keys_max: 5 }, b"command");
         let retained = once.clone().with_key_retention(retention);
-        assert_eq!((retained.key_retention(), retained.origin()), (Some(retention), once.origin()));
-        assert_eq!((retained.request(), retained.command()), (77, once.command()));
+        assert_eq!((retained.key_retention(), retained.kind()), (Some(retention), once.kind()));
+        assert_eq!((retained.request_id(), retained.command()), (77, once.command()));
     }
 
     #[test]
     fn client_name_can_be_set_and_cleared() {
-        for origin in [
-            Origin::Session { session: 1, sequence: 2, floor: 3 },
-            Origin::Keyed { key: b"order-17", keys_max: 5 },
+        for kind in [
+            ProposalKind::Session { session_id: 1, sequence: 2, retry_floor: 3 },
+            ProposalKind::Keyed { key: b"order-17", keys_max: 5 },
         ] {
-            let plain = Proposal::new(77, origin, b"command");
+            let plain = Proposal::new(77, kind, b"command");
             let named = plain.clone().with_client(Some("shop.example")).with_limits(9, 5);
             let read = Proposal::from_bytes(named.bytes().clone()).unwrap();
             assert_eq!(read.client(), Some("shop.example"));
-            assert_eq!((read.origin(), read.command()), (origin, &b"command"[..]));
+            assert_eq!((read.kind(), read.command()), (kind, &b"command"[..]));
             assert_eq!(read.with_client(None), plain);
             for cut in 0..named.bytes().len() - b"command".len() {
                 assert!(Proposal::from_bytes(named.bytes().slice(..cut)).is_err(), "cut at {cut}");
@@ -424,20 +440,23 @@ mod tests {
             admitted.with_reject_reuse(false),
             key(false).with_client(Some("shop.example")).with_limits(9, 5)
         );
-        let open =
-            Proposal::new(7, Origin::OpenSession { sessions_max: 1 }, b"").with_reject_reuse(true);
+        let open = Proposal::new(7, ProposalKind::OpenSession { sessions_max: 1 }, b"")
+            .with_reject_reuse(true);
         assert!(Proposal::from_bytes(open.into_bytes()).is_err());
     }
 
     /// A client that could set the session limit to 1 would evict all other clients' sessions.
     #[test]
     fn proposing_node_overrides_limits() {
-        let open = Proposal::new(7, Origin::OpenSession { sessions_max: 1 }, b"");
-        assert_eq!(open.with_limits(100, 50).origin(), Origin::OpenSession { sessions_max: 100 });
-        let once =
-            Proposal::new(7, Origin::Keyed { key: b"k", keys_max: 1 }, b"c").with_limits(100, 50);
-        assert_eq!(once, Proposal::new(7, Origin::Keyed { key: b"k", keys_max: 50 }, b"c"));
-        let session = Origin::Session { session: 1, sequence: 2, floor: 3 };
+        let open = Proposal::new(7, ProposalKind::OpenSession { sessions_max: 1 }, b"");
+        assert_eq!(
+            open.with_limits(100, 50).kind(),
+            ProposalKind::OpenSession { sessions_max: 100 }
+        );
+        let once = Proposal::new(7, ProposalKind::Keyed { key: b"k", keys_max: 1 }, b"c")
+            .with_limits(100, 50);
+        assert_eq!(once, Proposal::new(7, ProposalKind::Keyed { key: b"k", keys_max: 50 }, b"c"));
+        let session = ProposalKind::Session { session_id: 1, sequence: 2, retry_floor: 3 };
         let command = Proposal::new(7, session, b"c");
         assert_eq!(command.clone().with_limits(100, 50), command);
     }
@@ -445,7 +464,7 @@ mod tests {
     /// Later builds must read existing logs, so these bytes may change only together with `FORMAT`.
     #[test]
     fn golden_bytes() {
-        let encoded = Proposal::new(0x0102, Origin::Keyed { key: b"k", keys_max: 3 }, b"c");
+        let encoded = Proposal::new(0x0102, ProposalKind::Keyed { key: b"k", keys_max: 3 }, b"c");
         let mut expected = vec![1, 2, 2, 1];
         expected.extend([0; 14]);
         expected.extend([3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
@@ -456,8 +475,9 @@ mod tests {
 
     #[test]
     fn rejects_malformed_proposals() {
-        let good =
-            Proposal::new(1, Origin::Keyed { key: b"abc", keys_max: 1 }, b"").bytes().to_vec();
+        let good = Proposal::new(1, ProposalKind::Keyed { key: b"abc", keys_max: 1 }, b"")
+            .bytes()
+            .to_vec();
         for cut in 0..good.len() {
             assert!(Proposal::from_bytes(good[..cut].to_vec().into()).is_err(), "cut at {cut}");
         }

@@ -16,7 +16,7 @@
 //!   entries. Sessions do not time out; they are only evicted to make space.
 //! - The table is bounded. Above `sessions_max`, the least recently used session is evicted, with a
 //!   little slack while the search for one is incomplete. Above `keys_max`, the oldest key past its
-//!   retention period is evicted. A session holds at most [`WINDOW`] responses.
+//!   retention period is evicted. A session holds at most [`SEQUENCE_WINDOW`] responses.
 //! - A command is applied only if its session exists and its sequence number is at least the
 //!   session's floor. Once its response is discarded, it can never be applied again.
 //! - A key's command fingerprint affects only the caller's response. It may differ between members,
@@ -33,7 +33,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::proposal::{Origin, Proposal};
+use super::proposal::{Proposal, ProposalKind};
 use crate::{
     encoding::payload::command_fingerprint,
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -41,7 +41,7 @@ use crate::{
 
 /// The maximum span of in-flight sequence numbers in a session. A client that needs more opens a
 /// new session.
-pub(crate) const WINDOW: u64 = 1_024;
+pub(crate) const SEQUENCE_WINDOW: u64 = 1_024;
 
 /// How many sessions one eviction may examine. This bounds the delay for other commands.
 const EVICTION_SCAN_MAX: usize = 1_000;
@@ -59,7 +59,7 @@ pub(crate) enum DedupResult {
     Duplicate(Bytes),
     /// The session is unknown, or the sequence number is below its floor.
     Expired,
-    /// The session has more than [`WINDOW`] commands in flight.
+    /// The session has more than [`SEQUENCE_WINDOW`] commands in flight.
     WindowFull,
 }
 
@@ -112,7 +112,7 @@ struct Session {
     /// The position of the session's latest proposal.
     last_used: u64,
     /// The lowest sequence number that the client may still retry.
-    floor: u64,
+    retry_floor: u64,
     responses: Responses,
 }
 
@@ -137,14 +137,15 @@ impl SessionTable {
     }
 
     /// Tries to evict the least recently used session, and returns whether one was evicted.
-    fn evict_one(&mut self, max: usize) -> bool {
+    fn evict_one(&mut self, sessions_max: usize) -> bool {
         // The `(last_used, id)` of the least recently used session seen, as a fallback.
         let mut least_recent = None::<(u64, u64)>;
         for _ in 0..EVICTION_SCAN_MAX {
-            let Some((indexed_at, id)) = self.lru.get_min().copied() else { return false };
-            let last_used = self.sessions.get(&id).map_or(indexed_at, |session| session.last_used);
-            self.lru.remove(&indexed_at);
-            if last_used == indexed_at {
+            let Some((lru_position, id)) = self.lru.get_min().copied() else { return false };
+            let last_used =
+                self.sessions.get(&id).map_or(lru_position, |session| session.last_used);
+            self.lru.remove(&lru_position);
+            if last_used == lru_position {
                 self.sessions.remove(&id);
                 return true;
             }
@@ -152,24 +153,24 @@ impl SessionTable {
             self.lru.insert(last_used, id);
             least_recent = least_recent.into_iter().chain([(last_used, id)]).min();
         }
-        let over_slack = self.sessions.len() > max + max / SLACK_DIVISOR;
-        if let Some((last_used, id)) = least_recent.filter(|_| over_slack) {
+        let is_over_slack = self.sessions.len() > sessions_max + sessions_max / SLACK_DIVISOR;
+        if let Some((last_used, id)) = least_recent.filter(|_| is_over_slack) {
             self.lru.remove(&last_used);
             self.sessions.remove(&id);
         }
-        over_slack
+        is_over_slack
     }
 
     /// Checks whether the command at position `position` is a duplicate. Also marks its session as
     /// used, and raises the session's floor.
-    pub(crate) fn check(&mut self, position: u64, origin: Origin<'_>) -> DedupResult {
-        match origin {
-            Origin::OpenSession { .. }
-            | Origin::SetVersion(_)
-            | Origin::StartLeaderTask { .. }
-            | Origin::SetHlcOffset { .. }
-            | Origin::MarkLearner { .. } => DedupResult::Apply,
-            Origin::Session { session: id, sequence, floor } => {
+    pub(crate) fn check(&mut self, position: u64, kind: ProposalKind<'_>) -> DedupResult {
+        match kind {
+            ProposalKind::OpenSession { .. }
+            | ProposalKind::SetVersion(_)
+            | ProposalKind::StartLeaderTask { .. }
+            | ProposalKind::SetHlcOffset { .. }
+            | ProposalKind::MarkLearner { .. } => DedupResult::Apply,
+            ProposalKind::Session { session_id: id, sequence, retry_floor } => {
                 let Some(session) = self.sessions.get_mut(&id) else {
                     return if !bug_injected(Bug::ExpiredSessionApplies) {
                         DedupResult::Expired
@@ -179,9 +180,9 @@ impl SessionTable {
                     };
                 };
                 session.last_used = position;
-                session.check(sequence, floor)
+                session.check(sequence, retry_floor)
             }
-            Origin::Keyed { key, .. } => match self.keys.get(key) {
+            ProposalKind::Keyed { key, .. } => match self.keys.get(key) {
                 Some(entry) => DedupResult::Duplicate(entry.response.clone()),
                 None => DedupResult::Apply,
             },
@@ -193,24 +194,24 @@ impl SessionTable {
     pub(crate) fn record(
         &mut self,
         position: u64,
-        (origin, command): (Origin<'_>, &[u8]),
+        (kind, command): (ProposalKind<'_>, &[u8]),
         response: Bytes,
         eviction: Option<KeyEviction>,
     ) {
-        match origin {
-            Origin::OpenSession { .. }
-            | Origin::SetVersion(_)
-            | Origin::StartLeaderTask { .. }
-            | Origin::SetHlcOffset { .. }
-            | Origin::MarkLearner { .. } => {}
-            Origin::Session { session, sequence, .. } => {
+        match kind {
+            ProposalKind::OpenSession { .. }
+            | ProposalKind::SetVersion(_)
+            | ProposalKind::StartLeaderTask { .. }
+            | ProposalKind::SetHlcOffset { .. }
+            | ProposalKind::MarkLearner { .. } => {}
+            ProposalKind::Session { session_id: session, sequence, .. } => {
                 if let Some(session) = self.sessions.get_mut(&session)
-                    && sequence >= session.floor
+                    && sequence >= session.retry_floor
                 {
                     session.responses.insert(sequence, response);
                 }
             }
-            Origin::Keyed { key, keys_max } => {
+            ProposalKind::Keyed { key, keys_max } => {
                 let key = Bytes::copy_from_slice(key);
                 self.keys_by_age.insert(position, key.clone());
                 self.keys_bytes += key_entry_bytes(&key, &response);
@@ -270,7 +271,7 @@ impl SessionTable {
     pub(crate) fn hash_input(&self) -> impl Serialize {
         let sessions = self.sessions.iter().map(|(id, session)| {
             let sequences = session.responses.0.iter().map(|(sequence, _)| *sequence);
-            (*id, session.last_used, session.floor, sequences.collect::<Vec<_>>())
+            (*id, session.last_used, session.retry_floor, sequences.collect::<Vec<_>>())
         });
         let keys = self.keys.iter().map(|(key, entry)| (key.clone(), entry.position));
         (sessions.collect::<Vec<_>>(), keys.collect::<Vec<_>>())
@@ -320,7 +321,7 @@ impl SessionTable {
 
     /// Returns whether the proposal's key is known to have been used by a different command.
     pub(crate) fn is_key_reused(&self, proposal: &Proposal) -> bool {
-        let Origin::Keyed { key, .. } = proposal.origin() else { return false };
+        let ProposalKind::Keyed { key, .. } = proposal.kind() else { return false };
         self.keys.get(key).is_some_and(|entry| {
             entry.fingerprint != 0 && entry.fingerprint != command_fingerprint(proposal.command())
         })
@@ -355,23 +356,23 @@ impl SessionTable {
 }
 
 impl Session {
-    /// Discards the responses below `floor`, which the client will never ask for again.
-    fn raise_floor(&mut self, floor: u64) {
-        if floor > self.floor {
-            self.floor = floor;
-            self.responses.discard_below(floor);
+    /// Discards the responses below `retry_floor`, which the client will never ask for again.
+    fn raise_retry_floor(&mut self, retry_floor: u64) {
+        if retry_floor > self.retry_floor {
+            self.retry_floor = retry_floor;
+            self.responses.discard_below(retry_floor);
         }
     }
 
-    fn check(&mut self, sequence: u64, floor: u64) -> DedupResult {
-        self.raise_floor(floor);
+    fn check(&mut self, sequence: u64, retry_floor: u64) -> DedupResult {
+        self.raise_retry_floor(retry_floor);
         // Injected bug: applies a delayed duplicate whose response was already discarded.
-        if sequence < self.floor && !bug_injected(Bug::FloorIgnored) {
+        if sequence < self.retry_floor && !bug_injected(Bug::FloorIgnored) {
             return DedupResult::Expired;
         }
         match self.responses.get(sequence) {
             Some(response) => DedupResult::Duplicate(response.clone()),
-            None if self.responses.0.len() as u64 >= WINDOW => DedupResult::WindowFull,
+            None if self.responses.0.len() as u64 >= SEQUENCE_WINDOW => DedupResult::WindowFull,
             None => DedupResult::Apply,
         }
     }
@@ -393,8 +394,8 @@ impl Responses {
         }
     }
 
-    fn discard_below(&mut self, floor: u64) {
-        while self.0.pop_front_if(|(sequence, _)| *sequence < floor).is_some() {}
+    fn discard_below(&mut self, retry_floor: u64) {
+        while self.0.pop_front_if(|(sequence, _)| *sequence < retry_floor).is_some() {}
         // Release the memory after a burst, because the session may stay idle for a long time.
         if self.0.capacity() > 8 && self.0.capacity() / 4 > self.0.len() {
             self.0.shrink_to(2 * self.0.len());
@@ -415,13 +416,18 @@ mod tests {
     use super::*;
     use crate::encoding::{codec, payload};
 
-    fn command(session: u64, sequence: u64, floor: u64) -> Origin<'static> {
-        Origin::Session { session, sequence, floor }
+    fn command(session: u64, sequence: u64, retry_floor: u64) -> ProposalKind<'static> {
+        ProposalKind::Session { session_id: session, sequence, retry_floor }
     }
 
-    fn apply(table: &mut SessionTable, position: u64, origin: Origin<'_>, response: &'static str) {
-        assert_eq!(table.check(position, origin), DedupResult::Apply);
-        table.record(position, (origin, b""), response.into(), None);
+    fn apply(
+        table: &mut SessionTable,
+        position: u64,
+        kind: ProposalKind<'_>,
+        response: &'static str,
+    ) {
+        assert_eq!(table.check(position, kind), DedupResult::Apply);
+        table.record(position, (kind, b""), response.into(), None);
     }
 
     /// A response is lost and the command is resent. The retry gets the original response.
@@ -459,9 +465,9 @@ mod tests {
     #[test]
     fn responses_shrink_after_burst() {
         let mut responses = Responses::default();
-        (0..WINDOW).for_each(|n| responses.insert(n, "ok".into()));
-        responses.discard_below(WINDOW - 1);
-        assert_eq!((responses.0.len(), responses.get(WINDOW - 1).is_some()), (1, true));
+        (0..SEQUENCE_WINDOW).for_each(|n| responses.insert(n, "ok".into()));
+        responses.discard_below(SEQUENCE_WINDOW - 1);
+        assert_eq!((responses.0.len(), responses.get(SEQUENCE_WINDOW - 1).is_some()), (1, true));
         assert!(responses.0.capacity() <= 8, "{}", responses.0.capacity());
     }
 
@@ -541,7 +547,7 @@ mod tests {
     #[test]
     fn evicts_oldest_key_above_limit() {
         let mut table = SessionTable::default();
-        let once = |key| Origin::Keyed { key, keys_max: 2 };
+        let once = |key| ProposalKind::Keyed { key, keys_max: 2 };
         apply(&mut table, 1, once(b"a"), "1");
         apply(&mut table, 2, once(b"b"), "2");
         assert_eq!(table.check(3, once(b"a")), DedupResult::Duplicate("1".into()));
@@ -556,11 +562,11 @@ mod tests {
 
     #[test]
     fn key_reuse_requires_known_different_fingerprint() {
-        let origin = Origin::Keyed { key: b"k", keys_max: 9 };
-        let [first, other] = [b"pay 5", b"pay 7"].map(|command| Proposal::new(1, origin, command));
+        let kind = ProposalKind::Keyed { key: b"k", keys_max: 9 };
+        let [first, other] = [b"pay 5", b"pay 7"].map(|command| Proposal::new(1, kind, command));
         let mut table = SessionTable::default();
         assert!(!table.is_key_reused(&other));
-        table.record(1, (origin, first.command()), "ok".into(), None);
+        table.record(1, (kind, first.command()), "ok".into(), None);
         assert!(table.is_key_reused(&other) && !table.is_key_reused(&first));
         let older: SessionTable = codec::decode(&codec::encode(&table)).unwrap();
         assert!(!older.is_key_reused(&other));
@@ -613,7 +619,7 @@ mod tests {
             let eviction = Some(KeyEviction { retain_from, bytes_max });
             table.record(
                 position,
-                (Origin::Keyed { key: &key, keys_max: 2 }, b""),
+                (ProposalKind::Keyed { key: &key, keys_max: 2 }, b""),
                 "1".into(),
                 eviction,
             );
@@ -636,7 +642,7 @@ mod tests {
             let mut table = SessionTable::default();
             let [a, b] = [(0, 7), (1, 8)].map(|(index, id)| table.open(positions[index], id, 9));
             apply(&mut table, positions[2], command(a, 0, 0), "ok");
-            apply(&mut table, positions[3], Origin::Keyed { key: b"k", keys_max: 9 }, "ok");
+            apply(&mut table, positions[3], ProposalKind::Keyed { key: b"k", keys_max: 9 }, "ok");
             apply(&mut table, positions[4], command(b, 0, 0), "ok");
             table.renumbered()
         };
@@ -648,10 +654,10 @@ mod tests {
     fn session_window_is_bounded() {
         let mut table = SessionTable::default();
         let id = table.open(1, 1, 1);
-        for n in 0..WINDOW {
+        for n in 0..SEQUENCE_WINDOW {
             apply(&mut table, 2 + n, command(id, n, 0), "ok");
         }
-        assert_eq!(table.check(5_000, command(id, WINDOW, 0)), DedupResult::WindowFull);
-        assert_eq!(table.check(5_001, command(id, WINDOW, 1)), DedupResult::Apply);
+        assert_eq!(table.check(5_000, command(id, SEQUENCE_WINDOW, 0)), DedupResult::WindowFull);
+        assert_eq!(table.check(5_001, command(id, SEQUENCE_WINDOW, 1)), DedupResult::Apply);
     }
 }

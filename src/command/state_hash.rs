@@ -35,7 +35,7 @@ const RECOVERY_STREAK: u32 = 8;
 #[derive(Debug)]
 pub(crate) struct StateHashes {
     /// The base interval in entries, or 0 if hashing is disabled.
-    interval: u64,
+    interval_entries: u64,
     /// Notified when a hash was attempted, and when the node closes.
     changed: Notify,
     inner: Mutex<StateHashesInner>,
@@ -46,9 +46,9 @@ struct StateHashesInner {
     /// Recent hashes by applied index.
     recent: BTreeMap<u64, u64>,
     /// The last index at which the hash matched another member's.
-    last_matched: Option<u64>,
+    last_matched_index: Option<u64>,
     /// Whether a hash, or the pause after it, is in progress.
-    busy: bool,
+    is_busy: bool,
     /// How many times the interval has been doubled.
     backoff_shift: u32,
     /// The number of hashes started since the interval was last adjusted.
@@ -61,36 +61,41 @@ struct HashingGuard(Arc<StateHashes>);
 
 impl Drop for HashingGuard {
     fn drop(&mut self) {
-        self.0.inner().busy = false;
+        self.0.inner().is_busy = false;
     }
 }
 
 impl StateHashes {
     pub(crate) fn new(interval: u64) -> Arc<Self> {
-        Arc::new(Self { interval, changed: Notify::new(), inner: Mutex::default() })
+        Arc::new(Self {
+            interval_entries: interval,
+            changed: Notify::new(),
+            inner: Mutex::default(),
+        })
     }
 
     /// Returns the first index after `index` at which a hash may be due.
-    pub(crate) fn next_candidate(&self, index: u64) -> Option<u64> {
-        (self.interval > 0).then(|| (index / self.interval + 1) * self.interval)
+    pub(crate) fn next_candidate_index(&self, index: u64) -> Option<u64> {
+        (self.interval_entries > 0)
+            .then(|| (index / self.interval_entries + 1) * self.interval_entries)
     }
 
     /// Claims the hasher if a hash is due at `index`, and adapts the interval. If this returns
     /// `true`, the caller must call [`spawn_hash`](Self::spawn_hash).
     pub(crate) fn try_claim(&self, index: u64) -> bool {
-        if self.interval == 0 || !index.is_multiple_of(self.interval) {
+        if self.interval_entries == 0 || !index.is_multiple_of(self.interval_entries) {
             return false;
         }
         let inner = &mut *self.inner();
-        if !index.is_multiple_of(self.interval.saturating_mul(1 << inner.backoff_shift)) {
+        if !index.is_multiple_of(self.interval_entries.saturating_mul(1 << inner.backoff_shift)) {
             return false;
         }
-        if inner.busy {
+        if inner.is_busy {
             (inner.backoff_shift, inner.streak) =
                 ((inner.backoff_shift + 1).min(BACKOFF_SHIFT_MAX), 0);
             return false;
         }
-        (inner.busy, inner.streak) = (true, inner.streak + 1);
+        (inner.is_busy, inner.streak) = (true, inner.streak + 1);
         if inner.streak > RECOVERY_STREAK {
             (inner.backoff_shift, inner.streak) = (inner.backoff_shift.saturating_sub(1), 0);
         }
@@ -123,7 +128,7 @@ impl StateHashes {
     #[cfg(test)]
     pub(crate) fn hash_blocking(&self, index: u64, state: &Applier) {
         self.record(index, state.hash().expect("hashing an in-memory state cannot fail"));
-        self.inner().busy = false;
+        self.inner().is_busy = false;
     }
 
     fn record(&self, index: u64, hash: u64) {
@@ -149,8 +154,8 @@ impl StateHashes {
     }
 
     /// Returns the last index at which the state matched another member's.
-    pub(crate) fn last_matched(&self) -> Option<u64> {
-        self.inner().last_matched
+    pub(crate) fn last_matched_index(&self) -> Option<u64> {
+        self.inner().last_matched_index
     }
 
     /// Returns the latest hash as `(applied index, hash)`.
@@ -160,7 +165,7 @@ impl StateHashes {
 
     /// Records that the state at `index` matched another member's.
     pub(crate) fn record_match(&self, index: u64) {
-        self.inner().last_matched = Some(index);
+        self.inner().last_matched_index = Some(index);
     }
 
     fn inner(&self) -> MutexGuard<'_, StateHashesInner> {
@@ -188,12 +193,12 @@ mod tests {
     fn interval_backs_off_and_recovers() {
         let hashes = StateHashes::new(10);
         let due =
-            |upto: u64| (1..=upto).filter(|index| hashes.try_claim(*index)).collect::<Vec<_>>();
+            |up_to: u64| (1..=up_to).filter(|index| hashes.try_claim(*index)).collect::<Vec<_>>();
         assert_eq!(due(40), [10], "the others are skipped while the first is running");
         assert_eq!(hashes.inner().backoff_shift, 2, "backed off at 20 and at 40");
         let mut hashed = Vec::new();
         for index in 41..=1_000 {
-            hashes.inner().busy = false;
+            hashes.inner().is_busy = false;
             hashed.extend(hashes.try_claim(index).then_some(index));
         }
         assert_eq!(hashed[..3], [80, 120, 160], "every fourth");
@@ -208,7 +213,7 @@ mod tests {
         let caller = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let state = Applier::new(TypedMachine::<Sum>::boxed());
         caller.block_on(async { hashes.spawn_hash::<TokioRuntime>(10, state) });
-        assert!(hashes.inner().busy, "the hash is in progress");
+        assert!(hashes.inner().is_busy, "the hash is in progress");
         drop(caller);
         assert!(hashes.try_claim(20));
     }

@@ -42,7 +42,7 @@ pub(super) struct StateTrailer {
 
 impl StateTrailer {
     /// Returns the trailer for a state that has no table rows yet.
-    pub(super) fn fresh(&self) -> Self {
+    pub(super) fn without_row_schemas(&self) -> Self {
         Self { removed_fields: self.removed_fields.clone(), row_schemas: Arc::default() }
     }
 
@@ -53,7 +53,7 @@ impl StateTrailer {
         fingerprints: &[u64],
         out: &mut dyn io::Write,
     ) -> io::Result<()> {
-        codec::write(&(NAME_TAG, machine.name()), out)?;
+        codec::write(&(NAME_TAG, machine.data_name()), out)?;
         codec::write(
             &(SCHEMA_TAG, to_bytes(&machine.app_schema().writer_schema(&self.row_schemas))),
             out,
@@ -78,11 +78,11 @@ impl StateTrailer {
         let incompatible =
             |reason: String| io::Error::new(io::ErrorKind::InvalidData, IncompatibleState(reason));
         if !read_tag(input, NAME_TAG)? {
-            return Ok((self.fresh(), Vec::new()));
+            return Ok((self.without_row_schemas(), Vec::new()));
         }
         let name: String = codec::read(input)?;
-        if name != machine.name() {
-            return Err(incompatible(data_name_mismatch(&name, machine.name())));
+        if name != machine.data_name() {
+            return Err(incompatible(data_name_mismatch(&name, machine.data_name())));
         }
         let bytes: Vec<u8> =
             if read_tag(input, SCHEMA_TAG)? { codec::read(input)? } else { Vec::new() };
@@ -91,32 +91,34 @@ impl StateTrailer {
         let has_field_names = encoding == Encoding::MessagePack;
         let Some(writer_schema) = from_bytes::<WriterSchema>(&bytes).filter(|_| has_field_names)
         else {
-            return Ok((self.fresh(), fingerprints));
+            return Ok((self.without_row_schemas(), fingerprints));
         };
-        let StateCompatibility { row_schemas: rows, row_error: row_risk, ignored_fields: ignored } =
-            writer_schema
-                .check_reader(
-                    machine.app_schema(),
-                    &self.removed_fields,
-                    table::is_opening_checkpoint(),
-                )
-                .map_err(incompatible)?;
-        for field in ignored {
+        let StateCompatibility { row_schemas, row_error, ignored_fields } = writer_schema
+            .check_reader(
+                machine.app_schema(),
+                &self.removed_fields,
+                table::is_opening_checkpoint(),
+            )
+            .map_err(incompatible)?;
+        for field in ignored_fields {
             tracing::warn!(
                 "the saved state has the field `{field}`, which this application version does \
                  not define. The field's values are discarded on this node"
             );
         }
-        if let Some(row_risk) = row_risk {
+        if let Some(row_error) = row_error {
             tracing::info!(
                 "a table's row type has changed; scanning all rows to check that they are readable"
             );
             // Hashing visits every row, and panics if one cannot be decoded.
             catch_unwind(AssertUnwindSafe(|| machine.digest()))
-                .map_err(|_panic| incompatible(row_risk))??;
+                .map_err(|_panic| incompatible(row_error))??;
         }
         Ok((
-            Self { removed_fields: self.removed_fields.clone(), row_schemas: Arc::new(rows) },
+            Self {
+                removed_fields: self.removed_fields.clone(),
+                row_schemas: Arc::new(row_schemas),
+            },
             fingerprints,
         ))
     }

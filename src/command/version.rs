@@ -18,32 +18,32 @@ pub(crate) struct ClusterVersion {
     /// The encoding of commands and states.
     pub(crate) encoding: Encoding,
     /// The minimum application version of all members. Eventual mode stores it plus one, so read it
-    /// there with [`agreed_release`](Self::agreed_release).
-    pub(crate) release: u32,
+    /// there with [`agreed_app_version`](Self::agreed_app_version).
+    pub(crate) app_version: u32,
 }
 
 impl ClusterVersion {
     /// The implicit version of a cluster that has not logged one.
     pub(crate) const LEGACY: ClusterVersion =
-        ClusterVersion { encoding: Encoding::Bincode, release: 0 };
+        ClusterVersion { encoding: Encoding::Bincode, app_version: 0 };
 
     /// Creates a version for eventual mode, which stores `release + 1`. Zero means "not agreed",
     /// because builds without version negotiation wrote that.
-    pub(crate) fn with_release(encoding: Encoding, release: u32) -> Self {
-        Self { encoding, release: release.saturating_add(1) }
+    pub(crate) fn with_agreed_app_version(encoding: Encoding, app_version: u32) -> Self {
+        Self { encoding, app_version: app_version.saturating_add(1) }
     }
 
-    /// Decodes the application version stored by [`with_release`](Self::with_release), if one was
+    /// Decodes the application version stored by [`with_agreed_app_version`](Self::with_agreed_app_version), if one was
     /// agreed on.
-    pub(crate) fn agreed_release(self) -> Option<u32> {
-        self.release.checked_sub(1)
+    pub(crate) fn agreed_app_version(self) -> Option<u32> {
+        self.app_version.checked_sub(1)
     }
 
     /// Packs the version into a non-zero integer: bit 0 is always set, bit 1 is the encoding, and
     /// the high 32 bits are the application version.
     pub(crate) fn to_bits(self) -> u64 {
-        let (encoding, release) = self.to_words();
-        1 | encoding << 1 | release << 32
+        let (encoding, app_version) = self.to_words();
+        1 | encoding << 1 | app_version << 32
     }
 
     /// Unpacks the result of [`to_bits`](Self::to_bits). Returns `None` for 0.
@@ -57,16 +57,16 @@ impl ClusterVersion {
             Encoding::Bincode => 0,
             Encoding::MessagePack => 1,
         };
-        (encoding, self.release.into())
+        (encoding, self.app_version.into())
     }
 
-    pub(crate) fn from_words((encoding, release): (u64, u64)) -> Option<Self> {
+    pub(crate) fn from_words((encoding, app_version): (u64, u64)) -> Option<Self> {
         let encoding = match encoding {
             0 => Encoding::Bincode,
             1 => Encoding::MessagePack,
             _ => return None,
         };
-        Some(Self { encoding, release: release.try_into().ok()? })
+        Some(Self { encoding, app_version: app_version.try_into().ok()? })
     }
 }
 

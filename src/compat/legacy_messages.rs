@@ -10,7 +10,7 @@
 use crate::{error_code::ErrorCode, types::ids::LogId};
 
 // Phrases in handshake rejections.
-pub(crate) const FULL: &str = "has too many connections";
+pub(crate) const TOO_MANY_CONNECTIONS: &str = "has too many connections";
 pub(crate) const OTHER_CLUSTER_NAME: &str = "this is cluster ";
 pub(crate) const OTHER_NODE: &str = "this is node ";
 pub(crate) const DATA_LOST: &str = "its data was lost";
@@ -32,7 +32,7 @@ pub(crate) const REMOVED: &str = "was removed from the cluster";
 
 // In the quorum-loss warning, this precedes the value that triggers a forced recovery. The value
 // ends at a space or semicolon.
-pub(crate) const RECOVER: &str = "SIXBELLS_RECOVER=";
+pub(crate) const RECOVERY_HINT_PREFIX: &str = "SIXBELLS_RECOVER=";
 
 /// Maps phrases to error codes. The first match wins.
 type PhraseTable = [(&'static str, ErrorCode)];
@@ -42,7 +42,7 @@ const HANDSHAKE_REJECTIONS: &PhraseTable = &[
     (DATA_LOST, ErrorCode::OtherDisk),
     (OTHER_NODE, ErrorCode::OtherNode),
     (OTHER_CLUSTER_NAME, ErrorCode::OtherClusterName),
-    (FULL, ErrorCode::Full),
+    (TOO_MANY_CONNECTIONS, ErrorCode::Full),
     (ACCESS_DENIED, ErrorCode::ShutOut),
     (NO_DNS_NAME, ErrorCode::CertificateName),
     ("its certificate lacks the name", ErrorCode::CertificateName),
@@ -150,11 +150,11 @@ pub(crate) fn classify_outcome(text: &str) -> ErrorCode {
 /// For example, `2,3@5.160` means that nodes 2 and 3 are lost, and the log ends at term 5, index
 /// 160.
 pub(crate) fn parse_recovery_hint(warning: &str) -> Option<(Vec<u64>, LogId)> {
-    let argument = warning.split_once(RECOVER)?.1.split([' ', ';']).next()?;
-    let (lost, last) = argument.split_once('@')?;
-    let (term, index) = last.split_once('.')?;
-    let lost = lost.split(',').map(|node| node.parse().ok()).collect::<Option<_>>()?;
-    Some((lost, LogId { term: term.parse().ok()?, index: index.parse().ok()? }))
+    let argument = warning.split_once(RECOVERY_HINT_PREFIX)?.1.split([' ', ';']).next()?;
+    let (lost_ids, last_log_id) = argument.split_once('@')?;
+    let (term, index) = last_log_id.split_once('.')?;
+    let lost_ids = lost_ids.split(',').map(|node| node.parse().ok()).collect::<Option<_>>()?;
+    Some((lost_ids, LogId { term: term.parse().ok()?, index: index.parse().ok()? }))
 }
 
 #[cfg(test)]

@@ -12,10 +12,10 @@ pub(crate) struct PeerVersions(Mutex<BTreeMap<u64, u16>>);
 
 impl PeerVersions {
     /// Records the version from a handshake. Clients have no node ID, and are ignored.
-    pub(crate) fn on_connected(&self, node: Option<u64>, version: u16) {
-        if let Some(node) = node {
+    pub(crate) fn on_connected(&self, node_id: Option<u64>, version: u16) {
+        if let Some(node_id) = node_id {
             let mut versions = self.0.lock();
-            versions.insert(node, version);
+            versions.insert(node_id, version);
         }
     }
 

@@ -22,21 +22,24 @@ const MAGIC: u64 = 0x666f_726d_6174_7321;
 pub(crate) const REQUEST_HEADER: u128 = pack_versions(PROTOCOL_VERSION, 0);
 
 /// Like [`REQUEST_HEADER`], but includes the upper half of the sender's cluster ID.
-pub(crate) const fn request_header_from(cluster: u64) -> u128 {
-    REQUEST_HEADER | (cluster_tag(cluster) as u128) << 32
+pub(crate) const fn request_header_with_cluster(cluster_id: u64) -> u128 {
+    REQUEST_HEADER | (cluster_tag(cluster_id) as u128) << 32
 }
 
-/// Whether a request may come from `cluster`. Older builds send no cluster ID, and always match.
-pub(crate) fn may_be_from(request: u128, cluster: u64) -> bool {
-    let sender_tag = request >> 32 & u128::from(u32::MAX);
-    let is_marked = request >> 64 == u128::from(MAGIC);
-    !is_marked || sender_tag == 0 || cluster == 0 || sender_tag == u128::from(cluster_tag(cluster))
+/// Whether a request may come from `cluster_id`. Older builds send no cluster ID, and always match.
+pub(crate) fn may_be_from_cluster(header: u128, cluster_id: u64) -> bool {
+    let sender_tag = header >> 32 & u128::from(u32::MAX);
+    let has_magic = header >> 64 == u128::from(MAGIC);
+    !has_magic
+        || sender_tag == 0
+        || cluster_id == 0
+        || sender_tag == u128::from(cluster_tag(cluster_id))
 }
 
 /// Returns the upper half of a cluster ID, reserving 0 for an unset ID.
-const fn cluster_tag(cluster: u64) -> u32 {
-    let half = (cluster >> 32) as u32;
-    if half == 0 && cluster != 0 { 1 } else { half }
+const fn cluster_tag(cluster_id: u64) -> u32 {
+    let upper_half = (cluster_id >> 32) as u32;
+    if upper_half == 0 && cluster_id != 0 { 1 } else { upper_half }
 }
 
 /// Builds the header field from the requester's highest version and the reply's version.
@@ -58,7 +61,7 @@ impl Versions {
         if header >> 64 != u128::from(MAGIC) {
             return Self::default();
         }
-        let part = |shift: u32| u16::try_from(header >> shift & 0xffff).unwrap_or(0);
-        Self { requester: part(0), reply: part(16) }
+        let version_at = |shift: u32| u16::try_from(header >> shift & 0xffff).unwrap_or(0);
+        Self { requester: version_at(0), reply: version_at(16) }
     }
 }

@@ -38,10 +38,10 @@ pub(crate) fn normalize(input: &str) -> Result<String, String> {
     {
         return Err(format!("has an invalid host{}", example("127.0.0.1")));
     }
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let host = match bare {
+    let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let host = match unbracketed {
         // The resolver accepts an IPv6 zone name (`%eth0`) only without brackets.
-        Some(bare) if is_ipv6(bare) => bare,
+        Some(unbracketed) if is_ipv6(unbracketed) => unbracketed,
         _ if host.contains(':') && !is_ipv6(host) => {
             let whole = address.trim_matches(['[', ']']);
             let example = example(&format!("[{}]", if is_ipv6(whole) { whole } else { "::1" }));
@@ -96,10 +96,10 @@ fn is_ipv6(host: &str) -> bool {
 /// Whether `host` is numeric but not a valid IPv4 address. Short forms such as `127.1` are allowed,
 /// because the resolver accepts them.
 fn is_invalid_ipv4(host: &str) -> bool {
-    let numbers: Vec<&str> = host.split('.').collect();
-    let is_numeric = numbers.iter().all(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()));
-    let in_range = || numbers.iter().all(|number| number.parse::<u8>().is_ok());
-    is_numeric && (numbers.len() > 4 || (numbers.len() == 4 && !in_range()))
+    let octets: Vec<&str> = host.split('.').collect();
+    let is_numeric = octets.iter().all(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()));
+    let in_range = || octets.iter().all(|number| number.parse::<u8>().is_ok());
+    is_numeric && (octets.len() > 4 || (octets.len() == 4 && !in_range()))
 }
 
 #[cfg(test)]

@@ -261,23 +261,28 @@ impl Config {
 
     /// Describes the first duration that is out of range, if any.
     fn invalid_duration(&self) -> Option<String> {
-        let times = [
+        let durations = [
             ("heartbeat", self.heartbeat),
             ("election_timeout.end", self.election_timeout.end),
             ("request_timeout", self.request_timeout),
             ("append_timeout", self.append_timeout),
             ("snapshot_timeout", self.snapshot_timeout),
         ];
-        let invalid = times.iter().find(|(_, time)| !(DURATION_MIN..=DURATION_MAX).contains(time));
-        invalid.map(|(name, time)| format!("{name} is {time:?}; it must be between 1 ms and 1 day"))
+        let invalid = durations
+            .iter()
+            .find(|(_, duration)| !(DURATION_MIN..=DURATION_MAX).contains(duration));
+        invalid.map(|(name, duration)| {
+            format!("{name} is {duration:?}; it must be between 1 ms and 1 day")
+        })
     }
 
     /// Describes the first violated constraint between settings, if any.
     fn conflicting_settings(&self) -> Option<String> {
         let Range { start, end } = self.election_timeout;
-        let (heartbeat, request, append) =
+        let (heartbeat, request_timeout, append_timeout) =
             (self.heartbeat, self.request_timeout, self.append_timeout);
-        let (snapshot, bytes) = (self.snapshot_timeout, self.in_flight_bytes_max);
+        let (snapshot_timeout, in_flight_bytes_max) =
+            (self.snapshot_timeout, self.in_flight_bytes_max);
         let rules = [
             (
                 heartbeat.saturating_mul(3) <= start,
@@ -296,22 +301,22 @@ impl Config {
                 ),
             ),
             (
-                request > end,
+                request_timeout > end,
                 format!(
-                    "request_timeout is {request:?}. It must be longer than election_timeout.end \
+                    "request_timeout is {request_timeout:?}. It must be longer than election_timeout.end \
                      ({end:?}). Otherwise, every request fails during a failover"
                 ),
             ),
             (
-                snapshot >= append,
+                snapshot_timeout >= append_timeout,
                 format!(
-                    "snapshot_timeout is {snapshot:?}; it must be at least append_timeout ({append:?})"
+                    "snapshot_timeout is {snapshot_timeout:?}; it must be at least append_timeout ({append_timeout:?})"
                 ),
             ),
             (
-                bytes >= self.command_bytes_max,
+                in_flight_bytes_max >= self.command_bytes_max,
                 format!(
-                    "in_flight_bytes_max is {bytes}. It must be at least command_bytes_max ({}). \
+                    "in_flight_bytes_max is {in_flight_bytes_max}. It must be at least command_bytes_max ({}). \
                      Otherwise, the largest command is never accepted",
                     self.command_bytes_max
                 ),
@@ -324,32 +329,32 @@ impl Config {
                 ),
             ),
         ];
-        rules.into_iter().find(|(holds, _)| !holds).map(|(_, message)| message)
+        rules.into_iter().find(|(is_satisfied, _)| !is_satisfied).map(|(_, message)| message)
     }
 
     /// Describes the first count or size that is out of range, if any.
     fn invalid_limit(&self) -> Option<String> {
-        const ANY: u64 = u64::MAX;
-        const BYTES: u64 = PAYLOAD_BYTES_MAX as u64;
+        const UNLIMITED: u64 = u64::MAX;
+        const PAYLOAD_MAX: u64 = PAYLOAD_BYTES_MAX as u64;
         // Each row is `(name, value, maximum)`. The minimum is always 1.
         let limits = [
             ("threads", self.threads as u64, 1_024),
-            ("in_flight_max", self.in_flight_max as u64, ANY),
-            ("command_bytes_max", self.command_bytes_max as u64, BYTES),
-            ("connections_max", self.connections_max as u64, ANY),
-            ("sessions_max", self.sessions_max, ANY),
-            ("keys_max", self.keys_max, ANY),
-            ("keys_bytes_max", self.keys_bytes_max, ANY),
-            ("snapshot_entries", self.snapshot_entries, ANY),
-            ("snapshot_bytes", self.snapshot_bytes, ANY),
+            ("in_flight_max", self.in_flight_max as u64, UNLIMITED),
+            ("command_bytes_max", self.command_bytes_max as u64, PAYLOAD_MAX),
+            ("connections_max", self.connections_max as u64, UNLIMITED),
+            ("sessions_max", self.sessions_max, UNLIMITED),
+            ("keys_max", self.keys_max, UNLIMITED),
+            ("keys_bytes_max", self.keys_bytes_max, UNLIMITED),
+            ("snapshot_entries", self.snapshot_entries, UNLIMITED),
+            ("snapshot_bytes", self.snapshot_bytes, UNLIMITED),
             ("append_entries_max", self.append_entries_max, 65_536),
-            ("append_bytes_max", self.append_bytes_max, BYTES),
-            ("snapshot_chunk_bytes", self.snapshot_chunk_bytes as u64, BYTES),
-            ("tentative_operations_max", self.tentative_operations_max as u64, ANY),
+            ("append_bytes_max", self.append_bytes_max, PAYLOAD_MAX),
+            ("snapshot_chunk_bytes", self.snapshot_chunk_bytes as u64, PAYLOAD_MAX),
+            ("tentative_operations_max", self.tentative_operations_max as u64, UNLIMITED),
         ];
         let invalid = limits.iter().find(|(_, value, max)| !(1..=*max).contains(value));
         invalid.map(|(name, value, max)| match *max {
-            ANY => format!("{name} is {value}; it must be at least 1"),
+            UNLIMITED => format!("{name} is {value}; it must be at least 1"),
             max => format!("{name} is {value}; it must be between 1 and {max}"),
         })
     }

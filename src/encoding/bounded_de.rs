@@ -70,7 +70,7 @@ pub(crate) struct BoundedDeserializer<T> {
 #[derive(Clone, Copy)]
 pub(crate) struct StackBudget {
     /// The stack address at which measuring started.
-    base: usize,
+    base_address: usize,
     bytes_max: usize,
 }
 
@@ -78,7 +78,7 @@ impl StackBudget {
     /// Starts measuring at the caller's frame.
     #[inline]
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { base: Self::current_address(), bytes_max }
+        Self { base_address: Self::current_address(), bytes_max }
     }
 
     #[inline]
@@ -96,7 +96,7 @@ impl StackBudget {
     /// Returns the bytes of stack used so far, whichever way the stack grows.
     #[inline]
     fn used_bytes(self) -> usize {
-        Self::current_address().abs_diff(self.base)
+        Self::current_address().abs_diff(self.base_address)
     }
 
     #[inline]

@@ -7,7 +7,7 @@
 //!
 //! - Decoding rejects trailing bytes, lengths that exceed the input, and excessive nesting. Memory
 //!   use is thus bounded by the input's size, and the stack cannot overflow.
-//! - Every top-level value that is stored or sent starts with [`FORMAT`], which [`encode_tagged`]
+//! - Every top-level value that is stored or sent starts with [`FORMAT_VERSION`], which [`encode_tagged`]
 //!   adds and [`decode_tagged`] checks. Nested values are not tagged again.
 
 use std::{
@@ -25,7 +25,7 @@ use super::bounded_de::{self, STACK_BYTES};
 use crate::compat::legacy_messages::NOT_DECODABLE;
 
 /// The format version of everything that this build writes. Other versions are rejected.
-pub(crate) const FORMAT: u8 = 1;
+pub(crate) const FORMAT_VERSION: u8 = 1;
 
 /// The most memory to allocate for a length prefix before the data has arrived.
 const PREALLOCATE_BYTES_MAX: usize = 1 << 16;
@@ -34,7 +34,9 @@ const PREALLOCATE_BYTES_MAX: usize = 1 << 16;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodecError {
     /// The data has an unsupported format version.
-    #[error("unsupported format version {found}; this sixbells build reads only version {FORMAT}")]
+    #[error(
+        "unsupported format version {found}; this sixbells build reads only version {FORMAT_VERSION}"
+    )]
     Format { found: u8 },
     /// The data is not a valid encoding of the expected type.
     #[error("{NOT_DECODABLE} {expected}: {reason}")]
@@ -77,9 +79,9 @@ pub(crate) fn try_encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, St
     Ok(out)
 }
 
-/// Encodes `value`, prefixed with [`FORMAT`].
+/// Encodes `value`, prefixed with [`FORMAT_VERSION`].
 pub(crate) fn encode_tagged<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    encode_with_prefix(value, &[FORMAT])
+    encode_with_prefix(value, &[FORMAT_VERSION])
 }
 
 /// Encodes `value` after a prefix. Computing the size first is cheaper than growing the buffer,
@@ -110,7 +112,7 @@ pub(crate) fn decode_with_stack_limit<T: DeserializeOwned>(
 /// Decodes a value written by [`encode_tagged`].
 pub(crate) fn decode_tagged<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
-        Some((&FORMAT, rest)) => decode(rest),
+        Some((&FORMAT_VERSION, rest)) => decode(rest),
         Some((&found, _)) => Err(CodecError::Format { found }),
         None => Err(CodecError::Malformed {
             expected: std::any::type_name::<T>(),
@@ -202,7 +204,7 @@ fn parse_utf8(bytes: &[u8]) -> bincode::Result<&str> {
 mod tests {
     use super::*;
 
-    /// Logs and snapshots outlive releases: these bytes may change only together with `FORMAT`.
+    /// Logs and snapshots outlive releases: these bytes may change only together with `FORMAT_VERSION`.
     #[test]
     fn golden_bytes() {
         assert_eq!(
@@ -215,20 +217,22 @@ mod tests {
     fn rejects_unknown_format_trailing_bytes_and_huge_lengths() {
         let bytes = encode_tagged(&5_u32);
         assert_eq!(decode_tagged::<u32>(&bytes).unwrap(), 5);
-        let foreign = [&[9], &bytes[1..]].concat();
-        assert!(decode_tagged::<u32>(&foreign).unwrap_err().to_string().contains("version 9"));
+        let unknown_version = [&[9], &bytes[1..]].concat();
+        assert!(
+            decode_tagged::<u32>(&unknown_version).unwrap_err().to_string().contains("version 9")
+        );
         assert!(decode_tagged::<u32>(&[&bytes[..], &[0]].concat()).is_err());
         assert!(decode_tagged::<u32>(&[]).is_err());
         // A vector that claims 2^60 elements in 8 bytes of input.
-        let claims = (1_u64 << 60).to_le_bytes();
-        assert!(decode::<Vec<u64>>(&claims).is_err());
+        let huge_length = (1_u64 << 60).to_le_bytes();
+        assert!(decode::<Vec<u64>>(&huge_length).is_err());
         // `imbl` preallocates for the claimed length.
-        assert!(decode::<imbl::OrdMap<u64, u64>>(&claims).is_err());
-        assert!(read::<imbl::OrdMap<u64, u64>>(&mut &claims[..]).is_err());
+        assert!(decode::<imbl::OrdMap<u64, u64>>(&huge_length).is_err());
+        assert!(read::<imbl::OrdMap<u64, u64>>(&mut &huge_length[..]).is_err());
         // Streaming reads need the same protection, or one snapshot could crash every node.
-        assert!(read::<Vec<u64>>(&mut &claims[..]).is_err());
-        assert!(read::<String>(&mut &claims[..]).is_err());
-        assert!(read::<bytes::Bytes>(&mut &claims[..]).is_err());
+        assert!(read::<Vec<u64>>(&mut &huge_length[..]).is_err());
+        assert!(read::<String>(&mut &huge_length[..]).is_err());
+        assert!(read::<bytes::Bytes>(&mut &huge_length[..]).is_err());
     }
 
     #[test]
@@ -252,9 +256,9 @@ mod tests {
         let nested = |levels| [1_u64.to_le_bytes().repeat(levels), 0_u64.to_le_bytes().to_vec()];
         assert!(decode::<Deep>(&nested(100).concat()).is_ok());
         let bytes = nested(1_000_000).concat();
-        let refused = decode::<Deep>(&bytes).unwrap_err().to_string();
-        assert!(refused.contains("too deeply"), "{refused}");
-        let refused = read::<Deep>(&mut &bytes[..]).unwrap_err().to_string();
-        assert!(refused.contains("too deeply"), "{refused}");
+        let error = decode::<Deep>(&bytes).unwrap_err().to_string();
+        assert!(error.contains("too deeply"), "{error}");
+        let error = read::<Deep>(&mut &bytes[..]).unwrap_err().to_string();
+        assert!(error.contains("too deeply"), "{error}");
     }
 }

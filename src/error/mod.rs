@@ -215,14 +215,14 @@ impl Error {
     }
 
     /// Appends the request ID to errors that `sixbells trace` can help to diagnose.
-    pub(crate) fn with_request_id(self, request: u128) -> Self {
+    pub(crate) fn with_request_id(self, request_id: u128) -> Self {
         let variant = match &self {
-            Error::Unknown(_) if !self.is_unretryable() => Error::Unknown,
+            Error::Unknown(_) if !self.is_applied_without_response() => Error::Unknown,
             Error::Unavailable(_) => Error::Unavailable,
             _ => return self,
         };
         let CodedError { fact: code, text } = self.to_coded();
-        Error::from_coded(variant, code.because(format!("{text}; request {request:032x}")))
+        Error::from_coded(variant, code.because(format!("{text}; request {request_id:032x}")))
     }
 
     /// Reports that a command was applied, but that its response cannot be delivered.
@@ -236,7 +236,7 @@ impl Error {
 
     /// Whether the command was applied but its response cannot be delivered. A retry cannot resolve
     /// this kind of `Unknown` error.
-    pub(crate) fn is_unretryable(&self) -> bool {
+    pub(crate) fn is_applied_without_response(&self) -> bool {
         matches!(self, Error::Unknown(_)) && self.code() == ErrorCode::CarriedOut
     }
 }
@@ -390,7 +390,7 @@ impl StartError {
     /// [`StartError::Damaged`].
     pub(crate) fn io(context: impl Into<String>, source: io::Error) -> Self {
         match source.get_ref().and_then(|inner| inner.downcast_ref::<Corruption>()) {
-            Some(damage) => StartError::Damaged(damage.clone()),
+            Some(corruption) => StartError::Damaged(corruption.clone()),
             None => StartError::Io { context: context.into(), source },
         }
     }

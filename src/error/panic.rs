@@ -13,7 +13,7 @@ use crate::types::text::printable;
 pub(crate) const PANICKED: &str = "the state machine panicked (see the node's log)";
 
 /// Extracts the message from a panic's payload.
-pub(crate) fn message_of(payload: &(dyn Any + Send)) -> &str {
+pub(crate) fn payload_message(payload: &(dyn Any + Send)) -> &str {
     let formatted = payload.downcast_ref::<String>().map(String::as_str);
     formatted.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
@@ -25,7 +25,7 @@ pub(crate) struct PanicMessage(OnceLock<String>);
 impl PanicMessage {
     /// Logs a panic, and keeps its message if it is the first.
     pub(crate) fn record(&self, payload: &(dyn Any + Send)) {
-        let message = printable(message_of(payload));
+        let message = printable(payload_message(payload));
         tracing::error!("the state machine panicked: {message}");
         let _ = self.0.set(message);
     }

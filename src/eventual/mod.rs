@@ -117,7 +117,7 @@ pub use self::{
 
 /// How many earlier application versions to try when replaying a log that does not record which
 /// version wrote it.
-const LEGACY_RELEASES_TO_TRY: u32 = 16;
+const LEGACY_APP_VERSIONS_TO_TRY: u32 = 16;
 
 /// The interval of the maintenance loop.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -164,9 +164,10 @@ impl<R: Runtime> Eventual<R> {
         };
         // Seeds the new incarnation, and must be below 2^63.
         let random = R::random_below(u64::MAX >> 1);
-        let (log, mut recovered) = OperationLog::open(log, identity.node, random, machine.release)
-            .map_err(|e| StartError::io("read the operation log", e))?;
-        let local = (identity.node, identity.disk);
+        let (log, mut recovered) =
+            OperationLog::open(log, identity.node, random, machine.app_version)
+                .map_err(|e| StartError::io("read the operation log", e))?;
+        let node_and_disk_id = (identity.node, identity.disk);
         let members = match recovered.metadata.members.clone() {
             None => EventualMembership::initial(peers),
             Some(members) => {
@@ -187,26 +188,27 @@ impl<R: Runtime> Eventual<R> {
         let opened =
             SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e));
         let (snapshots, snapshot) = opened?;
-        let initial = |initial_release| {
+        let initial = |initial_app_version| {
             let applier = schema_check
-                .configure_applier(Applier::new_eventual((machine.create)(), initial_release));
+                .configure_applier(Applier::new_eventual((machine.create)(), initial_app_version));
             match &snapshot {
                 Some(file) => snapshot::load(file, ReadPacing::FullSpeed, applier),
-                None => Ok((ReplicaState { applier, count: 0 }, FinalPrefix::default())),
+                None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
             }
         };
         let is_new = recovered.is_new() && snapshot.is_none();
-        let (logged_release, ids) = (recovered.metadata.initial_release, members.ids());
+        let (logged_app_version, member_ids) =
+            (recovered.metadata.initial_app_version, members.ids());
         // Older builds (up to `3820a58`) did not log the application version. Infer it by replaying
         // with successively older versions until the recorded responses match.
-        let current_release = machine.release;
-        let oldest_release = if logged_release.is_some() || is_new {
-            current_release
+        let current_app_version = machine.app_version;
+        let oldest_app_version = if logged_app_version.is_some() || is_new {
+            current_app_version
         } else {
-            current_release.saturating_sub(LEGACY_RELEASES_TO_TRY)
+            current_app_version.saturating_sub(LEGACY_APP_VERSIONS_TO_TRY)
         };
-        let (mut initial_release, mut first_mismatch) =
-            (logged_release.unwrap_or(current_release), None);
+        let (mut initial_app_version, mut first_mismatch) =
+            (logged_app_version.unwrap_or(current_app_version), None);
         // A logged state hash is comparable only if the state's schema is unchanged.
         let schema_fingerprint = (machine.app_schema)().fingerprints.1;
         let is_comparable = |state_hash: &FinalStateHash| {
@@ -217,14 +219,20 @@ impl<R: Runtime> Eventual<R> {
         let mut replayed_hash = None;
         let mut replica = loop {
             let initial =
-                initial(initial_release).map_err(|e| StartError::io("load the snapshot", e))?;
-            match Replica::open(local, &ids, replica_config, initial, recovered.clone()) {
+                initial(initial_app_version).map_err(|e| StartError::io("load the snapshot", e))?;
+            match Replica::open(
+                node_and_disk_id,
+                &member_ids,
+                replica_config,
+                initial,
+                recovered.clone(),
+            ) {
                 Ok(replica) => break replica,
                 Err(fault @ ReplicaError::FinalResponseChanged { .. })
-                    if initial_release > oldest_release =>
+                    if initial_app_version > oldest_app_version =>
                 {
                     first_mismatch.get_or_insert(fault);
-                    initial_release -= 1;
+                    initial_app_version -= 1;
                 }
                 // Replay again to confirm a hash mismatch. A hash that changes with every replay
                 // proves nothing, because the state may contain a `HashSet`.
@@ -248,7 +256,7 @@ impl<R: Runtime> Eventual<R> {
             // The logged hash is not comparable with this application's, so clear it.
             log.save_metadata(
                 log::OperationLogEntry::StateHash(FinalStateHash {
-                    count: 0,
+                    op_count: 0,
                     hash: 0,
                     schema_fingerprint,
                 }),
@@ -273,9 +281,9 @@ impl<R: Runtime> Eventual<R> {
             schema_check.check(&*disk, None)?;
         }
         let schemas = schema_check.into_registry(disk)?;
-        if logged_release.is_none() {
+        if logged_app_version.is_none() {
             log.save_metadata(
-                log::OperationLogEntry::InitialRelease(initial_release),
+                log::OperationLogEntry::InitialAppVersion(initial_app_version),
                 Box::new(drop),
             );
         }
@@ -396,9 +404,9 @@ impl<R: Runtime> Eventual<R> {
         }
     }
 
-    /// Starts replication and the other background tasks. `own_addr` is this node's address.
-    pub(crate) fn start_background_tasks(self: &Arc<Self>, own_addr: String) {
-        runtime::spawn::<R>(self.clone().maintenance_loop(own_addr));
+    /// Starts replication and the other background tasks. `local_addr` is this node's address.
+    pub(crate) fn start_background_tasks(self: &Arc<Self>, local_addr: String) {
+        runtime::spawn::<R>(self.clone().maintenance_loop(local_addr));
         self.sender.reconcile_replicators();
         let schemas = self.context.schemas.clone();
         runtime::spawn::<R>(async move { schemas.persist_loop::<R>().await });
@@ -411,22 +419,22 @@ impl<R: Runtime> Eventual<R> {
     /// Runs periodic maintenance until the node stops: checks for a duplicate of this node,
     /// contacts removed members, settles the cluster ID and application version, and updates the
     /// gauges.
-    async fn maintenance_loop(self: Arc<Self>, own_addr: String) {
+    async fn maintenance_loop(self: Arc<Self>, local_addr: String) {
         while self.context.check_running().is_ok() {
             R::sleep(MAINTENANCE_INTERVAL).await;
-            if let Err(error) = self.prober.check_duplicate_node(&own_addr).await {
+            if let Err(error) = self.prober.check_duplicate_node(&local_addr).await {
                 self.context.halt(ErrorCode::Replaced.because(error.to_string()));
             }
             self.handshakes.contact_removed_members().await;
             self.handshakes.ensure_cluster_id().await;
-            self.versions.propose_release_upgrade().await;
+            self.versions.propose_app_version_upgrade().await;
             self.reporter.update_gauges();
         }
     }
 
     /// Shuts down gracefully: drains, stops all tasks and releases the data directory.
     pub(crate) async fn stop(&self) {
-        self.drainer.drain().await;
+        self.drainer.drain_for_shutdown().await;
         self.state_hashes.hash_on_shutdown().await;
         self.close();
         self.backups.close().await;

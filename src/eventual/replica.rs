@@ -133,7 +133,7 @@ pub(crate) struct Replica {
     /// This node's ID and current incarnation.
     author: ReplicaId,
     /// The random ID of this node's data directory.
-    disk: u64,
+    disk_id: u64,
     config: ReplicaConfig,
     clock: HybridClock,
     tentative: TentativeLog,
@@ -152,9 +152,9 @@ pub(crate) struct Replica {
     /// The version vector of the durable operations.
     durable_vector: VersionVector,
     /// Whether this node is leaving, and rejects writes while it replicates its remaining ones.
-    draining: bool,
+    is_draining: bool,
     /// Set if writes are rejected because this node may no longer be a member.
-    fence: Option<FenceReason>,
+    write_fence: Option<FenceReason>,
     /// The latest durable record of how much of the order is final.
     finality: FinalityRecord,
     peer_hashes: PeerStateHashes,
@@ -164,8 +164,8 @@ pub(crate) struct Replica {
     reported_op_counts: BTreeMap<ReplicaId, u64>,
     peers: BTreeMap<u64, PeerReplica>,
     /// The number of peer clock samples taken so far.
-    clock_samples: u64,
-    /// The value of `clock_samples` when a forward clock step was detected, while that step is
+    clock_sample_count: u64,
+    /// The value of `clock_sample_count` when a forward clock step was detected, while that step is
     /// pending.
     samples_at_step: Option<u64>,
     /// The correction applied to an implausible wall clock until a peer's clock has been sampled.
@@ -180,10 +180,10 @@ impl Replica {
     /// Fails if the log has a gap or an invalid operation, or if the replay changes a final
     /// response or the final state.
     pub(crate) fn open(
-        (node, disk): (u64, u64),
+        (node, disk_id): (u64, u64),
         members: &BTreeSet<u64>,
         replica_config: ReplicaConfig,
-        (initial, base): (ReplicaState, FinalPrefix),
+        (initial, final_prefix): (ReplicaState, FinalPrefix),
         recovered: RecoveredLog,
     ) -> Result<Self, ReplicaError> {
         let RecoveredLog {
@@ -194,35 +194,38 @@ impl Replica {
             mut responses,
             revoked,
         } = recovered;
-        let has_initial_release = metadata.initial_release.is_some();
-        let (finality, release) = (metadata.finality, initial.applier.binary_release());
+        let has_initial_app_version = metadata.initial_app_version.is_some();
+        let (finality, app_version) = (metadata.finality, initial.applier.binary_app_version());
         let local = ReplicaId { node, incarnation };
         let others = members.iter().filter(|member| **member != local.node);
         let mut replica = Self {
             author: local,
-            disk,
+            disk_id,
             config: replica_config,
             clock: HybridClock::new(metadata.ceiling),
-            version_vector: base.covered.clone(),
-            compacted_vector: base.covered.clone(),
-            durable_vector: base.covered.clone(),
+            version_vector: final_prefix.covered.clone(),
+            compacted_vector: final_prefix.covered.clone(),
+            durable_vector: final_prefix.covered.clone(),
             tentative: TentativeLog::new(
                 initial,
-                base,
+                final_prefix,
                 StateHashes::new(replica_config.state_hash_entries),
             ),
             arrivals: VecDeque::new(),
             responses: LoggedResponses::new(),
             compacted_count: 0,
             durable_count: 0,
-            draining: false,
-            fence: metadata.exclusion.is_some().then_some(FenceReason::Excluded),
+            is_draining: false,
+            write_fence: metadata
+                .replicated_at_exclusion
+                .is_some()
+                .then_some(FenceReason::Excluded),
             finality: FinalityRecord::default(),
             peer_hashes: PeerStateHashes::default(),
             previous_incarnation: previous,
             reported_op_counts: BTreeMap::new(),
             peers: others.map(|member| (*member, PeerReplica::default())).collect(),
-            clock_samples: 0,
+            clock_sample_count: 0,
             samples_at_step: None,
             clock_correction_ms: 0,
             offset_backoff: HlcOffsetBackoff::default(),
@@ -254,42 +257,52 @@ impl Replica {
                 // has other fields. Record the replayed response in that case, so that it is not
                 // revoked. A hash cannot distinguish this from a real change, so trust the hashes
                 // of final responses: they were verified under the version that wrote them.
-                let is_trusted = match logged.release {
-                    Some(previous) => previous != release,
-                    None => has_initial_release,
+                let is_trusted = match logged.app_version {
+                    Some(previous) => previous != app_version,
+                    None => has_initial_app_version,
                 };
                 let is_equivalent = |replayed: &&Outcome| match logged.response.inner() {
-                    TentativeResponse::Checked(_) => false,
-                    TentativeResponse::Hash(_) => is_trusted && timestamp <= finality.upto,
+                    TentativeResponse::KeyChecked(_) => false,
+                    TentativeResponse::Hash(_) => is_trusted && timestamp <= finality.final_up_to,
                     TentativeResponse::Full(_) => {
-                        logged.release.is_some_and(|previous| match previous.cmp(&release) {
-                            std::cmp::Ordering::Less => logged.response.is_extended_by(replayed),
-                            // The application was rolled back to an older version.
-                            std::cmp::Ordering::Greater => logged.agrees_with(replayed, release),
-                            std::cmp::Ordering::Equal => false,
+                        logged.app_version.is_some_and(|previous| {
+                            match previous.cmp(&app_version) {
+                                std::cmp::Ordering::Less => {
+                                    logged.response.is_extended_by(replayed)
+                                }
+                                // The application was rolled back to an older version.
+                                std::cmp::Ordering::Greater => {
+                                    logged.agrees_with(replayed, app_version)
+                                }
+                                std::cmp::Ordering::Equal => false,
+                            }
                         })
                     }
                 };
                 let updated =
                     replayed.filter(is_equivalent).map(|replayed| match logged.response {
-                        TentativeResponse::Checked(_) => TentativeResponse::Checked(Box::new(
-                            TentativeResponse::from_outcome(replayed),
-                        )),
+                        TentativeResponse::KeyChecked(_) => TentativeResponse::KeyChecked(
+                            Box::new(TentativeResponse::from_outcome(replayed)),
+                        ),
                         _ => TentativeResponse::from_outcome(replayed),
                     });
-                let updated =
-                    updated.map(|response| LoggedResponse { response, release: Some(release) });
+                let updated = updated
+                    .map(|response| LoggedResponse { response, app_version: Some(app_version) });
                 replica.responses.insert((author, sequence), updated.unwrap_or(logged));
             }
         }
         let changed = replica.tentative.find_changed_response(
-            (node, finality.upto),
+            (node, finality.final_up_to),
             &replica.responses,
             &revoked,
         );
         if let Some((author, sequence)) = changed {
-            let release = replica.tentative.current().applier.effective_release();
-            return Err(ReplicaError::FinalResponseChanged { author, sequence, release });
+            let app_version = replica.tentative.current().applier.effective_app_version();
+            return Err(ReplicaError::FinalResponseChanged {
+                author,
+                sequence,
+                release: app_version,
+            });
         }
         // Insertion stops at a gap, in which case the last operation is missing.
         if let Some((author, sequence)) =
@@ -298,15 +311,16 @@ impl Replica {
             return Err(ReplicaError::LogGap { author, sequence });
         }
         if let Some(logged_hash) = metadata.state_hash
-            && let Some(state) = replica.tentative.state_at(logged_hash.count, finality.upto)?
+            && let Some(state) =
+                replica.tentative.state_at(logged_hash.op_count, finality.final_up_to)?
             && let Ok(hash) = state.applier.hash()
             && hash != logged_hash.hash
         {
-            let release = state.applier.effective_release();
+            let app_version = state.applier.effective_app_version();
             return Err(ReplicaError::FinalStateChanged {
-                count: logged_hash.count,
+                count: logged_hash.op_count,
                 hash,
-                release,
+                release: app_version,
             });
         }
         replica.mark_durable(replica.arrival_count());
@@ -347,33 +361,33 @@ impl Replica {
         if self.tentative.len() + (operations.len() as u64) < min_commands {
             return None;
         }
-        let (mut version_vector, mut fresh) = (self.version_vector.clone(), Vec::new());
+        let (mut version_vector, mut new_operations) = (self.version_vector.clone(), Vec::new());
         for operation in operations {
             let last_sequence = version_vector.entry(operation.author).or_default();
             if operation.sequence == *last_sequence + 1 {
                 *last_sequence += 1;
-                fresh.push(operation);
+                new_operations.push(operation);
             }
         }
-        let replay = self.tentative.prepare_replay(&fresh, min_commands)?;
+        let replay = self.tentative.prepare_replay(&new_operations, min_commands)?;
         // Order local writes that arrive during the replay after these operations.
-        fresh.iter().for_each(|operation| self.clock.observe(operation.timestamp));
+        new_operations.iter().for_each(|operation| self.clock.observe(operation.timestamp));
         Some(replay)
     }
 
     /// Inserts operations, skipping duplicates and stopping at the first gap. During recovery
-    /// (`recovering`), operations that the snapshot covers are still queued for peers.
+    /// (`is_recovering`), operations that the snapshot covers are still queued for peers.
     fn insert_operations(
         &mut self,
         operations: Vec<Operation>,
-        recovering: bool,
+        is_recovering: bool,
         replayed: Option<BackgroundReplay>,
     ) -> Result<(), ReplicaError> {
-        let mut fresh = Vec::new();
+        let mut new_operations = Vec::new();
         for operation in operations {
             let last_sequence = self.version_vector.get(&operation.author).copied().unwrap_or(0);
             if operation.sequence <= last_sequence {
-                if recovering {
+                if is_recovering {
                     self.arrivals.push_back(operation);
                 }
                 continue;
@@ -384,9 +398,9 @@ impl Replica {
             let proposal = Proposal::from_bytes(operation.payload.clone())?;
             self.clock.observe(operation.timestamp);
             self.record_arrival(operation.clone());
-            fresh.push((operation, proposal));
+            new_operations.push((operation, proposal));
         }
-        Ok(self.tentative.insert_with_replay(fresh, replayed)?)
+        Ok(self.tentative.insert_with_replay(new_operations, replayed)?)
     }
 
     /// Adds an operation to the version vector, and queues it for peers.
@@ -425,16 +439,16 @@ impl Replica {
     /// the version vector of all compacted operations, and whether more may be ready.
     pub(crate) fn compact(&mut self, snapshot: &VersionVector, max: u64) -> (VersionVector, bool) {
         let limit = self.compacted_count + max;
-        let replicated_upto = |author: &ReplicaId, upto: u64| {
+        let replicated_upto = |author: &ReplicaId, up_to: u64| {
             let sequences = self
                 .peers
                 .values()
                 .map(|peer| peer.version_vector.get(author).copied().unwrap_or(0));
-            sequences.min().unwrap_or(upto).min(upto)
+            sequences.min().unwrap_or(up_to).min(up_to)
         };
         let compactable: VersionVector = snapshot
             .iter()
-            .map(|(author, upto)| (*author, replicated_upto(author, *upto)))
+            .map(|(author, up_to)| (*author, replicated_upto(author, *up_to)))
             .collect();
         while self.arrivals.front().is_some_and(|o| contains_op(&compactable, o.author, o.sequence))
             && self.compacted_count < self.durable_count.min(limit)
@@ -460,22 +474,24 @@ impl Replica {
 
     /// Returns whether a snapshot of `count` operations should be installed. A replica that has all
     /// those operations finalizes them itself, because a snapshot would hide its revocations.
-    pub(crate) fn should_install(&self, count: u64, base: &FinalPrefix) -> bool {
-        self.tentative.final_count() < count && !covers(&self.version_vector, &base.covered)
+    pub(crate) fn should_install(&self, count: u64, final_prefix: &FinalPrefix) -> bool {
+        self.tentative.final_count() < count && !covers(&self.version_vector, &final_prefix.covered)
     }
 
     /// Returns the last tentative operation of each local incarnation that a snapshot covers.
-    pub(crate) fn local_tentative_in(&self, base: &FinalPrefix) -> VersionVector {
+    pub(crate) fn local_tentative_in(&self, final_prefix: &FinalPrefix) -> VersionVector {
         let local = self.arrivals.iter().filter(|o| o.author.node == self.author.node);
         let tentative = local.filter(|o| !self.tentative.is_final(o.timestamp, o.author));
-        let hidden = tentative.filter(|o| contains_op(&base.covered, o.author, o.sequence));
-        hidden.map(|o| (o.author, o.sequence)).collect()
+        let covered =
+            tentative.filter(|o| contains_op(&final_prefix.covered, o.author, o.sequence));
+        covered.map(|o| (o.author, o.sequence)).collect()
     }
 
     /// Returns whether a snapshot contains operations that this node accepted but no longer has,
     /// because its disk was replaced or rolled back.
-    pub(crate) fn is_missing_local_ops_in(&self, base: &FinalPrefix) -> bool {
-        let mut own = base.covered.iter().filter(|(author, _)| author.node == self.author.node);
+    pub(crate) fn is_missing_local_ops_in(&self, final_prefix: &FinalPrefix) -> bool {
+        let mut own =
+            final_prefix.covered.iter().filter(|(author, _)| author.node == self.author.node);
         own.any(|(author, sequence)| {
             *sequence > 0 && !contains_op(&self.version_vector, *author, *sequence)
         })
@@ -485,13 +501,13 @@ impl Replica {
     pub(crate) fn install_snapshot(
         &mut self,
         state: ReplicaState,
-        base: FinalPrefix,
+        final_prefix: FinalPrefix,
     ) -> Result<(), ReplicaError> {
-        let covered = base.covered.clone();
-        if let Some((timestamp, _)) = base.frontier {
+        let covered = final_prefix.covered.clone();
+        if let Some((timestamp, _)) = final_prefix.frontier {
             self.clock.observe(timestamp);
         }
-        if self.tentative.install_snapshot(state, base)? {
+        if self.tentative.install_snapshot(state, final_prefix)? {
             for vector in
                 [&mut self.version_vector, &mut self.durable_vector, &mut self.compacted_vector]
             {
@@ -507,7 +523,7 @@ impl Replica {
 
     /// Records that a higher timestamp ceiling is durable.
     pub(crate) fn raise_ceiling(&mut self, ceiling: HlcTimestamp) {
-        if self.draining {
+        if self.is_draining {
             return;
         }
         self.clock.raise_ceiling(ceiling);
@@ -516,25 +532,28 @@ impl Replica {
     /// Returns a new ceiling to persist, `ahead_ms` past the HLC, if the current one is too close
     /// or much too high. A ceiling that is too high is lowered immediately.
     pub(crate) fn next_ceiling(&mut self, wall_ms: u64, ahead_ms: u64) -> Option<HlcTimestamp> {
-        if self.draining || self.awaited_initial_peer().or(self.untried_peer()).is_some() {
+        if self.is_draining
+            || self.awaited_initial_peer().or(self.peer_awaiting_first_attempt()).is_some()
+        {
             return None;
         }
-        let reading = self.clock.peek(self.hlc_physical_ms(wall_ms));
-        let at = |ms| HlcTimestamp::from_wall_ms(reading.wall_ms() + ms);
+        let hlc_now = self.clock.peek(self.hlc_physical_ms(wall_ms));
+        let hlc_plus_ms = |ms| HlcTimestamp::from_wall_ms(hlc_now.wall_ms() + ms);
         // The ceiling may have been raised under a wrong clock, and a restart would resume from it.
-        let too_high = self.clock.ceiling() > at(2 * ahead_ms);
-        if too_high {
-            self.clock.lower_ceiling(at(ahead_ms));
+        let is_too_high = self.clock.ceiling() > hlc_plus_ms(2 * ahead_ms);
+        if is_too_high {
+            self.clock.lower_ceiling(hlc_plus_ms(ahead_ms));
         }
         // Renew the ceiling once half of its margin is used up, so that writes rarely wait.
-        (too_high || at(ahead_ms / 2) >= self.clock.ceiling()).then(|| at(ahead_ms))
+        (is_too_high || hlc_plus_ms(ahead_ms / 2) >= self.clock.ceiling())
+            .then(|| hlc_plus_ms(ahead_ms))
     }
 
     /// Advances the closed timestamp, and returns the digest to send to peers.
     pub(crate) fn next_digest(&mut self, wall_ms: u64) -> SyncDigest {
         self.close_timestamp(wall_ms);
         SyncDigest {
-            node: self.author.node,
+            node_id: self.author.node,
             members: self.members(),
             wall_ms,
             version_vector: self.durable_vector.clone(),
@@ -569,11 +588,11 @@ impl Replica {
     /// Processes a peer's digest.
     pub(crate) fn on_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
         if let Some(state_hash) = digest.state_hash {
-            self.peer_hashes.record((digest.node, digest.last_local_op.0), state_hash);
+            self.peer_hashes.record((digest.node_id, digest.last_local_op.0), state_hash);
         }
         // Only a node that has never joined the cluster has no ceiling.
         let is_new = self.clock.ceiling() == HlcTimestamp(0);
-        let Some(peer) = self.peers.get_mut(&digest.node) else { return Ok(()) };
+        let Some(peer) = self.peers.get_mut(&digest.node_id) else { return Ok(()) };
         if is_new {
             // A new node must start above the peer's frontier, which its closed timestamp bounds.
             self.clock.observe(digest.closed_timestamp);
@@ -586,7 +605,7 @@ impl Replica {
     /// Like [`on_digest`](Self::on_digest), for a digest in a response. Unlike an incoming request,
     /// a response proves which incarnation owns the member's address.
     pub(crate) fn on_response_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
-        if let Some(peer) = self.peers.get_mut(&digest.node) {
+        if let Some(peer) = self.peers.get_mut(&digest.node_id) {
             peer.confirm_author(digest.last_local_op.0);
         }
         self.on_digest(digest)
@@ -598,7 +617,7 @@ impl Replica {
         let Some(peer) = self.peers.get_mut(&node) else { return Vec::new() };
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let mut position = peer.cursor.max(self.compacted_count);
+        let mut position = peer.send_cursor.max(self.compacted_count);
         while position < self.durable_count {
             let index = usize::try_from(position - self.compacted_count).unwrap_or(usize::MAX);
             let Some(operation) = self.arrivals.get(index) else { break };
@@ -614,7 +633,7 @@ impl Replica {
             // Move the cursor only past operations that the peer has, because this batch may be
             // lost.
             if batch.is_empty() {
-                peer.cursor = position;
+                peer.send_cursor = position;
             }
         }
         batch
@@ -628,10 +647,10 @@ impl Replica {
     ) -> (Outcome, TentativeResponse) {
         let (timestamp, author) = (operation.timestamp, operation.author);
         let outcome =
-            self.tentative.outcome(timestamp, author).cloned().unwrap_or(Outcome::Nothing);
+            self.tentative.outcome(timestamp, author).cloned().unwrap_or(Outcome::NoResult);
         let response = TentativeResponse::from_outcome(&outcome);
-        let release = Some(self.tentative.current().applier.binary_release());
-        self.record_response(operation, LoggedResponse { response: response.clone(), release });
+        let app_version = Some(self.tentative.current().applier.binary_app_version());
+        self.record_response(operation, LoggedResponse { response: response.clone(), app_version });
         (outcome, response)
     }
 
@@ -642,7 +661,7 @@ impl Replica {
         operation: &Operation,
         response: TentativeResponse,
     ) -> TentativeResponse {
-        let response = TentativeResponse::Checked(Box::new(response));
+        let response = TentativeResponse::KeyChecked(Box::new(response));
         if let Some(logged) = self.responses.get_mut(&(operation.author, operation.sequence)) {
             logged.response = response.clone();
         }
@@ -659,9 +678,9 @@ impl Replica {
         self.responses.get(&(operation.author, operation.sequence))
     }
 
-    /// Returns the revocations that finalizing up to `upto` would cause.
-    pub(crate) fn revocations_up_to(&self, upto: HlcTimestamp) -> RevocationBatch {
-        self.tentative.revocations_up_to(upto, &self.responses)
+    /// Returns the revocations that finalizing up to `up_to` would cause.
+    pub(crate) fn revocations_up_to(&self, up_to: HlcTimestamp) -> RevocationBatch {
+        self.tentative.revocations_up_to(up_to, &self.responses)
     }
 
     /// Returns the cluster version according to the tentative state.
@@ -669,29 +688,29 @@ impl Replica {
         let applier = &self.tentative.current().applier;
         // Until an application version is agreed, use the lowest that the members report. Builds
         // that predate version reporting (up to `3820a58`) count as version 0.
-        let lowest_reported = || self.min_release(applier.binary_release()).unwrap_or(0);
+        let lowest_reported = || self.min_app_version(applier.binary_app_version()).unwrap_or(0);
         applier.version().map(|version| ClusterVersion {
-            release: version.agreed_release().unwrap_or_else(lowest_reported),
+            app_version: version.agreed_app_version().unwrap_or_else(lowest_reported),
             ..version
         })
     }
 
-    /// Returns whether the agreed application version is at least `release`.
-    pub(crate) fn has_agreed_release(&self, release: u32) -> bool {
+    /// Returns whether the agreed application version is at least `app_version`.
+    pub(crate) fn has_agreed_app_version(&self, app_version: u32) -> bool {
         let agreed =
-            self.tentative.current().applier.version().and_then(ClusterVersion::agreed_release);
-        agreed.is_some_and(|agreed| agreed >= release)
+            self.tentative.current().applier.version().and_then(ClusterVersion::agreed_app_version);
+        agreed.is_some_and(|agreed| agreed >= app_version)
     }
 
     /// Returns an applier in the initial state.
     pub(crate) fn empty_applier(&self) -> Applier {
-        self.tentative.current().applier.fresh()
+        self.tentative.current().applier.to_initial_state()
     }
 
     /// Sets the application version for operations before the first agreed version. Only valid on a
     /// new node.
-    pub(crate) fn set_initial_release(&mut self, release: u32) {
-        self.tentative.set_initial_release(release);
+    pub(crate) fn set_initial_app_version(&mut self, app_version: u32) {
+        self.tentative.set_initial_release(app_version);
     }
 
     /// Returns an error if this node cannot serve requests because its application version cannot
@@ -701,7 +720,7 @@ impl Replica {
             Error::Unavailable(format!(
                 "this node must be upgraded. It runs application version {}, which cannot decode \
                  an operation from node {}. Cause: {reason}",
-                self.tentative.current().applier.binary_release(),
+                self.tentative.current().applier.binary_app_version(),
                 author.node
             ))
         })
@@ -717,7 +736,7 @@ impl Replica {
     }
 
     /// Advances the HLC so that future timestamps are above `timestamp`.
-    pub(crate) fn observe(&mut self, timestamp: HlcTimestamp) {
+    pub(crate) fn observe_timestamp(&mut self, timestamp: HlcTimestamp) {
         self.clock.observe(timestamp);
     }
 

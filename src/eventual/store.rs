@@ -32,7 +32,7 @@ use crate::{
 pub(super) type FsyncReceiver = oneshot::Receiver<std::io::Result<()>>;
 
 /// Builds the stop reason for a failed log write.
-pub(super) fn log_failure(error: &std::io::Error) -> CodedError {
+pub(super) fn log_write_error(error: &std::io::Error) -> CodedError {
     CodedError::from_io(error).with_prefix("the operation log failed: ")
 }
 
@@ -82,7 +82,9 @@ impl<R: Runtime> ReplicaStore<R> {
         let result = panic::catch_unwind(AssertUnwindSafe(|| change(&mut replica)));
         let reason = match result {
             Ok(Ok(value)) => {
-                if let Some(ReplicaState { applier, count }) = replica.take_state_to_hash() {
+                if let Some(ReplicaState { applier, op_count: count }) =
+                    replica.take_state_to_hash()
+                {
                     replica.tentative().hashes().spawn_hash::<R>(count, applier);
                 }
                 return Ok(value);
@@ -142,25 +144,25 @@ impl<R: Runtime> ReplicaStore<R> {
         &self,
         write: impl FnOnce(&OperationLog, FlushCallback),
     ) -> std::io::Result<()> {
-        let (durable, saved) = oneshot::channel();
-        let done = Box::new(move |result| {
+        let (fsync_tx, fsync_rx) = oneshot::channel();
+        let on_durable = Box::new(move |result| {
             // The caller may have stopped waiting.
-            let _ = durable.send(result);
+            let _ = fsync_tx.send(result);
         });
         self.with_replica(|_replica| {
             // The replica lock serializes log writes.
             if let Some(log) = self.log() {
-                write(&log, done);
+                write(&log, on_durable);
             }
             Ok(())
         })
         .map_err(std::io::Error::other)?;
-        saved.await.map_err(|_dropped| std::io::Error::other("the log is closed"))?
+        fsync_rx.await.map_err(|_dropped| std::io::Error::other("the log is closed"))?
     }
 
     /// Logs a metadata entry, and waits until it is durable.
     pub(super) async fn persist_metadata(&self, entry: OperationLogEntry) -> Result<(), Error> {
-        let saved = self.persist(|log, done| log.save_metadata(entry, done)).await;
+        let saved = self.persist(|log, on_durable| log.save_metadata(entry, on_durable)).await;
         saved.map_err(|error| {
             Error::Unavailable(format!("failed to write the operation log: {error}"))
         })
@@ -171,7 +173,7 @@ impl<R: Runtime> ReplicaStore<R> {
     pub(super) fn flush_callback(
         &self,
         replica: &Replica,
-        durable: oneshot::Sender<std::io::Result<()>>,
+        fsync_tx: oneshot::Sender<std::io::Result<()>>,
     ) -> FlushCallback {
         let arrival_count = replica.arrival_count();
         let durable_count = self.durable_count.clone();
@@ -180,16 +182,16 @@ impl<R: Runtime> ReplicaStore<R> {
                 durable_count.fetch_max(arrival_count, Ordering::Release);
             }
             // The caller may have stopped waiting.
-            let _ = durable.send(result);
+            let _ = fsync_tx.send(result);
         })
     }
 
     /// Waits for an fsync, and stops the node if it fails.
-    pub(super) async fn wait_for_fsync(&self, durable: FsyncReceiver) -> Result<(), Error> {
-        match durable.await {
+    pub(super) async fn wait_for_fsync(&self, fsync_rx: FsyncReceiver) -> Result<(), Error> {
+        match fsync_rx.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                self.context.halt(log_failure(&error));
+                self.context.halt(log_write_error(&error));
                 Err(Error::Stopped(error.to_string()))
             }
             Err(_dropped) => Err(Error::Stopped("the log is closed".into())),

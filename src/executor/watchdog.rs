@@ -157,8 +157,9 @@ impl BlockingWatchdog {
             closing = waited.unwrap_or_else(PoisonError::into_inner).0;
             let (started, ticks) = counters();
             // It is a stall if user code ran during this interval and the ticker did not.
-            let ran = started != before.0 || self.calls_finished.load(Ordering::Relaxed) != started;
-            if ran && ticks == before.1 {
+            let user_code_ran =
+                started != before.0 || self.calls_finished.load(Ordering::Relaxed) != started;
+            if user_code_ran && ticks == before.1 {
                 return !*closing;
             }
             before = (started, ticks);
@@ -181,7 +182,7 @@ impl BlockingWatchdog {
         }
         let started = Stopwatch::start();
         let result = tokio::task::block_in_place(work);
-        if started.seconds() >= CHECK_INTERVAL.as_secs_f64() {
+        if started.elapsed_secs() >= CHECK_INTERVAL.as_secs_f64() {
             self.saw_slow_call.store(true, Ordering::Relaxed);
         }
         result

@@ -149,7 +149,7 @@ pub(crate) fn bounded_staleness_unsupported() -> Error {
 pub(crate) fn versioned_command<S: StateMachine>(
     command: &S::Command,
 ) -> VersionedCommand<'_, S::Command> {
-    VersionedCommand { command, release: S::RELEASE }
+    VersionedCommand { command, app_version: S::RELEASE }
 }
 
 /// Encodes a query for a node in this process.
@@ -165,7 +165,7 @@ pub(crate) fn decode_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Er
 }
 
 /// Decodes a query result.
-pub(crate) fn decode_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+pub(crate) fn decode_query_result<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     payload::read(bytes)
         .map_err(|e| Error::Unknown(format!("failed to decode the query result: {e}")))
 }

@@ -37,12 +37,12 @@ use crate::{
 #[doc(alias = "shards", alias = "sharding", alias = "multi-raft")]
 pub struct Groups<S> {
     shards: Arc<[Handle<S>]>,
-    count: u32,
+    shard_count: u32,
 }
 
 impl<S> Clone for Groups<S> {
     fn clone(&self) -> Self {
-        Self { shards: self.shards.clone(), count: self.count }
+        Self { shards: self.shards.clone(), shard_count: self.shard_count }
     }
 }
 
@@ -64,18 +64,18 @@ impl<S: Grouped> Groups<S> {
         let count = count
             .ok_or_else(|| StartError::Config("groups: at least one handle is required".into()))?;
         // Each cluster name must be the same service name followed by the shard's suffix.
-        let mut service = None;
+        let mut service_name = None;
         for (index, handle) in (0..).zip(shards.iter()) {
             let (name, suffix) = (handle.backend.cluster_name(), suffix(index, count));
             let prefix = name.strip_suffix(&suffix);
-            if prefix.is_none() || prefix != *service.get_or_insert(prefix) {
+            if prefix.is_none() || prefix != *service_name.get_or_insert(prefix) {
                 return Err(StartError::Config(format!(
                     "groups: expected group {index} of {count}, but found the cluster {name:?}. \
                      The {count} handles must be the groups of one service, in index order"
                 )));
             }
         }
-        Ok(Self { shards, count })
+        Ok(Self { shards, shard_count: count })
     }
 
     /// Returns the handles of all shards in index order. Use them for change feeds and for commands
@@ -93,7 +93,7 @@ impl<S: Grouped> Groups<S> {
     }
 
     fn shard_index(&self, key: &S::Key) -> Result<usize, Error> {
-        Ok((S::group_of(key, self.count)? % self.count) as usize)
+        Ok((S::group_of(key, self.shard_count)? % self.shard_count) as usize)
     }
 
     fn command_shard_index(&self, command: &S::Command) -> Result<usize, Error> {
@@ -168,7 +168,7 @@ impl<S: Grouped> Groups<S> {
         };
         let indexes: Vec<_> = commands.into_iter().map(route).collect();
         let results =
-            join_all(self.shards.iter().zip(batches).map(|(group, batch)| group.write_many(batch)))
+            join_all(self.shards.iter().zip(batches).map(|(shard, batch)| shard.write_many(batch)))
                 .await;
         let mut results: Vec<_> = results.into_iter().map(Vec::into_iter).collect();
         indexes
@@ -200,7 +200,7 @@ impl<S: Grouped> Groups<S> {
                 "this query has a key, so it belongs to a single group; use `read`",
             ));
         }
-        try_join_all(self.shards.iter().map(|group| group.read(query.clone()))).await
+        try_join_all(self.shards.iter().map(|shard| shard.read(query.clone()))).await
     }
 
     /// Performs a bounded-staleness read on the query's shard.

@@ -1,7 +1,7 @@
 //! The public API for leader tasks and leadership notifications.
 //!
 //! A *leader task* is application code that runs only while its node is the Raft leader
-//! (`Node::while_leading`). A [`LeaderEpoch`] represents one run of that task, and a term can have
+//! (`Node::while_leading`). A [`LeaderTaskRun`] represents one run of that task, and a term can have
 //! several runs. The task receives a [`Lead`], a leadership guard that becomes permanently invalid
 //! when the run ends. The Raft node detects leadership changes, and exposes them through
 //! [`LeadershipBackend`].
@@ -23,11 +23,11 @@ use crate::{encoding::payload::Payload, error::Error, machine::StateMachine, run
 /// The leadership operations of a strong-mode node, independent of its runtime type.
 pub(crate) trait LeadershipBackend: Send + Sync {
     /// Waits until this node is the leader. Returns `None` once the node has stopped.
-    fn wait_for_leadership(&self) -> BoxFuture<'_, Option<LeaderEpoch>>;
+    fn wait_for_leadership(&self) -> BoxFuture<'_, Option<LeaderTaskRun>>;
     /// Returns whether this run of the leader task may continue, and ends it permanently if not.
     fn check_leadership(&self, guard: &TermGuard) -> bool;
     /// Waits until this run of the leader task ends.
-    fn wait_for_epoch_end<'a>(&'a self, guard: &'a TermGuard) -> BoxFuture<'a, ()>;
+    fn wait_for_run_end<'a>(&'a self, guard: &'a TermGuard) -> BoxFuture<'a, ()>;
     /// Runs `work` on a thread that may block.
     fn run_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, io::Result<()>>;
     /// Waits until the leadership differs from `last`. Returns `None` once the node has stopped.
@@ -80,23 +80,23 @@ impl fmt::Debug for LeadershipChanges {
 
 /// One run of the leader task. Dropping it ends the run.
 #[derive(Debug)]
-pub(crate) struct LeaderEpoch {
+pub(crate) struct LeaderTaskRun {
     pub(crate) term: u64,
     /// The fencing token of this run.
-    pub(crate) token: u64,
+    pub(crate) fencing_token: u64,
     /// Cleared when a [`TermGuard`] ends the run.
-    active: Arc<AtomicBool>,
+    is_active: Arc<AtomicBool>,
 }
 
-impl LeaderEpoch {
+impl LeaderTaskRun {
     /// Starts a run. The fencing token defaults to the term, as in builds without replicated
     /// tokens.
     pub(crate) fn new(term: u64) -> Self {
-        Self { term, token: term, active: Arc::new(AtomicBool::new(true)) }
+        Self { term, fencing_token: term, is_active: Arc::new(AtomicBool::new(true)) }
     }
 
     pub(crate) fn term_guard(&self) -> TermGuard {
-        TermGuard { term: self.term, active: Arc::downgrade(&self.active) }
+        TermGuard { term: self.term, is_active: Arc::downgrade(&self.is_active) }
     }
 }
 
@@ -104,18 +104,18 @@ impl LeaderEpoch {
 #[derive(Clone, Debug)]
 pub(crate) struct TermGuard {
     pub(crate) term: u64,
-    active: Weak<AtomicBool>,
+    is_active: Weak<AtomicBool>,
 }
 
 impl TermGuard {
     /// Returns whether the run was ended or dropped.
     pub(crate) fn has_ended(&self) -> bool {
-        self.active.upgrade().is_none_or(|active| !active.load(Ordering::Relaxed))
+        self.is_active.upgrade().is_none_or(|active| !active.load(Ordering::Relaxed))
     }
 
     /// Ends the run permanently, for all of its guards.
     pub(crate) fn end(&self) {
-        self.active.upgrade().inspect(|active| active.store(false, Ordering::Relaxed));
+        self.is_active.upgrade().inspect(|active| active.store(false, Ordering::Relaxed));
     }
 }
 
@@ -126,13 +126,18 @@ impl TermGuard {
 pub struct Lead<S> {
     node: Arc<dyn LeadershipBackend>,
     term_guard: TermGuard,
-    token: u64,
+    fencing_token: u64,
     machine: PhantomData<fn() -> S>,
 }
 
 impl<S: StateMachine> Lead<S> {
-    pub(crate) fn new(node: Arc<dyn LeadershipBackend>, epoch: &LeaderEpoch) -> Self {
-        Self { node, term_guard: epoch.term_guard(), token: epoch.token, machine: PhantomData }
+    pub(crate) fn new(node: Arc<dyn LeadershipBackend>, run: &LeaderTaskRun) -> Self {
+        Self {
+            node,
+            term_guard: run.term_guard(),
+            fencing_token: run.fencing_token,
+            machine: PhantomData,
+        }
     }
 
     /// Returns a fencing token that increases each time the leader task starts on any node.
@@ -142,7 +147,7 @@ impl<S: StateMachine> Lead<S> {
     /// `docs/earlier-builds.md`.
     #[doc(alias = "fencing_token")]
     pub fn token(&self) -> u64 {
-        self.token
+        self.fencing_token
     }
 
     /// Checks that this node is still the leader. This does not block and can be called from any
@@ -165,7 +170,7 @@ impl<S: StateMachine> Lead<S> {
     /// Waits until [`check`](Self::check) fails. Use this to stop tasks that the leader task has
     /// spawned, because they are not cancelled with it.
     pub async fn ended(&self) {
-        self.node.wait_for_epoch_end(&self.term_guard).await;
+        self.node.wait_for_run_end(&self.term_guard).await;
     }
 
     /// Runs blocking code on a separate thread. A thread cannot be cancelled, so `work` must call
@@ -224,11 +229,11 @@ impl<S: StateMachine> Lead<S> {
 
 impl<S> Clone for Lead<S> {
     fn clone(&self) -> Self {
-        let Self { node, term_guard, token, machine } = self;
+        let Self { node, term_guard, fencing_token: token, machine } = self;
         Self {
             node: node.clone(),
             term_guard: term_guard.clone(),
-            token: *token,
+            fencing_token: *token,
             machine: *machine,
         }
     }
@@ -236,6 +241,6 @@ impl<S> Clone for Lead<S> {
 
 impl<S> fmt::Debug for Lead<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lead").field("token", &self.token).finish_non_exhaustive()
+        f.debug_struct("Lead").field("token", &self.fencing_token).finish_non_exhaustive()
     }
 }

@@ -19,7 +19,7 @@ use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use self::{
-    backend::{Aged, Backend, decode_answer, decode_response, versioned_command},
+    backend::{Aged, Backend, decode_query_result, decode_response, versioned_command},
     watch::{Changes, Watch},
 };
 use crate::{
@@ -235,7 +235,9 @@ impl<S: StateMachine> Handle<S> {
         query: S::Query,
     ) -> impl Future<Output = Result<S::Answer, Error>> + Send + use<S> {
         let backend = self.backend.clone();
-        async move { decode_answer(&backend.read(&query).await.map_err(|e| backend.annotate_error(e))?) }
+        async move {
+            decode_query_result(&backend.read(&query).await.map_err(|e| backend.annotate_error(e))?)
+        }
     }
 
     /// Performs a read with bounded staleness: the result reflects every write that was
@@ -259,7 +261,7 @@ impl<S: StateMachine> Handle<S> {
         async move {
             // Local reads may complete without waiting, so a loop of them could starve other tasks.
             yield_now().await;
-            decode_answer(
+            decode_query_result(
                 &backend.read_within(age, &query).await.map_err(|e| backend.annotate_error(e))?,
             )
         }
@@ -280,7 +282,7 @@ impl<S: StateMachine> Handle<S> {
         let backend = self.backend.clone();
         async move {
             yield_now().await;
-            decode_answer(&backend.read_local(&query).await?)
+            decode_query_result(&backend.read_local(&query).await?)
         }
     }
 
@@ -301,7 +303,7 @@ impl<S: StateMachine> Handle<S> {
         async move {
             yield_now().await;
             let Aged { answer: bytes, age } = backend.read_with_age(&query).await?;
-            Ok(Aged { answer: decode_answer(&bytes)?, age })
+            Ok(Aged { answer: decode_query_result(&bytes)?, age })
         }
     }
 

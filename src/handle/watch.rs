@@ -15,7 +15,7 @@
 
 use std::{fmt, marker::PhantomData, sync::Arc};
 
-use super::backend::{Backend, decode_answer, decode_response};
+use super::backend::{Backend, decode_query_result, decode_response};
 use crate::{
     error::Error,
     error_code::ErrorCode,
@@ -32,12 +32,12 @@ pub struct Watch<S: StateMachine> {
     cursor: Option<WatchCursor>,
     /// The ID of the cluster that issued the cursor, or 0 if unknown.
     cluster_id: u64,
-    last: Option<S::Answer>,
+    last_result: Option<S::Answer>,
 }
 
 impl<S: StateMachine> Watch<S> {
     pub(crate) fn new(backend: Arc<dyn Backend>, query: S::Query) -> Self {
-        Self { backend, query, cursor: None, cluster_id: 0, last: None }
+        Self { backend, query, cursor: None, cluster_id: 0, last_result: None }
     }
 
     /// Returns the current result on the first call, then waits for each new result.
@@ -68,11 +68,11 @@ impl<S: StateMachine> Watch<S> {
                 }
                 event => event.map_err(|error| self.backend.annotate_error(error))?,
             };
-            let next: S::Answer = decode_answer(&event.answer)?;
-            (self.cursor, self.cluster_id) = (Some(event.seen), self.backend.cluster_id());
+            let next: S::Answer = decode_query_result(&event.query_result)?;
+            (self.cursor, self.cluster_id) = (Some(event.cursor), self.backend.cluster_id());
             // Compare decoded values, because equal ones may encode differently (`HashSet`).
-            if self.last.as_ref() != Some(&next) {
-                self.last = Some(next.clone());
+            if self.last_result.as_ref() != Some(&next) {
+                self.last_result = Some(next.clone());
                 return Ok(next);
             }
         }
@@ -121,7 +121,7 @@ impl<S: StateMachine> fmt::Debug for Change<S> {
 pub struct Changes<S> {
     backend: Arc<dyn Backend>,
     /// The position after which the feed continues.
-    from: u64,
+    after_position: u64,
     /// The ID of the cluster that issued the position, or 0 if unknown.
     cluster_id: u64,
     buffered: std::vec::IntoIter<AppliedCommand>,
@@ -133,7 +133,7 @@ impl<S: StateMachine> Changes<S> {
         Self {
             cluster_id: backend.cluster_id(),
             backend,
-            from,
+            after_position: from,
             buffered: Vec::new().into_iter(),
             machine: PhantomData,
         }
@@ -151,16 +151,16 @@ impl<S: StateMachine> Changes<S> {
                 Some(next) => break next,
                 None => {
                     check_same_cluster(self.cluster_id, self.backend.cluster_id())?;
-                    let more = self.backend.changes(self.from).await;
+                    let more = self.backend.changes(self.after_position).await;
                     let more = more.map_err(|error| self.backend.annotate_error(error))?;
                     (self.buffered, self.cluster_id) =
                         (more.into_iter(), self.backend.cluster_id());
                 }
             }
         };
-        match (decode_answer(&command), decode_response(&response)) {
+        match (decode_query_result(&command), decode_response(&response)) {
             (Ok(command), Ok(response)) => {
-                self.from = position;
+                self.after_position = position;
                 Ok(Change { position, time, command, response })
             }
             (Err(error), _) | (_, Err(error)) => {
@@ -180,7 +180,7 @@ impl<S: StateMachine> Changes<S> {
 
 impl<S> fmt::Debug for Changes<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Changes").field("from", &self.from).finish_non_exhaustive()
+        f.debug_struct("Changes").field("from", &self.after_position).finish_non_exhaustive()
     }
 }
 

@@ -26,7 +26,7 @@ const TARGET_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Returns whether the following commands may still be sent after this error.
 fn can_continue_after(error: &Error) -> bool {
-    is_command_rejection(error) || error.is_unretryable()
+    is_command_rejection(error) || error.is_applied_without_response()
 }
 
 /// Returns whether a rejection is specific to one command, as opposed to its caller.
@@ -74,7 +74,10 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
                 latency,
                 results.iter().flatten().map(|response| response.len()).sum(),
             );
-        } else if results.iter().any(|result| result.as_ref().is_err_and(Error::is_unretryable)) {
+        } else if results
+            .iter()
+            .any(|result| result.as_ref().is_err_and(Error::is_applied_without_response))
+        {
             // The responses may have been too large for one reply.
             size = 1;
         }

@@ -25,7 +25,7 @@ use crate::{
             observed_schema::SchemaSummary,
         },
     },
-    error::panic::message_of,
+    error::panic::payload_message,
     runtime::sync::Mutex,
     schema::{Schema, app_schema::AppSchema},
     storage::snapshots::ReadBackCheck,
@@ -38,21 +38,21 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     fn apply(&mut self, command: &[u8], at: &At) -> Result<Bytes, CodecError>;
 
     /// Returns the cluster time at which the next timer expires. See [`StateMachine::due`].
-    fn due(&self) -> Option<Time>;
+    fn next_deadline(&self) -> Option<Time>;
 
     /// Handles expired timers.
     fn tick(&mut self, at: &At);
 
     /// Returns the application version.
-    fn release(&self) -> u32;
+    fn app_version(&self) -> u32;
 
     /// Takes encoded commands in order, each with a flag. Returns whether every flagged command
     /// commutes with every unflagged command after it, so that the flagged ones can be applied last
     /// with the same result. See [`StateMachine::commutes`].
-    fn commutes(&self, order: &[(&[u8], bool)]) -> bool;
+    fn commutes(&self, commands: &[(&[u8], bool)]) -> bool;
 
     /// See [`StateMachine::data_name`].
-    fn name(&self) -> &'static str;
+    fn data_name(&self) -> &'static str;
 
     /// Returns the application's schemas.
     fn app_schema(&self) -> &'static AppSchema;
@@ -61,12 +61,12 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError>;
 
     /// Evaluates a query that a client is watching. Returns the result's hash, and also the encoded
-    /// result if `wanted` returns `true` for that hash. An unchanged result thus need not be
+    /// result if `should_encode` returns `true` for that hash. An unchanged result thus need not be
     /// encoded.
     fn query_if_changed(
         &self,
         query: &[u8],
-        wanted: &dyn Fn(u64) -> bool,
+        should_encode: &dyn Fn(u64) -> bool,
     ) -> Result<(u64, Option<Bytes>), CodecError>;
 
     /// Converts a response to `encoding`.
@@ -114,9 +114,9 @@ pub(crate) struct MachineVtable {
     /// The encoding for a new cluster.
     pub(crate) encoding: Encoding,
     /// See [`StateMachine::RELEASE`].
-    pub(crate) release: u32,
+    pub(crate) app_version: u32,
     /// See [`StateMachine::data_name`].
-    pub(crate) name: fn() -> &'static str,
+    pub(crate) data_name: fn() -> &'static str,
     /// Decodes and re-encodes a command, which drops fields that this version does not know.
     pub(crate) reencode_command: fn(&[u8]) -> Result<Bytes, CodecError>,
     pub(crate) reencode_query: fn(&[u8]) -> Result<Bytes, CodecError>,
@@ -137,8 +137,8 @@ impl<S: StateMachine> TypedMachine<S> {
         create: Self::boxed,
         validate_command: Self::validate_command,
         encoding: S::ENCODING,
-        release: S::RELEASE,
-        name: S::data_name,
+        app_version: S::RELEASE,
+        data_name: S::data_name,
         reencode_command: |command| reencode(&Self::decode_command(command)?, command),
         reencode_query: |query| reencode(&Self::decode_query(query)?, query),
         app_schema: Self::traced_schema,
@@ -178,14 +178,14 @@ impl<S: StateMachine> TypedMachine<S> {
 }
 
 /// Traces a state machine's schemas on first use, and caches them for the life of the process.
-fn cached_schema(machine: TypeId, trace: fn() -> AppSchema) -> &'static AppSchema {
-    static KNOWN: Mutex<BTreeMap<TypeId, &'static AppSchema>> = Mutex::new(BTreeMap::new());
-    let cache = || KNOWN.lock();
-    if let Some(schema) = cache().get(&machine) {
+fn cached_schema(type_id: TypeId, trace: fn() -> AppSchema) -> &'static AppSchema {
+    static SCHEMAS: Mutex<BTreeMap<TypeId, &'static AppSchema>> = Mutex::new(BTreeMap::new());
+    let cache = || SCHEMAS.lock();
+    if let Some(schema) = cache().get(&type_id) {
         return schema;
     }
     let schema = table::with_tables_as_maps(trace);
-    cache().entry(machine).or_insert_with(|| Box::leak(Box::new(schema)))
+    cache().entry(type_id).or_insert_with(|| Box::leak(Box::new(schema)))
 }
 
 /// Encodes `value` in the encoding of the bytes from which it was decoded.
@@ -215,32 +215,36 @@ impl<S> fmt::Debug for TypedMachine<S> {
 }
 
 impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
-    fn due(&self) -> Option<Time> {
+    fn next_deadline(&self) -> Option<Time> {
         self.0.due()
     }
 
-    fn tick(&mut self, at: &At) {
-        self.0.tick(at);
+    fn tick(&mut self, context: &At) {
+        self.0.tick(context);
     }
 
-    fn release(&self) -> u32 {
+    fn app_version(&self) -> u32 {
         S::RELEASE
     }
 
     fn commutes(&self, commands: &[(&[u8], bool)]) -> bool {
         // Walk backwards, collecting the unflagged commands that follow the current one.
-        let mut others = Vec::new();
-        commands.iter().rev().all(|(command, marked)| match payload::read::<S::Command>(command) {
-            Ok(command) if *marked => others.iter().all(|other| S::commutes(&command, other)),
-            Ok(command) => {
-                others.push(command);
-                true
+        let mut later_commands = Vec::new();
+        commands.iter().rev().all(|(command, is_flagged)| {
+            match payload::read::<S::Command>(command) {
+                Ok(command) if *is_flagged => {
+                    later_commands.iter().all(|other| S::commutes(&command, other))
+                }
+                Ok(command) => {
+                    later_commands.push(command);
+                    true
+                }
+                Err(_) => false,
             }
-            Err(_) => false,
         })
     }
 
-    fn name(&self) -> &'static str {
+    fn data_name(&self) -> &'static str {
         S::data_name()
     }
 
@@ -248,30 +252,31 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
         Self::traced_schema()
     }
 
-    fn apply(&mut self, command: &[u8], at: &At) -> Result<Bytes, CodecError> {
-        let response = self.0.apply_at(Self::decode_command(command)?, at);
+    fn apply(&mut self, command: &[u8], context: &At) -> Result<Bytes, CodecError> {
+        let response = self.0.apply_at(Self::decode_command(command)?, context);
         // The command is already applied, so an encoding error has to become its response.
-        let written = payload::write(&response, payload::encoding_of(command));
-        Ok(written.unwrap_or_else(|error| payload::error_placeholder(&error)))
+        let encoded = payload::write(&response, payload::encoding_of(command));
+        Ok(encoded.unwrap_or_else(|error| payload::error_placeholder(&error)))
     }
 
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError> {
-        let answer = self.0.query(Self::decode_query(query)?);
-        let written = payload::write(&answer, payload::encoding_of(query));
-        written.map_err(|error| CodecError::Unencodable(error.to_string()))
+        let query_result = self.0.query(Self::decode_query(query)?);
+        let encoded = payload::write(&query_result, payload::encoding_of(query));
+        encoded.map_err(|error| CodecError::Unencodable(error.to_string()))
     }
 
     fn query_if_changed(
         &self,
         query: &[u8],
-        wanted: &dyn Fn(u64) -> bool,
+        should_encode: &dyn Fn(u64) -> bool,
     ) -> Result<(u64, Option<Bytes>), CodecError> {
-        let (answer, encoding) =
+        let (query_result, encoding) =
             (self.0.query(Self::decode_query(query)?), payload::encoding_of(query));
-        let unfit = |unfit: EncodeError| CodecError::Unencodable(unfit.to_string());
-        let hash = payload::hash_value(&answer, encoding).map_err(unfit)?;
-        let written = wanted(hash).then(|| payload::write(&answer, encoding));
-        Ok((hash, written.transpose().map_err(unfit)?))
+        let unencodable =
+            |unencodable: EncodeError| CodecError::Unencodable(unencodable.to_string());
+        let hash = payload::hash_value(&query_result, encoding).map_err(unencodable)?;
+        let encoded = should_encode(hash).then(|| payload::write(&query_result, encoding));
+        Ok((hash, encoded.transpose().map_err(unencodable)?))
     }
 
     fn transcode_response(&self, response: &[u8], encoding: Encoding) -> Result<Bytes, CodecError> {
@@ -322,8 +327,8 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     }
 
     fn schema_summary(&self) -> io::Result<SchemaSummary> {
-        let shape = table::with_sampled_rows(|| hasher::observe_schema(&self.0));
-        Ok(shape.map_err(io::Error::other)?.summary())
+        let observed = table::with_sampled_rows(|| hasher::observe_schema(&self.0));
+        Ok(observed.map_err(io::Error::other)?.summary())
     }
 
     fn digest(&self) -> io::Result<u64> {
@@ -339,7 +344,7 @@ pub(super) fn round_trip_check<S: Serialize + DeserializeOwned>(
     encoding: Encoding,
 ) -> io::Result<ReadBackCheck> {
     let hashes = table::without_loading_rows(|| {
-        payload::field_hashes_nested(state, encoding, table::nesting())
+        payload::field_hashes_with_limit(state, encoding, table::nesting_limit())
     })?;
     Ok(Box::new(move |saved| {
         table::without_loading_rows(|| {
@@ -352,5 +357,5 @@ pub(super) fn round_trip_check<S: Serialize + DeserializeOwned>(
 /// Runs user code, and converts a panic into an error message.
 pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run))
-        .map_err(|panic| format!("the state machine panicked: {}", message_of(&*panic)))
+        .map_err(|panic| format!("the state machine panicked: {}", payload_message(&*panic)))
 }

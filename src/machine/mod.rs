@@ -57,13 +57,13 @@ fn intern(name: &str) -> &'static str {
 impl At {
     /// Creates the context for a command. See the accessors for the meaning of each argument.
     pub(crate) fn new(
-        release: u32,
+        app_version: u32,
         index: Option<u64>,
         client: Option<&str>,
         time: Time,
-        order: u64,
+        sequence: u64,
     ) -> Self {
-        Self { release, index, client: client.map(intern), time, order }
+        Self { release: app_version, index, client: client.map(intern), time, order: sequence }
     }
 
     /// Returns a sequence number that increases with each command and is identical on every member.

@@ -62,7 +62,7 @@ pub trait Grouped: StateMachine {
     /// Returns `Refused` if the key cannot be serialized or `groups` is 0.
     fn group_of(key: &Self::Key, groups: u32) -> Result<u32, Error> {
         let hash = payload::stable_hash(key)
-            .map_err(|why| Error::invalid(format!("the key cannot be serialized: {why}")))?;
+            .map_err(|reason| Error::invalid(format!("the key cannot be serialized: {reason}")))?;
         let group = hash.checked_rem(groups.into()).and_then(|group| u32::try_from(group).ok());
         group.ok_or_else(|| Error::invalid("there are no groups"))
     }
@@ -95,20 +95,20 @@ impl Shard {
         }
     }
 
-    /// Rejects a backup from a cluster that does not hold all of this shard's keys. `cluster` is
+    /// Rejects a backup from a cluster that does not hold all of this shard's keys. `cluster_name` is
     /// that cluster's name, which includes its shard index and count if it was sharded.
     ///
     /// Keys are assigned by hash modulo the shard count. One old shard therefore holds all of this
     /// shard's keys only if the new count is a multiple of the old one.
-    pub(crate) fn check_backup(&self, cluster: &str) -> Result<(), String> {
-        match shard_name::parse(cluster) {
+    pub(crate) fn check_backup(&self, cluster_name: &str) -> Result<(), String> {
+        match shard_name::parse(cluster_name) {
             Some((_, count)) if !self.count.is_multiple_of(count) => Err(format!(
-                "the backup is from {cluster:?}. Its {count} groups can only be split into a \
+                "the backup is from {cluster_name:?}. Its {count} groups can only be split into a \
                  multiple of {count} groups, not {}",
                 self.count
             )),
             Some((index, count)) if self.index % count != index => Err(format!(
-                "the backup is from {cluster:?}, but the keys of group {} of {} are in the \
+                "the backup is from {cluster_name:?}, but the keys of group {} of {} are in the \
                  backup of group {} of {count}",
                 self.index,
                 self.count,
@@ -126,15 +126,19 @@ impl Shard {
         self.check_owner("query", (self.query_shard)(query, self.count))
     }
 
-    /// Rejects a request whose key belongs to another shard. `owner` is the result of a
+    /// Rejects a request whose key belongs to another shard. `owning_shard` is the result of a
     /// [`ShardFn`].
-    fn check_owner(&self, what: &str, owner: Option<Result<u32, Error>>) -> Result<(), Error> {
-        match owner.transpose()?.filter(|group| *group != self.index) {
+    fn check_owner(
+        &self,
+        request_kind: &str,
+        owning_shard: Option<Result<u32, Error>>,
+    ) -> Result<(), Error> {
+        match owning_shard.transpose()?.filter(|group| *group != self.index) {
             None => Ok(()),
             Some(group) => Err(Error::refused(
                 ErrorCode::Misconfigured,
                 format!(
-                    "the key of this {what} belongs to group {group} of {}, but this is group \
+                    "the key of this {request_kind} belongs to group {group} of {}, but this is group \
                      {}; send it through `Groups`",
                     self.count, self.index
                 ),

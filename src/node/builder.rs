@@ -63,8 +63,8 @@ use crate::{
 pub struct Builder<S> {
     setup: NodeSetup,
     /// An error message for a peer that was listed twice, reported at startup.
-    duplicate_peer: Option<String>,
-    group: Option<Shard>,
+    duplicate_peer_error: Option<String>,
+    shard: Option<Shard>,
     machine: PhantomData<fn() -> S>,
 }
 
@@ -87,29 +87,29 @@ impl<S: StateMachine> Builder<S> {
             routes: BTreeMap::new(),
             config: Config::default(),
             log_engine: None,
-            restore: None,
+            restore_from: None,
             force_recovery: ForceRecovery::default(),
             encryption: None,
-            admin: None,
-            admin_names: Vec::new(),
+            admin_addr: None,
+            admin_host_names: Vec::new(),
             preferred_leader: None,
-            repaired: None,
+            repaired_corruption: None,
         };
-        Self { setup, duplicate_peer: None, group: None, machine: PhantomData }
+        Self { setup, duplicate_peer_error: None, shard: None, machine: PhantomData }
     }
 
     /// Checks for conflicting options, and returns the settings and the type-erased state machine.
     fn into_parts(self, mode: Mode) -> Result<(NodeSetup, MachineVtable), StartError> {
-        let Self { mut setup, duplicate_peer, group, .. } = self;
+        let Self { mut setup, duplicate_peer_error: duplicate_peer, shard, .. } = self;
         if let Some(duplicate_peer) = duplicate_peer {
             return Err(StartError::Config(duplicate_peer));
         }
-        if mode == Mode::Eventual && (group.is_some() || setup.preferred_leader.is_some()) {
+        if mode == Mode::Eventual && (shard.is_some() || setup.preferred_leader.is_some()) {
             return Err(StartError::Config(
                 "only strong mode supports groups and a preferred leader".into(),
             ));
         }
-        if let Some(Shard { index, count, .. }) = group {
+        if let Some(Shard { index, count, .. }) = shard {
             if index >= count {
                 return Err(StartError::Config(format!(
                     "group: there is no group {index} of {count}; group indexes start at 0"
@@ -117,7 +117,7 @@ impl<S: StateMachine> Builder<S> {
             }
             setup.cluster += &suffix(index, count);
         }
-        Ok((setup, MachineVtable { shard: group, ..TypedMachine::<S>::VTABLE }))
+        Ok((setup, MachineVtable { shard, ..TypedMachine::<S>::VTABLE }))
     }
 
     /// Sets the directory for the log and snapshots. It is created if necessary, and must not be
@@ -150,7 +150,7 @@ impl<S: StateMachine> Builder<S> {
                 (!listed.insert(id), self.setup.peers.insert(id, addr.clone()));
             // A second call may repeat a member, at the same address.
             if let Some(previous) = previous.filter(|previous| is_duplicate || *previous != addr) {
-                self.duplicate_peer = Some(format!(
+                self.duplicate_peer_error = Some(format!(
                     "peers: node {id} is listed twice, at {previous} and at {addr}; give each \
                      member a unique ID"
                 ));
@@ -175,7 +175,7 @@ impl<S: StateMachine> Builder<S> {
     where
         S: Grouped,
     {
-        self.group = Some(Shard::new::<S>(index, count));
+        self.shard = Some(Shard::new::<S>(index, count));
         self
     }
 
@@ -238,7 +238,7 @@ impl<S: StateMachine> Builder<S> {
     /// To serve this information from your own HTTP server, use [`Node::ready`], [`Node::alive`],
     /// [`Node::metrics`] and [`Node::why`].
     pub fn admin(mut self, addr: impl Into<String>) -> Self {
-        self.setup.admin = Some(addr.into());
+        self.setup.admin_addr = Some(addr.into());
         self
     }
 
@@ -249,7 +249,7 @@ impl<S: StateMachine> Builder<S> {
     /// addresses, `localhost`, this machine's name and the members' host names. Health checks and
     /// metrics are served for any host name.
     pub fn admin_name(mut self, name: impl Into<String>) -> Self {
-        self.setup.admin_names.push(name.into());
+        self.setup.admin_host_names.push(name.into());
         self
     }
 
@@ -280,7 +280,7 @@ impl<S: StateMachine> Builder<S> {
     /// restart it with the backup. After that, this option is ignored, so it is safe to leave it
     /// set.
     pub fn restore(mut self, backup: impl AsRef<Path>) -> Self {
-        self.setup.restore = Some(backup.as_ref().to_owned());
+        self.setup.restore_from = Some(backup.as_ref().to_owned());
         self
     }
 
@@ -301,7 +301,7 @@ impl<S: StateMachine> Builder<S> {
     /// `SIXBELLS_RECOVER=2,3@5.160`. It takes effect only if this node's log ends at that entry.
     #[doc(alias = "force_new_cluster", alias = "disaster recovery")]
     pub fn recover(mut self, lost: impl IntoIterator<Item = u64>) -> Self {
-        self.setup.force_recovery.nodes.extend(lost);
+        self.setup.force_recovery.lost_node_ids.extend(lost);
         self
     }
 

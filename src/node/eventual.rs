@@ -27,7 +27,7 @@ use crate::{
     },
     handle::{
         Handle,
-        backend::{decode_answer, encode_query},
+        backend::{decode_query_result, encode_query},
     },
     machine::StateMachine,
     runtime::{BoxFuture, Runtime},
@@ -51,7 +51,7 @@ pub(crate) trait EventualControl:
     fn status(&self) -> EventualStatus;
     /// Stops accepting writes and replicates the remaining ones. Returns whether the node can then
     /// be removed without losing data.
-    fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, bool>;
+    fn drain_for_removal(&self, timeout: Duration) -> BoxFuture<'_, bool>;
     fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
@@ -64,8 +64,8 @@ impl<R: Runtime> EventualControl for Eventual<R> {
         self.reporter().status()
     }
 
-    fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, bool> {
-        Box::pin(self.drainer().hand_over(timeout))
+    fn drain_for_removal(&self, timeout: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(self.drainer().drain_for_removal(timeout))
     }
 
     fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()> {
@@ -104,11 +104,11 @@ impl<R: Runtime> NodeControl for Eventual<R> {
 }
 
 impl<R: Runtime> AdminSource for Eventual<R> {
-    fn alive(&self) -> Health {
+    fn liveness(&self) -> Health {
         self.reporter().liveness()
     }
 
-    fn ready(&self) -> Health {
+    fn readiness(&self) -> Health {
         self.reporter().readiness()
     }
 
@@ -120,12 +120,12 @@ impl<R: Runtime> AdminSource for Eventual<R> {
         admin::to_json(&self.reporter().status())
     }
 
-    fn addresses(&self) -> Vec<String> {
+    fn member_addrs(&self) -> Vec<String> {
         self.reporter().status().members.into_values().collect()
     }
 
-    fn why(&self) -> BoxFuture<'_, Why> {
-        Box::pin(self.reporter().why())
+    fn diagnose(&self) -> BoxFuture<'_, Why> {
+        Box::pin(self.reporter().diagnose())
     }
 }
 
@@ -214,7 +214,7 @@ impl<S: StateMachine> EventualNode<S> {
     /// # Errors
     /// Reads are always safe to retry.
     pub fn read_stable(&self, query: &S::Query) -> Result<S::Answer, Error> {
-        decode_answer(&self.running.control.read_stable(query)?)
+        decode_query_result(&self.running.control.read_stable(query)?)
     }
 
     /// Returns this process's sixbells metrics in the Prometheus text format. No metrics recorder
@@ -225,18 +225,18 @@ impl<S: StateMachine> EventualNode<S> {
 
     /// Runs the liveness check, which does not depend on other nodes.
     pub fn alive(&self) -> Health {
-        self.running.control.alive()
+        self.running.control.liveness()
     }
 
     /// Runs the readiness check. Unreachable members are reported but do not fail the check,
     /// because the node can still accept writes.
     pub fn ready(&self) -> Health {
-        self.running.control.ready()
+        self.running.control.readiness()
     }
 
     /// Diagnoses the cluster and suggests remedies. See [`Node::why`](crate::Node::why).
     pub async fn why(&self) -> Why {
-        self.running.control.why().await
+        self.running.control.diagnose().await
     }
 
     /// Writes a backup of the final state to a file. It excludes tentative operations, which
@@ -320,7 +320,7 @@ impl<S: StateMachine> EventualNode<S> {
     #[doc(alias = "drain")]
     #[must_use = "`false` means that this node's last writes may not be replicated yet"]
     pub async fn hand_over(&self, time: Duration) -> bool {
-        self.running.control.hand_over(time).await
+        self.running.control.drain_for_removal(time).await
     }
 
     /// Shuts the node down and releases its port and data directory. Remaining handles return

@@ -107,14 +107,14 @@ impl<S: StateMachine> Node<S> {
     /// result is not [ok](Health::is_ok).
     #[doc(alias = "liveness", alias = "health")]
     pub fn alive(&self) -> Health {
-        self.running.control.alive()
+        self.running.control.liveness()
     }
 
     /// Runs the readiness check. A node is ready if it is a member, knows a leader and has caught
     /// up.
     #[doc(alias = "readiness")]
     pub fn ready(&self) -> Health {
-        self.running.control.ready()
+        self.running.control.readiness()
     }
 
     /// Returns this process's sixbells metrics in the Prometheus text format. No metrics recorder
@@ -130,7 +130,7 @@ impl<S: StateMachine> Node<S> {
     /// result, which may be up to half a second old.
     #[doc(alias = "diagnose")]
     pub async fn why(&self) -> Why {
-        self.running.control.why().await
+        self.running.control.diagnose().await
     }
 
     /// Adds a voter to the cluster, or promotes a learner. This operation is idempotent.
@@ -271,12 +271,12 @@ impl<S: StateMachine> Node<S> {
     #[doc(alias = "leader election", alias = "singleton")]
     pub async fn while_leading<W: Future<Output = ()>>(&self, work: impl Fn(Lead<S>) -> W) {
         let node = &self.running.control;
-        while let Some(epoch) = node.wait_for_leadership().await {
-            let term_guard = epoch.term_guard();
-            let deposed = node.wait_for_epoch_end(&term_guard);
-            let work = pin!(work(Lead::new(node.clone(), &epoch)));
-            if let Either::Left(((), deposed)) = select(work, deposed).await {
-                deposed.await;
+        while let Some(run) = node.wait_for_leadership().await {
+            let term_guard = run.term_guard();
+            let run_ended = node.wait_for_run_end(&term_guard);
+            let work = pin!(work(Lead::new(node.clone(), &run)));
+            if let Either::Left(((), run_ended)) = select(work, run_ended).await {
+                run_ended.await;
             }
         }
     }

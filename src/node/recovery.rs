@@ -14,7 +14,7 @@ use std::{io, path::Path, sync::Arc};
 
 use crate::{
     admission::schema_registry::StartupSchemaCheck,
-    command::{applier::Applier, proposal::Origin, trailer::IncompatibleState},
+    command::{applier::Applier, proposal::ProposalKind, trailer::IncompatibleState},
     encoding::payload::Encoding,
     error::{Corruption, StartError},
     machine::{erased::MachineVtable, table::Checkpointer},
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Batch size for scanning the log.
-const READ_BYTES: u64 = 1 << 20;
+const READ_BATCH_BYTES: u64 = 1 << 20;
 
 /// The state that [`recover`] loaded from disk.
 pub(crate) struct Recovered<R: Runtime> {
@@ -51,7 +51,7 @@ pub(crate) fn recover<R: Runtime>(
     disk: &Arc<dyn Disk>,
     log: &dyn LogStore,
 ) -> Result<Recovered<R>, StartError> {
-    let (identity, is_new) = load_identity(expected, (machine.name)(), &**disk, log)?;
+    let (identity, is_new) = load_identity(expected, (machine.data_name)(), &**disk, log)?;
     let log_state = log.state();
     let (snapshots, snapshot) =
         SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e))?;
@@ -67,7 +67,8 @@ pub(crate) fn recover<R: Runtime>(
     // A checkpoint without a matching snapshot file serves as the snapshot.
     let snapshot = match &checkpoint {
         Some(checkpoint) if checkpoint.header.meta.last != last || snapshot.is_none() => Some(
-            snapshots.checkpoint_handle(checkpoint.header.meta.clone(), checkpoint.header.received),
+            snapshots
+                .checkpoint_handle(checkpoint.header.meta.clone(), checkpoint.header.is_received),
         ),
         _ => snapshot,
     };
@@ -119,15 +120,15 @@ fn check_commands<R: Runtime>(
         schema_check.check(disk, None)?;
     }
     let read_error = |error| StartError::io("read the log", error);
-    let after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    let (mut next, end) = (after(snapshot), after(log.state().last));
-    while next < end {
-        let records = log.read(next..end, READ_BYTES).map_err(read_error)?;
-        next = records.last().map_or(end, |record| record.id.index + 1);
+    let index_after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+    let (mut next_index, end_index) = (index_after(snapshot), index_after(log.state().last));
+    while next_index < end_index {
+        let records = log.read(next_index..end_index, READ_BATCH_BYTES).map_err(read_error)?;
+        next_index = records.last().map_or(end_index, |record| record.id.index + 1);
         for record in records {
             for proposal in strong::record_proposals::<R>(record).map_err(read_error)? {
-                if let Origin::SetVersion(version) = proposal.origin() {
-                    schema_check.check_release(disk, version.release)?;
+                if let ProposalKind::SetVersion(version) = proposal.kind() {
+                    schema_check.check_app_version(disk, version.app_version)?;
                 }
                 schema_check.check(disk, Some(proposal.command()))?;
             }
@@ -138,15 +139,15 @@ fn check_commands<R: Runtime>(
 
 /// Returns the directory's identity, and whether the directory is new. A new directory gets the
 /// identity `expected`, which is not persisted yet. Fails if the directory belongs to a state
-/// machine whose name is not `machine`.
+/// machine whose name is not `data_name`.
 pub(crate) fn load_identity(
     expected: Identity,
-    machine: &str,
+    data_name: &str,
     disk: &dyn Disk,
     log: &dyn LogStore,
 ) -> Result<(Identity, bool), StartError> {
     let (identity, is_new) = Identity::load_or_new(disk, expected)?;
-    markers::check_data_name(disk, machine)?;
+    markers::check_data_name(disk, data_name)?;
     if is_new && log.state() != LogState::default() {
         return Err(StartError::Foreign {
             file: disk.path("identity"),
@@ -163,7 +164,7 @@ pub(crate) fn load_identity(
 pub(crate) async fn bind_and_init_dir<R: Runtime>(
     identity: &Identity,
     is_new: bool,
-    machine: &'static str,
+    data_name: &'static str,
     restore_from: Option<String>,
     disk: &Arc<dyn Disk>,
     transport: &dyn Transport,
@@ -179,7 +180,7 @@ pub(crate) async fn bind_and_init_dir<R: Runtime>(
         if is_new {
             identity.write(&*disk)?;
         }
-        markers::write_data_name(&*disk, machine)
+        markers::write_data_name(&*disk, data_name)
     });
     written.await.map_err(|e| StartError::io("write the identity file", e))?
 }
@@ -196,29 +197,29 @@ fn check_log(
         let file = disk.path(&identity.engine);
         StartError::Damaged(Corruption { file, offset: 0, reason })
     };
-    let position = |id: &Option<LogId>| id.map_or("nothing".into(), |id| id.to_string());
+    let format_log_id = |id: &Option<LogId>| id.map_or("nothing".into(), |id| id.to_string());
     let snapshot_last = snapshot.and_then(|file| file.meta.last);
     if log.purged > snapshot_last {
         return Err(corrupt(format!(
             "the log begins after entry {}, but the latest snapshot covers {}. A snapshot or the \
              `tables` file is missing or out of date",
-            position(&log.purged),
-            position(&snapshot_last)
+            format_log_id(&log.purged),
+            format_log_id(&snapshot_last)
         )));
     }
-    let built = snapshot.is_some_and(|file| file.origin == SnapshotOrigin::Built);
-    if built && log.last < snapshot_last {
+    let is_locally_built = snapshot.is_some_and(|file| file.origin == SnapshotOrigin::Built);
+    if is_locally_built && log.last < snapshot_last {
         return Err(corrupt(format!(
             "the log ends at {}, but this node's own snapshot ends at {}",
-            position(&log.last),
-            position(&snapshot_last)
+            format_log_id(&log.last),
+            format_log_id(&snapshot_last)
         )));
     }
     if log.committed > log.last.max(snapshot_last) {
         return Err(corrupt(format!(
             "the log ends at {}, but entry {} was committed, so committed entries are missing",
-            position(&log.last),
-            position(&log.committed)
+            format_log_id(&log.last),
+            format_log_id(&log.committed)
         )));
     }
     Ok(())

@@ -70,7 +70,7 @@ impl StorageHandles {
 
 /// Node operations common to both modes, with the runtime type erased.
 pub(crate) trait NodeControl: Backend + AdminSource {
-    fn execute_admin(&self, order: AdminRequest) -> BoxFuture<'_, Result<(), Error>>;
+    fn execute_admin(&self, op: AdminRequest) -> BoxFuture<'_, Result<(), Error>>;
     fn backup<'a>(
         &'a self,
         path: PathBuf,
@@ -95,12 +95,12 @@ pub(crate) struct RunningNode<C: NodeControl + ?Sized, H> {
     /// The node's own threads, or `None` if it runs on the caller's runtime.
     threads: Option<NodeRuntime>,
     /// The threads of the admin HTTP server.
-    admin: Option<NodeRuntime>,
+    admin_threads: Option<NodeRuntime>,
 }
 
 impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
     pub(crate) fn new(control: Arc<C>, storage: H) -> Self {
-        Self { control, storage, threads: None, admin: None }
+        Self { control, storage, threads: None, admin_threads: None }
     }
 
     /// Takes ownership of the node's threads, and starts the admin server if one is configured. The
@@ -112,7 +112,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
     ) -> Result<Self, StartError> {
         self.threads = Some(threads);
         if let Some((listener, node)) = admin_server {
-            self.admin = Some(admin::serve(listener, node).await?);
+            self.admin_threads = Some(admin::serve(listener, node).await?);
         }
         Ok(self)
     }

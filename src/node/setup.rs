@@ -110,24 +110,24 @@ pub(crate) struct NodeSetup {
     pub(crate) config: Config,
     pub(crate) log_engine: Option<LogEngine>,
     /// The backup to bootstrap a new cluster from.
-    pub(crate) restore: Option<PathBuf>,
+    pub(crate) restore_from: Option<PathBuf>,
     /// The requested forced recovery, if it lists any nodes.
     pub(crate) force_recovery: ForceRecovery,
     pub(crate) encryption: Option<Arc<dyn Encryption>>,
     /// The listen address of the admin HTTP server.
-    pub(crate) admin: Option<String>,
+    pub(crate) admin_addr: Option<String>,
     /// Host names that the admin server allows in addition to those of the peers.
-    pub(crate) admin_names: Vec<String>,
+    pub(crate) admin_host_names: Vec<String>,
     /// The preferred leader.
     pub(crate) preferred_leader: Option<u64>,
     /// Corruption that was found and repaired earlier in this startup.
-    pub(crate) repaired: Option<Corruption>,
+    pub(crate) repaired_corruption: Option<Corruption>,
 }
 
 /// A request for forced recovery after the permanent loss of `nodes`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ForceRecovery {
-    pub(crate) nodes: BTreeSet<u64>,
+    pub(crate) lost_node_ids: BTreeSet<u64>,
     /// Lost members whose address now belongs to an unrelated process. The operator confirms this
     /// by appending `!` to the ID.
     address_reused: BTreeSet<u64>,
@@ -151,7 +151,7 @@ impl ForceRecovery {
             let last_log_id =
                 LogId { term: term.trim().parse().ok()?, index: index.trim().parse().ok()? };
             Some(Self {
-                nodes: nodes.collect::<Option<_>>()?,
+                lost_node_ids: nodes.collect::<Option<_>>()?,
                 address_reused,
                 last_log_id: Some(last_log_id),
             })
@@ -191,7 +191,7 @@ impl NodeSetup {
                 match start(self.clone()).await {
                     Err(StartError::Damaged(corruption)) => {
                         self.repair(machine, corruption.clone()).await?;
-                        self.repaired = Some(corruption);
+                        self.repaired_corruption = Some(corruption);
                     }
                     started => return started,
                 }
@@ -223,10 +223,14 @@ impl NodeSetup {
         let cluster_meta =
             ClusterMeta::open::<TokioRuntime>(disk.clone(), peers, local_addr).await?;
         let (transport, config) = (self.tcp_factory()?(&identity), Arc::new(self.config.clone()));
-        let fetcher =
-            SnapshotFetcher { node: self.id, release: machine.release, transport, config };
+        let fetcher = SnapshotFetcher {
+            node_id: self.id,
+            app_version: machine.app_version,
+            transport,
+            config,
+        };
         let wal = (engine == LogEngine::Wal).then_some(dir);
-        Repair { corruption, cluster_meta, fetcher, disk, wal }.run::<TokioRuntime>().await
+        Repair { corruption, cluster_meta, fetcher, disk, wal_dir: wal }.run::<TokioRuntime>().await
     }
 
     /// Starts a strong-mode node in `environment`, on the caller's tokio runtime.
@@ -255,24 +259,24 @@ impl NodeSetup {
             recovered.await.map_err(|e| StartError::io("recover", e))??
         };
         let is_empty = log.state().last.is_none() && snapshot.is_none();
-        if is_empty && self.restore.is_some() && !self.peers.contains_key(&self.id) {
+        if is_empty && self.restore_from.is_some() && !self.peers.contains_key(&self.id) {
             let reason = "restore: `peers` must list the new members, including this node";
             return Err(StartError::Config(reason.into()));
         }
         if is_empty
             && self.force_recovery.last_log_id.is_none()
-            && !self.force_recovery.nodes.is_empty()
+            && !self.force_recovery.lost_node_ids.is_empty()
         {
             return Err(StartError::Config("recover: there is no data in `data_dir`".into()));
         }
-        if self.restore.is_some() && !is_empty {
+        if self.restore_from.is_some() && !is_empty {
             tracing::info!(
                 "skipping the restore, because the data directory already has data; starting \
                  from the existing data"
             );
-            remove_staged_backup::<R>(self.restore.as_deref(), &disk).await;
+            remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
         }
-        let unfinished = {
+        let interrupted_restore = {
             let disk = disk.clone();
             let found = R::blocking(move || match markers::pending_restore(&*disk)? {
                 // The restore finished, but its marker was not removed.
@@ -284,11 +288,11 @@ impl NodeSetup {
             });
             found.await.map_err(|e| StartError::io("check for a pending restore", e))??
         };
-        if let (Some(backup), None) = (unfinished, &self.restore) {
-            return Err(unfinished_restore(&backup));
+        if let (Some(backup), None) = (interrupted_restore, &self.restore_from) {
+            return Err(unfinished_restore_error(&backup));
         }
-        let restore_from = self.restore.take().filter(|_| is_empty);
-        let restored = match restore_from.clone() {
+        let restore_from = self.restore_from.take().filter(|_| is_empty);
+        let pending_restore = match restore_from.clone() {
             Some(path) => {
                 let read = R::aside(move || PendingRestore::open(machine, path));
                 Some(read.await.map_err(|e| StartError::io("read the backup", e))??)
@@ -306,10 +310,10 @@ impl NodeSetup {
         // Claim the listen address and the data directory.
         let transport = RedirectingTransport::new(transport(&identity));
         let restore_from = restore_from.map(|path| path.display().to_string());
-        let name = (machine.name)();
+        let name = (machine.data_name)();
         recovery::bind_and_init_dir::<R>(&identity, is_new, name, restore_from, &disk, &*transport)
             .await?;
-        let (fresh, schema_disk) =
+        let (empty_applier, schema_disk) =
             (schema_check.configure_applier(Applier::new((machine.create)())), disk.clone());
         let schemas = R::blocking(move || schema_check.into_registry(schema_disk)).await;
         let schemas = schemas.map_err(|e| StartError::io("save the schema", e))??;
@@ -320,8 +324,11 @@ impl NodeSetup {
         let (addr, config) = (self.advertised_addr(), Arc::new(self.config));
         let cluster_meta = Arc::new(ClusterMeta::open::<R>(disk.clone(), self.peers, addr).await?);
         // Perform the forced recovery, if one is requested and still applies.
-        let (lost, address_reused, last) =
-            (self.force_recovery.nodes, self.force_recovery.address_reused, log.state().last);
+        let (lost, address_reused, last) = (
+            self.force_recovery.lost_node_ids,
+            self.force_recovery.address_reused,
+            log.state().last,
+        );
         if is_already_recovered(self.force_recovery.last_log_id, last) {
             tracing::info!(
                 "the forced recovery has already been performed; {RECOVER_ENV} can be unset"
@@ -331,13 +338,14 @@ impl NodeSetup {
             .last_log_id
             .is_some_and(|expected_last| Some(expected_last) != last)
         {
-            let show = |id: Option<LogId>| id.map_or("nowhere".into(), |id| id.to_string());
+            let format_log_id =
+                |id: Option<LogId>| id.map_or("nowhere".into(), |id| id.to_string());
             tracing::warn!(
                 "{RECOVER_ENV} is ignored, because it specifies {} as the last log entry, but \
                  the log ends at {}. If you still want to force a recovery, specify the actual \
                  last entry",
-                show(self.force_recovery.last_log_id),
-                show(last)
+                format_log_id(self.force_recovery.last_log_id),
+                format_log_id(last)
             );
         } else if !lost.is_empty() {
             let survivor = Survivor {
@@ -352,8 +360,11 @@ impl NodeSetup {
                 force_new_cluster::<R>(survivor, &lost, &address_reused).await?
             {
                 let checkpoints = state.checkpointer.clone();
-                let opened =
-                    SharedState::from_snapshot(checkpoints, fresh, Some(&recovery_snapshot));
+                let opened = SharedState::from_snapshot(
+                    checkpoints,
+                    empty_applier,
+                    Some(&recovery_snapshot),
+                );
                 state = Arc::new(opened.map_err(|e| StartError::io("load the snapshot", e))?);
                 snapshot = Some(recovery_snapshot);
             }
@@ -364,17 +375,17 @@ impl NodeSetup {
         let (node, fetch_transport) = (identity.node, transport.clone());
         store.pre_vote_guard.on_startup(node, log.state().vote, config.election_timeout.end);
         let store = store.with_peer_fetcher(SnapshotFetcher {
-            node,
-            release: machine.release,
+            node_id: node,
+            app_version: machine.app_version,
             transport: fetch_transport,
             config: config.clone(),
         });
-        if let Some(corruption) = &self.repaired {
+        if let Some(corruption) = &self.repaired_corruption {
             let text =
                 format!("corrupt data was repaired at startup. The node had found {corruption}");
             store.warnings.raise(WarningKind::Corruption, text);
         }
-        let networks = RaftClientFactory::new(
+        let client_factory = RaftClientFactory::new(
             node,
             transport.clone(),
             config.clone(),
@@ -382,11 +393,11 @@ impl NodeSetup {
             &store,
         );
         let raft_log = RaftLog::new(log.clone(), config.append_bytes_max, store.stats.clone());
-        let (raft_log, election) = raft_log.with_slow_disk_election(&networks);
+        let (raft_log, election) = raft_log.with_slow_disk_election(&client_factory);
         let raft = Raft::<R>::new(
             node,
             Arc::new(raft_config(&identity, &config)?),
-            networks,
+            client_factory,
             raft_log,
             store.clone(),
         );
@@ -412,7 +423,7 @@ impl NodeSetup {
             transport.clone(),
             (machine, schemas),
         );
-        strong.bootstrap.set_pending_restore(restored);
+        strong.bootstrap.set_pending_restore(pending_restore);
         if let Some(node) = self.preferred_leader {
             strong.leadership.set_preferred_leader(node);
         }
@@ -447,9 +458,9 @@ impl NodeSetup {
 
     /// Binds the admin server's address, if one is configured.
     fn bind_admin(&mut self) -> Result<Option<AdminListener>, StartError> {
-        let Some(addr) = self.admin.take() else { return Ok(None) };
+        let Some(addr) = self.admin_addr.take() else { return Ok(None) };
         let local_host = process::hostname();
-        let names = self.peers.values().chain(&self.listen).chain(&self.admin_names);
+        let names = self.peers.values().chain(&self.listen).chain(&self.admin_host_names);
         let names = AllowedHosts::new(names.chain([&addr]).chain(&local_host));
         admin::bind(addr, names).map(Some)
     }
@@ -457,7 +468,7 @@ impl NodeSetup {
     /// Selects the backup staged in the data directory, unless another backup is configured.
     fn use_staged_backup(&mut self) {
         let staged = self.data_dir.as_ref().map(|dir| dir.join(STAGED_BACKUP));
-        self.restore = self.restore.take().or(staged.filter(|staged| staged.exists()));
+        self.restore_from = self.restore_from.take().or(staged.filter(|staged| staged.exists()));
     }
 
     /// Checks before bootstrap that a snapshot of the initial state could be read back.
@@ -477,7 +488,7 @@ impl NodeSetup {
     ) -> Result<RunningEventual, StartError> {
         self.config.check()?;
         self.check_self_in_peers()?;
-        if !self.force_recovery.nodes.is_empty() {
+        if !self.force_recovery.lost_node_ids.is_empty() {
             let reason = "recover: not a startup option in eventual mode; call `EventualNode::recover` on \
                  a running node";
             return Err(StartError::Config(reason.into()));
@@ -490,25 +501,26 @@ impl NodeSetup {
         let found = {
             let (disk, log) = (disk.clone(), log.clone());
             R::blocking(move || {
-                let found = recovery::load_identity(expected, (machine.name)(), &*disk, &*log)?;
+                let found =
+                    recovery::load_identity(expected, (machine.data_name)(), &*disk, &*log)?;
                 Ok::<_, StartError>((found, markers::pending_restore(&*disk)?))
             })
         };
         let found = found.await.map_err(|e| StartError::io("recover", e))??;
-        let ((identity, is_new), unfinished) = found;
-        if !is_new && unfinished.is_none() {
-            remove_staged_backup::<R>(self.restore.as_deref(), &disk).await;
+        let ((identity, is_new), interrupted_restore) = found;
+        if !is_new && interrupted_restore.is_none() {
+            remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
         }
-        let restore_from = self.restore.filter(|_| is_new || unfinished.is_some());
-        if let (Some(backup), None) = (unfinished, &restore_from) {
-            return Err(unfinished_restore(&backup));
+        let restore_from = self.restore_from.filter(|_| is_new || interrupted_restore.is_some());
+        if let (Some(backup), None) = (interrupted_restore, &restore_from) {
+            return Err(unfinished_restore_error(&backup));
         }
         if is_new && !self.peers.is_empty() {
             (machine.check_initial_state)()
                 .map_err(|e| StartError::Config(format!("invalid `Default` state: {e}")))?;
         }
         let transport = transport(&identity);
-        let name = (machine.name)();
+        let name = (machine.data_name)();
         let backup_name = restore_from.as_ref().map(|path| path.display().to_string());
         recovery::bind_and_init_dir::<R>(&identity, is_new, name, backup_name, &disk, &*transport)
             .await?;
@@ -550,8 +562,8 @@ impl NodeSetup {
     /// Returns the log engine for eventual mode. Directories created by early builds keep sled.
     fn eventual_engine(&self) -> LogEngine {
         let log = self.data_dir.as_ref().map(|dir| dir.join(LogEngine::Sled.to_string()));
-        let is_old = log.is_some_and(|log| log.exists());
-        self.log_engine.unwrap_or(if is_old { LogEngine::Sled } else { LogEngine::Wal })
+        let has_sled_log = log.is_some_and(|log| log.exists());
+        self.log_engine.unwrap_or(if has_sled_log { LogEngine::Sled } else { LogEngine::Wal })
     }
 
     /// Returns the address at which peers can reach this node, if known.
@@ -596,7 +608,7 @@ impl NodeSetup {
         })?;
         match &self.encryption {
             Some(encryption) => {
-                encryption.open(Some(member_name(&self.cluster, self.id)))?;
+                encryption.load_credentials(Some(member_name(&self.cluster, self.id)))?;
                 let is_wildcard = listen
                     .parse()
                     .is_ok_and(|addr: std::net::SocketAddr| addr.ip().is_unspecified());
@@ -667,7 +679,7 @@ async fn remove_staged_backup<R: Runtime>(backup: Option<&Path>, disk: &Arc<dyn 
 }
 
 /// Builds the error for a directory whose restore was interrupted and is no longer configured.
-fn unfinished_restore(backup: &str) -> StartError {
+fn unfinished_restore_error(backup: &str) -> StartError {
     StartError::Config(format!(
         "the restore of {backup} did not finish, so the data directory has no usable data. Start \
          the node with `restore` again, or start it on an empty directory"

@@ -91,11 +91,11 @@ impl<R: Runtime> NodeControl for Strong<R> {
 }
 
 impl<R: Runtime> AdminSource for Strong<R> {
-    fn alive(&self) -> Health {
+    fn liveness(&self) -> Health {
         self.health.alive()
     }
 
-    fn ready(&self) -> Health {
+    fn readiness(&self) -> Health {
         self.health.ready()
     }
 
@@ -107,13 +107,13 @@ impl<R: Runtime> AdminSource for Strong<R> {
         admin::to_json(&self.health.status())
     }
 
-    fn addresses(&self) -> Vec<String> {
+    fn member_addrs(&self) -> Vec<String> {
         let status = self.health.status();
         status.voters.into_values().chain(status.learners.into_values()).map(|m| m.addr).collect()
     }
 
-    fn why(&self) -> BoxFuture<'_, Why> {
-        Box::pin(self.health.why())
+    fn diagnose(&self) -> BoxFuture<'_, Why> {
+        Box::pin(self.health.diagnose_cluster())
     }
 
     fn trace(&self, request: u128) -> Option<BoxFuture<'_, Trace>> {

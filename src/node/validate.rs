@@ -63,7 +63,7 @@ impl NodeSetup {
                 return Err(format!("peers: node {peer}: the address {addr:?} {port_zero_error}"));
             }
         }
-        if let Some(addr) = &mut self.admin {
+        if let Some(addr) = &mut self.admin_addr {
             normalize("admin", addr)?;
         }
         if let Some(addr) = &mut self.listen
@@ -126,12 +126,12 @@ mod tests {
             routes: BTreeMap::new(),
             config: Config::default(),
             log_engine: None,
-            restore: None,
+            restore_from: None,
             force_recovery: crate::node::setup::ForceRecovery::default(),
             encryption: None,
-            admin: None,
-            admin_names: Vec::new(),
-            repaired: None,
+            admin_addr: None,
+            admin_host_names: Vec::new(),
+            repaired_corruption: None,
         }
     }
 

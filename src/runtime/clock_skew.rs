@@ -16,14 +16,14 @@ pub fn set_clock_skew(ms: i64) {
 
 /// Applies the injected clock skew to the system time.
 #[cfg(any(test, feature = "plant"))]
-pub(super) fn skewed_wall_time(system: Duration) -> Duration {
-    let ms = CLOCK_SKEW_MS.load(Ordering::Relaxed);
-    let by = Duration::from_millis(ms.unsigned_abs());
-    if ms < 0 { system.saturating_sub(by) } else { system.saturating_add(by) }
+pub(super) fn skewed_wall_time(system_time: Duration) -> Duration {
+    let skew_ms = CLOCK_SKEW_MS.load(Ordering::Relaxed);
+    let skew = Duration::from_millis(skew_ms.unsigned_abs());
+    if skew_ms < 0 { system_time.saturating_sub(skew) } else { system_time.saturating_add(skew) }
 }
 
 /// Returns the system time unchanged, because this build cannot inject clock skew.
 #[cfg(not(any(test, feature = "plant")))]
-pub(super) const fn skewed_wall_time(system: Duration) -> Duration {
-    system
+pub(super) const fn skewed_wall_time(system_time: Duration) -> Duration {
+    system_time
 }

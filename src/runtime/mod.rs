@@ -37,7 +37,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// The niceness of background threads. They get about a tenth of a normal thread's CPU share, so a
 /// snapshot takes ten times as long when all CPUs are busy.
 #[cfg(target_os = "linux")]
-const NICE: i32 = 10;
+const BACKGROUND_NICENESS: i32 = 10;
 
 /// The shortest possible sleep, which the kernel rounds up to about 60 microseconds.
 const YIELD_SLEEP: Duration = Duration::from_micros(1);
@@ -93,12 +93,12 @@ pub trait Runtime:
 /// would otherwise make up a tenth of the library's code.
 type BlockingWork = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
 
-fn boxed<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingWork {
+fn erase_work<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingWork {
     Box::new(move || Box::new(work()))
 }
 
-fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
-    *done.downcast().expect("invariant: the result has the type of the work")
+fn downcast_result<T: 'static>(result: Box<dyn Any + Send>) -> T {
+    *result.downcast().expect("invariant: the result has the type of the work")
 }
 
 #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
@@ -114,30 +114,31 @@ async fn run_blocking(work: BlockingWork) -> io::Result<Box<dyn Any + Send>> {
 }
 
 async fn run_low_priority(work: BlockingWork) -> io::Result<Box<dyn Any + Send>> {
-    let nice = move || {
+    let low_priority_work = move || {
         // Niceness is per thread only on Linux. If the call fails, run at normal priority.
         #[cfg(target_os = "linux")]
-        let _ = rustix::process::nice(NICE);
+        let _ = rustix::process::nice(BACKGROUND_NICENESS);
         work()
     };
     // Use a new thread, because niceness cannot be undone. Its allocator arena is then reused by
     // the next job, so memory from a dropped state does not stay tied to an unrelated thread.
-    let wait = move || {
-        let thread = thread::Builder::new().name("sixbells-aside".into()).spawn(nice)?;
+    let spawn_and_join = move || {
+        let thread =
+            thread::Builder::new().name("sixbells-aside".into()).spawn(low_priority_work)?;
         io::Result::Ok(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     };
-    unboxed(run_blocking(boxed(wait)).await?)
+    downcast_result(run_blocking(erase_work(spawn_and_join)).await?)
 }
 
 impl Runtime for TokioRuntime {
     async fn blocking<T: Send + 'static>(
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        run_blocking(boxed(work)).await.map(unboxed)
+        run_blocking(erase_work(work)).await.map(downcast_result)
     }
 
     async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-        run_low_priority(boxed(work)).await.map(unboxed)
+        run_low_priority(erase_work(work)).await.map(downcast_result)
     }
 
     #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
@@ -226,14 +227,14 @@ impl Stopwatch {
         Self(std::time::Instant::now())
     }
 
-    pub(crate) fn seconds(self) -> f64 {
+    pub(crate) fn elapsed_secs(self) -> f64 {
         self.0.elapsed().as_secs_f64()
     }
 }
 
 impl fmt::Debug for Stopwatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:.6} s", self.seconds())
+        write!(f, "{:.6} s", self.elapsed_secs())
     }
 }
 
@@ -246,7 +247,10 @@ mod tests {
     async fn background_work_runs_at_low_priority() {
         let nice = || rustix::process::nice(0).unwrap();
         let before = nice();
-        assert_eq!(TokioRuntime::aside(nice).await.unwrap(), (before + NICE).min(19));
+        assert_eq!(
+            TokioRuntime::aside(nice).await.unwrap(),
+            (before + BACKGROUND_NICENESS).min(19)
+        );
         assert_eq!(
             TokioRuntime::blocking(nice).await.unwrap(),
             before,

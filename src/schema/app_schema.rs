@@ -21,7 +21,7 @@ use crate::encoding::payload::{
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AppSchema {
     #[serde(rename = "release")]
-    pub(crate) release: u32,
+    pub(crate) app_version: u32,
     /// The paths of fields whose stored values may be discarded. See `StateMachine::MAY_LOSE`.
     pub(crate) may_lose: BTreeSet<String>,
     pub(crate) command: Schema,
@@ -48,22 +48,22 @@ pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 impl AppSchema {
     pub(crate) fn new(
-        release: u32,
+        app_version: u32,
         may_lose: &[&str],
         [command, query, state]: [Schema; 3],
     ) -> Self {
-        let may_lose = may_lose.iter().map(|place| (*place).to_owned()).collect();
+        let may_lose = may_lose.iter().map(|path| (*path).to_owned()).collect();
         let fingerprints = (fingerprint(&command), fingerprint(&state));
-        Self { release, may_lose, command, query, state, fingerprints }
+        Self { app_version, may_lose, command, query, state, fingerprints }
     }
 
-    /// Returns the writer schema to store with a saved state. `rows` lists the earlier schemas in
+    /// Returns the writer schema to store with a saved state. `row_schemas` lists the earlier schemas in
     /// which table rows may still be encoded.
-    pub(crate) fn writer_schema(&self, rows: &[Schema]) -> WriterSchema {
+    pub(crate) fn writer_schema(&self, row_schemas: &[Schema]) -> WriterSchema {
         WriterSchema {
             state: self.state.clone(),
             may_lose: self.may_lose.clone(),
-            rows: rows.to_vec(),
+            row_schemas: row_schemas.to_vec(),
         }
     }
 
@@ -74,25 +74,25 @@ impl AppSchema {
 
     /// Returns why this version must not replay the log and snapshots of `writer`. Fields that were
     /// removed deliberately are exempt.
-    pub(crate) fn rejection(
+    pub(crate) fn rejection_reason(
         &self,
         writer: &AppSchema,
         removed_fields: &BTreeSet<String>,
     ) -> Option<String> {
-        let may_lose = |place: &str| {
-            [&self.may_lose, &writer.may_lose, removed_fields].iter().any(|set| set.contains(place))
+        let may_lose = |path: &str| {
+            [&self.may_lose, &writer.may_lose, removed_fields].iter().any(|set| set.contains(path))
         };
         self.command
-            .rejection(&writer.command, &may_lose)
-            .or_else(|| self.state.rejection(&writer.state, &may_lose))
+            .rejection_reason(&writer.command, &may_lose)
+            .or_else(|| self.state.rejection_reason(&writer.state, &may_lose))
             .or_else(|| {
-                let mut found = self.command.differences(&writer.command).into_iter();
-                let Difference { place, .. } = found.find(|found| {
-                    matches!(found.harm, Incompatibility::Gone(_)) && !may_lose(&found.place)
+                let mut diff = self.command.differences(&writer.command).into_iter();
+                let Difference { place: path, .. } = diff.find(|diff| {
+                    matches!(diff.harm, Incompatibility::Gone(_)) && !may_lose(&diff.place)
                 })?;
                 Some(format!(
-                    "the node would replay commands without `{place}`. Upgrade the node. To drop \
-                     the field deliberately instead, list \"{place}\" in `StateMachine::MAY_LOSE`"
+                    "the node would replay commands without `{path}`. Upgrade the node. To drop \
+                     the field deliberately instead, list \"{path}\" in `StateMachine::MAY_LOSE`"
                 ))
             })
     }
@@ -106,7 +106,7 @@ pub(crate) struct WriterSchema {
     /// Earlier state schemas in which rows of disk-backed tables may still be encoded, because a
     /// row is rewritten only when it changes.
     #[serde(rename = "rows")]
-    rows: Vec<Schema>,
+    row_schemas: Vec<Schema>,
 }
 
 /// The conditions under which an application version may open a saved state.
@@ -123,7 +123,7 @@ pub(crate) struct StateCompatibility {
 
 impl WriterSchema {
     /// Checks that `reader` can open the saved state. Deliberately removed fields are exempt.
-    /// `rows_stay` means that table rows remain on disk without being decoded and rewritten.
+    /// `keeps_rows` means that table rows remain on disk without being decoded and rewritten.
     ///
     /// # Errors
     /// Returns an explanation if values would be lost.
@@ -131,28 +131,28 @@ impl WriterSchema {
         self,
         reader: &AppSchema,
         removed_fields: &BTreeSet<String>,
-        rows_stay: bool,
+        keeps_rows: bool,
     ) -> Result<StateCompatibility, String> {
-        let Self { state, may_lose, mut rows } = self;
+        let Self { state, may_lose, mut row_schemas } = self;
         // Earlier row schemas matter only if the old rows are kept.
-        rows.retain(|_| rows_stay);
+        row_schemas.retain(|_| keeps_rows);
         if state == reader.state {
-            return Ok(StateCompatibility { row_schemas: rows, ..StateCompatibility::default() });
+            return Ok(StateCompatibility { row_schemas, ..StateCompatibility::default() });
         }
         let may_lose = |path: &str| {
             [&reader.may_lose, &may_lose, removed_fields].iter().any(|set| set.contains(path))
         };
         let mut found = reader.state.differences(&state);
-        let earlier = rows.iter().flat_map(|earlier| reader.state.differences(earlier));
+        let earlier = row_schemas.iter().flat_map(|earlier| reader.state.differences(earlier));
         found.extend(earlier.filter(|found| found.is_in_row));
         let key_rejection =
-            found.iter().find_map(Difference::refusal_of_keys).filter(|_| rows_stay);
+            found.iter().find_map(Difference::refusal_of_keys).filter(|_| keeps_rows);
         if let Some(rejection) =
             key_rejection.or_else(|| found.iter().find_map(|found| found.refusal(&may_lose)))
         {
             return Err(rejection);
         }
-        let row_error = found.iter().filter(|found| rows_stay && found.is_in_row).find_map(
+        let row_error = found.iter().filter(|found| keeps_rows && found.is_in_row).find_map(
             |found| match &found.harm {
                 Incompatibility::Unreadable(reason) => Some(format!(
                     "a table has a row that this application version cannot read. {}: {reason}. \
@@ -164,14 +164,14 @@ impl WriterSchema {
                 _ => None,
             },
         );
-        if rows_stay && !rows.contains(&state) {
-            rows.push(state);
+        if keeps_rows && !row_schemas.contains(&state) {
+            row_schemas.push(state);
         }
         let ignored = found.into_iter().filter(|found| {
             matches!(found.harm, Incompatibility::Gone(_)) && !may_lose(&found.place)
         });
         Ok(StateCompatibility {
-            row_schemas: rows,
+            row_schemas,
             row_error,
             ignored_fields: ignored.map(|found| found.place).collect(),
         })

@@ -50,7 +50,7 @@ impl Schema {
             reader: self,
             writer,
             differences: Vec::new(),
-            seen: BTreeSet::new(),
+            visited: BTreeSet::new(),
             is_in_row: false,
         };
         comparison.compare("", (&self.root, ""), (&writer.root, ""));
@@ -68,16 +68,16 @@ struct SchemaComparison<'a> {
     differences: Vec<Difference>,
     /// The reader's type name, the writer's type name and `is_in_row` for each comparison so far,
     /// so that recursive types terminate.
-    seen: BTreeSet<(String, String, bool)>,
+    visited: BTreeSet<(String, String, bool)>,
     /// Whether the walk is inside a row of a disk-backed `Table`.
     is_in_row: bool,
 }
 
 impl SchemaComparison<'_> {
-    fn record(&mut self, place: &str, harm: Incompatibility) {
+    fn record(&mut self, path: &str, incompatibility: Incompatibility) {
         self.differences.push(Difference {
-            place: place.to_owned(),
-            harm,
+            place: path.to_owned(),
+            harm: incompatibility,
             is_in_row: self.is_in_row,
         });
     }
@@ -99,7 +99,7 @@ impl SchemaComparison<'_> {
         let has_names = |side: NamedType<'_>| matches!(side.0, Type::Fields(_) | Type::Variants(_));
         if has_names(reader)
             && has_names(writer)
-            && !self.seen.insert((reader.1.to_owned(), writer.1.to_owned(), self.is_in_row))
+            && !self.visited.insert((reader.1.to_owned(), writer.1.to_owned(), self.is_in_row))
         {
             return;
         }
@@ -119,7 +119,7 @@ impl SchemaComparison<'_> {
     fn compare_resolved(
         &mut self,
         path: &str,
-        (reader, ours): NamedType<'_>,
+        (reader, reader_name): NamedType<'_>,
         (writer, theirs): NamedType<'_>,
     ) {
         let is_precise = !self.reader.is_coarse && !self.writer.is_coarse;
@@ -131,14 +131,14 @@ impl SchemaComparison<'_> {
                 self.compare_unnamed(path, reader, writer);
             }
             // The unit type ("nothing") is encoded as nil, which decodes as `None`.
-            (Type::Maybe(_), Type::Plain(plain)) if plain == "nothing" => {}
+            (Type::Maybe(_), Type::Plain(primitive)) if primitive == "nothing" => {}
             (Type::Maybe(reader), writer) => self.compare(path, (reader, ""), (writer, theirs)),
             (reader, Type::Maybe(writer)) => {
                 self.record_unreadable(
                     path,
                     "the value may be `None`, but the field is not optional",
                 );
-                self.compare(path, (reader, ours), (writer, ""));
+                self.compare(path, (reader, reader_name), (writer, ""));
             }
             (Type::Set(reader), Type::List(writer)) if is_precise => {
                 self.record(
@@ -172,18 +172,22 @@ impl SchemaComparison<'_> {
                     .zip(writers)
                     .for_each(|(reader, writer)| self.compare_unnamed(path, reader, writer));
             }
-            (Type::Table(key, row, stored), Type::Table(their_key, their_row, their_stored)) => {
-                if !self.is_in_row && !self.is_same_key(stored, their_stored, 0) {
+            (
+                Type::Table(key, row, stored_key),
+                Type::Table(writer_key, writer_row, writer_stored_key),
+            ) => {
+                if !self.is_in_row && !self.has_same_key_encoding(stored_key, writer_stored_key, 0)
+                {
                     self.record(path, Incompatibility::Key);
                 }
-                self.compare_unnamed(path, key, their_key);
+                self.compare_unnamed(path, key, writer_key);
                 let was_in_row = std::mem::replace(&mut self.is_in_row, true);
-                self.compare_unnamed(path, row, their_row);
+                self.compare_unnamed(path, row, writer_row);
                 self.is_in_row = was_in_row;
             }
             (
                 Type::Map(key, value) | Type::Table(key, value, _),
-                Type::Map(their_key, theirs) | Type::Table(their_key, theirs, _),
+                Type::Map(writer_key, theirs) | Type::Table(writer_key, theirs, _),
             ) => {
                 if matches!((reader, writer), (Type::Map(..), Type::Table(..)))
                     && !self.is_in_row
@@ -191,11 +195,11 @@ impl SchemaComparison<'_> {
                 {
                     self.record(path, Incompatibility::Key);
                 }
-                self.compare_unnamed(path, key, their_key);
+                self.compare_unnamed(path, key, writer_key);
                 self.compare_unnamed(path, value, theirs);
             }
             (Type::Fields(readers), Type::Fields(writers)) => {
-                self.compare_fields((readers, ours), (writers, theirs));
+                self.compare_fields((readers, reader_name), (writers, theirs));
             }
             (Type::Fields(_), Type::Map(..)) => {
                 self.record(
@@ -206,7 +210,7 @@ impl SchemaComparison<'_> {
                 );
             }
             (Type::Variants(readers), Type::Variants(writers)) => {
-                self.compare_variants((readers, ours), (writers, theirs));
+                self.compare_variants((readers, reader_name), (writers, theirs));
             }
             (Type::Tagged(tag, readers), Type::Tagged(their_tag, writers)) if tag == their_tag => {
                 for name in writers.difference(readers).filter(|_| !readers.is_empty()) {
@@ -219,14 +223,14 @@ impl SchemaComparison<'_> {
                 self.record(path, Incompatibility::Unseen);
             }
             (Type::Plain(reader), Type::Plain(writer)) => {
-                let plain = |name: &'_ str| {
+                let primitive = |name: &'_ str| {
                     if is_precise { name.to_owned() } else { name.replace("nonzero ", "") }
                 };
-                if let Some(harm) = compare_primitives(&plain(reader), &plain(writer)) {
+                if let Some(harm) = compare_primitives(&primitive(reader), &primitive(writer)) {
                     self.record(path, harm);
                 }
             }
-            (Type::Plain(plain), Type::Variants(variants)) if plain == "text" => {
+            (Type::Plain(primitive), Type::Variants(variants)) if primitive == "text" => {
                 if variants.values().any(|variant| *variant != Type::Plain("nothing".into())) {
                     self.record_unreadable(
                         path,
@@ -234,7 +238,7 @@ impl SchemaComparison<'_> {
                     );
                 }
             }
-            (Type::Variants(_), Type::Plain(plain)) if plain == "text" => {
+            (Type::Variants(_), Type::Plain(primitive)) if primitive == "text" => {
                 self.record_unreadable(path, "the string may not match any enum variant");
             }
             _ => self.record_unreadable(path, "incompatible types"),
@@ -244,23 +248,24 @@ impl SchemaComparison<'_> {
     /// Checks that the reader knows every variant of the writer, and compares their contents.
     fn compare_variants(
         &mut self,
-        (readers, reader_name): (&BTreeMap<String, Type>, &str),
-        (writers, writer_name): (&BTreeMap<String, Type>, &str),
+        (reader_variants, reader_name): (&BTreeMap<String, Type>, &str),
+        (writer_variants, writer_name): (&BTreeMap<String, Type>, &str),
     ) {
-        let has_other = self.reader.names.get(reader_name).is_some_and(|names| names.takes_others);
-        for (name, writer) in writers {
-            let (our_variant, their_variant) =
+        let has_catch_all =
+            self.reader.name_indexes.get(reader_name).is_some_and(|names| names.accepts_unknown);
+        for (name, writer) in writer_variants {
+            let (reader_variant, writer_variant) =
                 (format!("{reader_name}::{name}"), format!("{writer_name}::{name}"));
-            let path = display_name(&our_variant);
-            match readers.get(name) {
+            let path = display_name(&reader_variant);
+            match reader_variants.get(name) {
                 Some(reader) => {
-                    self.compare(&path, (reader, &our_variant), (writer, &their_variant));
+                    self.compare(&path, (reader, &reader_variant), (writer, &writer_variant));
                 }
                 None if self
                     .writer
                     .aliases(writer_name, name)
-                    .any(|other| readers.contains_key(other)) => {}
-                None if has_other => self.record(
+                    .any(|other| reader_variants.contains_key(other)) => {}
+                None if has_catch_all => self.record(
                     &path,
                     Incompatibility::Changed(
                         "this variant would be read as the `#[serde(other)]` variant".into(),
@@ -275,19 +280,19 @@ impl SchemaComparison<'_> {
     /// that the reader ignores, and required fields that the writer lacks.
     fn compare_fields(
         &mut self,
-        (readers, reader_name): (&BTreeMap<String, Field>, &str),
-        (writers, writer_name): (&BTreeMap<String, Field>, &str),
+        (reader_fields, reader_name): (&BTreeMap<String, Field>, &str),
+        (writer_fields, writer_name): (&BTreeMap<String, Field>, &str),
     ) {
         let (mut matched, mut removed) = (BTreeSet::new(), Vec::new());
         let (reader_schema, writer_schema) = (self.reader, self.writer);
-        for (name, writer) in writers.iter().filter(|(_, field)| field.alias.is_none()) {
+        for (name, writer) in writer_fields.iter().filter(|(_, field)| field.alias.is_none()) {
             // The tracer cannot always tell which of a field's names is the serialized one.
             let may_be_written =
-                |other: &&str| writers.get(*other).is_some_and(|field| field.alias.is_none());
+                |other: &&str| writer_fields.get(*other).is_some_and(|field| field.alias.is_none());
             let mut names = writer_schema.aliases(writer_name, name).filter(may_be_written);
-            let Some((name, reader)) = readers
+            let Some((name, reader)) = reader_fields
                 .get_key_value(name)
-                .or_else(|| names.find_map(|name| readers.get_key_value(name)))
+                .or_else(|| names.find_map(|name| reader_fields.get_key_value(name)))
             else {
                 removed.push(name);
                 continue;
@@ -296,30 +301,31 @@ impl SchemaComparison<'_> {
             matched.extend(reader_schema.aliases(reader_name, name).chain([canonical.as_str()]));
             self.compare_unnamed(
                 &field_path(reader_name, canonical),
-                &readers.get(canonical).unwrap_or(reader).holds,
-                &writer.holds,
+                &reader_fields.get(canonical).unwrap_or(reader).value_type,
+                &writer.value_type,
             );
         }
-        let new = readers
+        let added = reader_fields
             .iter()
             .filter(|(name, field)| field.alias.is_none() && !matched.contains(name.as_str()));
-        let new: Vec<(&String, &Field)> = new.collect();
-        let is_strict = self.reader.names.get(reader_name).is_some_and(|names| !names.takes_others);
+        let added: Vec<(&String, &Field)> = added.collect();
+        let denies_unknown_fields =
+            self.reader.name_indexes.get(reader_name).is_some_and(|names| !names.accepts_unknown);
         for name in removed {
             self.record(
                 &field_path(reader_name, name),
                 Incompatibility::Gone(
-                    new.iter().map(|(name, _)| field_path(reader_name, name)).collect(),
+                    added.iter().map(|(name, _)| field_path(reader_name, name)).collect(),
                 ),
             );
-            if is_strict {
+            if denies_unknown_fields {
                 self.record_unreadable(
                     &field_path(reader_name, name),
                     "unknown field, rejected by `deny_unknown_fields`",
                 );
             }
         }
-        for (name, _) in new.iter().filter(|(_, field)| !field.optional) {
+        for (name, _) in added.iter().filter(|(_, field)| !field.optional) {
             self.record_unreadable(
                 &field_path(reader_name, name),
                 "this field is missing and has no default; add `#[serde(default)]`",
@@ -329,9 +335,9 @@ impl SchemaComparison<'_> {
 
     /// Whether the reader encodes every key of the writer to the same bytes. The key encoding
     /// depends on positions and widths, not on names.
-    fn is_same_key(&self, reader: &Type, writer: &Type, level: usize) -> bool {
+    fn has_same_key_encoding(&self, reader: &Type, writer: &Type, depth: usize) -> bool {
         let (reader, writer) = (self.reader.resolve(reader, ""), self.writer.resolve(writer, ""));
-        self.has_same_key_layout(reader, writer, level)
+        self.has_same_key_layout(reader, writer, depth)
     }
 
     fn has_same_key_layout(
@@ -340,7 +346,8 @@ impl SchemaComparison<'_> {
         writer: NamedType<'_>,
         depth: usize,
     ) -> bool {
-        let same = |reader: &Type, writer: &Type| self.is_same_key(reader, writer, depth + 1);
+        let same =
+            |reader: &Type, writer: &Type| self.has_same_key_encoding(reader, writer, depth + 1);
         match (reader.0, writer.0) {
             // A recursive key type has been compared in full by this depth.
             _ if depth > 8 => true,
@@ -353,38 +360,41 @@ impl SchemaComparison<'_> {
             | (Type::List(reader) | Type::Set(reader), Type::List(writer) | Type::Set(writer)) => {
                 same(reader, writer)
             }
-            (Type::Map(key, value), Type::Map(their_key, theirs)) => {
-                same(key, their_key) && same(value, theirs)
+            (Type::Map(key, value), Type::Map(writer_key, writer_type)) => {
+                same(key, writer_key) && same(value, writer_type)
             }
-            (ours, theirs) => {
-                let (Some(readers), Some(writers)) =
+            (reader_type, writer_type) => {
+                let (Some(reader_parts), Some(writer_parts)) =
                     (self.reader.parts_in_order(reader), self.writer.parts_in_order(writer))
                 else {
                     return false;
                 };
                 // An enum may gain variants at the end. A struct or tuple must keep its length.
-                let fits = match (ours, theirs) {
-                    (Type::Variants(_), Type::Variants(_)) => readers.len() >= writers.len(),
+                let is_len_compatible = match (reader_type, writer_type) {
+                    (Type::Variants(_), Type::Variants(_)) => {
+                        reader_parts.len() >= writer_parts.len()
+                    }
                     (Type::Variants(_), _) | (_, Type::Variants(_)) => false,
-                    _ => readers.len() == writers.len(),
+                    _ => reader_parts.len() == writer_parts.len(),
                 };
-                fits && readers.iter().zip(&writers).all(
-                    |((our_name, ours), (their_name, theirs))| {
-                        let has_moved = our_name != their_name
-                            && !their_name.is_empty()
-                            && readers.iter().any(|(name, _)| name == their_name);
-                        let (our_owner, their_owner) = (
-                            format!("{}::{our_name}", reader.1),
-                            format!("{}::{their_name}", writer.1),
-                        );
-                        !has_moved
-                            && self.has_same_key_layout(
-                                self.reader.resolve(ours, &our_owner),
-                                self.writer.resolve(theirs, &their_owner),
-                                depth + 1,
-                            )
-                    },
-                )
+                is_len_compatible
+                    && reader_parts.iter().zip(&writer_parts).all(
+                        |((reader_name, reader_type), (writer_name, writer_type))| {
+                            let has_moved = reader_name != writer_name
+                                && !writer_name.is_empty()
+                                && reader_parts.iter().any(|(name, _)| name == writer_name);
+                            let (reader_path, writer_path) = (
+                                format!("{}::{reader_name}", reader.1),
+                                format!("{}::{writer_name}", writer.1),
+                            );
+                            !has_moved
+                                && self.has_same_key_layout(
+                                    self.reader.resolve(reader_type, &reader_path),
+                                    self.writer.resolve(writer_type, &writer_path),
+                                    depth + 1,
+                                )
+                        },
+                    )
             }
         }
     }
@@ -392,8 +402,12 @@ impl SchemaComparison<'_> {
 
 impl Schema {
     /// Returns all names of the field or variant `name`, including its aliases.
-    fn aliases<'a>(&'a self, owner: &str, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-        let indexes = self.names.get(owner).map(|names| &names.places);
+    fn aliases<'a>(
+        &'a self,
+        type_name: &str,
+        name: &str,
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
+        let indexes = self.name_indexes.get(type_name).map(|names| &names.indexes);
         let index = indexes.and_then(|indexes| indexes.get(name)).copied();
         indexes
             .into_iter()
@@ -405,17 +419,17 @@ impl Schema {
     /// Returns the elements, fields or variants in declaration order, with one name each.
     fn parts_in_order<'a>(
         &'a self,
-        (ty, owner): NamedType<'a>,
+        (ty, type_name): NamedType<'a>,
     ) -> Option<Vec<(&'a str, &'a Type)>> {
         let named: Vec<(&String, &Type)> = match ty {
             Type::Tuple(parts) => return Some(parts.iter().map(|part| ("", part)).collect()),
             Type::Fields(fields) => {
-                fields.iter().map(|(name, field)| (name, &field.holds)).collect()
+                fields.iter().map(|(name, field)| (name, &field.value_type)).collect()
             }
             Type::Variants(variants) => variants.iter().collect(),
             _ => return None,
         };
-        let indexes = &self.names.get(owner)?.places;
+        let indexes = &self.name_indexes.get(type_name)?.indexes;
         let by_index: BTreeMap<_, _> = named
             .into_iter()
             .map(|(name, part)| (indexes.get(name), (name.as_str(), part)))
@@ -434,8 +448,10 @@ pub(super) fn parse_numeric_type(name: &str) -> Option<(char, u32, bool)> {
 /// Checks whether the primitive type `reader` can represent every value of `writer`.
 fn compare_primitives(reader: &str, writer: &str) -> Option<Incompatibility> {
     let reason = format!("not every `{writer}` fits into `{reader}`");
-    let (Some((reader_kind, reader_bits, takes_zero)), Some((writer_kind, writer_bits, has_zero))) =
-        (parse_numeric_type(reader), parse_numeric_type(writer))
+    let (
+        Some((reader_kind, reader_bits, reader_allows_zero)),
+        Some((writer_kind, writer_bits, writer_allows_zero)),
+    ) = (parse_numeric_type(reader), parse_numeric_type(writer))
     else {
         // A `char` ("letter") can be read as a string, and a string as bytes.
         let fits =
@@ -455,5 +471,6 @@ fn compare_primitives(reader: &str, writer: &str) -> Option<Incompatibility> {
         ('i', 'u') => reader_bits > writer_bits,
         _ => reader_bits >= writer_bits,
     };
-    (!fits || has_zero && !takes_zero).then_some(Incompatibility::Unreadable(reason))
+    (!fits || writer_allows_zero && !reader_allows_zero)
+        .then_some(Incompatibility::Unreadable(reason))
 }

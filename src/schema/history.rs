@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::{Incompatibility, Schema, app_schema::AppSchema, value::IgnoredField};
 
 /// How many application versions the history retains.
-const RELEASES_MAX: usize = 3;
+const APP_VERSIONS_MAX: usize = 3;
 
 /// The schemas that a node knows of. Stored and sent by field name, so the serialized names must
 /// not change.
@@ -30,18 +30,18 @@ const RELEASES_MAX: usize = 3;
 pub(crate) struct SchemaHistory {
     /// The application version that last ran on this directory.
     #[serde(rename = "last")]
-    last: Option<AppSchema>,
+    last_started: Option<AppSchema>,
     #[serde(rename = "past")]
-    pub(crate) past: RetiredSchemas,
+    pub(crate) retired: RetiredSchemas,
     /// The command schema fingerprint of each other member, by node ID.
     #[serde(rename = "members")]
-    members: BTreeMap<u64, u64>,
+    member_fingerprints: BTreeMap<u64, u64>,
     /// The command schema fingerprint of each recent application version.
     #[serde(rename = "releases")]
-    releases: BTreeMap<u32, u64>,
+    version_fingerprints: BTreeMap<u32, u64>,
     /// Command schemas by fingerprint.
     #[serde(rename = "commands")]
-    commands: BTreeMap<u64, Schema>,
+    command_schemas: BTreeMap<u64, Schema>,
 }
 
 /// The fields and schemas that earlier upgrades have retired. Members share this with each other.
@@ -49,10 +49,10 @@ pub(crate) struct SchemaHistory {
 pub(crate) struct RetiredSchemas {
     /// The paths of fields that were removed deliberately.
     #[serde(rename = "gone")]
-    pub(crate) gone: BTreeSet<String>,
+    pub(crate) removed_fields: BTreeSet<String>,
     /// The IDs of superseded schemas. Starting one of them again is a rollback.
     #[serde(rename = "replaced")]
-    replaced: BTreeSet<u64>,
+    superseded_ids: BTreeSet<u64>,
 }
 
 /// The checks that an application version must pass before it runs on a directory.
@@ -70,15 +70,19 @@ pub(crate) struct StartupCheck {
 
 impl StartupCheck {
     /// Whether the caller has to scan the log.
-    pub(crate) fn needs_log(&self) -> bool {
+    pub(crate) fn needs_log_scan(&self) -> bool {
         self.rejection.is_some() || !self.unsupported_fields.is_empty()
     }
 
-    /// Returns why this version must not start on a directory with MessagePack commands. `logged`
+    /// Returns why this version must not start on a directory with MessagePack commands. `logged_command`
     /// is a command that it would replay.
-    pub(crate) fn rejection(&self, current: &AppSchema, logged: Option<&[u8]>) -> Option<String> {
+    pub(crate) fn rejection_reason(
+        &self,
+        current: &AppSchema,
+        logged_command: Option<&[u8]>,
+    ) -> Option<String> {
         self.rejection.clone().or_else(|| {
-            let ignored = current.command.check_value(logged?).ignored;
+            let ignored = current.command.check_value(logged_command?).ignored_fields;
             let IgnoredField { path: place, .. } = ignored
                 .into_iter()
                 .find(|field| !field.is_zero && self.unsupported_fields.contains(&field.path))?;
@@ -96,151 +100,175 @@ impl StartupCheck {
 impl SchemaHistory {
     /// Records the application version that is starting, and returns the checks it must pass.
     pub(crate) fn record_start(&mut self, current: &AppSchema) -> StartupCheck {
-        let last = self.last.replace(current.clone()).filter(|last| last != current);
-        self.record_release(current.release, current.fingerprints.0, &current.command);
-        let RetiredSchemas { gone, replaced } = &mut self.past;
+        let previous =
+            self.last_started.replace(current.clone()).filter(|previous| previous != current);
+        self.record_app_version(current.app_version, current.fingerprints.0, &current.command);
+        let RetiredSchemas { removed_fields, superseded_ids } = &mut self.retired;
         // A field that the previous version had is live again, even if it was once removed.
-        gone.retain(|path| {
-            last.as_ref().is_none_or(|last| {
-                ![&last.command, &last.query, &last.state]
+        removed_fields.retain(|path| {
+            previous.as_ref().is_none_or(|previous| {
+                ![&previous.command, &previous.query, &previous.state]
                     .iter()
                     .any(|schema| schema.has_field(path))
             })
         });
-        gone.extend(current.may_lose.iter().cloned());
-        let (Some(last), mut start) = (last, StartupCheck::default()) else {
+        removed_fields.extend(current.may_lose.iter().cloned());
+        let (Some(previous), mut check) = (previous, StartupCheck::default()) else {
             return StartupCheck::default();
         };
         // A schema can change without a new version number, so also recognize a superseded schema.
-        let is_rollback = current.release < last.release
-            || current.release == last.release && replaced.contains(&current.id());
+        let is_rollback = current.app_version < previous.app_version
+            || current.app_version == previous.app_version
+                && superseded_ids.contains(&current.id());
         if !is_rollback {
             // This is an upgrade. Fields that it drops count as deliberately removed, unless they
             // look like a rename.
-            replaced.extend(Some(last.id()).filter(|last| *last != current.id()));
+            superseded_ids.extend(Some(previous.id()).filter(|previous| *previous != current.id()));
             let may_lose = |path: &str| current.may_lose.contains(path);
-            start.rejection = current.command.rejection(&last.command, &may_lose);
-            let sides = [
-                (&current.command, &last.command),
-                (&current.query, &last.query),
-                (&current.state, &last.state),
+            check.rejection = current.command.rejection_reason(&previous.command, &may_lose);
+            let schema_pairs = [
+                (&current.command, &previous.command),
+                (&current.query, &previous.query),
+                (&current.state, &previous.state),
             ];
-            let found = sides.into_iter().flat_map(|(reader, writer)| reader.differences(writer));
+            let found =
+                schema_pairs.into_iter().flat_map(|(reader, writer)| reader.differences(writer));
             let removed = found.filter(|found| {
                 matches!(found.harm, Incompatibility::Gone(_)) && found.refusal(&may_lose).is_none()
             });
-            start.removed_fields.extend(removed.map(|found| found.place));
+            check.removed_fields.extend(removed.map(|found| found.place));
         }
-        gone.extend(start.removed_fields.iter().cloned());
-        start.unsupported_fields.extend(last.command.fields_missing_from(&current.command));
-        start.unsupported_fields.retain(|path| !gone.contains(path));
+        removed_fields.extend(check.removed_fields.iter().cloned());
+        check.unsupported_fields.extend(previous.command.fields_missing_from(&current.command));
+        check.unsupported_fields.retain(|path| !removed_fields.contains(path));
         if is_rollback {
-            start.lost_fields.extend(
-                last.state
+            check.lost_fields.extend(
+                previous
+                    .state
                     .fields_missing_from(&current.state)
                     .into_iter()
-                    .filter(|path| !gone.contains(path)),
+                    .filter(|path| !removed_fields.contains(path)),
             );
         }
-        start
+        check
     }
 
-    fn record_release(&mut self, release: u32, fingerprint: u64, command: &Schema) {
-        self.releases.insert(release, fingerprint);
-        self.commands.entry(fingerprint).or_insert_with(|| command.clone());
+    fn record_app_version(&mut self, app_version: u32, fingerprint: u64, command: &Schema) {
+        self.version_fingerprints.insert(app_version, fingerprint);
+        self.command_schemas.entry(fingerprint).or_insert_with(|| command.clone());
     }
 
-    /// Merges the history received from `member`. Its second-hand information is used only for
+    /// Merges the history received from `peer_id`. Its second-hand information is used only for
     /// members that this node knows nothing about.
     pub(crate) fn merge_from_peer(
         &mut self,
         local_id: u64,
-        member: u64,
+        peer_id: u64,
         peer_history: SchemaHistory,
     ) {
-        let SchemaHistory { last: Some(program), past, members, commands, .. } = peer_history
+        let SchemaHistory {
+            last_started: Some(peer_schema),
+            retired,
+            member_fingerprints,
+            command_schemas,
+            ..
+        } = peer_history
         else {
             return;
         };
-        self.record_release(program.release, program.fingerprints.0, &program.command);
-        self.members.insert(member, program.fingerprints.0);
-        self.past.gone.extend(past.gone);
-        self.past.replaced.extend(past.replaced);
-        for (other, fingerprint) in members.into_iter().filter(|(other, _)| *other != local_id) {
+        self.record_app_version(
+            peer_schema.app_version,
+            peer_schema.fingerprints.0,
+            &peer_schema.command,
+        );
+        self.member_fingerprints.insert(peer_id, peer_schema.fingerprints.0);
+        self.retired.removed_fields.extend(retired.removed_fields);
+        self.retired.superseded_ids.extend(retired.superseded_ids);
+        for (node_id, fingerprint) in
+            member_fingerprints.into_iter().filter(|(node_id, _)| *node_id != local_id)
+        {
             if let (Entry::Vacant(vacant), Some(schema)) =
-                (self.members.entry(other), commands.get(&fingerprint))
+                (self.member_fingerprints.entry(node_id), command_schemas.get(&fingerprint))
             {
                 vacant.insert(fingerprint);
-                self.commands.entry(fingerprint).or_insert_with(|| schema.clone());
+                self.command_schemas.entry(fingerprint).or_insert_with(|| schema.clone());
             }
         }
     }
 
     /// Returns the schemas of the application version that runs on this directory.
     pub(crate) fn into_app_schema(self) -> Option<AppSchema> {
-        self.last
+        self.last_started
     }
 
     /// Records a member's command schema fingerprint, or `None` if its build reports none. Returns
     /// `false` if the schema with that fingerprint is unknown.
-    pub(crate) fn record_member_schema(&mut self, member: u64, fingerprint: Option<u64>) -> bool {
+    pub(crate) fn record_member_schema(&mut self, node_id: u64, fingerprint: Option<u64>) -> bool {
         match fingerprint {
-            Some(fingerprint) => self.members.insert(member, fingerprint),
-            None => self.members.remove(&member),
+            Some(fingerprint) => self.member_fingerprints.insert(node_id, fingerprint),
+            None => self.member_fingerprints.remove(&node_id),
         };
-        fingerprint.is_none_or(|fingerprint| self.commands.contains_key(&fingerprint))
+        fingerprint.is_none_or(|fingerprint| self.command_schemas.contains_key(&fingerprint))
     }
 
     /// Drops former members and unreferenced command schemas. Returns whether there were any.
     pub(crate) fn prune(&mut self, is_member: impl Fn(u64) -> bool) -> bool {
-        let before = (self.members.len(), self.commands.len());
-        self.members.retain(|node, _| is_member(*node));
-        while self.releases.len() > RELEASES_MAX {
-            self.releases.pop_first();
+        let before = (self.member_fingerprints.len(), self.command_schemas.len());
+        self.member_fingerprints.retain(|node_id, _| is_member(*node_id));
+        while self.version_fingerprints.len() > APP_VERSIONS_MAX {
+            self.version_fingerprints.pop_first();
         }
-        let local = self.last.as_ref().map(|last| last.fingerprints.0);
-        let used: BTreeSet<u64> =
-            self.members.values().chain(self.releases.values()).copied().chain(local).collect();
-        self.commands.retain(|fingerprint, _| used.contains(fingerprint));
-        before != (self.members.len(), self.commands.len())
+        let local = self.last_started.as_ref().map(|last| last.fingerprints.0);
+        let used: BTreeSet<u64> = self
+            .member_fingerprints
+            .values()
+            .chain(self.version_fingerprints.values())
+            .copied()
+            .chain(local)
+            .collect();
+        self.command_schemas.retain(|fingerprint, _| used.contains(fingerprint));
+        before != (self.member_fingerprints.len(), self.command_schemas.len())
     }
 
     /// Returns the last known command schema fingerprint of each other member.
-    pub(crate) fn members(&self) -> &BTreeMap<u64, u64> {
-        &self.members
+    pub(crate) fn member_fingerprints(&self) -> &BTreeMap<u64, u64> {
+        &self.member_fingerprints
     }
 
-    /// Whether `fingerprint` belongs to an application version older than `release`.
-    pub(crate) fn is_older_release(&self, fingerprint: u64, release: u32) -> bool {
-        self.releases.range(..release).any(|(_, commands)| *commands == fingerprint)
+    /// Whether `fingerprint` belongs to an application version older than `app_version`.
+    pub(crate) fn is_older_app_version(&self, fingerprint: u64, app_version: u32) -> bool {
+        self.version_fingerprints.range(..app_version).any(|(_, known)| *known == fingerprint)
     }
 
-    pub(crate) fn release_fingerprint(&self, release: u32) -> Option<u64> {
-        self.releases.get(&release).copied()
+    pub(crate) fn app_version_fingerprint(&self, app_version: u32) -> Option<u64> {
+        self.version_fingerprints.get(&app_version).copied()
     }
 
     /// Masks each field of `command` that another member does not know and that has its default
-    /// value. `is_same` detects a default value: it tests whether the masked bytes still decode to
+    /// value. `decodes_equal` detects a default value: it tests whether the masked bytes still decode to
     /// the same command on this node.
     pub(crate) fn mask_unknown_defaults(
         &self,
         command: &[u8],
-        is_same: impl Fn(&[u8]) -> bool,
+        decodes_equal: impl Fn(&[u8]) -> bool,
     ) -> Vec<u8> {
         let mut masked = command.to_vec();
-        for schema in self.members.values().filter_map(|fingerprint| self.commands.get(fingerprint))
+        for schema in self
+            .member_fingerprints
+            .values()
+            .filter_map(|fingerprint| self.command_schemas.get(fingerprint))
         {
             // Never mask a removed field: members that have not been upgraded still need it.
             for field in schema
                 .check_value(&masked)
-                .ignored
+                .ignored_fields
                 .iter()
-                .filter(|field| !self.past.gone.contains(&field.path))
+                .filter(|field| !self.retired.removed_fields.contains(&field.path))
             {
-                let mut without = masked.clone();
-                field.mask_in(&mut without);
-                if is_same(&without) {
-                    masked = without;
+                let mut candidate = masked.clone();
+                field.mask_in(&mut candidate);
+                if decodes_equal(&candidate) {
+                    masked = candidate;
                 }
             }
         }
@@ -248,32 +276,35 @@ impl SchemaHistory {
     }
 
     /// Whether the schema with `fingerprint` is unknown or would ignore a field of `command`.
-    pub(crate) fn ignores_any(&self, fingerprint: u64, command: &[u8]) -> bool {
-        self.commands
+    pub(crate) fn may_ignore_fields(&self, fingerprint: u64, command: &[u8]) -> bool {
+        self.command_schemas
             .get(&fingerprint)
-            .is_none_or(|schema| !schema.check_value(command).ignored.is_empty())
+            .is_none_or(|schema| !schema.check_value(command).ignored_fields.is_empty())
     }
 
-    /// Checks how the schema with `fingerprint` would decode `command`. `is_same` tests whether
+    /// Checks how the schema with `fingerprint` would decode `command`. `decodes_equal` tests whether
     /// modified bytes still decode to the same command on this node.
     pub(crate) fn readability(
         &self,
         fingerprint: u64,
         command: &[u8],
-        is_same: impl Fn(&[u8]) -> bool,
+        decodes_equal: impl Fn(&[u8]) -> bool,
     ) -> Readability {
-        let Some(schema) = self.commands.get(&fingerprint) else { return Readability::Unknown };
+        let Some(schema) = self.command_schemas.get(&fingerprint) else {
+            return Readability::Unknown;
+        };
         let report = schema.check_value(command);
         // An ignored field matters only if the command means something else without it.
-        let needed =
-            report.ignored.iter().filter(|field| !self.past.gone.contains(&field.path)).find(
-                |field| {
-                    let mut without = command.to_vec();
-                    field.mask_in(&mut without);
-                    !is_same(&without)
-                },
-            );
-        match (needed, report.error) {
+        let significant_field = report
+            .ignored_fields
+            .iter()
+            .filter(|field| !self.retired.removed_fields.contains(&field.path))
+            .find(|field| {
+                let mut masked = command.to_vec();
+                field.mask_in(&mut masked);
+                !decodes_equal(&masked)
+            });
+        match (significant_field, report.error) {
             (Some(field), _) => Readability::IgnoresField(field.path.clone()),
             (None, Some(reason)) => Readability::Unreadable(reason),
             (None, None) => Readability::Readable,

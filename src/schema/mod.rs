@@ -77,7 +77,7 @@ pub enum Type {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Field {
     #[serde(rename = "holds")]
-    holds: Type,
+    value_type: Type,
     /// Whether the field may be omitted. Also `true` if the tracer could not tell.
     #[serde(default)]
     optional: bool,
@@ -91,11 +91,11 @@ pub struct Field {
 struct NameIndex {
     /// The declaration index of each field or variant. Aliases share an index.
     #[serde(rename = "places")]
-    places: BTreeMap<String, u64>,
+    indexes: BTreeMap<String, u64>,
     /// Whether unknown names are accepted, as in a struct without `deny_unknown_fields` or an enum
     /// with `#[serde(other)]`.
     #[serde(rename = "takes_others")]
-    takes_others: bool,
+    accepts_unknown: bool,
 }
 
 /// A root type and the definitions of all types that it contains.
@@ -106,7 +106,7 @@ pub struct Schema {
     types: BTreeMap<String, Type>,
     /// Keyed by type name, or by `Type::Variant` for a struct variant.
     #[serde(rename = "names")]
-    names: BTreeMap<String, NameIndex>,
+    name_indexes: BTreeMap<String, NameIndex>,
     /// Whether this schema comes from the legacy tracer, which detected neither sets nor `NonZero`.
     #[serde(default)]
     is_coarse: bool,
@@ -115,7 +115,7 @@ pub struct Schema {
 impl Schema {
     /// Creates a schema from a file written by the test kit's legacy tracer.
     pub fn coarse(root: Type, types: BTreeMap<String, Type>) -> Self {
-        Self { root, types, names: BTreeMap::new(), is_coarse: true }
+        Self { root, types, name_indexes: BTreeMap::new(), is_coarse: true }
     }
 
     /// Resolves a type reference to its definition and name. Any other type is returned with the
@@ -133,24 +133,24 @@ impl Schema {
     pub fn unseen(&self) -> BTreeSet<String> {
         let differences = self.differences(self).into_iter();
         differences
-            .filter(|found| found.harm == Incompatibility::Unseen)
-            .map(|found| found.place)
+            .filter(|difference| difference.harm == Incompatibility::Unseen)
+            .map(|difference| difference.place)
             .collect()
     }
 }
 
 /// Formats a field's path, such as `Account.amount` or `Command::Pay.amount`.
-fn field_path(owner: &str, field: &str) -> String {
-    format!("{}.{field}", display_name(owner))
+fn field_path(type_name: &str, field: &str) -> String {
+    format!("{}.{field}", display_name(type_name))
 }
 
 /// Strips the disambiguating `#2` suffix from a type name.
-fn display_name(owner: &str) -> String {
-    match owner.split_once('#') {
+fn display_name(type_name: &str) -> String {
+    match type_name.split_once('#') {
         Some((name, rest)) => {
             format!("{name}{}", rest.trim_start_matches(|c: char| c.is_ascii_digit()))
         }
-        None => owner.to_owned(),
+        None => type_name.to_owned(),
     }
 }
 

@@ -147,7 +147,7 @@ impl de::Error for TracerError {
 }
 
 /// Identifies a field or variant by its Rust type, enclosing variant and name.
-type PartId = (Name, Name, Name);
+type FieldOrVariantId = (Name, Name, Name);
 
 /// The current probe, and what earlier probes have revealed about valid samples.
 #[derive(Debug, Default)]
@@ -157,16 +157,16 @@ pub(super) struct TracerState {
     /// Whether a panic would abort the process. If so, user code never receives a sample.
     pub(super) panic_aborts: bool,
     /// Whether the probe targets a table key in its stored form, which is not human-readable.
-    pub(super) is_in_key: bool,
+    pub(super) is_in_stored_key: bool,
     /// Whether the samples have been refined, so that a retry may get further.
     pub(super) should_retry: bool,
     /// The stack of fields and variants whose samples are being built.
-    pub(super) sample_stack: Vec<PartId>,
+    pub(super) sample_stack: Vec<FieldOrVariantId>,
     pub(super) depth: usize,
     /// Fields and variants for which no sample can be built.
-    excluded: BTreeSet<PartId>,
+    excluded: BTreeSet<FieldOrVariantId>,
     /// The index into `SAMPLE_STRINGS` to use for each field and visitor.
-    string_choices: BTreeMap<(Option<PartId>, Name), usize>,
+    string_choices: BTreeMap<(Option<FieldOrVariantId>, Name), usize>,
 }
 
 impl TracerState {
@@ -219,11 +219,11 @@ impl TracerState {
     ) -> Result<S::Value, TracerError> {
         let result = seed.deserialize(name.into_deserializer());
         match result {
-            Ok(known) if is_target => {
+            Ok(identifier) if is_target => {
                 // serde's derive parses names into an enum called `__Field`, whose discriminant is
                 // the declaration index.
                 let mut hasher = DiscriminantHasher(0);
-                mem::discriminant(&known).hash(&mut hasher);
+                mem::discriminant(&identifier).hash(&mut hasher);
                 let is_derived = type_name::<S::Value>().ends_with("__Field");
                 self.finish(TypeProbeResult::Index(is_derived.then_some(hasher.0)))
             }
@@ -328,7 +328,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
     type Error = TracerError;
 
     fn is_human_readable(&self) -> bool {
-        !self.state.is_in_key
+        !self.state.is_in_stored_key
     }
 
     plain! {
@@ -353,14 +353,14 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
 
     fn deserialize_str<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
         self.on_kind(SerdeKind::Primitive("text"), visitor_type_names::<V>())?;
-        let here = (self.state.sample_stack.last().copied(), type_name::<V>());
-        let nth = self.state.string_choices.get(&here).copied().unwrap_or(0);
-        let read = visitor.visit_str(SAMPLE_STRINGS[nth]);
-        if read.is_err() && nth + 1 < SAMPLE_STRINGS.len() {
-            self.state.string_choices.insert(here, nth + 1);
+        let choice_key = (self.state.sample_stack.last().copied(), type_name::<V>());
+        let choice_index = self.state.string_choices.get(&choice_key).copied().unwrap_or(0);
+        let result = visitor.visit_str(SAMPLE_STRINGS[choice_index]);
+        if result.is_err() && choice_index + 1 < SAMPLE_STRINGS.len() {
+            self.state.string_choices.insert(choice_key, choice_index + 1);
             self.state.should_retry = true;
         }
-        read
+        result
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TracerError> {
@@ -395,10 +395,10 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         if self.state.depth > SAMPLE_DEPTH_MAX * 4 {
             return Err(TracerError::Other);
         }
-        let read =
+        let result =
             visitor.visit_newtype_struct(TracingDeserializer::new(self.state, self.path, ""));
         self.state.depth -= 1;
-        read
+        result
     }
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
@@ -628,7 +628,7 @@ impl<'de> MapAccess<'de> for FieldSupplier<'_> {
     ) -> Result<S::Value, TracerError> {
         // Erase the error, so that a nested missing field is not attributed to this struct.
         let value =
-            self.state.deserialize_part(seed, self.path).map_err(|_own| TracerError::Other)?;
+            self.state.deserialize_part(seed, self.path).map_err(|_nested| TracerError::Other)?;
         if self.path.is_none() {
             self.state.sample_stack.pop();
         }

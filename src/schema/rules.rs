@@ -21,21 +21,21 @@ impl Difference {
     /// whose values may be dropped.
     pub fn refusal(&self, may_lose: &dyn Fn(&str) -> bool) -> Option<String> {
         let place = &self.place;
-        let list = format!("list \"{place}\" in `StateMachine::MAY_LOSE`");
+        let may_lose_hint = format!("list \"{place}\" in `StateMachine::MAY_LOSE`");
         match &self.harm {
             _ if may_lose(place) => None,
-            Incompatibility::Gone(new) => {
+            Incompatibility::Gone(added) => {
                 // A removed field is rejected only if the struct also gained a field.
                 let (owner, field) = place.split_once('.')?;
-                let (_, new) = new.iter().find(|new| !may_lose(new))?.split_once('.')?;
+                let (_, added) = added.iter().find(|added| !may_lose(added))?.split_once('.')?;
                 Some(format!(
                     "`{field}` of `{owner}` is on disk but missing from this application \
-                     version. If it was renamed to `{new}`, add `#[serde(alias = \"{field}\")]`. \
-                     To drop the field, {list}"
+                     version. If it was renamed to `{added}`, add `#[serde(alias = \"{field}\")]`. \
+                     To drop the field, {may_lose_hint}"
                 ))
             }
             Incompatibility::Changed(reason) => Some(format!(
-                "{} would lose values that are on disk: {reason}. Keep its type, or {list}",
+                "{} would lose values that are on disk: {reason}. Keep its type, or {may_lose_hint}",
                 self.subject()
             )),
             Incompatibility::Unreadable(_) | Incompatibility::Key | Incompatibility::Unseen => None,
@@ -65,44 +65,44 @@ impl Difference {
 
 impl Schema {
     /// Returns why data written with `writer` is rejected, regardless of its values.
-    pub(crate) fn rejection(
+    pub(crate) fn rejection_reason(
         &self,
         writer: &Schema,
         may_lose: &dyn Fn(&str) -> bool,
     ) -> Option<String> {
-        self.differences(writer).iter().find_map(|found| found.refusal(may_lose))
+        self.differences(writer).iter().find_map(|difference| difference.refusal(may_lose))
     }
 
     /// Whether this schema has a field at the given path.
     pub(super) fn has_field(&self, path: &str) -> bool {
-        let has = |owner: &str, ty: &Type| matches!(ty, Type::Fields(fields) if fields.keys().any(|field| field_path(owner, field) == path));
+        let declares_field = |owner: &str, ty: &Type| matches!(ty, Type::Fields(fields) if fields.keys().any(|field| field_path(owner, field) == path));
         self.types.iter().any(|(name, ty)| match ty {
-            Type::Variants(variants) => {
-                variants.iter().any(|(variant, ty)| has(&format!("{name}::{variant}"), ty))
-            }
-            ty => has(name, ty),
+            Type::Variants(variants) => variants
+                .iter()
+                .any(|(variant, ty)| declares_field(&format!("{name}::{variant}"), ty)),
+            ty => declares_field(name, ty),
         })
     }
 
     /// Returns the field paths, including aliases, that this schema reads and `other` does not.
     pub(super) fn fields_missing_from(&self, other: &Schema) -> Vec<String> {
         // Treat every alias as a field of its own, so that the comparison reports it too.
-        let mut all = self.clone();
-        let mut parts: Vec<&mut Type> = all.types.values_mut().collect();
-        while let Some(part) = parts.pop() {
+        let mut expanded = self.clone();
+        let mut pending_types: Vec<&mut Type> = expanded.types.values_mut().collect();
+        while let Some(part) = pending_types.pop() {
             match part {
                 Type::Fields(fields) => {
                     fields.values_mut().for_each(|field| field.alias = None);
                 }
-                Type::Variants(variants) => parts.extend(variants.values_mut()),
+                Type::Variants(variants) => pending_types.extend(variants.values_mut()),
                 _ => {}
             }
         }
-        all.names.clear();
+        expanded.name_indexes.clear();
         let missing = other
-            .differences(&all)
+            .differences(&expanded)
             .into_iter()
-            .filter(|found| matches!(found.harm, Incompatibility::Gone(_)));
-        missing.map(|found| found.place).collect()
+            .filter(|difference| matches!(difference.harm, Incompatibility::Gone(_)));
+        missing.map(|difference| difference.place).collect()
     }
 }

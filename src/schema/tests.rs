@@ -46,7 +46,7 @@ fn startup_rejection(versions: &[AppSchema], logged: &[u8]) -> Option<String> {
     let mut history = SchemaHistory::default();
     versions
         .iter()
-        .map(|program| history.record_start(program).rejection(program, Some(logged)))
+        .map(|version| history.record_start(version).rejection_reason(version, Some(logged)))
         .last()?
 }
 
@@ -77,12 +77,12 @@ fn traces_type_structure() {
         pub struct Order { at: std::net::IpAddr, expr: Expr, #[serde(alias = "sum")] total: u8, #[serde(default, alias = "a")] note: String }
     } }
     let schema = Schema::of::<shop::Item>();
-    let field_type = |name: &str| fields(&schema, "Item")[name].holds.clone();
+    let field_type = |name: &str| fields(&schema, "Item")[name].value_type.clone();
     assert_eq!(field_type("any"), Type::Any);
     assert_eq!(field_type("from"), Type::Map(plain("text").into(), plain("i64").into()));
     assert_eq!(field_type("ids"), Type::Set(plain("nonzero u32").into()));
     assert_eq!(field_type("parts"), Type::List(Type::Named("Item".into()).into()));
-    assert_eq!(fields(&schema, "Page#2")["rows"].holds, Type::List(plain("text").into()));
+    assert_eq!(fields(&schema, "Page#2")["rows"].value_type, Type::List(plain("text").into()));
     assert_eq!(field_type("expr"), Type::Tuple(vec![Type::Named("Expr".into()), plain("bool")]));
     assert_eq!(field_type("tagged"), Type::Tagged("type".into(), ["A".into(), "B".into()].into()));
     assert_eq!(field_type("deep"), Type::List(Type::Any.into()));
@@ -120,7 +120,7 @@ fn panic_on_sample_does_not_hide_other_fields() {
         count: u32,
     }
     let schema = Schema::of::<Row>();
-    assert_eq!(fields(&schema, "Row")["count"].holds, plain("u32"));
+    assert_eq!(fields(&schema, "Row")["count"].value_type, plain("u32"));
     // With `panic = "abort"`, the tracer finds the same schema without causing a panic.
     let run = |run: &mut probe::TracerState| {
         Row::deserialize(probe::TracingDeserializer::new(run, None, std::any::type_name::<Row>()))
@@ -151,7 +151,7 @@ fn probe_count_is_linear_in_type_size() {
 #[test]
 fn renamed_field_fails_startup_with_both_remedies() {
     let old = app_schema::<first::C>(0, &[]);
-    let refused =
+    let error =
         startup_rejection(&[old.clone(), app_schema::<renamed::C>(0, &[])], &encoded_payment())
             .unwrap();
     for part in [
@@ -160,7 +160,7 @@ fn renamed_field_fails_startup_with_both_remedies() {
         "alias = \"amount\"",
         "\"C::Pay.amount\" in `StateMachine::MAY_LOSE`",
     ] {
-        assert!(refused.contains(part), "{refused}");
+        assert!(error.contains(part), "{error}");
     }
     assert_eq!(
         startup_rejection(&[old.clone(), app_schema::<aliased::C>(0, &[])], &encoded_payment()),
@@ -182,12 +182,12 @@ fn renamed_field_fails_startup_with_both_remedies() {
 
 #[test]
 fn earlier_removal_is_not_mistaken_for_rename() {
-    let programs = [
+    let versions = [
         app_schema::<first::C>(0, &[]),
         app_schema::<fewer::C>(0, &[]),
         app_schema::<renamed::C>(0, &[]),
     ];
-    assert_eq!(startup_rejection(&programs, &encoded_payment()), None);
+    assert_eq!(startup_rejection(&versions, &encoded_payment()), None);
 }
 
 #[test]
@@ -211,37 +211,37 @@ fn new_member_learns_version_order_from_peers() {
     new_member.record_start(&more);
     new_member.merge_from_peer(2, 1, old_member);
     let with_fee = encode(&more::C::Pay { to: 1, amount: 100, fee: 30 });
-    assert!(new_member.record_start(&first).rejection(&first, Some(&with_fee)).is_some());
+    assert!(new_member.record_start(&first).rejection_reason(&first, Some(&with_fee)).is_some());
     assert!(
-        first.rejection(&more, &BTreeSet::new()).unwrap().contains("without `C::Pay.fee`"),
+        first.rejection_reason(&more, &BTreeSet::new()).unwrap().contains("without `C::Pay.fee`"),
         "the older version must not be added as a member either"
     );
 }
 
 #[test]
 fn alias_is_required_while_log_uses_it() {
-    let programs = [
+    let versions = [
         app_schema::<first::C>(0, &[]),
         app_schema::<aliased::C>(0, &[]),
         app_schema::<renamed::C>(0, &[]),
     ];
     assert!(
-        startup_rejection(&programs, &encoded_payment())
+        startup_rejection(&versions, &encoded_payment())
             .unwrap()
             .contains("a command in the log has the field `C::Pay.amount`")
     );
-    assert_eq!(startup_rejection(&programs, &encode(&aliased::C::Pay { to: 1, cents: 5 })), None);
+    assert_eq!(startup_rejection(&versions, &encode(&aliased::C::Pay { to: 1, cents: 5 })), None);
 }
 
 #[test]
 fn rollback_is_rejected_only_if_log_sets_unknown_field() {
-    let programs = [
+    let versions = [
         app_schema::<first::C>(0, &[]),
         app_schema::<more::C>(0, &[]),
         app_schema::<first::C>(0, &[]),
     ];
     let with_fee =
-        |fee| startup_rejection(&programs, &encode(&more::C::Pay { to: 1, amount: 100, fee }));
+        |fee| startup_rejection(&versions, &encode(&more::C::Pay { to: 1, amount: 100, fee }));
     assert_eq!(with_fee(0), None);
     assert!(with_fee(30).unwrap().contains("`C::Pay.fee`"));
 }
@@ -255,7 +255,7 @@ fn unreachable_member_is_checked_against_last_known_schema() {
     third.record_start(&app_schema::<more::C>(0, &[]));
     third.merge_from_peer(3, 2, second);
     history.merge_from_peer(1, 3, third);
-    assert_eq!(history.members()[&2], old.fingerprints.0);
+    assert_eq!(history.member_fingerprints()[&2], old.fingerprints.0);
     let reads = |history: &SchemaHistory, command: more::C| {
         let is_same =
             |bytes: &[u8]| payload::read::<more::C>(bytes).is_ok_and(|read| read == command);
@@ -271,7 +271,7 @@ fn unreachable_member_is_checked_against_last_known_schema() {
         reads(&history, more::C::Refund(1)),
         Readability::Unreadable("`C`: unknown variant `Refund`".into())
     );
-    history.past.gone.insert("C::Pay.fee".into());
+    history.retired.removed_fields.insert("C::Pay.fee".into());
     assert_eq!(reads(&history, pay(3)), Readability::Readable);
     assert!(history.prune(|node| node == 3) && !history.record_member_schema(4, Some(7)));
     assert_eq!(history.readability(7, &encoded_payment(), |_| true), Readability::Unknown);
@@ -280,10 +280,10 @@ fn unreachable_member_is_checked_against_last_known_schema() {
 #[test]
 fn value_check_names_undecodable_field() {
     types! { wide { pub enum C { Pay { to: u64, amount: u64 } } } }
-    let unread =
+    let decode_error =
         |to| Schema::of::<first::C>().check_value(&encode(&wide::C::Pay { to, amount: 1 })).error;
-    assert_eq!(unread(255), None);
-    assert_eq!(unread(256).unwrap(), "`C::Pay.to`: this value does not fit into `u8`");
+    assert_eq!(decode_error(255), None);
+    assert_eq!(decode_error(256).unwrap(), "`C::Pay.to`: this value does not fit into `u8`");
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn value_check_tolerates_corrupt_input() {
     for (at, byte) in (8..good.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
         let mut bytes = good.clone();
         bytes[at] = byte;
-        for field in schema.check_value(&bytes).ignored {
+        for field in schema.check_value(&bytes).ignored_fields {
             field.mask_in(&mut bytes);
             assert!(bytes.contains(&b'?'), "{bytes:?}");
         }

@@ -33,17 +33,17 @@ pub(super) const UNKNOWN_NAME: &str = "\0";
 const PATH_LEN_MAX: usize = 48;
 
 /// A longer tuple is assumed to be an array, so only its first element is traced.
-const TUPLE_MAX: usize = 32;
+const TUPLE_LEN_MAX: usize = 32;
 
 /// The maximum number of attempts at one probe while its samples are being refined.
-const TRIES_MAX: usize = 1_000;
+const PROBE_ATTEMPTS_MAX: usize = 1_000;
 
 type Name = &'static str;
 
 /// Walks a type depth-first, and builds its schema from the results of probes.
 struct SchemaTracer<'a> {
     /// Calls the root type's `deserialize` to run the current probe at the given path.
-    read: &'a dyn Fn(&mut TracerState, &[PathStep]),
+    deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep]),
     state: TracerState,
     path: Vec<PathStep>,
     /// The visitors along the current path, to detect recursion through newtypes and collections.
@@ -90,11 +90,14 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
 }
 
 impl<'a> SchemaTracer<'a> {
-    fn new(read: &'a dyn Fn(&mut TracerState, &[PathStep]), panic_aborts: bool) -> Self {
+    fn new(
+        deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep]),
+        panic_aborts: bool,
+    ) -> Self {
         let (path, visitors, schema_names, schema) = Default::default();
         let mut state = TracerState::default();
         state.panic_aborts = panic_aborts;
-        Self { read, state, path, visitors, schema_names, schema }
+        Self { deserialize_root, state, path, visitors, schema_names, schema }
     }
 
     fn trace(mut self) -> Schema {
@@ -105,10 +108,13 @@ impl<'a> SchemaTracer<'a> {
     /// Runs a probe at the current path, retrying while the samples improve.
     fn run_probe(&mut self, probe: TypeProbe) -> Option<TypeProbeResult> {
         self.state.probe = probe;
-        for _ in 0..TRIES_MAX {
+        for _ in 0..PROBE_ATTEMPTS_MAX {
             (self.state.result, self.state.should_retry, self.state.depth) = (None, false, 0);
             self.state.sample_stack.clear();
-            if catch_unwind(AssertUnwindSafe(|| (self.read)(&mut self.state, &self.path))).is_err()
+            if catch_unwind(AssertUnwindSafe(|| {
+                (self.deserialize_root)(&mut self.state, &self.path)
+            }))
+            .is_err()
             {
                 tracing::info!(
                     "an application type panicked on a synthetic value during schema detection; \
@@ -149,12 +155,12 @@ impl<'a> SchemaTracer<'a> {
         let is_named = matches!(kind, SerdeKind::Struct(..) | SerdeKind::Enum(..));
         let outer_visitors = is_named.then(|| std::mem::take(&mut self.visitors));
         self.visitors.push(visitor);
-        let found = self.trace_kind(kind, output_type, variant);
+        let traced = self.trace_kind(kind, output_type, variant);
         self.visitors.pop();
         if let Some(outer_visitors) = outer_visitors {
             self.visitors = outer_visitors;
         }
-        found
+        traced
     }
 
     /// Traces the contents of a type whose kind is known. serde's data model has neither sets nor
@@ -178,10 +184,10 @@ impl<'a> SchemaTracer<'a> {
             },
             SerdeKind::Table => {
                 let (key, row) = (nth(0), nth(1));
-                let was_in_key = std::mem::replace(&mut self.state.is_in_key, true);
-                let stored = self.trace_child(PathStep::Nth(0), "");
-                self.state.is_in_key = was_in_key;
-                Type::Table(key, row, Box::new(stored))
+                let was_in_key = std::mem::replace(&mut self.state.is_in_stored_key, true);
+                let stored_key = self.trace_child(PathStep::Nth(0), "");
+                self.state.is_in_stored_key = was_in_key;
+                Type::Table(key, row, Box::new(stored_key))
             }
             SerdeKind::Tuple(count) => self.trace_tuple(count),
             // A struct variant has no type name of its own.
@@ -206,17 +212,18 @@ impl<'a> SchemaTracer<'a> {
         rust_type: Name,
         trace: impl FnOnce(&mut Self, &str) -> Type,
     ) -> Type {
-        if let Some(known) = self.schema_names.get(rust_type) {
-            return Type::Named(known.clone());
+        if let Some(schema_name) = self.schema_names.get(rust_type) {
+            return Type::Named(schema_name.clone());
         }
-        let mut numbered =
+        let mut candidates =
             (1..).map(|nth| if nth == 1 { name.to_owned() } else { format!("{name}#{nth}") });
-        let name = numbered.find(|name| !self.schema.types.contains_key(name)).unwrap_or_default();
+        let name =
+            candidates.find(|name| !self.schema.types.contains_key(name)).unwrap_or_default();
         self.schema_names.insert(rust_type, name.clone());
         // Reserve the name, so that a nested type with the same name gets the next number.
         self.schema.types.insert(name.clone(), Type::Any);
-        let found = trace(self, &name);
-        self.schema.types.insert(name.clone(), found);
+        let definition = trace(self, &name);
+        self.schema.types.insert(name.clone(), definition);
         Type::Named(name)
     }
 
@@ -239,7 +246,7 @@ impl<'a> SchemaTracer<'a> {
     /// Traces a tuple's elements, then offers ever shorter tuples to find those that may be
     /// omitted.
     fn trace_tuple(&mut self, count: usize) -> Type {
-        if count > TUPLE_MAX {
+        if count > TUPLE_LEN_MAX {
             return Type::Tuple(vec![self.trace_child(PathStep::Nth(0), ""); count]);
         }
         let mut parts: Vec<Type> =
@@ -256,20 +263,20 @@ impl<'a> SchemaTracer<'a> {
     /// Records the declaration index of each field or variant name of the type `owner`. Returns the
     /// names grouped by index, so that each group holds one name and its aliases.
     fn index_names(&mut self, owner: &str, names: &[Name]) -> BTreeMap<u64, Vec<Name>> {
-        let (mut by_index, mut places) = (BTreeMap::<u64, Vec<Name>>::new(), BTreeMap::new());
+        let (mut by_index, mut indexes) = (BTreeMap::<u64, Vec<Name>>::new(), BTreeMap::new());
         for (nth, name) in (0..).zip(names) {
             let index = match self.run_probe(TypeProbe::Name(name)) {
                 Some(TypeProbeResult::Index(Some(index))) => index,
                 _ => nth,
             };
             by_index.entry(index).or_default().push(name);
-            places.insert((*name).to_owned(), index);
+            indexes.insert((*name).to_owned(), index);
         }
-        let takes_others = !matches!(
+        let accepts_unknown = !matches!(
             self.run_probe(TypeProbe::Name(UNKNOWN_NAME)),
             Some(TypeProbeResult::Rejected(_))
         );
-        self.schema.names.insert(owner.to_owned(), NameIndex { places, takes_others });
+        self.schema.name_indexes.insert(owner.to_owned(), NameIndex { indexes, accepts_unknown });
         by_index
     }
 
@@ -306,7 +313,11 @@ impl<'a> SchemaTracer<'a> {
                 let alias = canonical.filter(|canonical| *canonical != name).map(str::to_owned);
                 fields.insert(
                     name.to_owned(),
-                    Field { holds: field_type.clone(), optional: required_name.is_none(), alias },
+                    Field {
+                        value_type: field_type.clone(),
+                        optional: required_name.is_none(),
+                        alias,
+                    },
                 );
             }
         }
@@ -316,14 +327,14 @@ impl<'a> SchemaTracer<'a> {
     /// Finds a struct's required fields by supplying each one that it reports missing. Stops at the
     /// first field for which no sample can be built.
     fn required_fields(&mut self, names: &[Name]) -> BTreeSet<Name> {
-        let mut given = Vec::new();
+        let mut supplied = Vec::new();
         while let Some(TypeProbeResult::Rejected(TracerError::MissingField(name))) =
-            self.run_probe(TypeProbe::Fields(given.clone()))
+            self.run_probe(TypeProbe::Fields(supplied.clone()))
             && names.contains(&name)
-            && !given.contains(&name)
+            && !supplied.contains(&name)
         {
-            given.push(name);
+            supplied.push(name);
         }
-        given.into_iter().collect()
+        supplied.into_iter().collect()
     }
 }

@@ -21,7 +21,7 @@ const NAME_CHARS_MAX: usize = 40;
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ValueCheck {
     /// The unknown fields, with one entry per path.
-    pub(crate) ignored: Vec<IgnoredField>,
+    pub(crate) ignored_fields: Vec<IgnoredField>,
     /// The path and reason of the first decoding error.
     pub(crate) error: Option<String>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct IgnoredField {
 const MASK_BYTE: u8 = b'?';
 
 /// A value with more distinct unknown fields than this is reported as undecodable.
-const IGNORED_MAX: usize = 64;
+const IGNORED_FIELDS_MAX: usize = 64;
 
 impl IgnoredField {
     /// Overwrites the field's name in `bytes`, so that no reader recognizes the field.
@@ -68,7 +68,7 @@ impl Schema {
 /// The type, variant and field that most closely enclose a value. Each is empty if there is none.
 #[derive(Clone, Copy, Default)]
 struct ValueLocation<'a> {
-    owner: &'a str,
+    type_name: &'a str,
     variant: &'a str,
     field: &'a str,
     depth: usize,
@@ -76,10 +76,10 @@ struct ValueLocation<'a> {
 
 impl ValueLocation<'_> {
     /// Formats the enclosing type as `Type` or `Type::Variant`.
-    fn owner(self) -> String {
+    fn type_path(self) -> String {
         match self.variant {
-            "" => display_name(self.owner),
-            variant => format!("{}::{variant}", display_name(self.owner)),
+            "" => display_name(self.type_name),
+            variant => format!("{}::{variant}", display_name(self.type_name)),
         }
     }
 }
@@ -101,8 +101,12 @@ fn sanitize_name(bytes: &[u8]) -> String {
 }
 
 impl<'a> ValueChecker<'a> {
-    fn record_error(&mut self, at: ValueLocation<'_>, reason: &str) {
-        let path = if at.field.is_empty() { at.owner() } else { field_path(&at.owner(), at.field) };
+    fn record_error(&mut self, location: ValueLocation<'_>, reason: &str) {
+        let path = if location.field.is_empty() {
+            location.type_path()
+        } else {
+            field_path(&location.type_path(), location.field)
+        };
         self.result.error.get_or_insert_with(|| match path.as_str() {
             "" => reason.to_owned(),
             path => format!("`{path}`: {reason}"),
@@ -114,97 +118,104 @@ impl<'a> ValueChecker<'a> {
         &mut self,
         bytes: &'b [u8],
         ty: &'a Type,
-        at: ValueLocation<'a>,
+        location: ValueLocation<'a>,
     ) -> Option<&'b [u8]> {
-        let at = ValueLocation { depth: at.depth + 1, ..at };
+        let location = ValueLocation { depth: location.depth + 1, ..location };
         // References and options recurse without consuming input, so allow four calls per level.
-        let (first, mut rest) = next_token(bytes).filter(|_| at.depth < 4 * DEPTH_MAX)?;
-        match (ty, first) {
+        let (token, mut rest) = next_token(bytes).filter(|_| location.depth < 4 * DEPTH_MAX)?;
+        match (ty, token) {
             (Type::Named(name), _) => {
                 let named = self.schema.types.get(name).unwrap_or(&Type::Any);
-                let has_parts = matches!(first, Token::Map(_));
-                let at = if has_parts {
-                    ValueLocation { owner: name, variant: "", field: "", ..at }
+                let is_map = matches!(token, Token::Map(_));
+                let location = if is_map {
+                    ValueLocation { type_name: name, variant: "", field: "", ..location }
                 } else {
-                    at
+                    location
                 };
-                return self.check_value(bytes, named, at);
+                return self.check_value(bytes, named, location);
             }
             (Type::Maybe(_), Token::Nil) => return Some(rest),
             (Type::Maybe(inner) | Type::Defaulted(inner), _) => {
-                return self.check_value(bytes, inner, at);
+                return self.check_value(bytes, inner, location);
             }
             (Type::List(inner) | Type::Set(inner), Token::List(count)) => {
-                return (0..count).try_fold(rest, |rest, _| self.check_value(rest, inner, at));
+                return (0..count)
+                    .try_fold(rest, |rest, _| self.check_value(rest, inner, location));
             }
             (Type::Tuple(parts), Token::List(count)) if count <= parts.len() => {
                 if !parts[count..].iter().all(|part| matches!(part, Type::Defaulted(_))) {
-                    self.record_error(at, "too few elements");
+                    self.record_error(location, "too few elements");
                 }
                 return parts[..count]
                     .iter()
-                    .try_fold(rest, |rest, part| self.check_value(rest, part, at));
+                    .try_fold(rest, |rest, part| self.check_value(rest, part, location));
             }
             (Type::Map(key, value) | Type::Table(key, value, _), Token::Map(count)) => {
                 for _ in 0..count {
-                    rest = self.check_value(rest, key, at)?;
-                    rest = self.check_value(rest, value, at)?;
+                    rest = self.check_value(rest, key, location)?;
+                    rest = self.check_value(rest, value, location)?;
                 }
                 return Some(rest);
             }
-            (Type::Fields(_), Token::Map(count)) => return self.check_fields(rest, count, ty, at),
+            (Type::Fields(_), Token::Map(count)) => {
+                return self.check_fields(rest, count, ty, location);
+            }
             // A variant is a map from its name to its content, or just the name if it has no
             // content.
             (Type::Variants(variants), Token::Map(1) | Token::Text(_)) => {
-                let has_content = matches!(first, Token::Map(_));
-                let (name, rest) = if has_content { next_token(rest)? } else { (first, rest) };
+                let has_content = matches!(token, Token::Map(_));
+                let (name, rest) = if has_content { next_token(rest)? } else { (token, rest) };
                 let Token::Text(name) = name else { return payload::skip_first_value(bytes) };
                 match std::str::from_utf8(name).ok().and_then(|name| variants.get_key_value(name)) {
                     Some((variant, content)) if has_content => {
-                        return self.check_value(rest, content, ValueLocation { variant, ..at });
+                        return self.check_value(
+                            rest,
+                            content,
+                            ValueLocation { variant, ..location },
+                        );
                     }
                     Some((_, Type::Any)) => {}
-                    Some((_, Type::Plain(plain))) if plain == "nothing" => {}
+                    Some((_, Type::Plain(primitive))) if primitive == "nothing" => {}
                     Some((variant, _)) => {
                         self.record_error(
-                            at,
+                            location,
                             &format!("the variant `{variant}` is missing its data"),
                         );
                     }
                     None => {
                         self.record_error(
-                            at,
+                            location,
                             &format!("unknown variant `{}`", sanitize_name(name)),
                         );
                     }
                 }
             }
             (Type::Tagged(tag, names), Token::Map(_)) => match next_token(rest) {
-                Some((Token::Text(first), rest)) if first == tag.as_bytes() => {
+                Some((Token::Text(token), rest)) if token == tag.as_bytes() => {
                     match next_token(rest)? {
                         (Token::Text(name), _)
                             if !names.is_empty()
                                 && !names.iter().any(|known| known.as_bytes() == name) =>
                         {
                             self.record_error(
-                                at,
+                                location,
                                 &format!("unknown variant `{}`", sanitize_name(name)),
                             );
                         }
                         _ => {}
                     }
                 }
-                _ => self.record_error(at, &format!("the tag field `{tag}` is missing")),
+                _ => self.record_error(location, &format!("the tag field `{tag}` is missing")),
             },
-            (Type::Plain(plain), first) if !primitive_accepts(plain, first) => {
-                self.record_error(at, &format!("this value does not fit into `{plain}`"));
+            (Type::Plain(primitive), token) if !primitive_accepts(primitive, token) => {
+                self.record_error(location, &format!("this value does not fit into `{primitive}`"));
             }
             (Type::Plain(_) | Type::Any, _)
             | (Type::List(_), Token::Bytes(_))
             | (Type::Fields(_), Token::List(_)) => {}
-            _ => self.record_error(at, "incompatible types"),
+            _ => self.record_error(location, "incompatible types"),
         }
-        if matches!(first, Token::List(1..) | Token::Map(1..)) {
+        if matches!(token, Token::List(1..) | Token::Map(1..)) {
             payload::skip_first_value(bytes)
         } else {
             Some(rest)
@@ -218,26 +229,30 @@ impl<'a> ValueChecker<'a> {
         mut rest: &'b [u8],
         count: usize,
         ty: &'a Type,
-        at: ValueLocation<'a>,
+        location: ValueLocation<'a>,
     ) -> Option<&'b [u8]> {
         let Type::Fields(fields) = ty else { return None };
-        let mut required = 0;
+        let mut required_count = 0;
         for _ in 0..count {
             let (Token::Text(name), value) = next_token(rest)? else { return None };
             rest = match std::str::from_utf8(name).ok().and_then(|name| fields.get_key_value(name))
             {
-                Some((field, known)) => {
-                    required += usize::from(!known.optional);
-                    self.check_value(value, &known.holds, ValueLocation { field, ..at })?
+                Some((field, definition)) => {
+                    required_count += usize::from(!definition.optional);
+                    self.check_value(
+                        value,
+                        &definition.value_type,
+                        ValueLocation { field, ..location },
+                    )?
                 }
-                None => self.record_ignored(name, value, at)?,
+                None => self.record_ignored(name, value, location)?,
             };
         }
-        if required
+        if required_count
             < fields.values().filter(|field| !field.optional && field.alias.is_none()).count()
         {
             self.record_error(
-                ValueLocation { field: "", ..at },
+                ValueLocation { field: "", ..location },
                 "a field is missing; add `#[serde(default)]` to new fields",
             );
         }
@@ -251,29 +266,29 @@ impl<'a> ValueChecker<'a> {
         &mut self,
         name: &[u8],
         value: &'b [u8],
-        at: ValueLocation<'a>,
+        location: ValueLocation<'a>,
     ) -> Option<&'b [u8]> {
-        let (path, end) =
-            (field_path(&at.owner(), &sanitize_name(name)), self.input_len - value.len());
-        let (first, _) = next_token(value)?;
+        let (path, name_end) =
+            (field_path(&location.type_path(), &sanitize_name(name)), self.input_len - value.len());
+        let (token, _) = next_token(value)?;
         let is_empty = matches!(
-            first,
+            token,
             Token::Nil | Token::Text([]) | Token::Bytes([]) | Token::List(0) | Token::Map(0)
         );
         let is_zero =
-            is_empty || matches!(first, Token::Bool(false) | Token::Int(0) | Token::Float(0.0));
+            is_empty || matches!(token, Token::Bool(false) | Token::Int(0) | Token::Float(0.0));
         if name.iter().all(|byte| *byte == MASK_BYTE) {
             return payload::skip_first_value(value);
         }
-        let (ignored, name) = (&mut self.result.ignored, end - name.len()..end);
-        let is_full = ignored.len() >= IGNORED_MAX;
-        match ignored.iter_mut().find(|known| known.path == path) {
-            Some(known) => {
-                known.is_empty &= is_empty;
-                known.is_zero &= is_zero;
-                known.name_ranges.push(name);
+        let (ignored, name) = (&mut self.result.ignored_fields, name_end - name.len()..name_end);
+        let is_full = ignored.len() >= IGNORED_FIELDS_MAX;
+        match ignored.iter_mut().find(|existing| existing.path == path) {
+            Some(existing) => {
+                existing.is_empty &= is_empty;
+                existing.is_zero &= is_zero;
+                existing.name_ranges.push(name);
             }
-            None if is_full => self.record_error(at, "too many unknown fields"),
+            None if is_full => self.record_error(location, "too many unknown fields"),
             None => ignored.push(IgnoredField { path, is_empty, is_zero, name_ranges: vec![name] }),
         }
         payload::skip_first_value(value)
@@ -286,11 +301,11 @@ fn primitive_accepts(primitive: &str, value: Token<'_>) -> bool {
         // Floats accept any number, and 128-bit integers are encoded as bytes.
         (Some(('f', ..)), Token::Int(_) | Token::Float(_))
         | (Some((_, 128, _)), Token::Bytes(_)) => true,
-        (Some((kind, bits, takes_zero)), Token::Int(value)) => {
+        (Some((kind, bits, allows_zero)), Token::Int(value)) => {
             // Cap the width so that the shift cannot overflow. A token has at most 64 bits.
             let (bits, is_signed) = (bits.min(100), kind == 'i');
             let end = 1_i128 << (bits - u32::from(is_signed));
-            (if is_signed { -end } else { 0 }..end).contains(&value) && (takes_zero || value != 0)
+            (if is_signed { -end } else { 0 }..end).contains(&value) && (allows_zero || value != 0)
         }
         (Some(_), _) => false,
         (None, value) => matches!(

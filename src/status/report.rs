@@ -131,7 +131,7 @@ impl Recovery {
              if the unreachable voters are still running. Continue only if those voters are \
              permanently lost, and not just restarting or partitioned. Read docs/recovery.md, \
              then restart {survivor} with {}{self}",
-            legacy_messages::RECOVER
+            legacy_messages::RECOVERY_HINT_PREFIX
         )
     }
 }

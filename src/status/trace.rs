@@ -143,7 +143,7 @@ fn aligned_rows(trace: &NodeTrace, leader: Option<&NodeTrace>) -> Vec<Row> {
     let find_step = |trace: &NodeTrace, step: Step| {
         trace.steps.iter().find(|timed| timed.step == step).copied()
     };
-    let shift = match leader {
+    let shift_us = match leader {
         Some(leader) if leader.node == trace.node => 0,
         Some(leader) => {
             match (find_step(leader, Step::Sent(trace.node)), find_step(trace, Step::Disk)) {
@@ -160,8 +160,8 @@ fn aligned_rows(trace: &NodeTrace, leader: Option<&NodeTrace>) -> Vec<Row> {
     let shifted = trace.steps.iter().map(|timed| Row {
         node: trace.node,
         step: timed.step,
-        from_us: signed(timed.from_us) + shift,
-        to_us: signed(timed.to_us) + shift,
+        from_us: signed(timed.from_us) + shift_us,
+        to_us: signed(timed.to_us) + shift_us,
     });
     shifted.collect()
 }
@@ -179,29 +179,35 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
     acknowledged.sort_by_key(|row| row.to_us);
     let majority = usize::try_from(leader.majority).unwrap_or(usize::MAX);
     // Descriptions of the steps on the critical path, keyed by duration in microseconds.
-    let mut waits: BTreeMap<i64, String> = BTreeMap::new();
+    let mut steps_by_duration: BTreeMap<i64, String> = BTreeMap::new();
     if let Some(last) = acknowledged.get(majority.saturating_sub(1)) {
         if let Step::Sent(node) = last.step {
             // Failed send attempts are not recorded, and appear as a delay before the last one.
             let send_delay = last.from_us - total.from_us;
-            waits.insert(send_delay, format!("waiting to send or resend the entry to node {node}"));
+            steps_by_duration
+                .insert(send_delay, format!("waiting to send or resend the entry to node {node}"));
         }
         match last.step {
             Step::Sent(node) => {
                 let disk = find(node, Step::Disk).map_or(0, duration);
-                waits.insert(disk, format!("disk write on node {node}"));
-                waits.insert(duration(last) - disk, format!("network round trip to node {node}"));
+                steps_by_duration.insert(disk, format!("disk write on node {node}"));
+                steps_by_duration
+                    .insert(duration(last) - disk, format!("network round trip to node {node}"));
             }
-            _ => drop(waits.insert(duration(last), format!("disk write on node {}", last.node))),
+            _ => drop(
+                steps_by_duration
+                    .insert(duration(last), format!("disk write on node {}", last.node)),
+            ),
         }
     }
     if let Some(queued) = find(leader.node, Step::Waited) {
-        waits.insert(duration(queued), format!("queued for batching on node {}", leader.node));
+        steps_by_duration
+            .insert(duration(queued), format!("queued for batching on node {}", leader.node));
     }
     if let Some(applied) = find(leader.node, Step::Applied) {
-        waits.insert(duration(applied), format!("apply on node {}", leader.node));
+        steps_by_duration.insert(duration(applied), format!("apply on node {}", leader.node));
     }
-    let (longest, description) = waits.pop_last()?;
+    let (longest, description) = steps_by_duration.pop_last()?;
     let start = find(leader.node, Step::Waited).map_or(total.from_us, |queued| queued.from_us);
     Some(format!("{} of {} ms: {description}", format_ms(longest), format_ms(total.to_us - start)))
 }
@@ -212,7 +218,7 @@ fn format_ms(us: i64) -> String {
 }
 
 /// The width of the waterfall chart in characters.
-const WIDTH: i64 = 40;
+const CHART_WIDTH: i64 = 40;
 
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -229,7 +235,9 @@ impl fmt::Display for Trace {
         let end = self.rows.iter().map(|row| row.to_us).max().unwrap_or(0).max(1);
         for Row { node, step, from_us, to_us } in &self.rows {
             let label = step.to_string();
-            let column = |us: i64| usize::try_from((us * WIDTH / end).clamp(0, WIDTH)).unwrap_or(0);
+            let column = |us: i64| {
+                usize::try_from((us * CHART_WIDTH / end).clamp(0, CHART_WIDTH)).unwrap_or(0)
+            };
             let (from, to) = (column(*from_us).min(column(end) - 1), column(*to_us));
             let bar = format!("{}{}", " ".repeat(from), "#".repeat((to - from.min(to)).max(1)));
             writeln!(

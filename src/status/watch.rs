@@ -14,21 +14,21 @@ use crate::types::time::Time;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WatchCursor {
     pub(crate) position: u64,
-    pub(crate) digest: u64,
+    pub(crate) result_hash: u64,
 }
 
 impl WatchCursor {
     /// Returns whether `current` is both newer and different, so that the watcher must be notified.
     pub(crate) fn is_superseded_by(self, current: WatchCursor) -> bool {
-        self.position < current.position && self.digest != current.digest
+        self.position < current.position && self.result_hash != current.result_hash
     }
 }
 
 /// A changed query result, and the cursor from which to continue watching.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WatchEvent {
-    pub(crate) seen: WatchCursor,
-    pub(crate) answer: Bytes,
+    pub(crate) cursor: WatchCursor,
+    pub(crate) query_result: Bytes,
 }
 
 /// An applied command and its response, in encoded form.

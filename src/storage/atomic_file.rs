@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The read limit, which is enough for a schema with 100,000 fields.
-const BYTES_MAX: u64 = 64 << 20;
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Returns the temporary name under which a file is written.
 pub(super) fn temp_name(name: &str) -> String {
@@ -52,7 +52,10 @@ pub(super) fn read<T: DeserializeOwned>(
         other => other.map_err(|e| StartError::io(context(), e))?,
     };
     let mut bytes = Vec::new();
-    reader.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| StartError::io(context(), e))?;
+    reader
+        .take(FILE_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .map_err(|e| StartError::io(context(), e))?;
     let corrupt = |offset: usize, reason: &str| {
         let (file, reason) = (disk.path(name), reason.to_owned());
         StartError::Damaged(Corruption { file, offset: offset as u64, reason })
@@ -69,7 +72,11 @@ pub(super) fn read<T: DeserializeOwned>(
         Ok(value) => Ok(Some(value)),
         Err(CodecError::Format { .. }) => Err(StartError::Foreign {
             file: disk.path(name),
-            reason: format!("unsupported format version {}, expected {}", body[0], codec::FORMAT),
+            reason: format!(
+                "unsupported format version {}, expected {}",
+                body[0],
+                codec::FORMAT_VERSION
+            ),
         }),
         // The value starts at offset 1, after the format version.
         Err(e) => Err(corrupt(1, &e.to_string())),

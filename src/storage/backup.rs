@@ -102,13 +102,13 @@ impl fmt::Display for Backup {
 pub(crate) struct BackupWriter {
     path: PathBuf,
     /// The temporary file, which is renamed to `path` once it is verified.
-    partial: PathBuf,
+    partial_path: PathBuf,
     file: File,
-    bytes: u64,
+    written_bytes: u64,
 }
 
 /// Returns a function that prefixes an I/O error with `path`.
-fn context(path: &Path) -> impl Fn(io::Error) -> io::Error {
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     let path = path.display().to_string();
     move |e| io::Error::new(e.kind(), format!("{path}: {e}"))
 }
@@ -126,36 +126,36 @@ impl BackupWriter {
                     format!("{} is not a regular file; specify a different path", path.display());
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
             }
-            Ok(_) => fs::canonicalize(path).map_err(context(path))?,
+            Ok(_) => fs::canonicalize(path).map_err(with_path(path))?,
             Err(_) => path.to_owned(),
         };
         // Use a unique name, because several backups may be written concurrently.
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let (process, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let mut partial = path.as_os_str().to_owned();
-        partial.push(format!(".{process}-{count}.partial"));
-        let partial = PathBuf::from(partial);
-        let file = create_private_file(&partial).map_err(context(&partial))?;
-        Ok(Self { path: path.to_owned(), partial, file, bytes: 0 })
+        let mut partial_path = path.as_os_str().to_owned();
+        partial_path.push(format!(".{process}-{count}.partial"));
+        let partial_path = PathBuf::from(partial_path);
+        let file = create_private_file(&partial_path).map_err(with_path(&partial_path))?;
+        Ok(Self { path: path.to_owned(), partial_path, file, written_bytes: 0 })
     }
 
     pub(crate) fn append(&mut self, chunk: &[u8]) -> io::Result<()> {
-        self.file.write_all(chunk).map_err(context(&self.partial))?;
-        self.bytes += chunk.len() as u64;
+        self.file.write_all(chunk).map_err(with_path(&self.partial_path))?;
+        self.written_bytes += chunk.len() as u64;
         Ok(())
     }
 
     /// Appends the trailer, verifies the file and renames it. The backup is durable on return.
     pub(crate) fn finish(mut self, info: &Backup) -> io::Result<()> {
-        self.file.write_all(&encode_trailer(info)?).map_err(context(&self.partial))?;
-        self.file.sync_all().map_err(context(&self.partial))?;
-        let read = open(&self.partial).map_err(io::Error::other)?;
-        if read.info != *info || read.info.bytes != self.bytes {
+        self.file.write_all(&encode_trailer(info)?).map_err(with_path(&self.partial_path))?;
+        self.file.sync_all().map_err(with_path(&self.partial_path))?;
+        let verified = open(&self.partial_path).map_err(io::Error::other)?;
+        if verified.info != *info || verified.info.bytes != self.written_bytes {
             return Err(io::Error::other(
                 "backup verification failed: the file does not match what was written",
             ));
         }
-        fs::rename(&self.partial, &self.path).map_err(context(&self.path))?;
+        fs::rename(&self.partial_path, &self.path).map_err(with_path(&self.path))?;
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
     }
@@ -164,7 +164,7 @@ impl BackupWriter {
 impl Drop for BackupWriter {
     fn drop(&mut self) {
         // Clean up after a failure. A completed backup has already been renamed.
-        let _ = fs::remove_file(&self.partial);
+        let _ = fs::remove_file(&self.partial_path);
     }
 }
 
@@ -227,32 +227,35 @@ pub(super) fn verify(file: &mut dyn DiskReader, path: &Path) -> Result<Backup, S
         offset,
         reason: reason.to_owned(),
     };
-    let length = file.seek(SeekFrom::End(0)).map_err(io)?;
+    let file_len = file.seek(SeekFrom::End(0)).map_err(io)?;
     let not_a_backup = || StartError::Foreign {
         file: path.to_owned(),
         reason: "not a sixbells backup, or the file is truncated".into(),
     };
-    let trailer_offset = length.checked_sub(TRAILER_BYTES).ok_or_else(not_a_backup)?;
+    let trailer_offset = file_len.checked_sub(TRAILER_BYTES).ok_or_else(not_a_backup)?;
     file.seek(SeekFrom::Start(trailer_offset)).map_err(io)?;
-    let (mut bytes, mut crc, mut magic) = ([0; 4], [0; 4], [0; 4]);
-    for part in [&mut bytes, &mut crc, &mut magic] {
+    let (mut info_len, mut crc, mut magic) = ([0; 4], [0; 4], [0; 4]);
+    for part in [&mut info_len, &mut crc, &mut magic] {
         file.read_exact(part).map_err(io)?;
     }
-    let bytes = u64::from(u32::from_le_bytes(bytes));
-    let start =
-        trailer_offset.checked_sub(bytes).filter(|_| magic == *MAGIC && bytes < INFO_BYTES_MAX);
-    let start = start.ok_or_else(not_a_backup)?;
-    file.seek(SeekFrom::Start(start)).map_err(io)?;
+    let info_len = u64::from(u32::from_le_bytes(info_len));
+    let info_offset = trailer_offset
+        .checked_sub(info_len)
+        .filter(|_| magic == *MAGIC && info_len < INFO_BYTES_MAX);
+    let info_offset = info_offset.ok_or_else(not_a_backup)?;
+    file.seek(SeekFrom::Start(info_offset)).map_err(io)?;
     let mut info = Vec::new();
-    (&mut *file).take(bytes).read_to_end(&mut info).map_err(io)?;
+    (&mut *file).take(info_len).read_to_end(&mut info).map_err(io)?;
     if crc32fast::hash(&info) != u32::from_le_bytes(crc) {
-        return Err(corrupt(start, "checksum does not match").into());
+        return Err(corrupt(info_offset, "checksum does not match").into());
     }
-    let info: Backup = codec::decode(&info).map_err(|e| corrupt(start, &e.to_string()))?;
-    if info.bytes != start {
-        return Err(corrupt(start, "the length in the trailer does not match the file size").into());
+    let info: Backup = codec::decode(&info).map_err(|e| corrupt(info_offset, &e.to_string()))?;
+    if info.bytes != info_offset {
+        return Err(
+            corrupt(info_offset, "the length in the trailer does not match the file size").into()
+        );
     }
-    snapshots::verify(file, start, ReadPacing::Cooperative, &corrupt).map_err(io)?;
+    snapshots::verify(file, info_offset, ReadPacing::Cooperative, &corrupt).map_err(io)?;
     Ok(info)
 }
 

@@ -33,7 +33,7 @@ use crate::{
     status::strong::Member,
 };
 
-const FILE: &str = "belonging";
+const CLUSTER_META_FILE: &str = "belonging";
 const PREVIOUS_CLUSTER_FILE: &str = "former";
 
 /// The addresses of the initial members, by node ID.
@@ -93,14 +93,15 @@ impl ClusterMeta {
         addr: Option<String>,
         nonce: u64,
     ) -> Result<Self, StartError> {
-        let mut stored: StoredClusterMeta = atomic_file::read(&*disk, FILE)?.unwrap_or_default();
+        let mut stored: StoredClusterMeta =
+            atomic_file::read(&*disk, CLUSTER_META_FILE)?.unwrap_or_default();
         let previous = Mutex::new(atomic_file::read(&*disk, PREVIOUS_CLUSTER_FILE)?);
         stored.boot_count = stored.boot_count.saturating_add(1);
-        let incarnation = match atomic_file::write(&*disk, FILE, &stored) {
+        let incarnation = match atomic_file::write(&*disk, CLUSTER_META_FILE, &stored) {
             Ok(()) => u64::from(stored.boot_count) << 16 | nonce,
             // A node must be able to start on a full disk, because running it may free up space.
             Err(error) if is_disk_full(&error) => 0,
-            Err(error) => return Err(atomic_file::write_error(&*disk, FILE, error)),
+            Err(error) => return Err(atomic_file::write_error(&*disk, CLUSTER_META_FILE, error)),
         };
         let disk = tokio::sync::Mutex::new(Some(disk));
         Ok(Self { peers, addr, stored: Mutex::new(stored), previous, disk, incarnation })
@@ -179,7 +180,7 @@ impl ClusterMeta {
         previous: PreviousCluster,
     ) -> Result<(), Error> {
         let next = previous.clone();
-        self.update_previous::<R>(Some(previous), move |disk| {
+        self.update_previous_cluster::<R>(Some(previous), move |disk| {
             atomic_file::write(disk, PREVIOUS_CLUSTER_FILE, &next)
         })
         .await
@@ -189,12 +190,12 @@ impl ClusterMeta {
     pub(crate) async fn clear_previous_cluster<R: Runtime>(&self) -> Result<(), Error> {
         let remove =
             |disk: &dyn Disk| disk.remove(PREVIOUS_CLUSTER_FILE).and_then(|()| disk.sync_names());
-        self.update_previous::<R>(None, remove).await
+        self.update_previous_cluster::<R>(None, remove).await
     }
 
     /// Runs `change` to update the file, and then stores `previous` in memory. Does nothing if the
     /// value is unchanged.
-    async fn update_previous<R: Runtime>(
+    async fn update_previous_cluster<R: Runtime>(
         &self,
         previous: Option<PreviousCluster>,
         change: impl FnOnce(&dyn Disk) -> io::Result<()> + Send + 'static,
@@ -232,10 +233,12 @@ impl ClusterMeta {
     ) -> Result<(), Error> {
         let disk = disk.clone().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         let next = stored.clone();
-        let written = R::blocking(move || atomic_file::write(&*disk, FILE, &next));
+        let written = R::blocking(move || atomic_file::write(&*disk, CLUSTER_META_FILE, &next));
         let written = written.await.and_then(|written| written);
         written.map_err(|e| {
-            Error::Unavailable(format!("failed to write the metadata file `{FILE}`: {e}"))
+            Error::Unavailable(format!(
+                "failed to write the metadata file `{CLUSTER_META_FILE}`: {e}"
+            ))
         })?;
         *self.lock() = stored;
         Ok(())

@@ -14,12 +14,12 @@ pub(crate) const YIELD_INTERVAL_BYTES: usize = 1 << 16;
 pub(crate) struct CooperativeIo<T> {
     inner: T,
     /// Bytes transferred since the last yield.
-    bytes: usize,
+    bytes_since_yield: usize,
 }
 
 impl<T> CooperativeIo<T> {
     pub(crate) fn new(inner: T) -> Self {
-        Self { inner, bytes: 0 }
+        Self { inner, bytes_since_yield: 0 }
     }
 
     pub(crate) fn into_inner(self) -> T {
@@ -27,9 +27,9 @@ impl<T> CooperativeIo<T> {
     }
 
     fn advance(&mut self, bytes: usize) {
-        self.bytes += bytes;
-        if self.bytes >= YIELD_INTERVAL_BYTES {
-            self.bytes -= YIELD_INTERVAL_BYTES;
+        self.bytes_since_yield += bytes;
+        if self.bytes_since_yield >= YIELD_INTERVAL_BYTES {
+            self.bytes_since_yield -= YIELD_INTERVAL_BYTES;
             yield_thread();
         }
     }

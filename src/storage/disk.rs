@@ -134,7 +134,7 @@ impl OsDisk {
     /// Opens an existing directory for inspection if no node has used it. Creates and locks
     /// nothing, because the directory may belong to another program.
     pub(crate) fn inspect_if_unused(dir: &Path) -> Option<Self> {
-        let unused = dir.is_dir() && !dir.join(lock::FILE).exists();
+        let unused = dir.is_dir() && !dir.join(lock::LOCK_FILE).exists();
         unused.then(|| Self { dir: dir.to_owned(), _lock: None })
     }
 }
@@ -204,7 +204,7 @@ impl Disk for OsDisk {
             let entry = entry?;
             if entry.file_type()?.is_file()
                 && let Ok(name) = entry.file_name().into_string()
-                && name != lock::FILE
+                && name != lock::LOCK_FILE
             {
                 names.push(name);
             }

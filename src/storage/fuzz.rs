@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The name under which the input is stored.
-const NAME: &str = "snapshot-1";
+const INPUT_FILE: &str = "snapshot-1";
 
 /// The size of the fixed trailer of both snapshots and backups.
 const TRAILER_BYTES: usize = 12;
@@ -62,9 +62,9 @@ pub(crate) fn fuzz_metadata_file(bytes: &[u8]) -> bool {
         *crc = crc32fast::hash(body).to_le_bytes();
     }
     let read = |bytes: &[u8]| {
-        let disk = disk_with(NAME, bytes);
-        let identity = atomic_file::read::<Identity>(&*disk, NAME).is_ok();
-        identity | atomic_file::read::<StoredClusterMeta>(&*disk, NAME).is_ok()
+        let disk = disk_with(INPUT_FILE, bytes);
+        let identity = atomic_file::read::<Identity>(&*disk, INPUT_FILE).is_ok();
+        identity | atomic_file::read::<StoredClusterMeta>(&*disk, INPUT_FILE).is_ok()
     };
     check_round_trip::<Identity>(bytes)
         | check_round_trip::<StoredClusterMeta>(bytes)
@@ -108,8 +108,11 @@ fn try_scan_segment(bytes: &[u8]) -> bool {
         let record = &bytes[offset..offset + location.length as usize];
         let decoded = records::decode(record, location.position).expect("the scan decoded it");
         let mut out = Vec::new();
-        let mut writer =
-            RecordEncoder { out: &mut out, position: location.position, durable: decoded.durable };
+        let mut writer = RecordEncoder {
+            out: &mut out,
+            position: location.position,
+            durable_position: decoded.durable_position,
+        };
         match scanned {
             WalRecord::Checkpoint(state) => writer.checkpoint(&state),
             WalRecord::Change(change) => writer.change(&change),
@@ -129,17 +132,19 @@ fn try_scan_segment(bytes: &[u8]) -> bool {
 fn try_decode_slot(bytes: &[u8]) -> bool {
     let Some((_, body)) = bytes.split_at_checked(sled_format::HEADER_BYTES) else { return false };
     // The checksum covers the first entry's index, which follows its 8-byte term.
-    let first =
+    let first_index =
         body.get(8..16).and_then(<[u8]>::first_chunk).map_or(0, |at| u64::from_le_bytes(*at));
     let length = (body.len() as u64).to_le_bytes();
-    let crc = sled_format::checksum(first, body).to_le_bytes();
+    let crc = sled_format::checksum(first_index, body).to_le_bytes();
     let encoded = Bytes::from([&crc[..], &length, body].concat());
     let _ = (
         sled_format::is_incomplete(bytes),
-        sled_format::unpack(first, Bytes::copy_from_slice(bytes)),
+        sled_format::decode_slot(first_index, Bytes::copy_from_slice(bytes)),
     );
-    let Ok((_, records)) = sled_format::unpack(first, encoded.clone()) else { return false };
-    assert_eq!(sled_format::pack(&records).1, encoded);
+    let Ok((_, records)) = sled_format::decode_slot(first_index, encoded.clone()) else {
+        return false;
+    };
+    assert_eq!(sled_format::encode_slot(&records).1, encoded);
     true
 }
 
@@ -163,7 +168,7 @@ pub(crate) fn log_seeds() -> Vec<Vec<u8>> {
     let record = |index| Record { id: id(index), payload: Bytes::from_static(b"payload") };
     let vote = Vote { term: 2, voted_for: 1, committed: true };
     let mut file = Vec::new();
-    let mut writer = RecordEncoder { out: &mut file, position: 1_000, durable: 900 };
+    let mut writer = RecordEncoder { out: &mut file, position: 1_000, durable_position: 900 };
     writer.checkpoint(&LogState { vote: Some(vote), last: Some(id(3)), ..LogState::default() });
     writer.entry(&record(4));
     writer.entry(&record(5));
@@ -175,7 +180,7 @@ pub(crate) fn log_seeds() -> Vec<Vec<u8>> {
     ] {
         writer.change(&change);
     }
-    let slot = sled_format::pack(&[record(4), record(5)]).1.to_vec();
+    let slot = sled_format::encode_slot(&[record(4), record(5)]).1.to_vec();
     let padded = [&file[..], &[0; 100]].concat();
     vec![file, padded, slot]
 }
@@ -193,7 +198,7 @@ impl SnapshotState for FuzzSnapshotState {
         self.0.save(out)
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
         Ok(Box::new(|saved| load(saved).map(drop)))
     }
 }
@@ -213,7 +218,9 @@ pub(crate) fn fuzz_snapshot(bytes: &[u8]) -> bool {
 }
 
 fn try_load_snapshot(bytes: &[u8]) -> bool {
-    let Ok((_, Some(file))) = SnapshotStore::open(disk_with(NAME, bytes)) else { return false };
+    let Ok((_, Some(file))) = SnapshotStore::open(disk_with(INPUT_FILE, bytes)) else {
+        return false;
+    };
     assert!(check_round_trip::<SnapshotMeta>(&codec::encode(&file.meta)));
     file.load(ReadPacing::FullSpeed, |input| load(input).map(drop)).is_ok()
 }
@@ -248,9 +255,9 @@ pub(crate) fn fuzz_backup(bytes: &[u8]) -> bool {
 }
 
 fn try_load_backup(bytes: &[u8]) -> bool {
-    let disk = disk_with(NAME, bytes);
-    let Ok(mut file) = disk.open(NAME) else { return false };
-    let Ok(info) = backup::verify(&mut *file, Path::new(NAME)) else { return false };
+    let disk = disk_with(INPUT_FILE, bytes);
+    let Ok(mut file) = disk.open(INPUT_FILE) else { return false };
+    let Ok(info) = backup::verify(&mut *file, Path::new(INPUT_FILE)) else { return false };
     assert!(check_round_trip::<Backup>(&codec::encode(&info)));
     backup::load(file, &info, |input| load(input).map(drop)).is_ok()
 }

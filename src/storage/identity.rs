@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{Disk, atomic_file, backup::STAGED_BACKUP, markers::may_precede_identity};
 use crate::{config::mode::Mode, error::StartError};
 
-const FILE: &str = "identity";
+const IDENTITY_FILE: &str = "identity";
 
 /// A node's persistent identity, stored in its data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl Identity {
         }
         let names = disk.names().map_err(|e| StartError::io("list data directory", e))?;
         if let Some(other) = names.iter().find(|name| {
-            **name != atomic_file::temp_name(FILE)
+            **name != atomic_file::temp_name(IDENTITY_FILE)
                 && *name != STAGED_BACKUP
                 && !may_precede_identity(name)
         }) {
@@ -69,7 +69,7 @@ impl Identity {
         disk: &dyn Disk,
         expected: &Identity,
     ) -> Result<Option<Identity>, StartError> {
-        match atomic_file::read::<Identity>(disk, FILE)? {
+        match atomic_file::read::<Identity>(disk, IDENTITY_FILE)? {
             Some(found) if (&found.cluster, found.node) != (&expected.cluster, expected.node) => {
                 Err(wrong_identity(disk, found.to_string(), expected.to_string()))
             }
@@ -102,12 +102,13 @@ impl Identity {
 
     /// Reads the stored identity, without checking which node it belongs to.
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Identity>, StartError> {
-        atomic_file::read(disk, FILE)
+        atomic_file::read(disk, IDENTITY_FILE)
     }
 
     /// Writes the identity file durably.
     pub(crate) fn write(&self, disk: &dyn Disk) -> Result<(), StartError> {
-        atomic_file::write(disk, FILE, self).map_err(|e| atomic_file::write_error(disk, FILE, e))
+        atomic_file::write(disk, IDENTITY_FILE, self)
+            .map_err(|e| atomic_file::write_error(disk, IDENTITY_FILE, e))
     }
 }
 
@@ -118,7 +119,7 @@ impl std::fmt::Display for Identity {
 }
 
 fn wrong_identity(disk: &dyn Disk, found: String, expected: String) -> StartError {
-    let mut dir = disk.path(FILE);
+    let mut dir = disk.path(IDENTITY_FILE);
     dir.pop();
     StartError::WrongIdentity { dir, found, expected }
 }
@@ -170,11 +171,11 @@ mod tests {
         let disk = MemoryDisk::default();
         open(&disk, identity(1, 11)).unwrap();
         let mut good = Vec::new();
-        disk.open(FILE).unwrap().read_to_end(&mut good).unwrap();
+        disk.open(IDENTITY_FILE).unwrap().read_to_end(&mut good).unwrap();
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            disk.create(FILE).unwrap().write_all(&bad).unwrap();
+            disk.create(IDENTITY_FILE).unwrap().write_all(&bad).unwrap();
             assert!(open(&disk, identity(1, 11)).is_err(), "bit {bit}");
         }
     }

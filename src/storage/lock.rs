@@ -27,7 +27,7 @@ use rustix::{
 use crate::error::StartError;
 
 /// The name of the lock file.
-pub(super) const FILE: &str = "lock";
+pub(super) const LOCK_FILE: &str = "lock";
 
 /// How long to wait for a lock that is probably about to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ impl DirLock {
     /// # Errors
     /// Returns [`StartError::Locked`] if another node holds the lock, in this or any other process.
     pub(super) fn acquire(dir: &Path) -> Result<Self, StartError> {
-        let path = dir.join(FILE);
+        let path = dir.join(LOCK_FILE);
         let context = |error| StartError::io(format!("lock {}", path.display()), error);
         let mut options = OpenOptions::new();
         // Do not truncate the file: it holds the current owner's process ID.
@@ -147,10 +147,10 @@ mod tests {
         let lock = DirLock::acquire(dir.path()).unwrap();
         // Pretend that our parent process holds the lock.
         let other = process::getppid().unwrap().as_raw_nonzero();
-        std::fs::write(dir.path().join(FILE), other.to_string()).unwrap();
+        std::fs::write(dir.path().join(LOCK_FILE), other.to_string()).unwrap();
         let watch = Stopwatch::start();
         assert!(matches!(DirLock::acquire(dir.path()), Err(StartError::Locked(_))));
-        assert!(watch.seconds() < RELEASE_TIMEOUT.as_secs_f64() / 2.0);
+        assert!(watch.elapsed_secs() < RELEASE_TIMEOUT.as_secs_f64() / 2.0);
         drop(lock);
         DirLock::acquire(dir.path()).unwrap();
     }

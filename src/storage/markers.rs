@@ -101,10 +101,10 @@ pub(crate) fn end_restore(disk: &dyn Disk) -> std::io::Result<()> {
 }
 
 /// Builds the error message for data that a different state machine wrote.
-pub(crate) fn data_name_mismatch(found: &str, machine: &str) -> String {
+pub(crate) fn data_name_mismatch(found: &str, expected: &str) -> String {
     format!(
         "the data was written by the state machine `{found}`, but this application uses \
-         `{machine}`. The data may belong to another service. If you renamed the type, return \
+         `{expected}`. The data may belong to another service. If you renamed the type, return \
          its old name from `StateMachine::data_name`"
     )
 }

@@ -37,7 +37,7 @@ pub(crate) use self::cluster_meta::{ClusterMeta, Peers, PreviousCluster, format_
 pub use self::disk::{Disk, DiskFile, DiskReader, MemoryDisk, OsDisk};
 pub use self::identity::Identity;
 pub use self::log::file_system::{FileSystem, OpenMode, OsFiles, RandomAccessFile};
-pub(crate) use self::log::log_dir::FORMAT as LOG_FORMAT_FILE;
+pub(crate) use self::log::log_dir::FORMAT_FILE as LOG_FORMAT_FILE;
 pub use self::log::memory::MemoryLog;
 pub(crate) use self::log::{
     corrupt_range::{CorruptRange, RepairError},

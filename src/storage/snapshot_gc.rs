@@ -33,13 +33,13 @@ const RETIRED_PREFIX: &str = "temporary-replaced-";
 
 /// How many bytes a disk can trim without a noticeable stall. Files up to this size are deleted
 /// immediately.
-const STEP_BYTES: u64 = 8 << 20;
+const TRUNCATE_STEP_BYTES: u64 = 8 << 20;
 
 /// Tracks which snapshot files are open. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenFiles {
     /// The number of readers of each open file.
-    counts: Arc<Mutex<BTreeMap<String, usize>>>,
+    reader_counts: Arc<Mutex<BTreeMap<String, usize>>>,
     /// Whether files are waiting for [`delete_retired`].
     gc_pending: Arc<AtomicBool>,
 }
@@ -52,7 +52,7 @@ pub(super) struct OpenFileGuard {
 
 impl OpenFiles {
     fn counts(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
-        self.counts.lock()
+        self.reader_counts.lock()
     }
 
     /// Opens a file, and counts its reader until the [`OpenFileGuard`] is dropped.
@@ -72,7 +72,7 @@ impl OpenFiles {
     pub(super) fn retire(&self, disk: &dyn Disk, name: &str) -> io::Result<()> {
         let counts = self.counts();
         let bytes = disk.open(name)?.seek(SeekFrom::End(0))?;
-        if bytes <= STEP_BYTES || counts.contains_key(name) {
+        if bytes <= TRUNCATE_STEP_BYTES || counts.contains_key(name) {
             return disk.remove(name);
         }
         disk.rename(name, &format!("{RETIRED_PREFIX}{name}"))?;
@@ -111,7 +111,7 @@ pub(super) fn delete_retired(disk: &Weak<dyn Disk>) -> io::Result<()> {
             let Some(name) = names.iter().find(|name| name.starts_with(RETIRED_PREFIX)) else {
                 return Ok(false);
             };
-            let remaining = disk.shorten(name, STEP_BYTES);
+            let remaining = disk.shorten(name, TRUNCATE_STEP_BYTES);
             let removed = remaining
                 .and_then(|remaining| if remaining == 0 { disk.remove(name) } else { Ok(()) });
             match removed {
@@ -139,7 +139,7 @@ mod tests {
         storage::{DiskFile, MemoryDisk, OsDisk},
     };
 
-    const LARGE: u64 = 3 * STEP_BYTES + 1;
+    const LARGE: u64 = 3 * TRUNCATE_STEP_BYTES + 1;
 
     fn content(bytes: u64) -> Vec<u8> {
         vec![7; usize::try_from(bytes).unwrap()]
@@ -159,15 +159,15 @@ mod tests {
         let name = format!("{RETIRED_PREFIX}old");
         assert!(open_files.take_gc_pending() && !open_files.take_gc_pending());
         assert_eq!(disk.names().unwrap(), [name.as_str()]);
-        assert_eq!(disk.shorten(&name, STEP_BYTES).unwrap(), 2 * STEP_BYTES + 1);
-        assert_eq!(disk.path(&name).metadata().unwrap().len(), 2 * STEP_BYTES + 1);
+        assert_eq!(disk.shorten(&name, TRUNCATE_STEP_BYTES).unwrap(), 2 * TRUNCATE_STEP_BYTES + 1);
+        assert_eq!(disk.path(&name).metadata().unwrap().len(), 2 * TRUNCATE_STEP_BYTES + 1);
         delete_retired(&Arc::downgrade(&disk)).unwrap();
         assert!(disk.names().unwrap().is_empty());
     }
 
     #[test]
     fn small_file_is_deleted_immediately() {
-        let (disk, open_files) = with_file(MemoryDisk::default(), STEP_BYTES);
+        let (disk, open_files) = with_file(MemoryDisk::default(), TRUNCATE_STEP_BYTES);
         open_files.retire(&*disk, "old").unwrap();
         assert!(disk.names().unwrap().is_empty() && !open_files.take_gc_pending());
     }

@@ -101,7 +101,7 @@ pub(crate) trait SnapshotState: Sized {
 
     /// Returns a check that the output of [`save`](Self::save) loads back as the same state.
     /// Consumes the state, so that there are not two copies in memory during the check.
-    fn into_check(self) -> io::Result<ReadBackCheck>;
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck>;
 }
 
 /// The metadata in a snapshot's header.
@@ -127,7 +127,7 @@ pub(crate) enum SnapshotOrigin {
 pub(crate) struct InspectedSnapshot {
     name: String,
     /// The last included entry, according to the file name.
-    pub(crate) last: LogId,
+    pub(crate) last_log_id: LogId,
     /// The membership from the [`SnapshotMeta`], which may itself be corrupt.
     pub(crate) membership: Option<Bytes>,
     pub(crate) is_corrupt: bool,
@@ -144,7 +144,7 @@ pub(crate) struct SnapshotFile {
     /// Length of the whole file.
     pub(crate) bytes: u64,
     /// Set if the file is a temporary export for peers.
-    temp: Option<Arc<TempSnapshot>>,
+    export_guard: Option<Arc<TempSnapshot>>,
 }
 
 /// Deletes an exported file when the last clone of its [`SnapshotFile`] is dropped.
@@ -232,7 +232,12 @@ impl SnapshotStore {
         let membership = meta.map(|meta| meta.membership);
         Ok((
             this,
-            Some(InspectedSnapshot { name, last: LogId { term, index }, membership, is_corrupt }),
+            Some(InspectedSnapshot {
+                name,
+                last_log_id: LogId { term, index },
+                membership,
+                is_corrupt,
+            }),
         ))
     }
 
@@ -262,7 +267,8 @@ impl SnapshotStore {
         let abort = |e| self.abort_write(&temporary, &e);
         let bytes = self.write(&temporary, &meta, &state).map_err(abort)?;
         let (name, origin) = (temporary.clone(), SnapshotOrigin::Built);
-        let file = SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, temp: None };
+        let file =
+            SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, export_guard: None };
         // Reading back takes memory for a second copy of the state. Skip it for format 1, so that
         // clusters that still use the old format need no more memory than before.
         if state.layout() == SnapshotLayout::Compressed {
@@ -286,7 +292,8 @@ impl SnapshotStore {
         let name = format!("{TEMP_PREFIX}foreign");
         let bytes = self.write(&name, &meta, &state).map_err(|e| self.abort_write(&name, &e))?;
         let origin = SnapshotOrigin::Received;
-        let file = SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, temp: None };
+        let file =
+            SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, export_guard: None };
         file.check_read_back(state).map_err(|e| self.abort_write(&file.name, &e))?;
         Ok(file)
     }
@@ -295,13 +302,13 @@ impl SnapshotStore {
     pub(crate) fn placeholder(&self) -> SnapshotFile {
         let meta = SnapshotMeta { last: None, membership: Bytes::new() };
         let (name, origin) = (String::new(), SnapshotOrigin::Built);
-        SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes: 0, temp: None }
+        SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes: 0, export_guard: None }
     }
 
     /// Returns a handle that represents a table checkpoint. It has no snapshot file;
     /// [`export`](Self::export) writes one on demand.
-    pub(crate) fn checkpoint_handle(&self, meta: SnapshotMeta, received: bool) -> SnapshotFile {
-        let origin = if received { SnapshotOrigin::Received } else { SnapshotOrigin::Built };
+    pub(crate) fn checkpoint_handle(&self, meta: SnapshotMeta, is_received: bool) -> SnapshotFile {
+        let origin = if is_received { SnapshotOrigin::Received } else { SnapshotOrigin::Built };
         SnapshotFile { meta, origin, ..self.placeholder() }
     }
 
@@ -310,9 +317,9 @@ impl SnapshotStore {
     pub(crate) fn publish_checkpoint(
         &self,
         meta: SnapshotMeta,
-        received: bool,
+        is_received: bool,
     ) -> io::Result<SnapshotFile> {
-        let checkpoint = self.checkpoint_handle(meta, received);
+        let checkpoint = self.checkpoint_handle(meta, is_received);
         // The suffix sorts after every snapshot name at this position.
         self.retire_before(&format!("{}~", name_prefix(&checkpoint)))?;
         Ok(checkpoint)
@@ -328,8 +335,9 @@ impl SnapshotStore {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let name = format!("{TEMP_PREFIX}lent-{}", COUNT.fetch_add(1, Ordering::Relaxed));
         let bytes = self.write(&name, &meta, &state).map_err(|e| self.abort_write(&name, &e))?;
-        let temp = Some(Arc::new(TempSnapshot { snapshots: self.clone(), name: name.clone() }));
-        let file = SnapshotFile { name, meta, bytes, temp, ..self.placeholder() };
+        let export_guard =
+            Some(Arc::new(TempSnapshot { snapshots: self.clone(), name: name.clone() }));
+        let file = SnapshotFile { name, meta, bytes, export_guard, ..self.placeholder() };
         file.check_read_back(state)?;
         Ok(file)
     }
@@ -390,11 +398,11 @@ impl SnapshotStore {
         io::Error::new(error.kind(), format!("{}: {error}", self.disk.path(name).display()))
     }
 
-    /// Starts receiving a snapshot. Each `sender` gets its own temporary file.
-    pub(crate) fn receive(&self, sender: u64) -> io::Result<PartialSnapshot> {
-        let name = format!("{TEMP_PREFIX}from-{sender}");
+    /// Starts receiving a snapshot. Each `file_id` gets its own temporary file.
+    pub(crate) fn receive(&self, file_id: u64) -> io::Result<PartialSnapshot> {
+        let name = format!("{TEMP_PREFIX}from-{file_id}");
         let file = self.disk.create(&name)?;
-        Ok(PartialSnapshot { snapshots: self.clone(), name, file, bytes: 0 })
+        Ok(PartialSnapshot { snapshots: self.clone(), name, file, received_bytes: 0 })
     }
 
     /// Durably gives a verified, fsynced file its final name, and retires older snapshots. Call
@@ -430,17 +438,17 @@ impl SnapshotStore {
 /// A writer that fsyncs periodically, because one large fsync at the end would stall the log's.
 struct IncrementalSyncWriter {
     file: Box<dyn DiskFile>,
-    unsynced: usize,
+    unsynced_bytes: usize,
 }
 
 impl IncrementalSyncWriter {
     fn new(file: Box<dyn DiskFile>) -> Self {
-        Self { file, unsynced: 0 }
+        Self { file, unsynced_bytes: 0 }
     }
 
     /// Fsyncs everything written so far.
     fn sync(&mut self) -> io::Result<()> {
-        self.unsynced = 0;
+        self.unsynced_bytes = 0;
         sync(&mut *self.file)
     }
 }
@@ -454,8 +462,8 @@ fn sync(file: &mut dyn DiskFile) -> io::Result<()> {
 impl Write for IncrementalSyncWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
-        self.unsynced += written;
-        if self.unsynced >= SYNC_INTERVAL_BYTES {
+        self.unsynced_bytes += written;
+        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES {
             self.sync()?;
         }
         Ok(written)
@@ -503,12 +511,12 @@ impl SnapshotFile {
 
     /// Returns whether this is a temporary export whose last entry is `last`.
     pub(crate) fn is_export_at(&self, last: Option<LogId>) -> bool {
-        self.temp.is_some() && self.meta.last == last
+        self.export_guard.is_some() && self.meta.last == last
     }
 
     /// Reads the file back, and checks that it matches `state`.
     fn check_read_back(&self, state: impl SnapshotState) -> io::Result<()> {
-        self.load(ReadPacing::Cooperative, state.into_check()?)
+        self.load(ReadPacing::Cooperative, state.into_read_back_check()?)
     }
 
     /// Passes the serialized state to `load`.
@@ -546,7 +554,7 @@ impl SnapshotFile {
     /// missing for any other reason.
     pub(crate) fn reader(&self) -> io::Result<SnapshotReader> {
         let SnapshotStore { disk, open_files, .. } = &self.snapshots;
-        let (path, remaining) = (disk.path(&self.name), self.bytes);
+        let (path, remaining_bytes) = (disk.path(&self.name), self.bytes);
         let (file, guard) = open_files.open(&**disk, &self.name).map_err(|error| {
             match error.kind() == io::ErrorKind::NotFound
                 && self.name >= *self.snapshots.lock_superseded()
@@ -566,7 +574,7 @@ impl SnapshotFile {
             _guard: guard,
             path,
             body_len,
-            remaining,
+            remaining_bytes,
             crc: crc32fast::Hasher::new(),
             trailer: Vec::new(),
         })
@@ -585,7 +593,14 @@ impl SnapshotFile {
         let meta = self::verify(&mut *reader, length, pacing, &corrupt)?;
         let origin =
             if name.ends_with("-built") { SnapshotOrigin::Built } else { SnapshotOrigin::Received };
-        Ok(Self { snapshots: snapshots.clone(), name, meta, origin, bytes: length, temp: None })
+        Ok(Self {
+            snapshots: snapshots.clone(),
+            name,
+            meta,
+            origin,
+            bytes: length,
+            export_guard: None,
+        })
     }
 }
 
@@ -597,7 +612,7 @@ pub(crate) struct SnapshotReader {
     /// The file's length without the trailer.
     body_len: u64,
     /// The number of unread bytes, including the trailer.
-    remaining: u64,
+    remaining_bytes: u64,
     crc: crc32fast::Hasher,
     trailer: Vec<u8>,
 }
@@ -608,39 +623,44 @@ impl SnapshotReader {
     /// # Errors
     /// Returns [`Corruption`] if the file is corrupt.
     pub(crate) fn verify_and_rewind(mut self) -> io::Result<Self> {
-        let total = self.remaining;
-        while self.remaining > 0 {
+        let total = self.remaining_bytes;
+        while self.remaining_bytes > 0 {
             self.read_chunk(SYNC_INTERVAL_BYTES / 4)?;
             yield_thread();
         }
         self.file.seek(SeekFrom::Start(0))?;
-        Ok(Self { remaining: total, crc: crc32fast::Hasher::new(), trailer: Vec::new(), ..self })
+        Ok(Self {
+            remaining_bytes: total,
+            crc: crc32fast::Hasher::new(),
+            trailer: Vec::new(),
+            ..self
+        })
     }
 
-    /// Reads up to `bytes` bytes. Returns an empty chunk at the end of the file.
+    /// Reads up to `bytes_max` bytes. Returns an empty chunk at the end of the file.
     ///
     /// # Errors
     /// Returns [`Corruption`] instead of the last chunk if the file is corrupt. The sender has to
     /// check this, because the receiver could not tell which of the two disks is at fault.
-    pub(crate) fn read_chunk(&mut self, bytes: usize) -> io::Result<Bytes> {
-        let (wanted, mut chunk) = (self.remaining.min(bytes as u64), Vec::new());
-        chunk.reserve_exact(usize::try_from(wanted).unwrap_or(0));
-        (&mut self.file).take(wanted).read_to_end(&mut chunk)?;
-        let body =
-            usize::try_from(self.remaining.saturating_sub(TRAILER_BYTES)).unwrap_or(usize::MAX);
+    pub(crate) fn read_chunk(&mut self, bytes_max: usize) -> io::Result<Bytes> {
+        let (chunk_len, mut chunk) = (self.remaining_bytes.min(bytes_max as u64), Vec::new());
+        chunk.reserve_exact(usize::try_from(chunk_len).unwrap_or(0));
+        (&mut self.file).take(chunk_len).read_to_end(&mut chunk)?;
+        let body = usize::try_from(self.remaining_bytes.saturating_sub(TRAILER_BYTES))
+            .unwrap_or(usize::MAX);
         let (body, trailer) = chunk.split_at(body.min(chunk.len()));
         self.crc.update(body);
         self.trailer.extend_from_slice(trailer);
-        self.remaining -= wanted;
+        self.remaining_bytes -= chunk_len;
         let corrupt = |offset, reason: &str| Corruption {
             file: self.path.clone(),
             offset,
             reason: reason.into(),
         };
-        if (chunk.len() as u64) < wanted {
+        if (chunk.len() as u64) < chunk_len {
             return Err(corrupt(0, "the file is truncated").into());
         }
-        if self.remaining == 0 {
+        if self.remaining_bytes == 0 {
             check_trailer(&self.trailer, self.body_len, self.crc.clone().finalize(), &corrupt)?;
         }
         Ok(chunk.into())
@@ -652,20 +672,20 @@ pub(crate) struct PartialSnapshot {
     snapshots: SnapshotStore,
     name: String,
     file: Box<dyn DiskFile>,
-    bytes: u64,
+    received_bytes: u64,
 }
 
 impl PartialSnapshot {
     /// Returns the number of bytes received, which is the offset of the next chunk.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
     /// Appends a chunk, and fsyncs it.
     pub(crate) fn append(&mut self, chunk: &[u8]) -> io::Result<()> {
         let written = self.file.write_all(chunk).and_then(|()| sync(&mut *self.file));
         written.map_err(|e| self.snapshots.abort_write(&self.name, &e))?;
-        self.bytes += chunk.len() as u64;
+        self.received_bytes += chunk.len() as u64;
         Ok(())
     }
 
@@ -688,7 +708,7 @@ impl std::fmt::Debug for PartialSnapshot {
             f,
             "{} ({} bytes so far)",
             self.snapshots.disk.path(&self.name).display(),
-            self.bytes
+            self.received_bytes
         )
     }
 }
@@ -750,10 +770,10 @@ fn checksum(reader: &mut dyn Read, bytes: u64) -> io::Result<u32> {
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut remaining = bytes;
     while remaining > 0 {
-        let want = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
-        reader.read_exact(&mut buffer[..want])?;
-        crc.update(&buffer[..want]);
-        remaining -= want as u64;
+        let chunk_len = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
+        reader.read_exact(&mut buffer[..chunk_len])?;
+        crc.update(&buffer[..chunk_len]);
+        remaining -= chunk_len as u64;
     }
     Ok(crc.finalize())
 }

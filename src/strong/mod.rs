@@ -162,7 +162,7 @@ impl<R: Runtime> Strong<R> {
         } = store;
         // Limits the proposals and queries that this node executes concurrently.
         let admission = Arc::new(
-            Admission::new(&config).with_schemas(schemas.clone()).with_group(machine.shard),
+            Admission::new(&config).with_schemas(schemas.clone()).with_shard(machine.shard),
         );
         let proposals = Arc::new(ProposalQueue::default());
         let watches = Arc::new(WatchRegistry::default());
@@ -183,7 +183,7 @@ impl<R: Runtime> Strong<R> {
             clock,
             peer_versions: PeerVersions::default(),
             schemas,
-            conf_change_lock: tokio::sync::Mutex::default(),
+            membership_change_lock: tokio::sync::Mutex::default(),
             disk,
             log,
             closing: AtomicBool::default(),

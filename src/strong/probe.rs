@@ -41,38 +41,44 @@ impl<R: Runtime> Prober<R> {
     }
 
     /// Asks a node to describe itself.
-    pub(super) async fn probe_node(&self, node: u64, addr: &str) -> Result<NodeInfo, Error> {
-        self.send_probe(node, addr, Vec::new()).await
+    pub(super) async fn probe_node(&self, node_id: u64, addr: &str) -> Result<NodeInfo, Error> {
+        self.send_probe(node_id, addr, Vec::new()).await
     }
 
-    /// Probes a node, sending this node's ID and `peers` list. A non-zero `cluster` asks it to
+    /// Probes a node, sending this node's ID and `peers` list. A non-zero `cluster_id` asks it to
     /// commit to bootstrapping that cluster.
     pub(super) async fn probe_with_identity(
         &self,
-        node: u64,
+        node_id: u64,
         addr: &str,
-        cluster: u64,
+        cluster_id: u64,
     ) -> Result<NodeInfo, Error> {
-        self.send_probe(node, addr, codec::encode(&self.probe_request(cluster))).await
+        self.send_probe(node_id, addr, codec::encode(&self.probe_request(cluster_id))).await
     }
 
-    /// Builds the body of a probe that identifies this node. `cluster` is 0 except in a request to
+    /// Builds the body of a probe that identifies this node. `cluster_id` is 0 except in a request to
     /// commit to a bootstrap.
-    pub(super) fn probe_request(&self, cluster: u64) -> ProbeRequest {
+    pub(super) fn probe_request(&self, cluster_id: u64) -> ProbeRequest {
         let node = self.ctx.identity.node;
         let disk = self.ctx.identity.disk;
-        ProbeRequest { node, disk, cluster, peers: self.ctx.cluster_meta.peers.clone(), addr: None }
+        ProbeRequest {
+            node_id: node,
+            disk_id: disk,
+            cluster_id,
+            peers: self.ctx.cluster_meta.peers.clone(),
+            addr: None,
+        }
     }
 
     /// Sends a probe, and feeds the response to the cluster clock, split-brain detection and
     /// version tracking.
     pub(super) async fn send_probe(
         &self,
-        node: u64,
+        node_id: u64,
         addr: &str,
         body: Vec<u8>,
     ) -> Result<NodeInfo, Error> {
-        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
+        let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let request = Message {
             kind: Kind::Probe,
             request: protocol_version::REQUEST_HEADER,
@@ -84,11 +90,11 @@ impl<R: Runtime> Prober<R> {
         let probe: NodeInfo =
             versioned::read_reply(&reply.map_err(|e| Error::Unavailable(e.to_string()))?)?;
         if let Some(wall_ms) = probe.wall_time_ms {
-            self.ctx.clock.record_sample(node, wall_ms, sent_us, self.ctx.stats.now_us());
+            self.ctx.clock.record_sample(node_id, wall_ms, sent_us, self.ctx.stats.now_us());
         }
-        self.split_brain_guard.update_split_brain_evidence(node, &probe).await;
-        self.schema_checker.record_peer_release(node, probe.release);
-        self.schema_checker.update_peer_schema(node, addr, &probe).await;
+        self.split_brain_guard.update_split_brain_evidence(node_id, &probe).await;
+        self.schema_checker.record_peer_app_version(node_id, probe.app_version);
+        self.schema_checker.update_peer_schema(node_id, addr, &probe).await;
         Ok(probe)
     }
 }

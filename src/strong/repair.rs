@@ -82,7 +82,7 @@ pub(crate) struct Repair {
     pub(crate) fetcher: SnapshotFetcher,
     pub(crate) disk: Arc<dyn Disk>,
     /// The data directory, if it uses the WAL engine.
-    pub(crate) wal: Option<PathBuf>,
+    pub(crate) wal_dir: Option<PathBuf>,
 }
 
 /// The result of inspecting the data directory.
@@ -94,7 +94,7 @@ struct DirInspection {
     /// The last entry in the table checkpoint, if there is one. `Err` if it is unreadable.
     checkpoint: Result<Option<LogId>, ()>,
     /// Every address that a member has had or has announced during the repair.
-    members: KnownAddresses,
+    member_addrs: KnownAddresses,
 }
 
 /// Pairs of node ID and address. A member may appear with several addresses.
@@ -145,8 +145,10 @@ impl DirInspection {
         let log = self.log.as_deref().map(Mutex::lock);
         let in_log = |last| log.as_ref().is_some_and(|log| log.is_intact_and_contains(last));
         let (corrupt, intact) = match &self.newest_snapshot {
-            Some(newest) if newest.is_corrupt => (Some((newest.last, in_log(newest.last))), None),
-            newest => (None, newest.as_ref().map(|newest| newest.last)),
+            Some(newest) if newest.is_corrupt => {
+                (Some((newest.last_log_id, in_log(newest.last_log_id))), None)
+            }
+            newest => (None, newest.as_ref().map(|newest| newest.last_log_id)),
         };
         SnapshotRepair::choose(
             corrupt,
@@ -163,8 +165,8 @@ impl Repair {
     /// The original corruption, with the reason why the repair failed.
     pub(crate) async fn run<R: Runtime>(self) -> Result<(), StartError> {
         let disk = self.disk.clone();
-        let wal = self.wal.clone();
-        let inspection = R::blocking(move || inspect_dir::<R>(&disk, wal)).await;
+        let wal_dir = self.wal_dir.clone();
+        let inspection = R::blocking(move || inspect_dir::<R>(&disk, wal_dir)).await;
         let inspection =
             inspection.map_err(|e| StartError::io("inspect the corrupt data", e))??;
         let result = self.repair_from_peers::<R>(&inspection).await;
@@ -188,7 +190,7 @@ impl Repair {
         &self,
         inspection: &DirInspection,
     ) -> Result<(), String> {
-        inspection.members.lock().extend(self.cluster_meta.peers.clone());
+        inspection.member_addrs.lock().extend(self.cluster_meta.peers.clone());
         let mut is_listening = false;
         // Start serving peers only when this node first needs their data.
         let mut listen = async || {
@@ -215,14 +217,15 @@ impl Repair {
             if log.lock().is_beyond_repair() {
                 return Err(unrepairable());
             }
-            let Some(gap) = log.lock().first_corrupt_range().cloned() else { break };
-            let bytes = match (gap.repair_locally(), gap.indexes_to_fetch()) {
+            let Some(corrupt_range) = log.lock().first_corrupt_range().cloned() else { break };
+            let bytes = match (corrupt_range.repair_locally(), corrupt_range.indexes_to_fetch()) {
                 (Some(bytes), _) => bytes,
                 (None, None) => return Err(unrepairable()),
                 (None, Some(range)) => {
                     listen().await?;
-                    let fetch_patch =
-                        async |peer: &Peer| self.fetch_patch(peer, &gap, range.clone()).await;
+                    let fetch_patch = async |peer: &Peer| {
+                        self.fetch_patch(peer, &corrupt_range, range.clone()).await
+                    };
                     self.try_peers::<R, _>(inspection, fetch_patch).await?
                 }
             };
@@ -259,8 +262,8 @@ impl Repair {
 
     /// The other members, once for each known address.
     fn peers(&self, inspection: &DirInspection) -> Vec<Peer> {
-        let members = inspection.members.lock();
-        let others = members.iter().filter(|(node, _)| *node != self.fetcher.node);
+        let members = inspection.member_addrs.lock();
+        let others = members.iter().filter(|(node, _)| *node != self.fetcher.node_id);
         // Omit the disk ID, so that the peer does not treat this node as an active member.
         others
             .map(|(node, addr)| Peer { addr: addr.clone(), node: Some(*node), disk: None })
@@ -304,7 +307,7 @@ impl Repair {
     async fn fetch_patch(
         &self,
         peer: &Peer,
-        gap: &CorruptRange,
+        corrupt_range: &CorruptRange,
         range: Range<u64>,
     ) -> Result<Vec<u8>, PeerRepairError> {
         let SnapshotFetcher { transport, config, .. } = &self.fetcher;
@@ -319,7 +322,7 @@ impl Repair {
             .map_err(|error| PeerRepairError::Unavailable(error.to_coded().text))?;
         let records: Vec<_> =
             entries.into_iter().map(|(id, payload)| Record { id, payload }).collect();
-        gap.repair_from_peer(&records).map_err(PeerRepairError::Unusable)
+        corrupt_range.repair_from_peer(&records).map_err(PeerRepairError::Unusable)
     }
 }
 
@@ -327,7 +330,7 @@ impl Repair {
 /// from every readable membership. This blocks.
 fn inspect_dir<R: Runtime>(
     disk: &Arc<dyn Disk>,
-    wal: Option<PathBuf>,
+    wal_dir: Option<PathBuf>,
 ) -> Result<DirInspection, StartError> {
     let mut members = BTreeSet::new();
     let mut add_members = |membership: &Membership<u64, Member>| {
@@ -335,14 +338,14 @@ fn inspect_dir<R: Runtime>(
     };
     let mut on_entry =
         |_, payload: &[u8]| membership_in_payload(payload).iter().for_each(&mut add_members);
-    let log = wal.map(|dir| WalRepair::open(&dir, &mut on_entry)).transpose()?;
-    let examined = SnapshotStore::inspect(disk.clone());
-    let (snapshots, newest) = examined.map_err(|e| StartError::io("open the snapshots", e))?;
+    let log = wal_dir.map(|dir| WalRepair::open(&dir, &mut on_entry)).transpose()?;
+    let inspected = SnapshotStore::inspect(disk.clone());
+    let (snapshots, newest) = inspected.map_err(|e| StartError::io("open the snapshots", e))?;
     let checkpoint = Checkpointer::from_disk(disk)
         .map(|(_, checkpoint)| checkpoint.map(|checkpoint| checkpoint.header.meta))
         .map_err(drop);
-    let in_tables = checkpoint.iter().flatten().map(|meta| &meta.membership);
-    for stored in newest.iter().flat_map(|newest| &newest.membership).chain(in_tables) {
+    let checkpoint_membership = checkpoint.iter().flatten().map(|meta| &meta.membership);
+    for stored in newest.iter().flat_map(|newest| &newest.membership).chain(checkpoint_membership) {
         decode_membership::<R>(stored).iter().for_each(|stored| add_members(stored.membership()));
     }
     Ok(DirInspection {
@@ -350,7 +353,7 @@ fn inspect_dir<R: Runtime>(
         snapshots,
         newest_snapshot: newest,
         checkpoint: checkpoint.map(|meta| meta.and_then(|meta| meta.last)),
-        members: Arc::new(Mutex::new(members)),
+        member_addrs: Arc::new(Mutex::new(members)),
     })
 }
 
@@ -374,20 +377,20 @@ async fn read_entries_for_peer<R: Runtime>(
 /// Serves log entries to a member that is repairing its log.
 pub(super) async fn handle_fetch_entries<R: Runtime>(
     ctx: &NodeContext<R>,
-    cluster: u64,
+    cluster_id: u64,
     range: Range<u64>,
 ) -> Result<RawEntries, Error> {
     let log = ctx.log.clone();
     let read =
         move || log.upgrade().map_or(Ok(Vec::new()), |log| log.read(range, ENTRIES_BYTES_MAX));
-    read_entries_for_peer::<R>((ctx.cluster_meta.cluster_id(), cluster), read).await
+    read_entries_for_peer::<R>((ctx.cluster_meta.cluster_id(), cluster_id), read).await
 }
 
 /// The RPC service that listens at the node's address during a repair.
 struct RepairService<R> {
     handshake: HandshakeInfo,
     log: Weak<Mutex<WalRepair>>,
-    members: KnownAddresses,
+    member_addrs: KnownAddresses,
     /// The error for every request other than a fetch of log entries.
     reason: CodedError,
     runtime: std::marker::PhantomData<fn() -> R>,
@@ -400,7 +403,7 @@ impl<R: Runtime> RepairService<R> {
         Self {
             handshake: HandshakeInfo::from_cluster_meta(&repair.cluster_meta),
             log: inspection.log.as_ref().map(Arc::downgrade).unwrap_or_default(),
-            members: inspection.members.clone(),
+            member_addrs: inspection.member_addrs.clone(),
             reason: ErrorCode::Repairing.because(text),
             runtime: std::marker::PhantomData,
         }
@@ -423,10 +426,10 @@ impl<R: Runtime> Service for RepairService<R> {
             });
         }
         // A member is announcing its address. It need not be verified, because all fetched data is.
-        if let (Kind::Probe, Ok(ProbeRequest { node, addr: Some(addr), .. })) =
+        if let (Kind::Probe, Ok(ProbeRequest { node_id: node, addr: Some(addr), .. })) =
             (kind, decode(&body))
         {
-            self.members.lock().insert((node, addr));
+            self.member_addrs.lock().insert((node, addr));
         }
         let stopped = Error::from_coded(Error::Stopped, self.reason.clone());
         Box::pin(ready(match kind {

@@ -82,7 +82,7 @@ impl<R: Runtime> Strong<R> {
         let startup_end = R::Instant::now() + STARTUP_REMOVAL_CHECK;
         let mut leader_since = None;
         let mut one_way_link = OneWayLink::default();
-        let mut time_ahead = SkewTrend::default();
+        let mut skew_trend = SkewTrend::default();
         let mut preference = LeaderPreference::default();
         while !self.lifecycle.stop_if_tables_failed() {
             // Check before the first sleep: a member that was removed while it was down must not
@@ -96,7 +96,7 @@ impl<R: Runtime> Strong<R> {
             self.snapshots.expire_transfers().await;
             self.schema_checker.prune_schemas();
             let all_support_time = self.clock_sync.sync_clocks(false).await;
-            self.clock_sync.update_time_ahead_warning(&mut time_ahead);
+            self.clock_sync.update_time_ahead_warning(&mut skew_trend);
             self.health.check_leader_link(appends_before, &mut one_way_link).await;
             match self.ctx.live_leader() {
                 None => {

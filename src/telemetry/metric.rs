@@ -91,20 +91,21 @@ impl Series {
     fn labelled(name: &'static str, labels: Labels<'_>) -> Self {
         let owned = labels.iter().map(|(label, value)| (*label, (*value).to_owned()));
         let owned: Vec<_> = owned.collect();
-        let older = owned.iter().map(|(label, value)| metrics::Label::new(*label, value.clone()));
-        let newer =
+        let labels_v24 =
+            owned.iter().map(|(label, value)| metrics::Label::new(*label, value.clone()));
+        let labels_v25 =
             owned.iter().map(|(label, value)| metrics_next::Label::new(*label, value.clone()));
         Self {
-            key_v24: metrics::Key::from_parts(name, older.collect::<Vec<_>>()),
-            key_v25: metrics_next::Key::from_parts(name, newer.collect::<Vec<_>>()),
+            key_v24: metrics::Key::from_parts(name, labels_v24.collect::<Vec<_>>()),
+            key_v25: metrics_next::Key::from_parts(name, labels_v25.collect::<Vec<_>>()),
             labels: owned,
             ..Self::unlabelled(name)
         }
     }
 
     fn has_labels(&self, labels: Labels<'_>) -> bool {
-        let own = self.labels.iter().map(|(label, value)| (*label, value.as_str()));
-        own.eq(labels.iter().copied())
+        let series_labels = self.labels.iter().map(|(label, value)| (*label, value.as_str()));
+        series_labels.eq(labels.iter().copied())
     }
 
     fn add(&self, count: u64) {
@@ -140,7 +141,7 @@ impl Series {
         reason = "float-to-integer casts saturate"
     )]
     fn record(&self, kind: MetricKind, value: f64) {
-        let (bounds, unit) = scale(kind);
+        let (bounds, unit) = histogram_scale(kind);
         self.buckets[bounds.partition_point(|bound| *bound < value)].fetch_add(1, Relaxed);
         self.value.fetch_add((value * unit) as u64, Relaxed);
         metrics::with_recorder(|r| {
@@ -161,7 +162,7 @@ impl Series {
                 None => Ok(()),
             },
             MetricKind::Seconds | MetricKind::Numbers => {
-                let (bounds, unit) = scale(kind);
+                let (bounds, unit) = histogram_scale(kind);
                 let mut count = 0;
                 for (bucket, bound) in
                     self.buckets.iter().zip(bounds.into_iter().chain([f64::INFINITY]))
@@ -180,8 +181,8 @@ impl Series {
     fn format_labels(&self, bound: Option<&str>) -> String {
         let escaped =
             |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        let own = self.labels.iter().map(|(label, value)| (*label, value.as_str()));
-        let all = own.chain(bound.map(|bound| ("le", bound)));
+        let series_labels = self.labels.iter().map(|(label, value)| (*label, value.as_str()));
+        let all = series_labels.chain(bound.map(|bound| ("le", bound)));
         let all = all.map(|(label, value)| format!("{label}=\"{}\"", escaped(value)));
         let all: Vec<String> = all.collect();
         if all.is_empty() { String::new() } else { format!("{{{}}}", all.join(",")) }
@@ -194,7 +195,7 @@ fn decode_gauge(value: u64) -> Option<f64> {
 }
 
 /// Returns a histogram's bucket bounds, and the factor that converts a value for its integer sum.
-fn scale(kind: MetricKind) -> ([f64; BUCKETS], f64) {
+fn histogram_scale(kind: MetricKind) -> ([f64; BUCKETS], f64) {
     if kind == MetricKind::Numbers {
         (COUNT_BOUNDS, 1.0)
     } else {
@@ -250,22 +251,22 @@ impl Metric {
 
     /// Calls `emit` with the series for `labels`, creating it if necessary.
     fn with_series(&self, labels: Labels<'_>, emit: impl FnOnce(&Series)) {
-        let known = self.labelled.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(series) = known.iter().find(|series| series.has_labels(labels)) {
+        let all_series = self.labelled.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(series) = all_series.iter().find(|series| series.has_labels(labels)) {
             return emit(series);
         }
-        drop(known);
-        let mut known = self.labelled.write().unwrap_or_else(PoisonError::into_inner);
+        drop(all_series);
+        let mut all_series = self.labelled.write().unwrap_or_else(PoisonError::into_inner);
         // Another thread may have created the series between the two locks.
-        let series = match known.iter().find(|series| series.has_labels(labels)) {
+        let series = match all_series.iter().find(|series| series.has_labels(labels)) {
             Some(series) => series.clone(),
             None => {
                 let series = Arc::new(Series::labelled(self.name, labels));
-                known.push(series.clone());
+                all_series.push(series.clone());
                 series
             }
         };
-        drop(known);
+        drop(all_series);
         emit(&series);
     }
 
@@ -281,25 +282,25 @@ impl Metric {
         if labelled.is_empty() {
             return self.unlabelled.render(self.kind, name, out);
         }
-        labelled.iter().try_for_each(|sample| sample.render(self.kind, name, out))
+        labelled.iter().try_for_each(|series| series.render(self.kind, name, out))
     }
 
     /// Registers the help text with the application's recorders.
     fn describe(&self) {
-        let (older, newer) = (self.name.into(), self.name.into());
-        let (help, next) = (self.help.into(), self.help.into());
+        let (name_v24, name_v25) = (self.name.into(), self.name.into());
+        let (help_v24, help_v25) = (self.help.into(), self.help.into());
         match self.kind {
             MetricKind::Counter => {
-                metrics::with_recorder(|r| r.describe_counter(older, None, help));
-                metrics_next::with_recorder(|r| r.describe_counter(newer, None, next));
+                metrics::with_recorder(|r| r.describe_counter(name_v24, None, help_v24));
+                metrics_next::with_recorder(|r| r.describe_counter(name_v25, None, help_v25));
             }
             MetricKind::Gauge => {
-                metrics::with_recorder(|r| r.describe_gauge(older, None, help));
-                metrics_next::with_recorder(|r| r.describe_gauge(newer, None, next));
+                metrics::with_recorder(|r| r.describe_gauge(name_v24, None, help_v24));
+                metrics_next::with_recorder(|r| r.describe_gauge(name_v25, None, help_v25));
             }
             MetricKind::Seconds | MetricKind::Numbers => {
-                metrics::with_recorder(|r| r.describe_histogram(older, None, help));
-                metrics_next::with_recorder(|r| r.describe_histogram(newer, None, next));
+                metrics::with_recorder(|r| r.describe_histogram(name_v24, None, help_v24));
+                metrics_next::with_recorder(|r| r.describe_histogram(name_v25, None, help_v25));
             }
         }
     }

@@ -22,31 +22,42 @@ fn read_metrics() -> Option<String> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // Skip the parenthesized command name, which may contain spaces.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let ticks = |field: usize| Some(fields.get(field)?.parse::<f64>().ok()? / TICKS_PER_SECOND);
-    let kib = |name: &str| {
+    let stat_seconds =
+        |field: usize| Some(fields.get(field)?.parse::<f64>().ok()? / TICKS_PER_SECOND);
+    let status_kib = |name: &str| {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse::<u64>().ok()
     };
-    let system = fs::read_to_string("/proc/stat").ok()?;
-    let booted =
-        system.lines().find_map(|line| line.strip_prefix("btime "))?.parse::<f64>().ok()?;
-    let files = fs::read_dir("/proc/self/fd").ok()?.count();
+    let system_stat = fs::read_to_string("/proc/stat").ok()?;
+    let boot_time_secs =
+        system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.parse::<f64>().ok()?;
+    let open_fds = fs::read_dir("/proc/self/fd").ok()?.count();
     // After the command name, fields 11, 12 and 19 are `utime`, `stime` and `starttime`; see
     // proc(5).
-    let all = [
-        ("cpu_seconds_total", "counter", "Total user and system CPU time", ticks(11)? + ticks(12)?),
-        ("resident_memory_bytes", "gauge", "Resident memory size", kib("VmRSS:")? as f64 * 1_024.0),
-        ("open_fds", "gauge", "Number of open file descriptors", files as f64),
+    let rows = [
+        (
+            "cpu_seconds_total",
+            "counter",
+            "Total user and system CPU time",
+            stat_seconds(11)? + stat_seconds(12)?,
+        ),
+        (
+            "resident_memory_bytes",
+            "gauge",
+            "Resident memory size",
+            status_kib("VmRSS:")? as f64 * 1_024.0,
+        ),
+        ("open_fds", "gauge", "Number of open file descriptors", open_fds as f64),
         (
             "start_time_seconds",
             "gauge",
             "Start time of the process, as Unix time",
-            booted + ticks(19)?,
+            boot_time_secs + stat_seconds(19)?,
         ),
     ];
     let mut out = String::new();
-    for (name, kind, help, value) in all {
+    for (name, kind, help, value) in rows {
         writeln!(
             out,
             "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}"

@@ -32,16 +32,17 @@ fn parse_traceparent(text: &str) -> Option<(RequestId, bool)> {
     }
     // Later versions of the header may have more fields after the flags.
     let mut parts = text.splitn(5, '-');
-    let mut next = |digits: usize| {
+    let mut next_hex_field = |digits: usize| {
         let is_hex = |b: u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
         let part = parts.next().filter(|part| part.len() == digits && part.bytes().all(is_hex))?;
         u128::from_str_radix(part, 16).ok()
     };
-    let (version, trace, parent, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
+    let (version, trace_id, parent_id, flags) =
+        (next_hex_field(2)?, next_hex_field(32)?, next_hex_field(16)?, next_hex_field(2)?);
     let has_valid_length = version != 0 || parts.next().is_none();
     // The standard forbids version 0xff and all-zero IDs. Bit 0 of the flags means "sampled".
-    (has_valid_length && version != 0xff && trace != 0 && parent != 0)
-        .then_some((trace, flags & 1 == 1))
+    (has_valid_length && version != 0xff && trace_id != 0 && parent_id != 0)
+        .then_some((trace_id, flags & 1 == 1))
 }
 
 thread_local! {

@@ -31,7 +31,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const STREAMS_MAX: usize = 4;
 
 /// How long an idle download stays open.
-const IDLE_SECONDS: f64 = 60.0;
+const IDLE_TIMEOUT_SECONDS: f64 = 60.0;
 
 /// The backup downloads in progress, by download ID.
 #[derive(Debug, Default)]
@@ -89,20 +89,20 @@ impl std::fmt::Debug for BackupStream {
 }
 
 impl BackupStreams {
-    /// Drops downloads that have been idle for [`IDLE_SECONDS`], because each pins a snapshot on
+    /// Drops downloads that have been idle for [`IDLE_TIMEOUT_SECONDS`], because each pins a snapshot on
     /// disk.
     pub(crate) async fn expire_idle(&self) {
-        self.0.lock().await.retain(|_, stream| stream.idle.seconds() < IDLE_SECONDS);
+        self.0.lock().await.retain(|_, stream| stream.idle.elapsed_secs() < IDLE_TIMEOUT_SECONDS);
     }
 
     pub(crate) async fn close(&self) {
         self.0.lock().await.clear();
     }
 
-    /// Returns the chunk at `offset` of download `id`. Awaits `open` to open a new download.
+    /// Returns the chunk at `offset` of download `download_id`. Awaits `open` to open a new download.
     pub(crate) async fn read_chunk<R: Runtime>(
         &self,
-        id: u128,
+        download_id: u128,
         offset: u64,
         open: impl Future<Output = Result<(Backup, SnapshotReader), Error>>,
     ) -> Result<BackupChunk, Error> {
@@ -110,7 +110,7 @@ impl BackupStreams {
         if streams.len() >= STREAMS_MAX {
             streams.retain(|_, stream| !stream.is_done());
         }
-        let stream = match streams.remove(&id) {
+        let stream = match streams.remove(&download_id) {
             Some(stream) => stream,
             None if streams.len() >= STREAMS_MAX => {
                 return Err(overloaded("backups", "too many backups are in progress on this node"));
@@ -130,7 +130,7 @@ impl BackupStreams {
         let stream = stream.advance::<R>(offset).await?;
         let chunk = stream.last_chunk.clone();
         // Keep the download even after the last chunk, whose response may be lost.
-        streams.insert(id, stream);
+        streams.insert(download_id, stream);
         Ok(chunk)
     }
 }
@@ -148,32 +148,33 @@ pub(crate) async fn save<R: Runtime>(
     progress: Progress<'_>,
     fetch: FetchChunk<'_>,
 ) -> Result<Backup, Error> {
-    let failed = |e: io::Error| {
+    let write_error = |e: io::Error| {
         Error::from_coded(
             Error::Refused,
             CodedError::from_io(&e).with_prefix("the backup was not written: "),
         )
     };
     // Create the file first, so that a bad path fails before a snapshot is taken.
-    let (to, mut written) = (path.to_owned(), 0);
-    let writer = R::blocking(move || BackupWriter::create(&to)).await.and_then(|created| created);
-    let mut writer = writer.map_err(failed)?;
+    let (destination, mut written_bytes) = (path.to_owned(), 0);
+    let writer =
+        R::blocking(move || BackupWriter::create(&destination)).await.and_then(|created| created);
+    let mut writer = writer.map_err(write_error)?;
     let mut next = fetch(0).await?;
     loop {
         let BackupChunk { meta, bytes } = next;
-        written += bytes.len() as u64;
-        progress(written, meta.bytes);
-        let is_complete = written >= meta.bytes;
+        written_bytes += bytes.len() as u64;
+        progress(written_bytes, meta.bytes);
+        let is_complete = written_bytes >= meta.bytes;
         let info = meta.clone();
         let step = R::blocking(move || {
             writer.append(&bytes)?;
             if is_complete { writer.finish(&info).map(|()| None) } else { Ok(Some(writer)) }
         });
-        match step.await.and_then(|step| step).map_err(failed)? {
+        match step.await.and_then(|step| step).map_err(write_error)? {
             None => return Ok(meta),
-            Some(more) => writer = more,
+            Some(unfinished) => writer = unfinished,
         }
-        next = fetch(written).await?;
+        next = fetch(written_bytes).await?;
         if next.meta != meta || next.bytes.is_empty() {
             return Err(Error::Unavailable("the backup was interrupted; retry it".into()));
         }

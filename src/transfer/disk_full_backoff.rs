@@ -16,19 +16,19 @@ pub(crate) struct DiskFullBackoff {
     /// The length of the current backoff, in rejected attempts.
     rejections: u32,
     /// The number of attempts still to reject.
-    remaining: u32,
+    remaining_rejections: u32,
 }
 
 impl DiskFullBackoff {
     /// Records that a transfer ran out of disk space, and extends the backoff.
     pub(crate) fn on_disk_full(&mut self, reason: String) {
         self.rejections = (2 * self.rejections + 1).min(REJECTIONS_MAX);
-        (self.remaining, self.reason) = (self.rejections, reason);
+        (self.remaining_rejections, self.reason) = (self.rejections, reason);
     }
 
     /// Counts an attempt, and returns the reason if it must be rejected.
     pub(crate) fn take_rejection(&mut self) -> Option<&str> {
-        self.remaining = self.remaining.checked_sub(1)?;
+        self.remaining_rejections = self.remaining_rejections.checked_sub(1)?;
         Some(&self.reason)
     }
 }

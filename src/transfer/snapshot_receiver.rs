@@ -67,18 +67,23 @@ impl SnapshotReceiver {
         self.state.lock().await.as_ref().map(|state| state.snapshots.clone())
     }
 
-    /// Whether a transfer from node `from` is in progress.
-    pub(crate) async fn is_receiving_from(&self, from: u64) -> bool {
-        self.state.lock().await.as_ref().is_some_and(|state| state.transfers.contains_key(&from))
+    /// Whether a transfer from node `sender_id` is in progress.
+    pub(crate) async fn is_receiving_from(&self, sender_id: u64) -> bool {
+        self.state
+            .lock()
+            .await
+            .as_ref()
+            .is_some_and(|state| state.transfers.contains_key(&sender_id))
     }
 
-    /// Discards transfers that have stalled for longer than `idle`, and deletes obsolete files.
-    pub(crate) async fn clean_up<R: Runtime>(&self, idle: Duration) {
+    /// Discards transfers that have stalled for longer than `idle_timeout`, and deletes obsolete files.
+    pub(crate) async fn clean_up<R: Runtime>(&self, idle_timeout: Duration) {
         // Do not wait for the lock: its holder may be blocked on a stalled disk.
         let Ok(mut state) = self.state.try_lock() else { return };
         let Some(state) = state.as_mut() else { return };
-        let is_abandoned =
-            |_: &u64, transfer: &mut IncomingTransfer| transfer.idle.seconds() > idle.as_secs_f64();
+        let is_abandoned = |_: &u64, transfer: &mut IncomingTransfer| {
+            transfer.idle.elapsed_secs() > idle_timeout.as_secs_f64()
+        };
         for (_, abandoned) in state.transfers.extract_if(.., is_abandoned).collect::<Vec<_>>() {
             // If this fails, the next startup removes the file.
             let _ = R::blocking(move || abandoned.writer.discard()).await;
@@ -104,25 +109,33 @@ impl SnapshotReceiver {
         {
             return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }
-        let (from, snapshots, transfers) =
+        let (sender_id, snapshots, transfers) =
             (chunk.from, state.snapshots.clone(), &mut state.transfers);
-        let transfer = transfers.remove(&from);
+        let transfer = transfers.remove(&sender_id);
         if transfers.len() >= TRANSFERS_MAX {
             transfers.pop_first();
         }
-        let free = || {
+        let unused_file_id = || {
             (state.next_file_id..)
                 .find(|file_id| transfers.values().all(|other| other.file_id != *file_id))
         };
-        let file_id =
-            transfer.as_ref().map(|transfer| transfer.file_id).or_else(free).unwrap_or(from);
+        let file_id = transfer
+            .as_ref()
+            .map(|transfer| transfer.file_id)
+            .or_else(unused_file_id)
+            .unwrap_or(sender_id);
         let step = R::blocking(move || {
             let mut writer = match transfer {
                 _ if chunk.offset == 0 => snapshots.receive(file_id)?,
-                Some(IncomingTransfer { writer, .. }) if writer.bytes() == chunk.offset => writer,
+                Some(IncomingTransfer { writer, .. })
+                    if writer.received_bytes() == chunk.offset =>
+                {
+                    writer
+                }
                 // A duplicate chunk, resent because the response was lost.
                 Some(IncomingTransfer { writer, .. })
-                    if writer.bytes() == chunk.offset.saturating_add(chunk.bytes.len() as u64) =>
+                    if writer.received_bytes()
+                        == chunk.offset.saturating_add(chunk.bytes.len() as u64) =>
                 {
                     return Ok(ReceiveStep::Partial(writer));
                 }
@@ -133,7 +146,7 @@ impl SnapshotReceiver {
                 }
             };
             // An empty chunk at the end of the file completes the transfer.
-            if chunk.bytes.is_empty() && chunk.offset == chunk.total {
+            if chunk.bytes.is_empty() && chunk.offset == chunk.total_bytes {
                 return writer.finish().map(ReceiveStep::Complete);
             }
             writer.append(&chunk.bytes)?;
@@ -152,11 +165,12 @@ impl SnapshotReceiver {
                 Ok(file)
             }
             ReceiveStep::Partial(writer) => {
-                let next = writer.bytes();
-                state
-                    .transfers
-                    .insert(from, IncomingTransfer { file_id, writer, idle: Stopwatch::start() });
-                Err(next)
+                let next_offset = writer.received_bytes();
+                state.transfers.insert(
+                    sender_id,
+                    IncomingTransfer { file_id, writer, idle: Stopwatch::start() },
+                );
+                Err(next_offset)
             }
         })
     }

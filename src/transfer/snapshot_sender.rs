@@ -43,11 +43,11 @@ pub(crate) enum SnapshotReply<T> {
 
 /// The node that sends a snapshot.
 pub(crate) struct SnapshotSenderInfo {
-    pub(crate) node: u64,
+    pub(crate) node_id: u64,
     /// The sender's encoded Raft vote. Empty if it has none.
     pub(crate) vote: Bytes,
     /// The sender's cluster ID, or 0 if the node has none.
-    pub(crate) cluster: u64,
+    pub(crate) cluster_id: u64,
 }
 
 /// The reason that a transfer failed.
@@ -95,12 +95,13 @@ impl<R: Runtime> RebuildThrottle<R> {
         corruption: &CodedError,
     ) -> bool {
         warn_corrupt_snapshot(warnings, corruption);
-        let (mut last, now) = (self.0.lock(), R::Instant::now());
-        let is_due = last.is_none_or(|last| now - last >= REBUILD_INTERVAL);
-        if is_due {
-            *last = Some(now);
+        let (mut last_rebuild, now) = (self.0.lock(), R::Instant::now());
+        let should_rebuild =
+            last_rebuild.is_none_or(|last_rebuild| now - last_rebuild >= REBUILD_INTERVAL);
+        if should_rebuild {
+            *last_rebuild = Some(now);
         }
-        is_due
+        should_rebuild
     }
 }
 
@@ -120,7 +121,7 @@ pub(crate) struct SnapshotTransfer<'a, R: Runtime> {
     config: &'a Config,
     started: R::Instant,
     /// The timeout per chunk, which grows on a slow link.
-    timeout: Duration,
+    chunk_timeout: Duration,
     /// Whether to verify the whole file's checksum before sending the first chunk.
     verify_first: bool,
 }
@@ -137,7 +138,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             peer,
             config,
             started: R::Instant::now(),
-            timeout: config.append_timeout,
+            chunk_timeout: config.append_timeout,
             verify_first: true,
         };
         this.probe().await?;
@@ -154,11 +155,11 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
     /// of bytes acknowledged so far.
     pub(crate) async fn send<T: DeserializeOwned>(
         mut self,
-        SnapshotSenderInfo { node: from, vote, cluster }: SnapshotSenderInfo,
+        SnapshotSenderInfo { node_id: from, vote, cluster_id }: SnapshotSenderInfo,
         file: SnapshotFile,
         on_progress: impl Fn(u64),
     ) -> Result<T, SnapshotSendError> {
-        let unreadable = |e: io::Error| match ErrorCode::from_io(&e) {
+        let read_error = |e: io::Error| match ErrorCode::from_io(&e) {
             ErrorCode::Damaged => SnapshotSendError::Corrupt(CodedError::from_io(&e)),
             _ => overloaded("disk", format!("cannot read the snapshot: {e}")).into(),
         };
@@ -171,19 +172,20 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                 if verify_first { SnapshotReader::verify_and_rewind(reader) } else { Ok(reader) }
             })
         });
-        let mut reader = opened.await.and_then(|opened| opened).map_err(unreadable)?;
+        let mut reader = opened.await.and_then(|opened| opened).map_err(read_error)?;
         let (mut offset, mut chunk_bytes) = (0, CHUNK_BYTES_MIN.min(chunk_bytes_max));
         loop {
             on_progress(offset);
             let read =
                 R::blocking(move || reader.read_chunk(chunk_bytes).map(|bytes| (bytes, reader)));
             let bytes;
-            (bytes, reader) = read.await.and_then(|read| read).map_err(unreadable)?;
-            let sent = offset + bytes.len() as u64;
-            let chunk = SnapshotChunk { from, vote: vote.clone(), offset, total, bytes };
+            (bytes, reader) = read.await.and_then(|read| read).map_err(read_error)?;
+            let end_offset = offset + bytes.len() as u64;
+            let chunk =
+                SnapshotChunk { from, vote: vote.clone(), offset, total_bytes: total, bytes };
             let (kind, body) = (Kind::Snapshot, codec::encode(&chunk).into());
             // In a snapshot message, the header's `request` field carries the sender's cluster ID.
-            let message = Message { kind, request: cluster.into(), body };
+            let message = Message { kind, request: cluster_id.into(), body };
             let sent_at = R::Instant::now();
             let reply = self.send_chunk(&message, offset == total).await?;
             chunk_bytes = next_chunk_size(
@@ -193,11 +195,15 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             )
             .min(chunk_bytes_max);
             match rpc::read_reply::<SnapshotReply<T>>(&reply)? {
-                SnapshotReply::Next(next) if next == sent && next > offset => offset = next,
-                SnapshotReply::Next(next) => {
+                SnapshotReply::Next(next_offset)
+                    if next_offset == end_offset && next_offset > offset =>
+                {
+                    offset = next_offset
+                }
+                SnapshotReply::Next(next_offset) => {
                     return Err(Error::invalid(format!(
                         "the snapshot transfer failed, because the receiver unexpectedly \
-                         requested byte offset {next} after the chunk at byte offset {offset}"
+                         requested byte offset {next_offset} after the chunk at byte offset {offset}"
                     ))
                     .into());
                 }
@@ -215,7 +221,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         let mut last_contact = first_attempt;
         loop {
             let (sent_at, timeout) =
-                (R::Instant::now(), if is_last { snapshot_timeout } else { self.timeout });
+                (R::Instant::now(), if is_last { snapshot_timeout } else { self.chunk_timeout });
             let call = self.transport.call(self.peer, Lane::Snapshot, chunk.clone(), timeout);
             let reply = match is_last {
                 false => call.await,
@@ -230,7 +236,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             match reply {
                 Ok(reply) => {
                     // Allow the next chunk twice this round-trip time.
-                    self.timeout = ((now - sent_at) * 2).max(append_timeout);
+                    self.chunk_timeout = ((now - sent_at) * 2).max(append_timeout);
                     return Ok(reply);
                 }
                 // The peer still responds to probes, so the link may just be slow.
@@ -239,7 +245,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                         && now - sent_at >= timeout
                         && self.probe().await.is_ok() =>
                 {
-                    (self.timeout, last_contact) = ((timeout * 2).min(snapshot_timeout), now);
+                    (self.chunk_timeout, last_contact) = ((timeout * 2).min(snapshot_timeout), now);
                 }
                 Err(error) if now - last_contact >= retry_window => return Err(error),
                 Err(_) => R::sleep(append_timeout.min(RETRY_DELAY_MAX)).await,

@@ -183,12 +183,15 @@ impl RejectionCounter {
 
     /// Takes the counts last logged at least `min_age` ago, and forgets kinds that have not
     /// recurred.
-    pub(crate) fn take_due(&mut self, min_age: Duration) -> Vec<(String, u64)> {
-        let due = self.kinds.extract_if(.., |_, (logged, _)| logged.elapsed() >= min_age);
-        let due: Vec<_> =
-            due.map(|(kind, (_, count))| (kind, count)).filter(|(_, count)| *count > 0).collect();
-        self.kinds.extend(due.iter().map(|(kind, _)| (kind.clone(), (Instant::now(), 0))));
-        due
+    pub(crate) fn take_reportable(&mut self, min_age: Duration) -> Vec<(String, u64)> {
+        let reportable =
+            self.kinds.extract_if(.., |_, (logged_at, _)| logged_at.elapsed() >= min_age);
+        let reportable: Vec<_> = reportable
+            .map(|(kind, (_, count))| (kind, count))
+            .filter(|(_, count)| *count > 0)
+            .collect();
+        self.kinds.extend(reportable.iter().map(|(kind, _)| (kind.clone(), (Instant::now(), 0))));
+        reportable
     }
 }
 
@@ -204,20 +207,20 @@ impl DenialLog {
         let key = (principal.client.clone(), principal.address.ip());
         if clients.len() >= CLIENTS_MAX
             && !clients.contains_key(&key)
-            && let Some((_, (other, mut tally))) = clients.pop_first()
+            && let Some((_, (evicted, mut counter))) = clients.pop_first()
         {
-            other.log_denied(tally.take_due(Duration::ZERO));
+            evicted.log_denied(counter.take_reportable(Duration::ZERO));
         }
-        let (_, tally) =
+        let (_, counter) =
             clients.entry(key).or_insert_with(|| (principal.clone(), RejectionCounter::default()));
-        principal.log_denied(tally.record(op).map(|op| (op, 1)));
+        principal.log_denied(counter.record(op).map(|op| (op, 1)));
     }
 
     /// Flushes the counts last logged at least `min_age` ago, and forgets idle clients.
     pub(crate) fn flush(&self, min_age: Duration) {
-        self.lock().retain(|_, (principal, tally)| {
-            principal.log_denied(tally.take_due(min_age));
-            !tally.kinds.is_empty()
+        self.lock().retain(|_, (principal, counter)| {
+            principal.log_denied(counter.take_reportable(min_age));
+            !counter.kinds.is_empty()
         });
     }
 
@@ -279,21 +282,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn denials_are_rate_limited_and_counted() {
         let (log, _guard) = log::capture();
-        let forbidden = DenialLog::default();
+        let denials = DenialLog::default();
         let deny = |port, op: &str| {
             let principal =
                 Principal { client: "report".into(), address: ([10, 0, 0, 9], port).into() };
-            forbidden.record(&principal, op.to_owned());
+            denials.record(&principal, op.to_owned());
         };
         (0..1_000).for_each(|port| deny(port, "write"));
         (0..3).for_each(|port| deny(port, "remove node 3"));
         (0..1_000).for_each(|port| deny(port, &format!("let node {port} lead")));
-        forbidden.flush(REPORT_INTERVAL);
+        denials.flush(REPORT_INTERVAL);
         assert_eq!(log.text().lines().count(), KINDS_MAX + 1, "{}", log.text());
         TokioRuntime::sleep(REPORT_INTERVAL).await;
-        forbidden.flush(REPORT_INTERVAL);
+        denials.flush(REPORT_INTERVAL);
         deny(1, "write");
-        drop(forbidden);
+        drop(denials);
         let log = log.text();
         let counts = |op: &str| -> Vec<&str> {
             let lines = log.lines().filter(|line| line.contains(op));

@@ -28,7 +28,7 @@ use crate::{
 pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
     /// Loads keys and certificates. A node passes the name that its certificate must contain, and a
     /// client passes `None`.
-    fn open(&self, member: Option<String>) -> Result<(), StartError>;
+    fn load_credentials(&self, member: Option<String>) -> Result<(), StartError>;
 
     /// Sets this node's advertised address. Warns, now and after each renewal, if the certificate
     /// does not cover its host.
@@ -85,7 +85,7 @@ impl PeerStream {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerIdentity {
     /// The node IDs that the peer may claim.
-    pub(crate) members: MemberScope,
+    pub(crate) member_scope: MemberScope,
     /// The peer's rights as a client, or `None` if it may not connect as one.
     pub(crate) rights: Option<Rights>,
     /// The client name passed to the state machine.
@@ -114,21 +114,21 @@ impl PeerIdentity {
     /// The identity of a plaintext peer, which has full rights and may act as any member.
     pub(crate) fn unauthenticated() -> Self {
         Self {
-            members: MemberScope::All,
+            member_scope: MemberScope::All,
             rights: Some(Rights::Administer),
             name: None,
             denied_name: None,
         }
     }
 
-    /// Whether the peer may act as `node`. If `cluster` is `None`, any cluster name matches.
-    pub(crate) fn may_act_as(&self, cluster: Option<&str>, node: u64) -> bool {
-        match &self.members {
+    /// Whether the peer may act as `node_id`. If `cluster_name` is `None`, any cluster name matches.
+    pub(crate) fn may_act_as(&self, cluster_name: Option<&str>, node_id: u64) -> bool {
+        match &self.member_scope {
             MemberScope::All => true,
             MemberScope::None => false,
             MemberScope::Named(names) => {
-                let name = member_name(cluster.unwrap_or_default(), node);
-                names.iter().any(|cert_name| match cluster {
+                let name = member_name(cluster_name.unwrap_or_default(), node_id);
+                names.iter().any(|cert_name| match cluster_name {
                     Some(_) => *cert_name == name,
                     None => cert_name.starts_with(&name),
                 })
@@ -139,8 +139,8 @@ impl PeerIdentity {
 
 /// Returns the DNS name that identifies a member in its certificate. It includes the cluster name
 /// because clusters may share a CA.
-pub(crate) fn member_name(cluster: &str, node: u64) -> String {
-    format!("node-{node}.{}", printable(cluster)).to_ascii_lowercase()
+pub(crate) fn member_name(cluster_name: &str, node_id: u64) -> String {
+    format!("node-{node_id}.{}", printable(cluster_name)).to_ascii_lowercase()
 }
 
 /// Returns the host part of `addr` as it would appear in a certificate.

@@ -65,8 +65,8 @@ pub(crate) fn cluster_ids_compatible(one: u64, other: u64) -> bool {
 impl HandshakeInfo {
     /// Creates handshake metadata from a cluster ID and an incarnation, with this build's protocol
     /// version.
-    pub fn new(cluster: u64, start: u64) -> Self {
-        Self { cluster, start, reads: PROTOCOL_VERSION }
+    pub fn new(cluster_id: u64, incarnation: u64) -> Self {
+        Self { cluster: cluster_id, start: incarnation, reads: PROTOCOL_VERSION }
     }
 
     /// Returns the handshake metadata of a strong-mode node.
@@ -83,10 +83,10 @@ impl HandshakeInfo {
         if cluster_ids_compatible(self.cluster, other.cluster) {
             return Ok(());
         }
-        let (its, yours) = (self.cluster, other.cluster);
+        let (local_id, peer_id) = (self.cluster, other.cluster);
         Err(format!(
-            "belongs to another cluster of the same name (cluster ID {its:016x}, not \
-             {yours:016x}). List each node in the peers of one cluster only, and give each \
+            "belongs to another cluster of the same name (cluster ID {local_id:016x}, not \
+             {peer_id:016x}). List each node in the peers of one cluster only, and give each \
              cluster a unique name"
         ))
     }
@@ -104,13 +104,14 @@ impl HandshakeInfo {
 
     /// Packs the metadata into the header field, in the layout shown in the module documentation.
     pub(super) fn to_header(self) -> u128 {
-        let Self { cluster, start, reads } = self;
-        u128::from(cluster) | u128::from(start & INCARNATION_MAX) << 64 | u128::from(reads) << 112
+        let Self { cluster: cluster_id, start: incarnation, reads: protocol_version } = self;
+        u128::from(cluster_id)
+            | u128::from(incarnation & INCARNATION_MAX) << 64
+            | u128::from(protocol_version) << 112
     }
 
-    pub(super) fn from_header(request: u128) -> Self {
-        let [c0, c1, c2, c3, c4, c5, c6, c7, s0, s1, s2, s3, s4, s5, r0, r1] =
-            request.to_le_bytes();
+    pub(super) fn from_header(header: u128) -> Self {
+        let [c0, c1, c2, c3, c4, c5, c6, c7, s0, s1, s2, s3, s4, s5, r0, r1] = header.to_le_bytes();
         Self {
             cluster: u64::from_le_bytes([c0, c1, c2, c3, c4, c5, c6, c7]),
             start: u64::from_le_bytes([s0, s1, s2, s3, s4, s5, 0, 0]),
@@ -121,8 +122,8 @@ impl HandshakeInfo {
 
 impl Caller {
     /// Describes a connection from `node` as the target `to` sees it.
-    pub fn new(node: Option<u64>, passport: HandshakeInfo, to: &super::Peer) -> Self {
-        Self { node, passport: passport.for_peer(to), knows_disk: to.disk.is_some() }
+    pub fn new(node: Option<u64>, handshake_info: HandshakeInfo, to: &super::Peer) -> Self {
+        Self { node, passport: handshake_info.for_peer(to), knows_disk: to.disk.is_some() }
     }
 }
 
@@ -133,14 +134,14 @@ mod tests {
     /// These bytes must not change, because different builds exchange them.
     #[test]
     fn golden_bytes() {
-        let passport = HandshakeInfo {
+        let info = HandshakeInfo {
             cluster: 0x0807_0605_0403_0201,
             start: 0x0e0d_0c0b_0a09,
             reads: 0x100f,
         };
-        let bytes = passport.to_header().to_le_bytes();
+        let bytes = info.to_header().to_le_bytes();
         assert_eq!(bytes, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16]);
-        assert_eq!(HandshakeInfo::from_header(passport.to_header()), passport);
+        assert_eq!(HandshakeInfo::from_header(info.to_header()), info);
     }
 
     #[test]

@@ -48,7 +48,7 @@ impl Message {
     pub(crate) fn raft_header(&self) -> RaftHeader {
         let bytes = self.request.to_le_bytes();
         RaftHeader {
-            cluster: bytes.first_chunk().map_or(0, |cluster| u64::from_le_bytes(*cluster)),
+            cluster_id: bytes.first_chunk().map_or(0, |cluster| u64::from_le_bytes(*cluster)),
             prev_acked: self.request >> 64 != 0,
         }
     }
@@ -59,7 +59,7 @@ impl Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RaftHeader {
     /// The sender's cluster ID, or 0 if the node has none.
-    pub(crate) cluster: u64,
+    pub(crate) cluster_id: u64,
     /// For AppendEntries, whether the follower has acknowledged the preceding entry to this leader.
     /// If so, a follower that lacks that entry has lost data.
     pub(crate) prev_acked: bool,
@@ -67,7 +67,7 @@ pub(crate) struct RaftHeader {
 
 impl From<RaftHeader> for u128 {
     fn from(header: RaftHeader) -> Self {
-        Self::from(header.cluster) | Self::from(header.prev_acked) << 64
+        Self::from(header.cluster_id) | Self::from(header.prev_acked) << 64
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn raft_header_layout() {
         for (prev_acked, request) in [(false, 7), (true, 0x1_0000_0000_0000_0007)] {
-            let header = RaftHeader { cluster: 7, prev_acked };
+            let header = RaftHeader { cluster_id: 7, prev_acked };
             assert_eq!(u128::from(header), request);
             let message = Message { kind: Kind::Append, request, body: bytes::Bytes::new() };
             assert_eq!(message.raft_header(), header);

@@ -44,9 +44,9 @@ struct MemoryNetworkState {
     /// The listening nodes, by address.
     listeners: BTreeMap<String, MemoryListener>,
     /// The `(from, to)` address pairs whose messages are dropped.
-    cut: BTreeSet<(String, String)>,
+    cut_links: BTreeSet<(String, String)>,
     /// The one-way latency of every link.
-    delay: Duration,
+    latency: Duration,
 }
 
 #[derive(Clone)]
@@ -89,7 +89,7 @@ impl MemoryNetwork {
         Arc::new(MemoryTransport::<R> {
             network,
             addr,
-            cluster,
+            cluster_name: cluster,
             identity,
             close_signal,
             runtime: PhantomData,
@@ -98,7 +98,7 @@ impl MemoryNetwork {
 
     /// Cuts the link from one address to another, in that direction.
     pub fn cut(&self, from: &str, to: &str) {
-        self.state().cut.insert((from.to_owned(), to.to_owned()));
+        self.state().cut_links.insert((from.to_owned(), to.to_owned()));
     }
 
     /// Cuts every link between an address and the others given, both ways.
@@ -111,12 +111,12 @@ impl MemoryNetwork {
 
     /// Sets the one-way latency of subsequent requests and replies.
     pub fn delay(&self, delay: Duration) {
-        self.state().delay = delay;
+        self.state().latency = delay;
     }
 
     /// Restores all cut links.
     pub fn heal(&self) {
-        self.state().cut.clear();
+        self.state().cut_links.clear();
     }
 
     fn state(&self) -> MutexGuard<'_, MemoryNetworkState> {
@@ -126,14 +126,14 @@ impl MemoryNetwork {
 
 impl fmt::Debug for MemoryNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryNetwork").field("cut", &self.state().cut).finish()
+        f.debug_struct("MemoryNetwork").field("cut", &self.state().cut_links).finish()
     }
 }
 
 struct MemoryTransport<R> {
     network: MemoryNetwork,
     addr: String,
-    cluster: String,
+    cluster_name: String,
     /// `None` for a client.
     identity: Option<Identity>,
     close_signal: CloseSignal,
@@ -160,14 +160,14 @@ impl<R: Runtime> MemoryTransport<R> {
             return Err(ErrorCode::Unknown.because("the transport is closed"));
         }
         let state = self.network.state();
-        if state.cut.contains(&(self.addr.clone(), to.addr.clone())) {
+        if state.cut_links.contains(&(self.addr.clone(), to.addr.clone())) {
             return Ok(MemoryRoute::Partitioned);
         }
         let listener = state.listeners.get(&to.addr);
         let listener = listener.ok_or_else(|| ErrorCode::NotListening.because("nobody listens"))?;
         let Identity { cluster, node, disk, .. } = &listener.identity;
-        if *cluster != self.cluster {
-            let text = format!("this is cluster {cluster:?}, not {:?}", self.cluster);
+        if *cluster != self.cluster_name {
+            let text = format!("this is cluster {cluster:?}, not {:?}", self.cluster_name);
             return Err(ErrorCode::OtherClusterName.because(text));
         }
         if to.node.is_some_and(|expected| expected != *node) {
@@ -198,7 +198,7 @@ impl<R: Runtime> MemoryTransport<R> {
         };
         // A client has no cluster ID or incarnation, so it sends zeros.
         let info = local.map_or_else(|| HandshakeInfo::new(0, 0), |local| local.passport());
-        Caller::new(self.identity.as_ref().map(|who| who.node), info, to)
+        Caller::new(self.identity.as_ref().map(|identity| identity.node), info, to)
     }
 
     /// Delivers a request and awaits its reply. An error means that the request was not served.
@@ -215,7 +215,7 @@ impl<R: Runtime> MemoryTransport<R> {
             self.simulate_latency().await;
             let reply = service.serve(request, timeout).await;
             self.simulate_latency().await;
-            if !self.network.state().cut.contains(&(to.addr.clone(), self.addr.clone())) {
+            if !self.network.state().cut_links.contains(&(to.addr.clone(), self.addr.clone())) {
                 return Ok(reply);
             }
         }
@@ -224,7 +224,7 @@ impl<R: Runtime> MemoryTransport<R> {
     }
 
     async fn simulate_latency(&self) {
-        let delay = self.network.state().delay;
+        let delay = self.network.state().latency;
         if !delay.is_zero() {
             R::sleep(delay).await;
         }
@@ -241,7 +241,7 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
     ) -> BoxFuture<'a, Result<Message, CallError>> {
         // Cluster ID 0 matches any cluster.
         let call = self.call_explained(0, to, lane, request, timeout);
-        Box::pin(async { call.await.map_err(|unanswered| unanswered.error) })
+        Box::pin(async { call.await.map_err(|rpc_error| rpc_error.error) })
     }
 
     fn call_explained<'a>(
@@ -260,9 +260,10 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
                 MemoryRoute::Partitioned => Arc::new(Semaphore::new(0)),
             };
             let exchange = self.exchange(route, to, request, timeout);
-            let ended = R::select3(self.close_signal.acquire(), peer_closed.acquire(), exchange);
+            let reply_or_close =
+                R::select3(self.close_signal.acquire(), peer_closed.acquire(), exchange);
             let lost = |reason: &str| RpcError::lost(to, reason);
-            match R::timeout(timeout, ended).await {
+            match R::timeout(timeout, reply_or_close).await {
                 Ok(Select3::Third(reply)) => reply.map_err(not_sent),
                 Ok(Select3::First(_) | Select3::Second(_)) => Err(lost("the connection broke")),
                 Err(_elapsed) => Err(lost("timed out")),

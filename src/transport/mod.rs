@@ -253,9 +253,9 @@ pub trait Service: Send + Sync + 'static {
     #[doc(alias = "serve_batch")]
     fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
         let served = requests.into_iter().map(|request| {
-            let (message, answer) = (request.message, request.answer);
+            let (message, respond) = (request.message, request.answer);
             let served = self.serve(message, request.remaining);
-            async move { answer(served.await) }
+            async move { respond(served.await) }
         });
         let served = join_all(served);
         Box::pin(async move { drop(served.await) })

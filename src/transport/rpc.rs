@@ -53,15 +53,15 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeInfo {
     /// The ID of the node's data directory. It changes if the data is lost.
-    pub(crate) disk: u64,
+    pub(crate) disk_id: u64,
     /// Whether the node's log is non-empty.
     pub(crate) initialized: bool,
     /// The last applied entry.
     pub(crate) applied: Option<LogId>,
     /// State hashes by log index, for detecting divergence.
-    pub(crate) hashes: BTreeMap<u64, u64>,
+    pub(crate) state_hashes: BTreeMap<u64, u64>,
     /// The cluster ID, or 0 if the node has none.
-    pub(crate) cluster: u64,
+    pub(crate) cluster_id: u64,
     /// The configured initial members.
     pub(crate) peers: Peers,
     /// Identifies this run of the node. It increases with each restart.
@@ -70,7 +70,7 @@ pub(crate) struct NodeInfo {
     pub(crate) removed: bool,
     /// The application version, or `None` if the build predates
     /// [`ClusterVersion`](crate::command::version::ClusterVersion).
-    pub(crate) release: Option<u32>,
+    pub(crate) app_version: Option<u32>,
     /// Whether the node has a backup to bootstrap the cluster from.
     pub(crate) has_backup: bool,
     /// Wall-clock time in Unix milliseconds, or `None` if the build predates timestamped entries.
@@ -100,18 +100,18 @@ pub(crate) struct SchemaFingerprints {
     pub(crate) command: u64,
     pub(crate) state: u64,
     /// The hash of the retired schemas that the node knows about.
-    pub(crate) past: u64,
+    pub(crate) history: u64,
 }
 
 /// The optional body of a probe, used for bootstrap and to announce an address change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProbeRequest {
     /// The sender's node ID.
-    pub(crate) node: u64,
+    pub(crate) node_id: u64,
     /// The ID of the sender's data directory.
-    pub(crate) disk: u64,
+    pub(crate) disk_id: u64,
     /// The proposed cluster ID if this requests a bootstrap vote, or else 0.
-    pub(crate) cluster: u64,
+    pub(crate) cluster_id: u64,
     /// The sender's configured initial members.
     pub(crate) peers: Peers,
     /// The sender's new address, if it has changed.
@@ -119,7 +119,7 @@ pub(crate) struct ProbeRequest {
 }
 
 /// A chunk of a snapshot file. Chunks arrive in order from offset 0. The last one is empty, has
-/// offset `total`, and is acknowledged once the snapshot is installed.
+/// offset `total_bytes`, and is acknowledged once the snapshot is installed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
     /// The sender's node ID.
@@ -128,7 +128,7 @@ pub(crate) struct SnapshotChunk {
     pub(crate) vote: Bytes,
     pub(crate) offset: u64,
     /// The size of the whole file.
-    pub(crate) total: u64,
+    pub(crate) total_bytes: u64,
     pub(crate) bytes: Bytes,
 }
 
@@ -176,17 +176,17 @@ pub(crate) type BatchOutcomes = (Outcome, Vec<Outcome>);
 impl AdminRequest {
     /// Validates and normalises the address that this operation introduces, if any.
     ///
-    /// `stored` returns a member's current address. That address is accepted unchanged, so that
+    /// `current_addr` returns a member's current address. That address is accepted unchanged, so that
     /// an operation on an existing member still matches it, however it is spelled.
     pub(crate) fn with_valid_address(
         mut self,
         transport: &dyn Transport,
-        stored: impl FnOnce(u64) -> Option<String>,
+        current_addr: impl FnOnce(u64) -> Option<String>,
     ) -> Result<Self, Error> {
         if let Self::Add { node, addr }
         | Self::AddLearner { node, addr }
         | Self::Replace { node, addr, .. } = &mut self
-            && stored(*node).as_ref() != Some(addr)
+            && current_addr(*node).as_ref() != Some(addr)
         {
             *addr = transport.member_address(addr).map_err(|problem| {
                 Error::invalid(format!("cannot add node {node}: the address {addr:?} {problem}"))
@@ -236,7 +236,7 @@ pub(crate) enum StatusRequest {
     /// Returns the node's diagnostic `Report`, encoded with field names.
     Report,
     /// Returns the cluster diagnosis, built from all members' reports.
-    Why,
+    Diagnose,
     /// Returns the node's `NodeTrace` for a request ID, or for the request's log entry if given.
     Trace(u128, Option<LogId>),
     /// Returns a request's `Trace` across all members.
@@ -315,7 +315,7 @@ pub(crate) fn decode_status_request(local_mode: Mode, body: &[u8]) -> Result<Sta
         (
             Mode::Eventual,
             StatusRequest::EventualStatus
-            | StatusRequest::Why
+            | StatusRequest::Diagnose
             | StatusRequest::SchemaSummary
             | StatusRequest::Schemas,
         )
@@ -331,9 +331,9 @@ pub(crate) fn decode_status_request(local_mode: Mode, body: &[u8]) -> Result<Sta
     }
 }
 
-/// Encodes the reply to the request with ID `request`.
-pub(crate) fn reply<T: Serialize>(request: u128, result: &Result<T, Error>) -> Message {
-    Message { kind: Kind::Reply, request, body: codec::encode(result).into() }
+/// Encodes the reply to the request with ID `request_id`.
+pub(crate) fn reply<T: Serialize>(request_id: u128, result: &Result<T, Error>) -> Message {
+    Message { kind: Kind::Reply, request: request_id, body: codec::encode(result).into() }
 }
 
 /// Encodes the reply to a request that is malformed or unsupported.
@@ -346,14 +346,14 @@ pub(crate) fn reject(request: &Message, error: Error) -> Message {
 
 /// Builds the error that replaces a reply too large for a frame. For a command, it reports that the
 /// command was nevertheless applied.
-pub(crate) fn oversized_reply_error(kind: Kind, request: u128) -> Message {
+pub(crate) fn oversized_reply_error(kind: Kind, request_id: u128) -> Message {
     let limit = format!("larger than the {} MiB message limit", FRAME_BYTES_MAX >> 20);
     let error = if kind.may_carry_command() {
         Error::applied_without_response(&format!("its response is {limit}"))
     } else {
         Error::TooLarge(format!("the query result is {limit}"))
     };
-    reply::<()>(request, &Err(error))
+    reply::<()>(request_id, &Err(error))
 }
 
 /// Decodes a reply. A decoding failure is `Unknown`, because the request may have taken effect.
@@ -385,13 +385,16 @@ impl From<CallError> for Error {
 }
 
 /// Encodes a reply with field names, so that builds with more or fewer fields can decode it.
-pub(crate) fn named_reply<T: serde::Serialize + DeserializeOwned>(id: u128, value: &T) -> Message {
+pub(crate) fn self_describing_reply<T: serde::Serialize + DeserializeOwned>(
+    id: u128,
+    value: &T,
+) -> Message {
     let bytes = payload::write(value, Encoding::MessagePack);
     rpc::reply(id, &bytes.map_err(|error| Error::Unavailable(error.to_string())))
 }
 
-/// Decodes a reply encoded by [`named_reply`].
-pub(crate) fn read_named_reply<T: DeserializeOwned>(reply: &Message) -> Result<T, Error> {
+/// Decodes a reply encoded by [`self_describing_reply`].
+pub(crate) fn read_self_describing_reply<T: DeserializeOwned>(reply: &Message) -> Result<T, Error> {
     let bytes: bytes::Bytes = rpc::read_reply(reply)?;
     payload::read(&bytes)
         .map_err(|e| Error::Unavailable(format!("failed to decode the reply: {e}")))

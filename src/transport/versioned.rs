@@ -54,11 +54,11 @@ added_fields! {
         11 readers = std::collections::BTreeSet::new();
     }
     NodeInfo {
-        2 cluster = 0;
+        2 cluster_id = 0;
         2 peers = Peers::new();
         2 incarnation = 0;
         2 removed = false;
-        3 release = None;
+        3 app_version = None;
         3 has_backup = false;
         4 wall_time_ms = None;
         5 recovered_from = None;
@@ -87,19 +87,19 @@ added_fields! {
 }
 
 /// Encodes a reply, omitting the fields that the requester does not know.
-pub(crate) fn reply<T: Versioned>(request: u128, result: &Result<T, Error>) -> Message {
+pub(crate) fn reply<T: Versioned>(header: u128, result: &Result<T, Error>) -> Message {
     let mut body = codec::encode(result);
-    let peer_version = Versions::from_header(request).requester;
+    let peer_version = Versions::from_header(header).requester;
     if let Ok(value) = result {
         body.truncate(body.len() - T::encode_fields_after(peer_version, Some(value)).len());
     }
     // A requester that predates versioning expects its header field to be echoed.
-    let request = if peer_version == 0 {
-        request
+    let header = if peer_version == 0 {
+        header
     } else {
         pack_versions(peer_version, peer_version.min(PROTOCOL_VERSION))
     };
-    Message { kind: Kind::Reply, request, body: body.into() }
+    Message { kind: Kind::Reply, request: header, body: body.into() }
 }
 
 /// Decodes a reply, filling in defaults for the fields that the server does not know.

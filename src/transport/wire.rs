@@ -155,7 +155,7 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     /// Matches a reply to its request on one connection.
-    pub(crate) call: u64,
+    pub(crate) call_id: u64,
     /// The time left until the caller's deadline. Zero in replies and handshakes.
     pub(crate) remaining: Duration,
     pub(crate) message: Message,
@@ -176,7 +176,7 @@ pub(crate) enum FrameError {
 
 /// Appends a frame to `out`.
 pub(crate) fn write_frame(frame: &Frame, out: &mut Vec<u8>) {
-    let Frame { call, remaining, message } = frame;
+    let Frame { call_id, remaining, message } = frame;
     let start = out.len();
     let length = u32::try_from(HEADER_BYTES + message.body.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&length.to_le_bytes());
@@ -186,7 +186,7 @@ pub(crate) fn write_frame(frame: &Frame, out: &mut Vec<u8>) {
     #[cfg(not(feature = "otel"))]
     let trace = 0;
     out.extend_from_slice(&[VERSION, message.kind as u8, trace, 0]);
-    out.extend_from_slice(&call.to_le_bytes());
+    out.extend_from_slice(&call_id.to_le_bytes());
     let remaining = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
     out.extend_from_slice(&remaining.to_le_bytes());
     out.extend_from_slice(&message.request.to_le_bytes());
@@ -230,20 +230,20 @@ fn parse(mut framed: Bytes) -> Result<Frame, FrameError> {
     #[cfg(feature = "otel")]
     let trace = framed[2];
     framed.advance(4);
-    let call = framed.get_u64_le();
+    let call_id = framed.get_u64_le();
     let remaining = Duration::from_millis(u64::from(framed.get_u32_le()));
     let request = framed.get_u128_le();
     #[cfg(feature = "otel")]
     crate::telemetry::otel::on_frame_received(request, trace);
-    Ok(Frame { call, remaining, message: Message { kind, request, body: framed } })
+    Ok(Frame { call_id, remaining, message: Message { kind, request, body: framed } })
 }
 
 /// An oversized frame whose bytes are checksummed and discarded as they arrive.
 #[derive(Debug)]
 pub(crate) struct SkippedFrame {
     header: Bytes,
-    remaining: usize,
-    crc: u32,
+    remaining_bytes: usize,
+    expected_crc: u32,
     hasher: crc32fast::Hasher,
 }
 
@@ -256,17 +256,22 @@ impl SkippedFrame {
         let remaining = (input.get_u32_le() as usize).saturating_sub(CRC_BYTES);
         let crc = input.get_u32_le();
         let header = Bytes::copy_from_slice(&input[..HEADER_BYTES - CRC_BYTES]);
-        Some(Self { header, remaining, crc, hasher: crc32fast::Hasher::new() })
+        Some(Self {
+            header,
+            remaining_bytes: remaining,
+            expected_crc: crc,
+            hasher: crc32fast::Hasher::new(),
+        })
     }
 
     /// Discards the frame's buffered bytes. Returns the frame without its body once it is complete.
     pub(crate) fn discard(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
-        let arrived = input.len().min(self.remaining);
+        let arrived = input.len().min(self.remaining_bytes);
         self.hasher.update(&input[..arrived]);
         input.advance(arrived);
-        self.remaining -= arrived;
-        match self.remaining {
-            0 if self.hasher.clone().finalize() != self.crc => Err(FrameError::Crc),
+        self.remaining_bytes -= arrived;
+        match self.remaining_bytes {
+            0 if self.hasher.clone().finalize() != self.expected_crc => Err(FrameError::Crc),
             0 => parse(self.header.clone()).map(Some),
             _ => Ok(None),
         }
@@ -277,13 +282,13 @@ impl SkippedFrame {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     /// The expected cluster name.
-    pub(crate) cluster: String,
+    pub(crate) cluster_name: String,
     /// The calling node; `None` for a client.
     pub(crate) from: Option<u64>,
     /// The expected node ID, or `None` for any.
-    pub(crate) node: Option<u64>,
+    pub(crate) node_id: Option<u64>,
     /// The expected ID of the node's data directory, or `None` for any.
-    pub(crate) disk: Option<u64>,
+    pub(crate) disk_id: Option<u64>,
     /// The connection's traffic class, as a [`Lane`] discriminant.
     pub(crate) lane: u8,
 }
@@ -291,12 +296,12 @@ pub(crate) struct Hello {
 /// The response to [`Hello`] if the right node was reached, with its node ID and disk ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Welcome {
-    pub(crate) node: u64,
-    pub(crate) disk: u64,
+    pub(crate) node_id: u64,
+    pub(crate) disk_id: u64,
 }
 
 impl Lane {
-    pub(crate) fn byte(self) -> u8 {
+    pub(crate) fn to_byte(self) -> u8 {
         self as u8
     }
 
@@ -318,7 +323,7 @@ mod tests {
 
     fn frame(body: &'static [u8]) -> Frame {
         let message = Message { kind: Kind::Propose, request: 5, body: Bytes::from_static(body) };
-        Frame { call: 9, remaining: Duration::from_millis(1_500), message }
+        Frame { call_id: 9, remaining: Duration::from_millis(1_500), message }
     }
 
     fn bytes(frame: &Frame) -> Vec<u8> {

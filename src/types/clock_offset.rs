@@ -62,8 +62,8 @@ impl ClockOffset {
     /// Returns how far the estimates differ beyond their error bounds. A positive result means that
     /// a clock was stepped between the measurements.
     pub(crate) fn discrepancy_ms(self, newer: Self) -> i64 {
-        let apart_ms = self.ahead_ms.saturating_sub(newer.ahead_ms).saturating_abs();
-        apart_ms - self.error_at(newer.measured_at_ms) - newer.error_ms
+        let difference_ms = self.ahead_ms.saturating_sub(newer.ahead_ms).saturating_abs();
+        difference_ms - self.error_at(newer.measured_at_ms) - newer.error_ms
     }
 
     /// Returns the lower bound of the offset at the time of measurement.
@@ -83,11 +83,11 @@ impl ClockOffset {
         wall_ms.cast_signed().saturating_sub(self.sampled_at_ms)
     }
 
-    /// Adjusts the estimate after the local clock was stepped by `by_ms`.
-    pub(crate) fn on_local_clock_step(&mut self, by_ms: i64) {
-        self.ahead_ms -= by_ms;
-        self.measured_at_ms += by_ms;
-        self.sampled_at_ms += by_ms;
+    /// Adjusts the estimate after the local clock was stepped by `step_ms`.
+    pub(crate) fn on_local_clock_step(&mut self, step_ms: i64) {
+        self.ahead_ms -= step_ms;
+        self.measured_at_ms += step_ms;
+        self.sampled_at_ms += step_ms;
     }
 
     /// Returns the error bound at local time `wall_ms`, including drift since the measurement.

@@ -29,8 +29,8 @@ const INDEX_MAX: u64 = 1 << 51;
 /// Deserializes a log index, rejecting one above [`INDEX_MAX`].
 fn index<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
     let index = u64::deserialize(input)?;
-    let fits = index <= INDEX_MAX;
-    fits.then_some(index).ok_or_else(|| de::Error::custom("log index out of range"))
+    let is_in_range = index <= INDEX_MAX;
+    is_in_range.then_some(index).ok_or_else(|| de::Error::custom("log index out of range"))
 }
 
 impl fmt::Display for LogId {

@@ -4,11 +4,11 @@ use std::fmt::Display;
 
 /// Escapes control characters, so that `text` cannot forge log lines or control a terminal.
 pub(crate) fn printable(text: &str) -> String {
-    let each = text.chars().map(|c| match c {
+    let escaped = text.chars().map(|c| match c {
         c if c.is_control() => c.escape_default().to_string(),
         c => c.to_string(),
     });
-    each.collect()
+    escaped.collect()
 }
 
 /// Formats `items` for use in a sentence, as in "1, 2 and 3".

@@ -74,10 +74,10 @@ fn describe_endpoints(endpoints: &[[u64; 2]]) -> String {
     }
 }
 
-/// Returns whether RPCs to `node` fail because of TLS, which [`tls_mismatch`] reports.
-fn has_tls_failure(view: &ClusterView<'_>, node: u64) -> bool {
+/// Returns whether RPCs to `node_id` fail because of TLS, which [`tls_mismatch`] reports.
+fn has_tls_failure(view: &ClusterView<'_>, node_id: u64) -> bool {
     let mut failed = view.reports.iter().flat_map(Report::unreachable_peers);
-    failed.any(|(to, reason)| to == node && reason.fact.is_tls_error())
+    failed.any(|(to, reason)| to == node_id && reason.fact.is_tls_error())
 }
 
 /// Returns whether the reporting members receive from a leader that they cannot reach. Their failed
@@ -125,13 +125,13 @@ pub(super) fn address_changed(view: &ClusterView<'_>) -> Vec<Finding> {
     if evidence.is_empty() {
         return Vec::new();
     }
-    let (who, have) =
+    let (nodes, have) =
         (format_nodes(&view.moved), if view.moved.len() == 1 { "has" } else { "have" });
     vec![finding(
         if view.leader_id.is_some() { Cause::BrokenLink } else { Cause::NoMajority },
         format!(
             "{} {have} moved to a new address, and the members cannot reach each other.",
-            capitalize(&who)
+            capitalize(&nodes)
         ),
         evidence,
         "Restart each member with the new addresses of all members in `peers`.",
@@ -143,18 +143,23 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
     if !view.moved.is_empty() || follows_unreachable_leader(view) {
         return Vec::new();
     }
-    let unseen = |node: &u64| view.report(*node).is_none() && view.reachable_from(*node).is_none();
-    let (tls_failing, missing): (Vec<u64>, Vec<u64>) =
-        view.voters.iter().copied().filter(unseen).partition(|node| has_tls_failure(view, *node));
+    let is_unreachable =
+        |node: &u64| view.report(*node).is_none() && view.find_member_reaching(*node).is_none();
+    let (tls_failing, missing): (Vec<u64>, Vec<u64>) = view
+        .voters
+        .iter()
+        .copied()
+        .filter(is_unreachable)
+        .partition(|node| has_tls_failure(view, *node));
     // Other rules cover voters that are reachable but have stopped, or that reject TLS.
-    if missing.is_empty() || view.live_voters() + tls_failing.len() >= view.quorum_size() {
+    if missing.is_empty() || view.live_voter_count() + tls_failing.len() >= view.quorum_size() {
         return Vec::new();
     }
     let evidence = missing.iter().filter_map(|node| unreachable_evidence(view, *node));
     let evidence = evidence.chain(recovery_instructions(view)).collect();
     let (all, needed) = (view.voters.len(), view.quorum_size());
     let codes = || missing.iter().map(|node| view.unreachable_code(*node));
-    let (summary, start) = match view.is_formed() {
+    let (summary, restart_advice) = match view.is_formed() {
         true => (
             format!(
                 "Quorum lost: {} of {all} voters are not responding ({}). Reads and writes \
@@ -173,37 +178,39 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
              them.",
         ),
     };
-    let mut next = Vec::new();
-    next.extend(codes().any(|code| advice::for_rpc_error(code).is_none()).then_some(start));
-    next.extend(advice::for_rpc_errors(codes()));
+    let mut next_steps = Vec::new();
+    next_steps.extend(
+        codes().any(|code| advice::for_rpc_error(code).is_none()).then_some(restart_advice),
+    );
+    next_steps.extend(advice::for_rpc_errors(codes()));
     let may_be_lost = view.is_formed() && !codes().all(ErrorCode::peer_may_be_alive);
-    next.extend(
+    next_steps.extend(
         may_be_lost.then_some("If their disks are permanently lost, see docs/recovery.md."),
     );
-    vec![finding(Cause::NoMajority, summary, evidence, &next.join(" "))]
+    vec![finding(Cause::NoMajority, summary, evidence, &next_steps.join(" "))]
 }
 
 /// Returns the forced-recovery instructions for the survivor with the most up-to-date log.
 fn recovery_instructions(view: &ClusterView<'_>) -> Option<String> {
-    let offers = view
+    let candidates = view
         .reports
         .iter()
         .filter_map(|report| Some((report.status.id, report.recovery_params()?)));
     // Between equally recent logs, prefer a node that is not a read replica.
     let (node, recovery) =
-        offers.max_by_key(|(node, recovery)| (recovery.last, !view.is_permanent_learner(*node)))?;
+        candidates.max_by_key(|(node, recovery)| (recovery.last, !view.is_read_replica(*node)))?;
     Some(recovery.instructions(&format!("node {node}")))
 }
 
 /// Returns the error code if messages from `from` do not arrive at `to`, and no other rule explains
 /// why. It takes both reports to tell a lost request from a lost response.
 fn link_failure(view: &ClusterView<'_>, from: &Report, to: &Report) -> Option<ErrorCode> {
-    let (a, b) = (from.status.id, to.status.id);
-    let (_, reason) = from.unreachable_peers().find(|(node, _)| *node == b)?;
-    let is_explained = view.lost_disks.contains_key(&a)
-        || view.lost_disks.contains_key(&b)
+    let (from_id, to_id) = (from.status.id, to.status.id);
+    let (_, reason) = from.unreachable_peers().find(|(node, _)| *node == to_id)?;
+    let is_explained = view.lost_disks.contains_key(&from_id)
+        || view.lost_disks.contains_key(&to_id)
         || reason.fact.is_tls_error();
-    (!is_explained && !to.heard.contains(&a)).then_some(reason.fact)
+    (!is_explained && !to.heard.contains(&from_id)).then_some(reason.fact)
 }
 
 /// Finds full and one-way partitions between the members that reported.
@@ -219,8 +226,8 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     let mut broken: BTreeSet<(u64, u64)> = codes.keys().copied().collect();
     // Chooses the advice for the links between two sets of nodes.
-    let advice_for = |these: &[u64], those: &[u64]| {
-        let joins = |a: &u64, b: &u64| these.contains(a) && those.contains(b);
+    let advice_for = |side_a: &[u64], side_b: &[u64]| {
+        let joins = |a: &u64, b: &u64| side_a.contains(a) && side_b.contains(b);
         let links = codes.iter().filter(|((a, b), _)| joins(a, b) || joins(b, a));
         advice::for_rpc_errors(links.map(|(_, code)| *code)).unwrap_or(CHECK_FIREWALLS)
     };
@@ -298,8 +305,9 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         .voters
         .iter()
         .filter(|node| view.report(**node).is_none() && has_tls_failure(view, **node));
-    let tls_failing = tls_failing.filter(|node| view.reachable_from(**node).is_none()).count();
-    if view.live_voters() + tls_failing < view.quorum_size() {
+    let tls_failing =
+        tls_failing.filter(|node| view.find_member_reaching(**node).is_none()).count();
+    if view.live_voter_count() + tls_failing < view.quorum_size() {
         return Vec::new();
     }
     let is_explained = |node: u64| {
@@ -318,7 +326,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
     let down = down.filter_map(|node| {
         let (code, evidence) =
             (view.unreachable_code(node), unreachable_evidence(view, node).into_iter().collect());
-        let observer = view.reachable_from(node);
+        let observer = view.find_member_reaching(node);
         if follows_unreachable_leader(view)
             && (observer.is_some() || view.reports.iter().all(|r| r.follows.is_some()))
         {
@@ -342,7 +350,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                 ),
             ));
         }
-        let summary = match view.live_voters().saturating_sub(view.quorum_size()) {
+        let summary = match view.live_voter_count().saturating_sub(view.quorum_size()) {
             _ if view.leader_id.is_none() => format!("Node {node} is not responding."),
             _ if !view.voters.contains(&node) => {
                 format!(
@@ -356,9 +364,9 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             ),
             _ => format!("Node {node} is not responding. The cluster is still available."),
         };
-        let next = match code {
+        let next_step = match code {
             // A replacement needs a majority.
-            ErrorCode::NotListening if view.live_voters() < view.quorum_size() => {
+            ErrorCode::NotListening if view.live_voter_count() < view.quorum_size() => {
                 "Start the node again."
             }
             ErrorCode::NotListening if !view.voters.contains(&node) => {
@@ -374,7 +382,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                  running, it is hung or paused: resume or restart it.",
             ),
         };
-        Some(finding(Cause::MemberDown, summary, evidence, next))
+        Some(finding(Cause::MemberDown, summary, evidence, next_step))
     });
     down.collect()
 }

@@ -36,8 +36,8 @@ pub(super) fn diagnose(
 ) -> Vec<Finding> {
     let rules = [
         split_brain,
-        stopped,
-        outdated,
+        node_stopped,
+        outdated_app_version,
         not_a_member,
         membership_mismatch,
         member_warnings,
@@ -58,13 +58,13 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
     {
         let summary =
             format!("Nodes {} and {} were not restored from the same backup.", one.id, other.id);
-        let next =
+        let next_step =
             "Stop all nodes, empty their data directories, and restore again from a single backup.";
         return vec![finding(
             Cause::TwoClusters,
             summary,
             vec!["one of the nodes may be left over from the old cluster".into()],
-            next,
+            next_step,
         )];
     }
     // `number` is the cluster ID, or 0 if the node has none yet.
@@ -86,7 +86,7 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Finds nodes that have stopped after a fatal error.
-fn stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
+fn node_stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
     let findings = replicas.iter().filter_map(|replica| {
         let node = replica.id;
         let fault = with_code_or_infer(
@@ -94,7 +94,7 @@ fn stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
             replica.fault.as_ref()?,
             legacy_messages::classify_fault,
         );
-        let (cause, summary, next) = match fault.fact {
+        let (cause, summary, next_step) = match fault.fact {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
                 format!(
@@ -118,13 +118,13 @@ fn stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
                 "Fix the cause given in the node's error message.",
             ),
         };
-        Some(finding(cause, summary, vec![fault.text], next))
+        Some(finding(cause, summary, vec![fault.text], next_step))
     });
     findings.collect()
 }
 
 /// Finds nodes whose application version is too old to serve requests.
-fn outdated(replicas: &[EventualStatus]) -> Vec<Finding> {
+fn outdated_app_version(replicas: &[EventualStatus]) -> Vec<Finding> {
     let old = replicas.iter().filter_map(|replica| Some((replica.id, replica.outdated.clone()?)));
     let findings = old.map(|(node, reason)| {
         finding(
@@ -142,9 +142,10 @@ fn outdated(replicas: &[EventualStatus]) -> Vec<Finding> {
 /// Returns whether `node` is new, and is missing from the membership of an active node.
 fn is_awaiting_join(node: &EventualStatus, replicas: &[EventualStatus]) -> bool {
     // `waits_for` names a member that a new node must sync with before it accepts writes.
-    let serves = |other: &&EventualStatus| other.waits_for.is_none() && !other.members.is_empty();
+    let is_serving =
+        |other: &&EventualStatus| other.waits_for.is_none() && !other.members.is_empty();
     node.waits_for.is_some()
-        && replicas.iter().filter(serves).any(|other| !other.members.contains_key(&node.id))
+        && replicas.iter().filter(is_serving).any(|other| !other.members.contains_key(&node.id))
 }
 
 /// Finds nodes that are waiting to be added to the cluster.
@@ -165,18 +166,19 @@ fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
 
 /// Detects that the nodes have different member lists.
 fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let lists = replicas
+    let memberships = replicas
         .iter()
         .filter(|replica| !replica.members.is_empty() && !is_awaiting_join(replica, replicas));
-    let lists: Vec<(u64, BTreeSet<u64>)> =
-        lists.map(|replica| (replica.id, replica.members.keys().copied().collect())).collect();
-    if lists.windows(2).all(|pair| pair[0].1 == pair[1].1) {
+    let memberships: Vec<(u64, BTreeSet<u64>)> = memberships
+        .map(|replica| (replica.id, replica.members.keys().copied().collect()))
+        .collect();
+    if memberships.windows(2).all(|pair| pair[0].1 == pair[1].1) {
         return Vec::new();
     }
     vec![finding(
         Cause::PeersDiffer,
         "The nodes disagree about the membership, so writes cannot become final.".into(),
-        lists
+        memberships
             .iter()
             .map(|(node, members)| format!("node {node} lists members {}", format_list(members)))
             .collect(),
@@ -245,10 +247,10 @@ fn clock_skew(replicas: &[EventualStatus]) -> Vec<Finding> {
 
 /// Finds nodes that have reached 90% of their limit on tentative operations.
 fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let full = |replica: &&EventualStatus| {
+    let is_nearly_full = |replica: &&EventualStatus| {
         replica.tentative_max > 0 && replica.tentative * 10 >= replica.tentative_max * 9
     };
-    let findings = replicas.iter().filter(full).map(|replica| {
+    let findings = replicas.iter().filter(is_nearly_full).map(|replica| {
         let EventualStatus { id, tentative, tentative_max, .. } = replica;
         finding(
             Cause::Overload,
@@ -288,11 +290,11 @@ fn finality_blockers(
             false => (Cause::MemberDown, format!("Node {node} is not responding.")),
         };
         let has_left = replicas.iter().any(|replica| replica.left.contains(node));
-        let left = has_left.then_some(
+        let shutdown_advice = has_left.then_some(
             "The node shut down cleanly. If it was decommissioned, run `sixbells \
              members remove`. Otherwise, start it again.",
         );
-        let next = advice::for_rpc_error(code).or(left).unwrap_or(
+        let next_step = advice::for_rpc_error(code).or(shutdown_advice).unwrap_or(
             "Start the node again. If the node has a new address, register that address with \
              `sixbells members add`. If the node is permanently lost, run `sixbells members \
              remove`. If too few members remain to vote on the removal, run `sixbells members \
@@ -302,7 +304,7 @@ fn finality_blockers(
             cause,
             format!("{summary} {blocked}"),
             vec![format!("node {node} at {addr}: {reason}")],
-            next,
+            next_step,
         )
     });
     // A member that responded to us may still be partitioned from the others.

@@ -27,7 +27,7 @@ use crate::{
 };
 
 pub use self::finding::{Finding, UnreachableMember};
-pub(crate) use self::strong_rules::{LAG_THRESHOLD, STALLED_CHANGE_MS};
+pub(crate) use self::strong_rules::{LAG_THRESHOLD_ENTRIES, STALLED_MEMBERSHIP_CHANGE_MS};
 pub use crate::status::{
     cause::Cause,
     report::{MemberWarning, Recovery, Report, SnapshotProgress, SnapshotSendFailure, StatsSample},
@@ -56,24 +56,24 @@ pub struct Why {
 impl Why {
     /// Diagnoses a strong-mode cluster from the collected reports.
     pub(crate) fn from_reports(
-        from: u64,
+        collector_id: u64,
         mut reports: Vec<Report>,
         unreachable: BTreeMap<u64, UnreachableMember>,
     ) -> Self {
         reports.sort_by_key(|report| report.status.id);
         let findings = strong_rules::diagnose(&reports, &unreachable);
-        Self { from, findings, reports, silent: unreachable, replicas: Vec::new() }
+        Self { from: collector_id, findings, reports, silent: unreachable, replicas: Vec::new() }
     }
 
     /// Diagnoses an eventual-mode cluster from the collected statuses.
     pub(crate) fn from_replicas(
-        from: u64,
+        collector_id: u64,
         mut replicas: Vec<EventualStatus>,
         unreachable: BTreeMap<u64, UnreachableMember>,
     ) -> Self {
         replicas.sort_by_key(|replica| replica.id);
         let findings = eventual_rules::diagnose(&replicas, &unreachable);
-        Self { from, findings, reports: Vec::new(), silent: unreachable, replicas }
+        Self { from: collector_id, findings, reports: Vec::new(), silent: unreachable, replicas }
     }
 
     /// Merges the data collected by two nodes and recomputes the findings.
@@ -144,14 +144,16 @@ impl Why {
 /// Keeps the diagnoses of the cluster that most addresses belong to, and returns a finding for the
 /// other addresses. They cannot be merged, because node IDs are unique only within a cluster.
 pub(crate) fn select_main_cluster(responses: Vec<(&String, Why)>) -> (Vec<Why>, Option<Finding>) {
-    let names = || responses.iter().map(|(_, why)| why.cluster_name());
+    let names = || responses.iter().map(|(_, diagnosis)| diagnosis.cluster_name());
     // `max_by_key` returns the last maximum, so reverse to let the first address win a tie.
     let most_common =
         names().rev().max_by_key(|name| names().filter(|other| other == name).count());
     let name = most_common.unwrap_or_default().to_owned();
     let (selected, others): (Vec<_>, Vec<_>) =
-        responses.into_iter().partition(|(_, why)| why.cluster_name() == name);
-    let others = others.iter().map(|(addr, why)| format!("{addr} is in {:?}", why.cluster_name()));
+        responses.into_iter().partition(|(_, diagnosis)| diagnosis.cluster_name() == name);
+    let others = others
+        .iter()
+        .map(|(addr, diagnosis)| format!("{addr} is in {:?}", diagnosis.cluster_name()));
     let others: Vec<String> = others.collect();
     let mismatch = (!others.is_empty()).then(|| {
         view::finding(
@@ -162,7 +164,7 @@ pub(crate) fn select_main_cluster(responses: Vec<(&String, Why)>) -> (Vec<Why>, 
              cluster, correct its cluster name or group.",
         )
     });
-    (selected.into_iter().map(|(_, why)| why).collect(), mismatch)
+    (selected.into_iter().map(|(_, diagnosis)| diagnosis).collect(), mismatch)
 }
 
 impl fmt::Display for Why {

@@ -29,22 +29,22 @@ use crate::{
 };
 
 /// The log write latency at which a disk counts as slow, in microseconds.
-const SLOW_SYNC_US: u64 = 100_000;
+const SLOW_FSYNC_US: u64 = 100_000;
 
 /// The latency at which a single log write is enough to report the disk, in microseconds.
-const STUCK_SYNC_US: u64 = 1_000_000;
+const STUCK_FSYNC_US: u64 = 1_000_000;
 
 /// The number of elections within two minutes that counts as an election storm.
 const ELECTION_STORM_MIN: usize = 4;
 
 /// The lag in entries at which a member is reported. A few hundred is normal under load.
-pub(crate) const LAG_THRESHOLD: u64 = 2_000;
+pub(crate) const LAG_THRESHOLD_ENTRIES: u64 = 2_000;
 
 /// The clock skew at which members are reported, in milliseconds.
 const CLOCK_SKEW_MS: i64 = 1_000;
 
 /// How long a membership change may remain incomplete before it is reported, in milliseconds.
-pub(crate) const STALLED_CHANGE_MS: u64 = 10_000;
+pub(crate) const STALLED_MEMBERSHIP_CHANGE_MS: u64 = 10_000;
 
 /// The number of recent one-second samples that describe the current state.
 const RECENT_SECONDS: usize = 10;
@@ -52,7 +52,7 @@ const RECENT_SECONDS: usize = 10;
 type Rule = fn(&ClusterView<'_>) -> Vec<Finding>;
 
 const RULES: [Rule; 18] = [
-    stopped,
+    node_stopped,
     lost_disk,
     full_disk,
     connectivity::tls_mismatch,
@@ -106,9 +106,9 @@ fn queried_node_removed(view: &ClusterView<'_>) -> Option<Finding> {
 }
 
 /// Finds members that have stopped, and derives the cause from their error code.
-fn stopped(view: &ClusterView<'_>) -> Vec<Finding> {
+fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
     let faults = view.stopped.iter().filter_map(|(id, fault)| {
-        let (cause, what, next) = match fault.fact {
+        let (cause, subject, next_step) = match fault.fact {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
                 format!("Node {id} has diverged from the other members' state, so it"),
@@ -132,9 +132,9 @@ fn stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                     "Node {id} found corrupt data on its disk and is trying to repair it \
                      from its peers."
                 );
-                let next = "Start any members that are down, and keep this node's disk. If the \
+                let next_step = "Start any members that are down, and keep this node's disk. If the \
                             repair fails, follow the instructions in the startup error.";
-                return Some(finding(Cause::DamagedDisk, summary, vec![fault.text.clone()], next));
+                return Some(finding(Cause::DamagedDisk, summary, vec![fault.text.clone()], next_step));
             }
             ErrorCode::Unreadable => (
                 Cause::ReleasesDiffer,
@@ -169,7 +169,7 @@ fn stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 "Look up the node's error message in the runbook.",
             ),
         };
-        Some(finding(cause, format!("{what} has stopped."), vec![fault.text.clone()], next))
+        Some(finding(cause, format!("{subject} has stopped."), vec![fault.text.clone()], next_step))
     });
     faults.collect()
 }
@@ -182,7 +182,7 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     };
     let ids: Vec<u64> =
         view.reports.iter().filter(sees_disk_mismatch).map(|r| r.status.id).collect();
-    (!ids.is_empty() && ids.iter().all(|node| view.is_permanent_learner(*node))).then(|| {
+    (!ids.is_empty() && ids.iter().all(|node| view.is_read_replica(*node))).then(|| {
         // Include the voters' warnings, which report whether their cluster formed on empty disks.
         let warnings = view.reports.iter().flat_map(|report| {
             let split_brain =
@@ -208,7 +208,7 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     if let Some(leftover) = leftover_learners(view) {
         return vec![leftover];
     }
-    let next = match view.live_voters() >= view.quorum_size() {
+    let next_step = match view.live_voter_count() >= view.quorum_size() {
         true => {
             "If the old disk still exists, restart the node with it. Otherwise, stop the node. \
              Then start a new node with an empty data directory and a new ID, and run `sixbells \
@@ -220,19 +220,19 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
         }
     };
     let lost = view.lost_disks.iter().map(|(node, message)| {
-        let next = match view.is_permanent_learner(*node) {
+        let next_step = match view.is_read_replica(*node) {
             true => {
                 "If the old disk still exists, restart the node with it. Otherwise, add a \
                  learner with a new ID (`sixbells members add --reader`) and remove the old \
                  learner."
             }
-            false => next,
+            false => next_step,
         };
         finding(
             Cause::LostDisk,
             format!("Node {node} restarted without its data, so the other members reject it."),
             vec![message.clone()],
-            next,
+            next_step,
         )
     });
     lost.collect()
@@ -240,13 +240,13 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Finds running members that are low on disk space.
 fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
-    let low = view.reports.iter().filter_map(|report| {
-        let (id, free) = (report.status.id, report.disk_free_bytes?);
+    let findings = view.reports.iter().filter_map(|report| {
+        let (id, free_bytes) = (report.status.id, report.disk_free_bytes?);
         let disk_warning = report.troubles.iter().find(|warning| warning.cause == Cause::FullDisk);
-        if free >= LOW_DISK_BYTES && disk_warning.is_none() || report.status.fault.is_some() {
+        if free_bytes >= LOW_DISK_BYTES && disk_warning.is_none() || report.status.fault.is_some() {
             return None;
         }
-        let mut evidence = vec![format!("{} MiB are free", free >> 20)];
+        let mut evidence = vec![format!("{} MiB are free", free_bytes >> 20)];
         evidence.extend(disk_warning.map(|warning| warning.text.clone()));
         Some(finding(
             Cause::FullDisk,
@@ -255,7 +255,7 @@ fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
             "Free disk space on that node. The node stops if it cannot write to its log.",
         ))
     });
-    low.collect()
+    findings.collect()
 }
 
 /// Finds members with a stuck log write, or with slow fsyncs in at least three recent samples.
@@ -267,20 +267,20 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
             syncs.filter(|us| *us >= threshold).count()
         };
         // One very slow write is enough, because such a disk produces few samples.
-        report.log_waits_us >= STUCK_SYNC_US
-            || count_at_least(STUCK_SYNC_US) > 0
-            || count_at_least(SLOW_SYNC_US) >= 3
+        report.log_waits_us >= STUCK_FSYNC_US
+            || count_at_least(STUCK_FSYNC_US) > 0
+            || count_at_least(SLOW_FSYNC_US) >= 3
     };
-    let worst = |report: &Report| {
+    let worst_fsync_us = |report: &Report| {
         report.recent_samples(RECENT_SECONDS).filter_map(|sample| sample.sync_p99_us).max()
     };
     let mut slow: Vec<&Report> = view.reports.iter().filter(slow).collect();
     // List stalled disks first.
-    slow.sort_by_key(|report| report.log_waits_us < STUCK_SYNC_US);
+    slow.sort_by_key(|report| report.log_waits_us < STUCK_FSYNC_US);
     let findings = slow.into_iter().map(|report| {
         let id = report.status.id;
         let mut evidence = Vec::new();
-        if report.log_waits_us >= STUCK_SYNC_US {
+        if report.log_waits_us >= STUCK_FSYNC_US {
             let pending_for = format_micros(report.log_waits_us);
             evidence.push(format!("node {id}: a log write has been pending for {pending_for}"));
         }
@@ -288,7 +288,7 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
             Some(format!(
                 "node {}: p99 log write latency is {}",
                 report.status.id,
-                format_micros(worst(report)?)
+                format_micros(worst_fsync_us(report)?)
             ))
         }));
         finding(
@@ -380,11 +380,16 @@ fn no_leader(view: &ClusterView<'_>) -> Finding {
              ID.",
         );
     }
-    let next = match view.reports.iter().any(|report| report.status.restoring.is_some()) {
+    let next_step = match view.reports.iter().any(|report| report.status.restoring.is_some()) {
         true => "A backup is being restored. The cluster will form when the restore finishes.",
         false => "An election is probably in progress. Check again in a few seconds.",
     };
-    finding(Cause::NoLeader, "There is no leader at the moment.".into(), statuses.collect(), next)
+    finding(
+        Cause::NoLeader,
+        "There is no leader at the moment.".into(),
+        statuses.collect(),
+        next_step,
+    )
 }
 
 /// Finds members to which at least three consecutive snapshot transfers have failed.
@@ -429,10 +434,12 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
     stuck.collect()
 }
 
-/// Detects a membership change that has been incomplete for [`STALLED_CHANGE_MS`].
+/// Detects a membership change that has been incomplete for [`STALLED_MEMBERSHIP_CHANGE_MS`].
 fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
     let waiting = view.reports.iter().filter_map(|report| report.changing_ms);
-    let Some(ms) = waiting.max().filter(|ms| *ms >= STALLED_CHANGE_MS) else { return Vec::new() };
+    let Some(ms) = waiting.max().filter(|ms| *ms >= STALLED_MEMBERSHIP_CHANGE_MS) else {
+        return Vec::new();
+    };
     let unpromoted: Vec<Finding> = unpromoted_learners(view).collect();
     // A change is expected to wait while the new member receives a snapshot.
     let is_sending_snapshot = |leader: &Report| {
@@ -456,7 +463,7 @@ fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Finds learners that have caught up but are still waiting for promotion.
 fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Finding> + 'a {
     let caught_up = |leader: &Report, node| {
-        leader.status.lag.get(node).is_some_and(|l| *l < LAG_THRESHOLD)
+        leader.status.lag.get(node).is_some_and(|l| *l < LAG_THRESHOLD_ENTRIES)
             && !leader.copies.contains_key(node)
     };
     let learners = view.leader.into_iter().flat_map(move |leader| {
@@ -484,15 +491,16 @@ fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Fi
 /// Finds members that are at 90% of their in-flight limit, or whose recent rejections number at
 /// least 20 and at least 2% of the applied commands.
 fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
-    let over = view.reports.iter().filter_map(|report| {
+    let findings = view.reports.iter().filter_map(|report| {
         let recent_sum = |count: fn(&StatsSample) -> u64| {
             report.recent_samples(RECENT_SECONDS).map(count).sum::<u64>()
         };
         let (rejected, applied) =
             (recent_sum(|sample| sample.refused), recent_sum(|sample| sample.commands));
-        let full = report.in_flight_max > 0 && report.in_flight * 10 >= report.in_flight_max * 9;
-        let many = rejected >= 20 && rejected * 50 >= applied;
-        (full || many).then(|| {
+        let is_nearly_full =
+            report.in_flight_max > 0 && report.in_flight * 10 >= report.in_flight_max * 9;
+        let has_many_rejections = rejected >= 20 && rejected * 50 >= applied;
+        (is_nearly_full || has_many_rejections).then(|| {
             let Report { in_flight, in_flight_max, .. } = report;
             finding(
                 Cause::Overload,
@@ -509,7 +517,7 @@ fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
             )
         })
     });
-    over.collect()
+    findings.collect()
 }
 
 /// Detects that at least 20 recent commands, and at least 20% of them, were duplicates caused by
@@ -558,7 +566,7 @@ fn member_lagging(view: &ClusterView<'_>) -> Vec<Finding> {
         .status
         .lag
         .iter()
-        .filter(|(node, lag)| **lag >= LAG_THRESHOLD && !transfers.contains_key(node));
+        .filter(|(node, lag)| **lag >= LAG_THRESHOLD_ENTRIES && !transfers.contains_key(node));
     let lagging = lagging.filter(|(node, _)| view.report(**node).is_some()).map(|(node, lag)| {
         finding(
             Cause::MemberBehind,
@@ -611,14 +619,16 @@ fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) ->
 fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
     // `date_ms` is the member's wall clock, or 0 if it reported none.
     let with_clock = || view.reports.iter().filter(|report| report.date_ms > 0);
-    let first = with_clock().min_by_key(|report| report.ahead_ms);
-    let last = with_clock().max_by_key(|report| report.ahead_ms);
-    let (Some(first), Some(last)) = (first, last) else { return Vec::new() };
-    let skew_ms = last.ahead_ms - first.ahead_ms;
+    let most_behind = with_clock().min_by_key(|report| report.ahead_ms);
+    let most_ahead = with_clock().max_by_key(|report| report.ahead_ms);
+    let (Some(most_behind), Some(most_ahead)) = (most_behind, most_ahead) else {
+        return Vec::new();
+    };
+    let skew_ms = most_ahead.ahead_ms - most_behind.ahead_ms;
     if skew_ms < CLOCK_SKEW_MS {
         return Vec::new();
     }
-    let (behind, ahead) = (first.status.id, last.status.id);
+    let (behind, ahead) = (most_behind.status.id, most_ahead.status.id);
     let agrees_with_most = |one: &&Report| {
         with_clock().filter(|other| (other.ahead_ms - one.ahead_ms).abs() < CLOCK_SKEW_MS).count()
             * 2
@@ -629,7 +639,7 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
     let ids = |reports: &[&Report]| {
         format_nodes(&reports.iter().map(|r| r.status.id).collect::<Vec<_>>())
     };
-    let sides = (!majority.is_empty() && !outliers.is_empty()).then(|| {
+    let outlier_evidence = (!majority.is_empty() && !outliers.is_empty()).then(|| {
         format!(
             "the clocks on {} agree with each other, but not with {}",
             ids(&majority),
@@ -644,7 +654,7 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
             "The clock on node {ahead} is {} s ahead of the clock on node {behind}.",
             skew_ms / 1_000
         ),
-        sides.into_iter().chain([effect.into()]).collect(),
+        outlier_evidence.into_iter().chain([effect.into()]).collect(),
         "Synchronize the clock on every member's machine with chrony or another NTP client.",
     )]
 }
@@ -652,7 +662,7 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Turns the members' own warnings into findings, unless `existing` already covers or explains
 /// them.
 fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding> {
-    let explained = |cause: Cause| match cause {
+    let is_explained = |cause: Cause| match cause {
         Cause::NoMajority | Cause::MemberDown | Cause::SlowNetwork | Cause::NoLeader => {
             !existing.is_empty() || view.leader_id.is_some()
         }
@@ -667,7 +677,7 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
     };
     let mut findings: Vec<Finding> = Vec::new();
     for report in view.reports {
-        for warning in report.troubles.iter().filter(|warning| !explained(warning.cause)) {
+        for warning in report.troubles.iter().filter(|warning| !is_explained(warning.cause)) {
             let id = report.status.id;
             let summary = match warning.cause {
                 // These warnings do not name their node.

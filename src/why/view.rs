@@ -34,9 +34,9 @@ pub(super) struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
-    /// Returns whether `node` is a read replica: a learner that is not awaiting promotion.
-    pub(super) fn is_permanent_learner(&self, node: u64) -> bool {
-        self.reports.iter().any(|report| report.status.readers.contains(&node))
+    /// Returns whether `node_id` is a read replica: a learner that is not awaiting promotion.
+    pub(super) fn is_read_replica(&self, node_id: u64) -> bool {
+        self.reports.iter().any(|report| report.status.readers.contains(&node_id))
     }
 
     /// Builds the view, taking the membership from the member that has applied the most entries.
@@ -98,40 +98,40 @@ impl<'a> ClusterView<'a> {
         !self.members.is_empty()
     }
 
-    pub(super) fn is_member(&self, node: u64) -> bool {
-        self.members.contains(&node)
+    pub(super) fn is_member(&self, node_id: u64) -> bool {
+        self.members.contains(&node_id)
     }
 
-    pub(super) fn report(&self, node: u64) -> Option<&Report> {
-        self.reports.iter().find(|report| report.status.id == node)
+    pub(super) fn report(&self, node_id: u64) -> Option<&Report> {
+        self.reports.iter().find(|report| report.status.id == node_id)
     }
 
     /// Returns the error code of the failed request for a member's report.
-    pub(super) fn unreachable_code(&self, node: u64) -> ErrorCode {
-        self.unreachable.get(&node).map_or(ErrorCode::Unknown, UnreachableMember::code)
+    pub(super) fn unreachable_code(&self, node_id: u64) -> ErrorCode {
+        self.unreachable.get(&node_id).map_or(ErrorCode::Unknown, UnreachableMember::code)
     }
 
     /// Counts the voters that are reachable, running and still have their data.
-    pub(super) fn live_voters(&self) -> usize {
+    pub(super) fn live_voter_count(&self) -> usize {
         let is_live = |node: &&u64| {
             let is_running = match self.report(**node) {
                 Some(report) => report.status.fault.is_none(),
-                None => self.reachable_from(**node).is_some(),
+                None => self.find_member_reaching(**node).is_some(),
             };
             is_running && !self.lost_disks.contains_key(*node)
         };
         self.voters.iter().filter(is_live).count()
     }
 
-    /// Returns a member that is in contact with `node`, preferring the leader.
-    pub(super) fn reachable_from(&self, node: u64) -> Option<u64> {
+    /// Returns a member that is in contact with `node_id`, preferring the leader.
+    pub(super) fn find_member_reaching(&self, node_id: u64) -> Option<u64> {
         // A closed port overrides a successful probe, which may predate the process's exit.
-        let may_be_alive = self.unreachable_code(node) != ErrorCode::NotListening;
+        let may_be_alive = self.unreachable_code(node_id) != ErrorCode::NotListening;
         // `ways` holds the result of the member's ping to each peer.
         let reaches =
-            |report: &Report| may_be_alive && report.ways.get(&node).is_some_and(Result::is_ok);
+            |report: &Report| may_be_alive && report.ways.get(&node_id).is_some_and(Result::is_ok);
         let mut all = self.leader.into_iter().chain(self.reports);
-        let observer = all.find(|report| reaches(report) || report.follows == Some(node));
+        let observer = all.find(|report| reaches(report) || report.follows == Some(node_id));
         observer.map(|report| report.status.id)
     }
 
@@ -152,8 +152,13 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-pub(super) fn finding(cause: Cause, summary: String, evidence: Vec<String>, next: &str) -> Finding {
-    Finding { cause, summary, evidence, next: next.to_owned() }
+pub(super) fn finding(
+    cause: Cause,
+    summary: String,
+    evidence: Vec<String>,
+    next_step: &str,
+) -> Finding {
+    Finding { cause, summary, evidence, next: next_step.to_owned() }
 }
 
 /// Formats IDs as "node 1", "nodes 1 and 2", or "nodes 1, 2 and 3".

@@ -64,8 +64,8 @@ pub(crate) enum WarningKind {
 }
 
 impl From<WarningKind> for why::Cause {
-    fn from(cause: WarningKind) -> Self {
-        match cause {
+    fn from(kind: WarningKind) -> Self {
+        match kind {
             WarningKind::DiskFull | WarningKind::LowDiskSpace => Self::FullDisk,
             WarningKind::StateRoundTrip | WarningKind::PreferredLeader => Self::Other,
             WarningKind::Undecodable => Self::ReleasesDiffer,
@@ -87,16 +87,16 @@ impl From<WarningKind> for why::Cause {
 #[derive(Debug)]
 struct ActiveWarning<R: Runtime> {
     /// The cause that the cluster diagnosis reports for this warning.
-    diagnosis: why::Cause,
+    cause: why::Cause,
     text: String,
     /// A remedy for operators, omitted from errors returned to clients.
     advice: Option<String>,
     /// Whether it has had advice at any time.
     had_advice: bool,
     /// When the warning was last raised. Its lifetime counts from then.
-    raised: R::Instant,
+    raised_at: R::Instant,
     /// When the warning was last logged.
-    logged: R::Instant,
+    logged_at: R::Instant,
 }
 
 impl<R: Runtime> ActiveWarning<R> {
@@ -118,42 +118,37 @@ impl<R: Runtime> Default for Warnings<R> {
 
 impl<R: Runtime> Warnings<R> {
     /// Raises or refreshes a warning.
-    pub(crate) fn raise(&self, cause: WarningKind, text: String) {
-        self.upsert(cause, cause.into(), text, None);
+    pub(crate) fn raise(&self, kind: WarningKind, text: String) {
+        self.upsert(kind, kind.into(), text, None);
     }
 
     /// Like [`raise`](Self::raise), but overrides the cause that `why` reports.
-    pub(crate) fn raise_with_diagnosis(
-        &self,
-        cause: WarningKind,
-        diagnosis: why::Cause,
-        text: String,
-    ) {
-        self.upsert(cause, diagnosis, text, None);
+    pub(crate) fn raise_with_cause(&self, kind: WarningKind, diagnosis: why::Cause, text: String) {
+        self.upsert(kind, diagnosis, text, None);
     }
 
     /// Like [`raise`](Self::raise), with advice that only operators see.
     pub(crate) fn raise_with_advice(
         &self,
-        cause: WarningKind,
+        kind: WarningKind,
         text: String,
         advice: Option<String>,
     ) {
-        self.upsert(cause, cause.into(), text, advice);
+        self.upsert(kind, kind.into(), text, advice);
     }
 
     /// Raises the warning if `text` is `Some`, and clears it otherwise.
-    pub(crate) fn set(&self, cause: WarningKind, text: Option<String>) {
+    pub(crate) fn set(&self, kind: WarningKind, text: Option<String>) {
         match text {
-            Some(text) => self.raise(cause, text),
-            None => self.clear(cause),
+            Some(text) => self.raise(kind, text),
+            None => self.clear(kind),
         }
     }
 
     /// Stores a warning, and logs it unless it was logged recently.
     fn upsert(
         &self,
-        cause: WarningKind,
+        kind: WarningKind,
         diagnosis: why::Cause,
         mut text: String,
         mut advice: Option<String>,
@@ -162,30 +157,30 @@ impl<R: Runtime> Warnings<R> {
         text = printable(&text);
         advice = advice.as_deref().map(printable);
         let now = R::Instant::now();
-        let mut all = self.lock();
-        let last = all.get(&cause);
+        let mut warnings = self.lock();
+        let last = warnings.get(&kind);
         let was_advised = last.is_some_and(|last| last.had_advice);
         let is_advised = was_advised || advice.is_some();
         // The first advice is logged at once.
-        let logged = last.map(|last| last.logged).filter(|_| is_advised == was_advised);
-        let logged = logged.filter(|logged| now - *logged < WARNING_REPEAT_INTERVAL);
+        let logged_at = last.map(|last| last.logged_at).filter(|_| is_advised == was_advised);
+        let logged_at = logged_at.filter(|logged_at| now - *logged_at < WARNING_REPEAT_INTERVAL);
         let warning = ActiveWarning {
-            diagnosis,
+            cause: diagnosis,
             text,
             advice,
             had_advice: is_advised,
-            raised: now,
-            logged: logged.unwrap_or(now),
+            raised_at: now,
+            logged_at: logged_at.unwrap_or(now),
         };
-        if logged.is_none() {
+        if logged_at.is_none() {
             tracing::warn!("{}", warning.full_message());
         }
-        all.insert(cause, warning);
+        warnings.insert(kind, warning);
     }
 
     /// Clears a warning and logs that it is resolved.
-    pub(crate) fn clear(&self, cause: WarningKind) {
-        if let Some(ActiveWarning { text, .. }) = self.lock().remove(&cause) {
+    pub(crate) fn clear(&self, kind: WarningKind) {
+        if let Some(ActiveWarning { text, .. }) = self.lock().remove(&kind) {
             tracing::info!("resolved: {text}");
         }
     }
@@ -193,33 +188,33 @@ impl<R: Runtime> Warnings<R> {
     /// Clears warnings about removed members, and "not a member" warnings once both that node and
     /// this one are members.
     pub(crate) fn retain_members(&self, node_id: u64, is_member: impl Fn(u64) -> bool) {
-        let is_resolved = |(cause, warning): &(&WarningKind, &ActiveWarning<R>)| match **cause {
+        let is_resolved = |(kind, warning): &(&WarningKind, &ActiveWarning<R>)| match **kind {
             WarningKind::LostEntries(member) | WarningKind::Unresponsive(member) => {
                 !is_member(member)
             }
             WarningKind::PeerMismatch(node) => {
-                warning.diagnosis == why::Cause::NotAMember && is_member(node) && is_member(node_id)
+                warning.cause == why::Cause::NotAMember && is_member(node) && is_member(node_id)
             }
             _ => false,
         };
         let resolved: Vec<WarningKind> =
-            self.lock().iter().filter(is_resolved).map(|(cause, _)| *cause).collect();
-        resolved.into_iter().for_each(|cause| self.clear(cause));
+            self.lock().iter().filter(is_resolved).map(|(kind, _)| *kind).collect();
+        resolved.into_iter().for_each(|kind| self.clear(kind));
     }
 
     /// Clears the warnings that only a leader can keep up to date.
     pub(crate) fn clear_leader_warnings(&self) {
-        let leader_only = |cause: &WarningKind| {
-            matches!(cause, WarningKind::Unresponsive(_) | WarningKind::PreferredLeader)
+        let leader_only = |kind: &WarningKind| {
+            matches!(kind, WarningKind::Unresponsive(_) | WarningKind::PreferredLeader)
         };
         let leader_only: Vec<WarningKind> =
             self.lock().keys().copied().filter(leader_only).collect();
-        leader_only.into_iter().for_each(|cause| self.clear(cause));
+        leader_only.into_iter().for_each(|kind| self.clear(kind));
     }
 
-    /// Returns the active message for `cause`, without the advice for operators.
-    pub(crate) fn message(&self, cause: WarningKind) -> Option<String> {
-        self.lock_active().get(&cause).map(|warning| warning.text.clone())
+    /// Returns the active message for `kind`, without the advice for operators.
+    pub(crate) fn message(&self, kind: WarningKind) -> Option<String> {
+        self.lock_active().get(&kind).map(|warning| warning.text.clone())
     }
 
     /// Returns all active messages.
@@ -229,24 +224,21 @@ impl<R: Runtime> Warnings<R> {
 
     /// Returns all active messages with their diagnostic causes.
     pub(crate) fn messages_with_causes(&self) -> Vec<(why::Cause, String)> {
-        self.lock_active()
-            .values()
-            .map(|warning| (warning.diagnosis, warning.full_message()))
-            .collect()
+        self.lock_active().values().map(|warning| (warning.cause, warning.full_message())).collect()
     }
 
     /// Locks the warnings and drops the expired ones.
     fn lock_active(&self) -> MutexGuard<'_, BTreeMap<WarningKind, ActiveWarning<R>>> {
-        let (mut all, now) = (self.lock(), R::Instant::now());
-        all.retain(|cause, warning| {
-            let ttl = match cause {
+        let (mut warnings, now) = (self.lock(), R::Instant::now());
+        warnings.retain(|kind, warning| {
+            let ttl = match kind {
                 WarningKind::PeerMismatch(_) | WarningKind::CopiedDisk(_) => SHORT_TTL,
                 WarningKind::SlowCode | WarningKind::Corruption => LONG_TTL,
                 _ => return true,
             };
-            now - warning.raised < ttl
+            now - warning.raised_at < ttl
         });
-        all
+        warnings
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<WarningKind, ActiveWarning<R>>> {

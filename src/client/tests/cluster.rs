@@ -81,7 +81,7 @@ async fn log_does_not_pin_receive_buffer() {
     let node = start(1, 1, &network).await;
     node.handle().read(()).await.unwrap();
     // Use the node's own limit. Otherwise it would re-encode, and thereby copy, the proposal.
-    let origin = Origin::Keyed { key: b"k", keys_max: Config::default().keys_max };
+    let origin = ProposalKind::Keyed { key: b"k", keys_max: Config::default().keys_max };
     let proposal = Proposal::new(1, origin, &codec::encode(&1_u64));
     let mut buffer = proposal.bytes().to_vec();
     buffer.resize(8 << 10, 0);

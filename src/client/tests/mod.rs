@@ -16,10 +16,10 @@ use super::{Client, ClientConfig};
 use crate::{
     command::{
         applier::{Applier, Outcome},
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         test_machine::Sum,
     },
-    compat::legacy_messages::FULL,
+    compat::legacy_messages::TOO_MANY_CONNECTIONS,
     encoding::payload::Encoding,
     error::{Error, StartError},
     machine::erased::TypedMachine,
@@ -210,7 +210,7 @@ impl Transport for MockNetwork {
             let inner = &mut *self.inner.lock();
             let proposal = (request.kind == Kind::Propose)
                 .then(|| Proposal::from_bytes(request.body.clone()).unwrap());
-            let origin = proposal.as_ref().map(Proposal::origin);
+            let origin = proposal.as_ref().map(Proposal::kind);
             let sent = SentRequest {
                 index: inner.sent.len(),
                 at: self.elapsed(),
@@ -218,18 +218,20 @@ impl Transport for MockNetwork {
                 kind: request.kind,
                 request: request.request,
                 sequence: match origin {
-                    Some(Origin::Session { session, sequence, floor }) => {
-                        Some((session, sequence, floor))
-                    }
+                    Some(ProposalKind::Session {
+                        session_id: session,
+                        sequence,
+                        retry_floor: floor,
+                    }) => Some((session, sequence, floor)),
                     _ => None,
                 },
-                opens_session: matches!(origin, Some(Origin::OpenSession { .. })),
+                opens_session: matches!(origin, Some(ProposalKind::OpenSession { .. })),
                 timeout,
             };
             let action = (inner.script)(&sent);
             inner.sent.push(sent);
             if matches!(action, MockAction::EvictSessions) {
-                inner.apply(&Proposal::new(0, Origin::OpenSession { sessions_max: 1 }, &[]));
+                inner.apply(&Proposal::new(0, ProposalKind::OpenSession { sessions_max: 1 }, &[]));
             }
             let reply = match &action {
                 MockAction::Serve
@@ -259,7 +261,7 @@ impl Transport for MockNetwork {
                 }
                 (MockAction::NotSent, _) => Err(CallError::NotSent { to, reason }),
                 (MockAction::Full, _) => {
-                    let reason = format!("refused: node 1 {FULL}");
+                    let reason = format!("refused: node 1 {TOO_MANY_CONNECTIONS}");
                     Err(CallError::NotSent { to, reason })
                 }
                 (MockAction::LoseReply, _) => Err(CallError::Lost { to, reason }),

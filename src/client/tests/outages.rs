@@ -327,7 +327,10 @@ async fn leader_at_connection_limit_fails_fast() {
         |sent| if sent.to == "b" { MockAction::Full } else { redirect_to(2, "b") },
     );
     let error = net.client().write(5).await.unwrap_err();
-    assert!(matches!(&error, Error::Overloaded(reason) if reason.contains(FULL)), "{error:?}");
+    assert!(
+        matches!(&error, Error::Overloaded(reason) if reason.contains(TOO_MANY_CONNECTIONS)),
+        "{error:?}"
+    );
     assert!(net.elapsed() < ms(100), "{:?}", net.elapsed());
 }
 

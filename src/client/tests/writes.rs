@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 
 use super::*;
-use crate::command::session::WINDOW;
+use crate::command::session::SEQUENCE_WINDOW;
 
 /// The first node redirects to the leader, and later requests go there directly. The redirect costs
 /// neither backoff nor retry budget.
@@ -221,7 +221,7 @@ async fn full_window_opens_new_session() {
             move |sent| if in_first_session(sent) { MockAction::Hang } else { MockAction::Serve },
         );
     let client = net.client_with(ClientConfig { in_flight_max: 2_000, ..ClientConfig::default() });
-    let window = join_all((0..WINDOW).map(|_| client.write(1)));
+    let window = join_all((0..SEQUENCE_WINDOW).map(|_| client.write(1)));
     let next_write = async {
         TokioRuntime::sleep(ms(10)).await;
         client.write(7).await

@@ -8,23 +8,23 @@
 //! A session's *floor* is the lowest sequence number that its client may still retry. A write is
 //! *tentative* while it can still be reordered, and *final* once its position is fixed.
 
-use super::{DedupResult, Session, SessionTable, WINDOW};
+use super::{DedupResult, SEQUENCE_WINDOW, Session, SessionTable};
 use crate::command::{
     applier::IsLate,
-    proposal::{Origin, Proposal},
+    proposal::{Proposal, ProposalKind},
 };
 
 /// Returns the ID of the session that `proposal` opens. It derives from the request ID, because the
 /// proposal's position may change.
 #[expect(clippy::cast_possible_truncation, reason = "the lower half of random bits")]
 pub(crate) fn stable_session_id(proposal: &Proposal) -> u64 {
-    proposal.request() as u64
+    proposal.request_id() as u64
 }
 
 impl SessionTable {
     /// Returns whether the late command `order[index]` can be applied out of order. `order` lists
     /// proposals in their proper order, each with whether it is late.
-    /// `before` is the table that precedes `order`, and `tentative_count` is the number of
+    /// `table_before` is the table that precedes `order`, and `tentative_count` is the number of
     /// tentative commands.
     ///
     /// A full key table needs extra care: a retry's key may be the next one to be evicted, in which
@@ -33,53 +33,54 @@ impl SessionTable {
         &self,
         order: &[(&Proposal, IsLate)],
         index: usize,
-        before: &Self,
+        table_before: &Self,
         tentative_count: u64,
     ) -> bool {
         let (late, following) = (order[index].0, &order[index + 1..]);
-        let mut others =
-            following.iter().filter(|(_, late)| !late).map(|(other, _)| other.origin());
+        let mut others = following.iter().filter(|(_, late)| !late).map(|(other, _)| other.kind());
         let is_full = |keys_max: u64| (self.keys.len() + order.len()) as u64 > keys_max;
-        let is_retry = |key| before.contains_key(key);
-        match late.origin() {
-            Origin::Session { session, sequence, floor } => {
+        let is_retry = |key| table_before.contains_key(key);
+        match late.kind() {
+            ProposalKind::Session { session_id: session, sequence, retry_floor } => {
                 // An applied command of the same session conflicts if it is a retry of this one, or
                 // if this one's floor would have rejected it.
                 let mut has_later_command = false;
                 others.all(|other| match other {
-                    Origin::Session { session: other, sequence: next, .. } if other == session => {
+                    ProposalKind::Session {
+                        session_id: other, sequence: other_sequence, ..
+                    } if other == session => {
                         has_later_command = true;
-                        next != sequence && next >= floor
+                        other_sequence != sequence && other_sequence >= retry_floor
                     }
-                    Origin::Session { .. } | Origin::Keyed { .. } => true,
-                    Origin::OpenSession { .. }
-                    | Origin::SetVersion(_)
-                    | Origin::StartLeaderTask { .. }
-                    | Origin::SetHlcOffset { .. }
-                    | Origin::MarkLearner { .. } => false,
+                    ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => true,
+                    ProposalKind::OpenSession { .. }
+                    | ProposalKind::SetVersion(_)
+                    | ProposalKind::StartLeaderTask { .. }
+                    | ProposalKind::SetHlcOffset { .. }
+                    | ProposalKind::MarkLearner { .. } => false,
                 }) && (!has_later_command
-                    || self.would_apply_in_order((session, sequence), order, index, before))
+                    || self.would_apply_in_order((session, sequence), order, index, table_before))
             }
-            Origin::Keyed { key, keys_max } => {
+            ProposalKind::Keyed { key, keys_max } => {
                 // Commands with the same key conflict, because only the first is applied.
                 (!is_full(keys_max) || keys_max > tentative_count && !is_retry(key))
                     && others.all(|other| match other {
-                        Origin::Session { .. } => true,
-                        Origin::Keyed { key: other, .. } => {
+                        ProposalKind::Session { .. } => true,
+                        ProposalKind::Keyed { key: other, .. } => {
                             other != key && !(is_full(keys_max) && is_retry(other))
                         }
-                        Origin::OpenSession { .. }
-                        | Origin::SetVersion(_)
-                        | Origin::StartLeaderTask { .. }
-                        | Origin::SetHlcOffset { .. }
-                        | Origin::MarkLearner { .. } => false,
+                        ProposalKind::OpenSession { .. }
+                        | ProposalKind::SetVersion(_)
+                        | ProposalKind::StartLeaderTask { .. }
+                        | ProposalKind::SetHlcOffset { .. }
+                        | ProposalKind::MarkLearner { .. } => false,
                     })
             }
-            Origin::OpenSession { .. }
-            | Origin::SetVersion(_)
-            | Origin::StartLeaderTask { .. }
-            | Origin::SetHlcOffset { .. }
-            | Origin::MarkLearner { .. } => false,
+            ProposalKind::OpenSession { .. }
+            | ProposalKind::SetVersion(_)
+            | ProposalKind::StartLeaderTask { .. }
+            | ProposalKind::SetHlcOffset { .. }
+            | ProposalKind::MarkLearner { .. } => false,
         }
     }
 
@@ -90,29 +91,31 @@ impl SessionTable {
         (session, sequence): (u64, u64),
         order: &[(&Proposal, IsLate)],
         index: usize,
-        before: &Self,
+        table_before: &Self,
     ) -> bool {
-        let in_session = |(other, _): &(&Proposal, IsLate)| match other.origin() {
-            Origin::Session { session: other, sequence, floor } if other == session => {
-                Some((sequence, floor))
+        let in_session = |(other, _): &(&Proposal, IsLate)| match other.kind() {
+            ProposalKind::Session { session_id: other, sequence, retry_floor }
+                if other == session =>
+            {
+                Some((sequence, retry_floor))
             }
             _ => None,
         };
-        let opens = |(other, _): &(&Proposal, IsLate)| {
-            matches!(other.origin(), Origin::OpenSession { .. })
+        let opens_session = |(other, _): &(&Proposal, IsLate)| {
+            matches!(other.kind(), ProposalKind::OpenSession { .. })
                 && stable_session_id(other) == session
         };
         let preceding = &order[..index];
-        let count = order.iter().filter_map(in_session).count();
-        let is_known = match before.sessions.get(&session) {
-            None => preceding.iter().any(opens),
-            Some(Session { floor, responses, .. }) => {
-                *floor <= sequence
+        let session_command_count = order.iter().filter_map(in_session).count();
+        let is_new_in_open_session = match table_before.sessions.get(&session) {
+            None => preceding.iter().any(opens_session),
+            Some(Session { retry_floor, responses, .. }) => {
+                *retry_floor <= sequence
                     && responses.get(sequence).is_none()
-                    && ((responses.0.len() + count) as u64) < WINDOW
+                    && ((responses.0.len() + session_command_count) as u64) < SEQUENCE_WINDOW
             }
         };
-        is_known
+        is_new_in_open_session
             && self.contains_session(session)
             && preceding
                 .iter()
@@ -122,16 +125,16 @@ impl SessionTable {
 
     /// Like [`check`](Self::check), for a late command that passed
     /// [`is_independent`](Self::is_independent). `position` is its proper position.
-    pub(crate) fn check_late(&mut self, position: u64, origin: Origin<'_>) -> DedupResult {
-        if let Origin::Session { session, floor, .. } = origin
+    pub(crate) fn check_late(&mut self, position: u64, kind: ProposalKind<'_>) -> DedupResult {
+        if let ProposalKind::Session { session_id: session, retry_floor, .. } = kind
             && let Some(session) = self.sessions.get_mut(&session)
             && session.last_used > position
         {
             // Later commands may have raised the floor past this one, but it is known to be new.
-            session.raise_floor(floor);
+            session.raise_retry_floor(retry_floor);
             return DedupResult::Apply;
         }
-        self.check(position, origin)
+        self.check(position, kind)
     }
 }
 
@@ -139,18 +142,19 @@ impl SessionTable {
 mod tests {
     use super::*;
 
-    fn apply(table: &mut SessionTable, position: u64, origin: Origin<'_>) {
-        assert_eq!(table.check(position, origin), DedupResult::Apply);
-        table.record(position, (origin, b""), "ok".into(), None);
+    fn apply(table: &mut SessionTable, position: u64, kind: ProposalKind<'_>) {
+        assert_eq!(table.check(position, kind), DedupResult::Apply);
+        table.record(position, (kind, b""), "ok".into(), None);
     }
 
     #[test]
     fn commands_with_same_key_conflict() {
-        let proposal = |origin| Proposal::new(1, origin, b"");
-        let session = |session, sequence| proposal(Origin::Session { session, sequence, floor: 0 });
-        let once = |key: &'static [u8]| proposal(Origin::Keyed { key, keys_max: 2 });
+        let proposal = |kind| Proposal::new(1, kind, b"");
+        let session =
+            |session, sequence| proposal(ProposalKind::Session { session_id: session, sequence, retry_floor: 0 });
+        let once = |key: &'static [u8]| proposal(ProposalKind::Keyed { key, keys_max: 2 });
         let mut table = SessionTable::default();
-        apply(&mut table, 1, Origin::Keyed { key: b"old", keys_max: 2 });
+        apply(&mut table, 1, ProposalKind::Keyed { key: b"old", keys_max: 2 });
         let before = table.clone();
         let independent = |table: &SessionTable, late: &Proposal, other: &Proposal| {
             table.is_independent(&[(late, true), (other, false)], 0, &before, 1)
@@ -161,9 +165,9 @@ mod tests {
         assert!(!independent(
             &table,
             &once(b"a"),
-            &proposal(Origin::OpenSession { sessions_max: 9 })
+            &proposal(ProposalKind::OpenSession { sessions_max: 9 })
         ));
-        apply(&mut table, 2, Origin::Keyed { key: b"b", keys_max: 2 });
+        apply(&mut table, 2, ProposalKind::Keyed { key: b"b", keys_max: 2 });
         assert!(independent(&table, &once(b"c"), &once(b"d")));
         assert!(!independent(&table, &once(b"c"), &once(b"old")), "c would evict the old key");
         assert!(!independent(&table, &once(b"old"), &once(b"d")), "d would evict the old key");
@@ -172,12 +176,16 @@ mod tests {
     /// A client writes on one side of a partition, and then on the other.
     #[test]
     fn late_session_command_must_be_new() {
-        let proposal = |sequence, floor| {
-            Proposal::new(1, Origin::Session { session: 7, sequence, floor }, b"")
+        let proposal = |sequence, retry_floor| {
+            Proposal::new(
+                1,
+                ProposalKind::Session { session_id: 7, sequence, retry_floor },
+                b"",
+            )
         };
         let mut before = SessionTable::default();
         before.open(1, 7, 9);
-        apply(&mut before, 2, Origin::Session { session: 7, sequence: 0, floor: 0 });
+        apply(&mut before, 2, ProposalKind::Session { session_id: 7, sequence: 0, retry_floor: 0 });
         let independent =
             |before: &SessionTable, preceding: &Proposal, late: &Proposal, following: &Proposal| {
                 before.is_independent(

@@ -8,7 +8,7 @@ use crate::{config::mode::Mode, encoding::codec, error::Error, transport::rpc};
 #[test]
 fn legacy_phrases_are_stable() {
     let phrases = [
-        (FULL, "has too many connections"),
+        (TOO_MANY_CONNECTIONS, "has too many connections"),
         (OTHER_CLUSTER_NAME, "this is cluster "),
         (OTHER_NODE, "this is node "),
         (DATA_LOST, "its data was lost"),
@@ -26,7 +26,7 @@ fn legacy_phrases_are_stable() {
         ),
         (ENTRIES_LOST, "has lost entries that it had acknowledged"),
         (REMOVED, "was removed from the cluster"),
-        (RECOVER, "SIXBELLS_RECOVER="),
+        (RECOVERY_HINT_PREFIX, "SIXBELLS_RECOVER="),
     ];
     for (sent, released) in phrases {
         assert_eq!(sent, released);

@@ -17,15 +17,15 @@ use crate::{error::Error, error_code::ErrorCode};
 pub(crate) struct DowngradedCommand {
     pub(crate) command: Bytes,
     /// The member that re-encoded the command.
-    pub(crate) node: u64,
+    pub(crate) node_id: u64,
     /// That member's application version.
-    pub(crate) release: u32,
+    pub(crate) app_version: u32,
 }
 
 impl DowngradedCommand {
     /// Returns the bytes to submit in place of `command`, or an error if they lost information.
     pub(crate) fn into_replacement_for(self, command: &dyn Payload) -> Result<Bytes, Error> {
-        let Self { command: downgraded, node, release } = self;
+        let Self { command: downgraded, node_id: node, app_version: release } = self;
         match command.matches_encoded(&downgraded) {
             true => Ok(downgraded),
             false => Err(Error::refused(
@@ -33,7 +33,7 @@ impl DowngradedCommand {
                 format!(
                     "this command needs release {} of the application, but node {node} runs \
                      release {release} and would ignore part of the command",
-                    command.release()
+                    command.app_version()
                 ),
             )),
         }

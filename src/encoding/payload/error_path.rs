@@ -24,7 +24,7 @@ struct Container {
     /// The number of items. A map's keys and values count separately.
     len: usize,
     /// The number of items that the decoder has started to read.
-    started: usize,
+    items_started: usize,
     /// The current key of a map, or `None` for a list.
     key: Option<String>,
 }
@@ -37,7 +37,7 @@ impl<'a> PathTracker<'a> {
     /// The first `depth` segments of the path, such as `orders.7.amount`.
     pub(super) fn path(&self, depth: usize) -> String {
         let segments = self.containers.iter().take(depth).filter_map(|container| {
-            let index = container.started.checked_sub(1)?;
+            let index = container.items_started.checked_sub(1)?;
             Some(container.key.clone().unwrap_or_else(|| index.to_string()))
         });
         segments.collect::<Vec<_>>().join(".")
@@ -47,25 +47,31 @@ impl<'a> PathTracker<'a> {
     fn on_byte(&mut self, byte: u8) {
         if self.partial_token.is_empty() {
             // Containers are closed only now, because their last item might have failed to decode.
-            while self.containers.pop_if(|container| container.started == container.len).is_some() {
-            }
+            while self
+                .containers
+                .pop_if(|container| container.items_started == container.len)
+                .is_some()
+            {}
             if let Some(container) = self.containers.last_mut() {
-                container.started += 1;
+                container.items_started += 1;
             }
         }
         self.partial_token.push(byte);
         let Some((token, _)) = next_token(&self.partial_token) else { return };
         // A map alternates keys and values, so its first, third, fifth... item is a key.
-        if let Some(Container { key: Some(key), started, .. }) = self.containers.last_mut()
+        if let Some(Container { key: Some(key), items_started: started, .. }) =
+            self.containers.last_mut()
             && *started % 2 == 1
         {
             *key = display_key(token);
         }
         match token {
-            Token::List(len) => self.containers.push(Container { len, started: 0, key: None }),
+            Token::List(len) => {
+                self.containers.push(Container { len, items_started: 0, key: None })
+            }
             Token::Map(entries) => {
                 let len = entries.saturating_mul(2);
-                self.containers.push(Container { len, started: 0, key: Some("?".into()) });
+                self.containers.push(Container { len, items_started: 0, key: Some("?".into()) });
             }
             _ => {}
         }

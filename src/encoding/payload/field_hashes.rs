@@ -11,7 +11,7 @@ pub(crate) struct FieldHashes {
     /// The fields in order of first occurrence.
     fields: Vec<FieldHash>,
     /// The index of the field being serialized.
-    current: Option<usize>,
+    current_index: Option<usize>,
     /// Where to start searching for the next field, since fields usually repeat in order.
     search_hint: usize,
 }
@@ -21,7 +21,7 @@ pub(crate) struct FieldHashes {
 struct FieldHash {
     name: &'static str,
     /// The index of the enclosing field in `FieldHashes::fields`, or `None` at the top level.
-    parent: Option<usize>,
+    parent_index: Option<usize>,
     sum: u64,
 }
 
@@ -32,16 +32,17 @@ impl FieldHashes {
 
     /// Enters a field and returns the index to pass to [`leave`](Self::leave).
     pub(super) fn enter(&mut self, name: &'static str) -> usize {
-        let (count, parent) = (self.fields.len(), self.current);
+        let (count, parent) = (self.fields.len(), self.current_index);
         let is_match = |index: &usize| {
-            self.fields[*index].parent == parent && self.fields[*index].name == name
+            self.fields[*index].parent_index == parent && self.fields[*index].name == name
         };
-        let known = (0..count).map(|step| (self.search_hint + step) % count).find(is_match);
-        let index = known.unwrap_or(count);
+        let existing_index =
+            (0..count).map(|step| (self.search_hint + step) % count).find(is_match);
+        let index = existing_index.unwrap_or(count);
         if index == count {
-            self.fields.push(FieldHash { name, parent, sum: 0 });
+            self.fields.push(FieldHash { name, parent_index: parent, sum: 0 });
         }
-        (self.current, self.search_hint) = (Some(index), index + 1);
+        (self.current_index, self.search_hint) = (Some(index), index + 1);
         index
     }
 
@@ -49,7 +50,7 @@ impl FieldHashes {
     pub(super) fn leave(&mut self, index: usize, hash: u64) {
         let field = &mut self.fields[index];
         field.sum = field.sum.wrapping_add(hash);
-        self.current = field.parent;
+        self.current_index = field.parent_index;
     }
 
     /// Returns the path of the first differing field, an empty path if the difference is outside
@@ -63,18 +64,18 @@ impl FieldHashes {
         let right_only = right.iter().filter(|field| !left.contains(field));
         let changed: Vec<&String> = left_only.chain(right_only).map(|(path, _)| path).collect();
         // A change also alters every enclosing field, so report the innermost one.
-        let is_inner = |path: &&&String| {
-            let inside = |other: &&String| other.starts_with(&format!("{path}."));
-            !changed.iter().any(inside)
+        let is_innermost = |path: &&&String| {
+            let is_descendant = |other: &&String| other.starts_with(&format!("{path}."));
+            !changed.iter().any(is_descendant)
         };
-        Some(changed.iter().find(is_inner).map(ToString::to_string).unwrap_or_default())
+        Some(changed.iter().find(is_innermost).map(ToString::to_string).unwrap_or_default())
     }
 
     /// Returns the dotted path and summed hash of every field.
     fn paths(&self) -> Vec<(String, u64)> {
         let mut paths: Vec<(String, u64)> = Vec::new();
-        for FieldHash { name, parent, sum } in &self.fields {
-            let path = match parent.and_then(|at| paths.get(at)) {
+        for FieldHash { name, parent_index: parent, sum } in &self.fields {
+            let path = match parent.and_then(|parent_position| paths.get(parent_position)) {
                 Some((parent_path, _)) => format!("{parent_path}.{name}"),
                 None => (*name).to_owned(),
             };

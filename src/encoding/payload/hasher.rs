@@ -57,13 +57,13 @@ impl ser::Error for DigestError {
 /// Hashes a value's serialized content.
 ///
 /// # Errors
-/// Fails if the value's `Serialize` fails, or if it is nested more than `levels_max` deep.
+/// Fails if the value's `Serialize` fails, or if it is nested more than `depth_max` deep.
 pub(crate) fn digest<T: Serialize + ?Sized>(
     value: &T,
     order: ListOrder,
-    levels_max: usize,
+    depth_max: usize,
 ) -> Result<u64, DigestError> {
-    let mut hasher = HashingSerializer::new(order, levels_max);
+    let mut hasher = HashingSerializer::new(order, depth_max);
     value.serialize(&mut hasher)?;
     Ok(hasher.hash)
 }
@@ -80,7 +80,7 @@ pub(crate) fn hash_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(
     let mut hasher = HashingSerializer::new(order, usize::MAX);
     key.serialize(&mut hasher)?;
     value.serialize(&mut hasher)?;
-    Ok((hasher.hash, hasher.bytes))
+    Ok((hasher.hash, hasher.estimated_bytes))
 }
 
 /// Stands in for a map whose entry hashes are already summed, so that a disk-backed `Table` can be
@@ -112,13 +112,13 @@ impl Serialize for MapDigest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RoundTripRisks {
     /// `Some(None)` or `Some(())`, which MessagePack encodes like `None`.
-    pub(crate) ambiguous_some: bool,
+    pub(crate) has_ambiguous_some: bool,
     /// A 128-bit integer.
-    pub(crate) int128: bool,
+    pub(crate) has_int128: bool,
     /// A field omitted by `skip_serializing_if`.
-    pub(crate) skipped: bool,
+    pub(crate) has_skipped_field: bool,
     /// Whether the previous token was `Some`.
-    after_some: bool,
+    is_after_some: bool,
 }
 
 /// Scans a value for round-trip risks, at a fraction of the cost of hashing it.
@@ -127,11 +127,11 @@ pub(crate) struct RoundTripRisks {
 /// As [`digest`].
 pub(crate) fn scan_risks<T: Serialize + ?Sized>(
     value: &T,
-    levels_max: usize,
+    depth_max: usize,
 ) -> Result<RoundTripRisks, DigestError> {
     let mut hasher = HashingSerializer::with_collector(
         HashCollector::Risks(RoundTripRisks::default()),
-        levels_max,
+        depth_max,
     );
     value.serialize(&mut hasher)?;
     match hasher.collector {
@@ -146,12 +146,12 @@ pub(crate) fn scan_risks<T: Serialize + ?Sized>(
 /// As [`digest`].
 pub(crate) fn field_hashes<T: Serialize + ?Sized>(
     value: &T,
-    levels_max: usize,
+    depth_max: usize,
 ) -> Result<FieldHashes, DigestError> {
     let collector = HashCollector::Fields(FieldHashes::default());
     let mut hasher = HashingSerializer {
-        yields: true,
-        ..HashingSerializer::with_collector(collector, levels_max)
+        should_yield: true,
+        ..HashingSerializer::with_collector(collector, depth_max)
     };
     value.serialize(&mut hasher)?;
     match hasher.collector {
@@ -166,7 +166,7 @@ pub(crate) fn observe_schema<T: Serialize + ?Sized>(
 ) -> Result<ObservedSchema, DigestError> {
     let collector = HashCollector::Schema(ObservedSchema::default());
     let mut hasher = HashingSerializer {
-        yields: true,
+        should_yield: true,
         ..HashingSerializer::with_collector(collector, usize::MAX)
     };
     value.serialize(&mut hasher)?;
@@ -180,10 +180,10 @@ pub(crate) fn observe_schema<T: Serialize + ?Sized>(
 pub(crate) fn digest_yielding<T: Serialize + ?Sized>(
     value: &T,
     order: ListOrder,
-    levels_max: usize,
+    depth_max: usize,
 ) -> Result<u64, DigestError> {
     let mut hasher =
-        HashingSerializer { yields: true, ..HashingSerializer::new(order, levels_max) };
+        HashingSerializer { should_yield: true, ..HashingSerializer::new(order, depth_max) };
     value.serialize(&mut hasher)?;
     Ok(hasher.hash)
 }
@@ -203,13 +203,13 @@ struct HashingSerializer {
     order: ListOrder,
     stack: StackBudget,
     /// The current nesting depth.
-    levels: usize,
-    levels_max: usize,
+    depth: usize,
+    depth_max: usize,
     /// Whether to yield the CPU periodically.
-    yields: bool,
+    should_yield: bool,
     values_since_yield: u32,
     /// The approximate memory size of the values seen so far.
-    bytes: u64,
+    estimated_bytes: u64,
     collector: HashCollector,
 }
 
@@ -244,46 +244,46 @@ fn mix(one: u64, other: u64) -> u64 {
 }
 
 impl HashingSerializer {
-    fn new(order: ListOrder, levels_max: usize) -> Self {
+    fn new(order: ListOrder, depth_max: usize) -> Self {
         Self {
             hash: 0,
             order,
             stack: StackBudget::new(STACK_BYTES),
-            levels: 0,
-            levels_max,
-            yields: false,
+            depth: 0,
+            depth_max,
+            should_yield: false,
             values_since_yield: 0,
-            bytes: 0,
+            estimated_bytes: 0,
             collector: HashCollector::HashOnly,
         }
     }
 
-    fn with_collector(collector: HashCollector, levels_max: usize) -> Self {
-        Self { collector, ..Self::new(ListOrder::Ignored, levels_max) }
+    fn with_collector(collector: HashCollector, depth_max: usize) -> Self {
+        Self { collector, ..Self::new(ListOrder::Ignored, depth_max) }
     }
 
     /// Mixes one token into the hash, or passes it to a collector that needs no hash. `bits` is the
     /// token's value, or 0 if it has none.
-    fn add(&mut self, kind: ValueKind, bits: u64) {
+    fn add_token(&mut self, kind: ValueKind, bits: u64) {
         match &mut self.collector {
             HashCollector::HashOnly | HashCollector::Fields(_) => {}
             HashCollector::Risks(risks) => {
-                risks.ambiguous_some |=
-                    risks.after_some && matches!(kind, ValueKind::None | ValueKind::Unit);
-                risks.after_some = matches!(kind, ValueKind::Some);
-                risks.skipped |= matches!(kind, ValueKind::Skipped);
+                risks.has_ambiguous_some |=
+                    risks.is_after_some && matches!(kind, ValueKind::None | ValueKind::Unit);
+                risks.is_after_some = matches!(kind, ValueKind::Some);
+                risks.has_skipped_field |= matches!(kind, ValueKind::Skipped);
                 return;
             }
-            HashCollector::Schema(shape) => return shape.record_kind(kind),
+            HashCollector::Schema(schema) => return schema.record_kind(kind),
         }
         self.hash = mix(self.hash.rotate_left(5) ^ kind as u64, bits);
     }
 
     /// Hashes a scalar.
     fn add_scalar(&mut self, kind: ValueKind, bits: u64) {
-        self.add(kind, bits);
-        self.bytes += VALUE_BYTES;
-        self.values_since_yield += u32::from(self.yields);
+        self.add_token(kind, bits);
+        self.estimated_bytes += VALUE_BYTES;
+        self.values_since_yield += u32::from(self.should_yield);
         if self.values_since_yield == VALUES_PER_YIELD {
             self.values_since_yield = 0;
             yield_thread();
@@ -293,13 +293,13 @@ impl HashingSerializer {
     /// Hashes a scalar but counts it as one byte, so that a `Vec<u8>` is not overestimated.
     fn add_byte(&mut self, kind: ValueKind, bits: u64) {
         self.add_scalar(kind, bits);
-        self.bytes -= VALUE_BYTES - 1;
+        self.estimated_bytes -= VALUE_BYTES - 1;
     }
 
     fn add_int128(&mut self, bits: u128) {
         match &mut self.collector {
-            HashCollector::Risks(risks) => risks.int128 = true,
-            HashCollector::Schema(shape) => shape.record_kind(ValueKind::Int128),
+            HashCollector::Risks(risks) => risks.has_int128 = true,
+            HashCollector::Schema(schema) => schema.record_kind(ValueKind::Int128),
             HashCollector::HashOnly | HashCollector::Fields(_) => {}
         }
         let (low, high) = (bits & u128::from(u64::MAX), bits >> 64);
@@ -310,10 +310,10 @@ impl HashingSerializer {
     /// Hashes a string or byte string: a long one by CRC, and a short one eight bytes at a time.
     fn add_bytes(&mut self, kind: ValueKind, bytes: &[u8]) {
         if matches!(self.collector, HashCollector::Risks(_)) {
-            return self.add(kind, 0);
+            return self.add_token(kind, 0);
         }
         let mut hash = bytes.len() as u64;
-        self.bytes += hash;
+        self.estimated_bytes += hash;
         if bytes.len() >= CRC_THRESHOLD_BYTES {
             return self.add_scalar(kind, mix(hash, crc32fast::hash(bytes).into()));
         }
@@ -341,12 +341,12 @@ impl HashingSerializer {
     /// Enters a nesting level. Fails if that exceeds the depth limit or the stack budget.
     fn descend(&mut self) -> Result<(), DigestError> {
         self.check_stack()?;
-        self.levels += 1;
-        match self.levels <= self.levels_max {
+        self.depth += 1;
+        match self.depth <= self.depth_max {
             true => Ok(()),
             false => Err(DigestError(format!(
                 "the value is nested more than {} levels deep",
-                self.levels_max
+                self.depth_max
             ))),
         }
     }
@@ -354,8 +354,8 @@ impl HashingSerializer {
     /// Starts a compound value. If it is unordered, its elements are hashed separately and summed.
     fn begin_compound(&mut self, kind: ValueKind) -> Result<CompoundHasher<'_>, DigestError> {
         self.descend()?;
-        self.add(kind, 0);
-        let unordered = match kind {
+        self.add_token(kind, 0);
+        let is_unordered = match kind {
             ValueKind::Map => true,
             ValueKind::List => self.order == ListOrder::Ignored,
             _ => false,
@@ -364,8 +364,8 @@ impl HashingSerializer {
             outer_hash: self.hash,
             sum: 0,
             count: 0,
-            unordered,
-            owner: Owner::default(),
+            is_unordered,
+            owner: EnclosingType::default(),
             field_index: 0,
             hasher: self,
         })
@@ -374,7 +374,7 @@ impl HashingSerializer {
     /// Visits a named field, given its enclosing type and its index there.
     fn visit_field<T: Serialize + ?Sized>(
         &mut self,
-        (owner, index): (Owner, u32),
+        (owner, index): (EnclosingType, u32),
         name: &'static str,
         value: &T,
     ) -> Result<(), DigestError> {
@@ -382,16 +382,16 @@ impl HashingSerializer {
             HashCollector::HashOnly | HashCollector::Risks(_) => value.serialize(self),
             HashCollector::Fields(hashes) => {
                 // Start from zero, so that earlier fields do not affect this field's hash.
-                let (at, before) = (hashes.enter(name), mem::take(&mut self.hash));
+                let (field_slot, outer_hash) = (hashes.enter(name), mem::take(&mut self.hash));
                 value.serialize(&mut *self)?;
                 if let HashCollector::Fields(hashes) = &mut self.collector {
-                    hashes.leave(at, self.hash);
+                    hashes.leave(field_slot, self.hash);
                 }
-                self.hash = mix(before.rotate_left(5), self.hash);
+                self.hash = mix(outer_hash.rotate_left(5), self.hash);
                 Ok(())
             }
-            HashCollector::Schema(shape) => {
-                shape.record_index(owner, name, index);
+            HashCollector::Schema(schema) => {
+                schema.record_index(owner, name, index);
                 self.visit_child(Some([owner[0], owner[1], name]), value)
             }
         }
@@ -404,28 +404,28 @@ impl HashingSerializer {
         field: Option<[&'static str; 3]>,
         value: &T,
     ) -> Result<(), DigestError> {
-        let HashCollector::Schema(shape) = &mut self.collector else {
+        let HashCollector::Schema(schema) = &mut self.collector else {
             return value.serialize(self);
         };
-        let parent = shape.enter(field);
+        let parent = schema.enter(field);
         value.serialize(&mut *self)?;
-        if let HashCollector::Schema(shape) = &mut self.collector {
-            shape.leave(parent);
+        if let HashCollector::Schema(schema) = &mut self.collector {
+            schema.leave(parent);
         }
         Ok(())
     }
 
     /// Records the enum variant whose content follows.
-    fn add_variant(&mut self, owner: &'static str, index: u32, name: &'static str) {
-        self.add(ValueKind::Variant, index.into());
-        if let HashCollector::Schema(shape) = &mut self.collector {
-            shape.record_index([owner, name], "", index);
+    fn add_variant(&mut self, enum_name: &'static str, index: u32, name: &'static str) {
+        self.add_token(ValueKind::Variant, index.into());
+        if let HashCollector::Schema(schema) = &mut self.collector {
+            schema.record_index([enum_name, name], "", index);
         }
     }
 }
 
 /// A type name and a variant name, which is empty for a struct.
-type Owner = [&'static str; 2];
+type EnclosingType = [&'static str; 2];
 
 /// Hashes the elements of a list, tuple, map or struct.
 struct CompoundHasher<'a> {
@@ -435,21 +435,21 @@ struct CompoundHasher<'a> {
     /// The sum of the element hashes if they are unordered. Addition makes their order irrelevant.
     sum: u64,
     count: u64,
-    unordered: bool,
+    is_unordered: bool,
     /// The type whose fields are being visited.
-    owner: Owner,
+    owner: EnclosingType,
     /// The one-based position of the current field, counting skipped fields.
     field_index: u32,
 }
 
 impl<'a> CompoundHasher<'a> {
-    fn with_owner(self, owner: Owner) -> CompoundHasher<'a> {
+    fn with_owner(self, owner: EnclosingType) -> CompoundHasher<'a> {
         CompoundHasher { owner, ..self }
     }
 
     fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
         self.count += 1;
-        if !self.unordered {
+        if !self.is_unordered {
             return self.hasher.visit_child(None, value);
         }
         self.hasher.hash = 0;
@@ -460,11 +460,11 @@ impl<'a> CompoundHasher<'a> {
 
     /// Leaves the compound value, and mixes its elements and their count into the hash.
     fn finish(self) {
-        self.hasher.levels -= 1;
-        if self.unordered {
+        self.hasher.depth -= 1;
+        if self.is_unordered {
             self.hasher.hash = mix(self.outer_hash, self.sum);
         }
-        self.hasher.add(ValueKind::List, self.count);
+        self.hasher.add_token(ValueKind::List, self.count);
     }
 }
 
@@ -566,7 +566,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), DigestError> {
         self.check_stack()?;
-        self.add(ValueKind::Some, 0);
+        self.add_token(ValueKind::Some, 0);
         value.serialize(self)
     }
 
@@ -595,9 +595,9 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
         value: &T,
     ) -> Result<(), DigestError> {
         if name == MAP_DIGEST_NAME {
-            let mut parts = self.begin_compound(ValueKind::Map)?;
-            MapDigest { sum: parts.sum, count: parts.count } = PENDING_MAP_DIGEST.get();
-            parts.finish();
+            let mut map_hasher = self.begin_compound(ValueKind::Map)?;
+            MapDigest { sum: map_hasher.sum, count: map_hasher.count } = PENDING_MAP_DIGEST.get();
+            map_hasher.finish();
             return Ok(());
         }
         value.serialize(self)
@@ -613,7 +613,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
         self.add_variant(name, index, variant);
         self.descend()?;
         self.visit_field(([name, variant], index), variant, value)?;
-        self.levels -= 1;
+        self.depth -= 1;
         Ok(())
     }
 
@@ -630,8 +630,8 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
         name: &'static str,
         count: usize,
     ) -> Result<CompoundHasher<'a>, DigestError> {
-        if let HashCollector::Schema(shape) = &mut self.collector {
-            shape.record_index([name, ""], "", u32::try_from(count).unwrap_or(u32::MAX));
+        if let HashCollector::Schema(schema) = &mut self.collector {
+            schema.record_index([name, ""], "", u32::try_from(count).unwrap_or(u32::MAX));
         }
         self.begin_compound(ValueKind::Fields)
     }
@@ -720,7 +720,7 @@ macro_rules! structs {
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), DigestError> {
                 self.field_index += 1;
-                self.hasher.add(ValueKind::Skipped, self.count);
+                self.hasher.add_token(ValueKind::Skipped, self.count);
                 if let HashCollector::Schema(shape) = &mut self.hasher.collector {
                     shape.record_index(self.owner, name, self.field_index);
                 }
@@ -818,7 +818,7 @@ mod tests {
         let estimate = |value: &dyn Fn(&mut HashingSerializer)| {
             let mut hasher = HashingSerializer::new(ListOrder::Significant, usize::MAX);
             value(&mut hasher);
-            hasher.bytes
+            hasher.estimated_bytes
         };
         let all = [
             estimate(&|hasher| (7_u64, "x".repeat(100)).serialize(hasher).unwrap()),
@@ -842,7 +842,7 @@ mod tests {
         struct Deep(Vec<Deep>);
         let deep = |levels| (1..levels).fold(Deep(vec![]), |inner, _| Deep(vec![inner]));
         assert!(digest(&deep(128), ListOrder::Ignored, 128).is_ok());
-        let refused = digest(&deep(129), ListOrder::Ignored, 128).unwrap_err();
-        assert!(refused.to_string().contains("128 levels"), "{refused}");
+        let error = digest(&deep(129), ListOrder::Ignored, 128).unwrap_err();
+        assert!(error.to_string().contains("128 levels"), "{error}");
     }
 }

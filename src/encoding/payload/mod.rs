@@ -70,7 +70,7 @@ const ERROR_MARKER: u8 = 0xc1;
 
 /// A value cannot be encoded, or does not survive a round trip.
 #[derive(Debug, thiserror::Error)]
-#[error("{} cannot be serialized as {encoding}: {reason}. {}", short_type_name(.name), advice(*.encoding))]
+#[error("{} cannot be serialized as {encoding}: {reason}. {}", short_type_name(.name), remedy_message(*.encoding))]
 pub(crate) struct EncodeError {
     /// The name of the value's Rust type.
     name: &'static str,
@@ -91,7 +91,7 @@ pub(crate) fn short_type_name(name: &'static str) -> &'static str {
 }
 
 /// Returns the part of an error message that lists the encoding's limitations and the remedy.
-fn advice(encoding: Encoding) -> &'static str {
+fn remedy_message(encoding: Encoding) -> &'static str {
     match encoding {
         Encoding::MessagePack => {
             "MessagePack cannot represent `Some(None)`, `Some(())`, or a 128-bit integer inside \
@@ -112,7 +112,7 @@ pub(crate) trait Payload: Send + Sync {
 
     /// Returns the application version (`StateMachine::RELEASE`) that created the value, or 0 if
     /// the value does not track one.
-    fn release(&self) -> u32 {
+    fn app_version(&self) -> u32 {
         0
     }
 
@@ -132,7 +132,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync> Payload for T {
 /// A command, with the application version that created it.
 pub(crate) struct VersionedCommand<'a, T> {
     pub(crate) command: &'a T,
-    pub(crate) release: u32,
+    pub(crate) app_version: u32,
 }
 
 impl<T: Serialize + DeserializeOwned + Send + Sync> Payload for VersionedCommand<'_, T> {
@@ -140,8 +140,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync> Payload for VersionedCommand
         write(self.command, encoding)
     }
 
-    fn release(&self) -> u32 {
-        self.release
+    fn app_version(&self) -> u32 {
+        self.app_version
     }
 
     fn matches_encoded(&self, bytes: &[u8]) -> bool {
@@ -158,25 +158,26 @@ pub(crate) fn write<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
 ) -> Result<Bytes, EncodeError> {
-    write_nested(value, encoding, Nesting::Message)
+    write_with_limit(value, encoding, NestingLimit::Message)
 }
 
 /// Encodes a value with the given nesting limit. If it contains a construct that the encoding may
 /// not preserve, decodes it again and compares hashes to verify the round trip.
-fn write_nested<T: Serialize + DeserializeOwned>(
+fn write_with_limit<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
-    nesting: Nesting,
+    nesting: NestingLimit,
 ) -> Result<Bytes, EncodeError> {
     let to_error = |reason| EncodeError { name: std::any::type_name::<T>(), encoding, reason };
     // Scan first, to catch nesting that would overflow the encoder's stack.
     let risks =
-        scan_risks(value, nesting.levels_max(encoding)).map_err(|e| to_error(e.to_string()))?;
+        scan_risks(value, nesting.depth_max(encoding)).map_err(|e| to_error(e.to_string()))?;
     let (bytes, needs_check) = match encoding {
-        Encoding::Bincode => (codec::try_encode(value).map(Bytes::from), risks.skipped),
-        Encoding::MessagePack => {
-            (to_msgpack(value), risks.ambiguous_some || risks.int128 || risks.skipped)
-        }
+        Encoding::Bincode => (codec::try_encode(value).map(Bytes::from), risks.has_skipped_field),
+        Encoding::MessagePack => (
+            to_msgpack(value),
+            risks.has_ambiguous_some || risks.has_int128 || risks.has_skipped_field,
+        ),
     };
     let bytes = bytes.map_err(to_error)?;
     if !needs_check {
@@ -201,16 +202,18 @@ pub(crate) fn check_row<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
 ) -> Result<(), EncodeError> {
-    match scan_risks(value, Nesting::State.levels_max(encoding)) {
-        Ok(risks) if !(risks.ambiguous_some || risks.int128 || risks.skipped) => Ok(()),
-        _ => write_nested(value, encoding, Nesting::State).map(drop),
+    match scan_risks(value, NestingLimit::State.depth_max(encoding)) {
+        Ok(risks) if !(risks.has_ambiguous_some || risks.has_int128 || risks.has_skipped_field) => {
+            Ok(())
+        }
+        _ => write_with_limit(value, encoding, NestingLimit::State).map(drop),
     }
 }
 
 /// Hashes a value. Equal values have equal hashes, unless they contain a `HashSet`.
 pub(crate) fn hash_value<T: Serialize>(value: &T, encoding: Encoding) -> Result<u64, EncodeError> {
     let to_error = |reason| EncodeError { name: std::any::type_name::<T>(), encoding, reason };
-    digest(value, ListOrder::Significant, Nesting::Message.levels_max(encoding))
+    digest(value, ListOrder::Significant, NestingLimit::Message.depth_max(encoding))
         .map_err(|e| to_error(e.to_string()))
 }
 
@@ -229,7 +232,7 @@ const ENCODED_UNIT: [u8; 9] = *b"\xff6BMP\xff\xff\xff\xc0";
 /// survives most schema changes.
 pub(crate) fn command_fingerprint(command: &[u8]) -> u64 {
     let loose = strip_msgpack_prefix(command)
-        .and_then(|value| msgpack::loose_hash(value, msgpack::LEVELS_MAX));
+        .and_then(|value| msgpack::schema_tolerant_hash(value, msgpack::DEPTH_MAX));
     // Fall back to a CRC for bincode. Setting the lowest bit keeps the result nonzero.
     loose.map_or_else(|| crc32fast::hash(command).into(), |(hash, _)| hash) << 1 | 1
 }
@@ -274,18 +277,18 @@ fn mismatch_message(field: &str) -> String {
 
 /// Selects the nesting limit for a value.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Nesting {
+pub(crate) enum NestingLimit {
     /// The limit for commands, responses, queries and query results.
     Message,
     /// The higher limit for the state and for table rows.
     State,
 }
 
-impl Nesting {
-    fn levels_max(self, encoding: Encoding) -> usize {
+impl NestingLimit {
+    fn depth_max(self, encoding: Encoding) -> usize {
         match (encoding, self) {
-            (Encoding::MessagePack, Self::Message) => msgpack::LEVELS_MAX,
-            (Encoding::MessagePack, Self::State) => msgpack::STATE_LEVELS_MAX,
+            (Encoding::MessagePack, Self::Message) => msgpack::DEPTH_MAX,
+            (Encoding::MessagePack, Self::State) => msgpack::STATE_DEPTH_MAX,
             (Encoding::Bincode, _) => usize::MAX,
         }
     }
@@ -293,19 +296,19 @@ impl Nesting {
 
 /// Decodes a value, detecting its encoding.
 pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    read_with_limits(bytes, STACK_BYTES, Nesting::Message)
+    read_with_limits(bytes, STACK_BYTES, NestingLimit::Message)
 }
 
 /// Like [`read`], but with half the stack budget, for validating a command before it is replicated.
 /// The margin ensures that builds with larger stack frames can decode it too.
 pub(crate) fn read_with_stack_margin<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    read_with_limits(bytes, STACK_BYTES / 2, Nesting::Message)
+    read_with_limits(bytes, STACK_BYTES / 2, NestingLimit::Message)
 }
 
 fn read_with_limits<T: DeserializeOwned>(
     bytes: &[u8],
     stack_bytes: usize,
-    nesting: Nesting,
+    nesting: NestingLimit,
 ) -> Result<T, CodecError> {
     let expected = std::any::type_name::<T>();
     let Some(value) = bytes.strip_prefix(&MSGPACK_PREFIX) else {
@@ -313,7 +316,7 @@ fn read_with_limits<T: DeserializeOwned>(
     };
     let read = match value.split_first() {
         Some((&ERROR_MARKER, reason)) => Err(String::from_utf8_lossy(reason).into_owned()),
-        _ => msgpack::read_nested(value, nesting),
+        _ => msgpack::read_with_limit(value, nesting),
     };
     read.map_err(|reason| CodecError::Malformed { expected, reason })
 }
@@ -325,30 +328,32 @@ fn read_with_limits<T: DeserializeOwned>(
 pub(crate) fn write_row<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
-    nesting: Nesting,
+    nesting: NestingLimit,
 ) -> Result<Vec<u8>, EncodeError> {
-    let bytes = write_nested(value, encoding, nesting)?;
+    let bytes = write_with_limit(value, encoding, nesting)?;
     Ok(match encoding {
-        Encoding::Bincode => [&[BINCODE], &bytes[..]].concat(),
-        Encoding::MessagePack => [&[MSGPACK], &bytes[MSGPACK_PREFIX.len()..]].concat(),
+        Encoding::Bincode => [&[ROW_TAG_BINCODE], &bytes[..]].concat(),
+        Encoding::MessagePack => [&[ROW_TAG_MSGPACK], &bytes[MSGPACK_PREFIX.len()..]].concat(),
     })
 }
 
 /// Decodes a value written by [`write_row`].
 pub(crate) fn read_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, CodecError> {
     match row.split_first() {
-        Some((&BINCODE, value)) => codec::decode(value),
-        Some((&MSGPACK, value)) => msgpack::read_nested(value, Nesting::State).map_err(|reason| {
-            CodecError::Malformed { expected: std::any::type_name::<T>(), reason }
-        }),
+        Some((&ROW_TAG_BINCODE, value)) => codec::decode(value),
+        Some((&ROW_TAG_MSGPACK, value)) => {
+            msgpack::read_with_limit(value, NestingLimit::State).map_err(|reason| {
+                CodecError::Malformed { expected: std::any::type_name::<T>(), reason }
+            })
+        }
         other => Err(CodecError::Format { found: other.map_or(0, |(found, _)| *found) }),
     }
 }
 
 /// The first byte of a table row that is encoded with bincode.
-const BINCODE: u8 = 1;
+const ROW_TAG_BINCODE: u8 = 1;
 /// The first byte of a table row that is encoded with MessagePack.
-const MSGPACK: u8 = 2;
+const ROW_TAG_MSGPACK: u8 = 2;
 
 /// Adds the payload prefix to raw MessagePack.
 #[cfg(any(test, feature = "plant"))]
@@ -357,13 +362,13 @@ pub(crate) fn with_msgpack_prefix(value: &[u8]) -> Vec<u8> {
 }
 
 /// Whether `new` equals `old`, apart from fields that a newer application version has added.
-pub(crate) fn extends(new: &[u8], old: &[u8]) -> bool {
+pub(crate) fn only_adds_fields(new: &[u8], old: &[u8]) -> bool {
     new == old
         || new.strip_prefix(&MSGPACK_PREFIX).zip(old.strip_prefix(&MSGPACK_PREFIX)).is_some_and(
             |(new, old)| {
                 // Each side is either one complete value or an error message, which must match
                 // exactly.
-                msgpack::extends(new, old)
+                msgpack::only_adds_fields(new, old)
             },
         )
 }
@@ -469,27 +474,27 @@ pub(crate) fn field_hashes<T: Serialize>(
     state: &T,
     encoding: Encoding,
 ) -> Result<FieldHashes, EncodeError> {
-    field_hashes_nested(state, encoding, Nesting::State)
+    field_hashes_with_limit(state, encoding, NestingLimit::State)
 }
 
 /// Like [`field_hashes`], with the given nesting limit.
-pub(crate) fn field_hashes_nested<T: Serialize>(
+pub(crate) fn field_hashes_with_limit<T: Serialize>(
     state: &T,
     encoding: Encoding,
-    nesting: Nesting,
+    nesting: NestingLimit,
 ) -> Result<FieldHashes, EncodeError> {
     let to_error = |reason| EncodeError { name: std::any::type_name::<T>(), encoding, reason };
-    hasher::field_hashes(state, nesting.levels_max(encoding))
+    hasher::field_hashes(state, nesting.depth_max(encoding))
         .map_err(|error| to_error(error.to_string()))
 }
 
 /// Checks that a decoded state matches the hashes of the original.
 pub(crate) fn check_round_trip<T: Serialize>(
-    written: &FieldHashes,
+    original_hashes: &FieldHashes,
     decoded: &T,
     encoding: Encoding,
 ) -> Result<(), EncodeError> {
-    match written.difference(&field_hashes(decoded, encoding)?) {
+    match original_hashes.difference(&field_hashes(decoded, encoding)?) {
         None => Ok(()),
         Some(field) => {
             let (name, reason) = (std::any::type_name::<T>(), mismatch_message(&field));

@@ -24,15 +24,15 @@ use std::io;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::error_path::PathTracker;
-use super::{Encoding, Nesting};
+use super::{Encoding, NestingLimit};
 use crate::encoding::bounded_de;
 
 /// The maximum nesting depth of lists and maps, matching `serde_json`.
-pub(super) const LEVELS_MAX: usize = 128;
+pub(super) const DEPTH_MAX: usize = 128;
 
 /// The depth limit for a state or a table row. It is higher, because a state may embed a command's
 /// content several levels deep.
-pub(super) const STATE_LEVELS_MAX: usize = 2 * LEVELS_MAX;
+pub(super) const STATE_DEPTH_MAX: usize = 2 * DEPTH_MAX;
 
 pub(super) fn write<T: Serialize + ?Sized>(
     value: &T,
@@ -43,16 +43,16 @@ pub(super) fn write<T: Serialize + ?Sized>(
 }
 
 /// Decodes a slice that must hold exactly one value, within the depth limit that `nesting` selects.
-pub(super) fn read_nested<T: DeserializeOwned>(
+pub(super) fn read_with_limit<T: DeserializeOwned>(
     bytes: &[u8],
-    nesting: Nesting,
+    nesting: NestingLimit,
 ) -> Result<T, String> {
     let rest = match nesting {
-        Nesting::Message => skip_first_value(bytes),
-        Nesting::State => skip_value::<STATE_LEVELS_MAX>(bytes),
+        NestingLimit::Message => skip_first_value(bytes),
+        NestingLimit::State => skip_value::<STATE_DEPTH_MAX>(bytes),
     };
     if rest.is_none_or(|rest| !rest.is_empty()) {
-        let levels = nesting.levels_max(Encoding::MessagePack);
+        let levels = nesting.depth_max(Encoding::MessagePack);
         return Err(format!(
             "expected exactly one MessagePack value, nested at most {levels} levels deep"
         ));
@@ -82,7 +82,7 @@ pub(super) fn decode_error_path<T: DeserializeOwned>(input: &mut dyn io::Read) -
 }
 
 /// Whether `new` equals `old`, apart from additional fields at any depth.
-pub(super) fn extends(new: &[u8], old: &[u8]) -> bool {
+pub(super) fn only_adds_fields(new: &[u8], old: &[u8]) -> bool {
     if new == old {
         return true;
     }
@@ -90,11 +90,12 @@ pub(super) fn extends(new: &[u8], old: &[u8]) -> bool {
         // Two maps: every key-value pair of `old` must have a counterpart in `new`.
         (Some((true, new)), Some((true, old))) => old.chunks_exact(2).all(|field| {
             let found = new.chunks_exact(2).find(|found| found[0] == field[0]);
-            found.is_some_and(|found| extends(found[1], field[1]))
+            found.is_some_and(|found| only_adds_fields(found[1], field[1]))
         }),
         // Two lists: the elements must correspond one to one.
         (Some((false, new)), Some((false, old))) => {
-            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| extends(new, old))
+            new.len() == old.len()
+                && new.iter().zip(old).all(|(new, old)| only_adds_fields(new, old))
         }
         _ => false,
     }
@@ -103,22 +104,24 @@ pub(super) fn extends(new: &[u8], old: &[u8]) -> bool {
 /// Hashes the first value and returns the remaining input. Map order is ignored, as are nil entries
 /// unless they are the only entry. The hash thus survives reordering fields and adding a `None`
 /// field.
-pub(super) fn loose_hash(bytes: &[u8], levels: usize) -> Option<(u64, &[u8])> {
+pub(super) fn schema_tolerant_hash(bytes: &[u8], depth_left: usize) -> Option<(u64, &[u8])> {
     let mix =
         |hash: u64, more: u64| (hash.rotate_left(23) ^ more).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let (first, mut rest) = next_token(bytes)?;
-    let mut next = || {
+    let (token, mut rest) = next_token(bytes)?;
+    let mut hash_next = || {
         let hash;
-        (hash, rest) = loose_hash(rest, levels.checked_sub(1)?)?;
+        (hash, rest) = schema_tolerant_hash(rest, depth_left.checked_sub(1)?)?;
         Some(hash)
     };
     // The seeds 1 to 4 distinguish lists, maps, map entries and scalars. Hash 0 stands for nil, so
     // `| 1` keeps lists and scalars nonzero.
-    let hash = match first {
+    let hash = match token {
         Token::Nil => 0,
-        Token::List(count) => (0..count).try_fold(1, |hash, _| Some(mix(hash, next()?) | 1))?,
+        Token::List(count) => {
+            (0..count).try_fold(1, |hash, _| Some(mix(hash, hash_next()?) | 1))?
+        }
         Token::Map(count) => (0..count).try_fold(2_u64, |sum, _| {
-            let (name, value) = (next()?, next()?);
+            let (name, value) = (hash_next()?, hash_next()?);
             let entry = mix(mix(3, name), value);
             Some(sum.wrapping_add(if value != 0 || count == 1 {
                 mix(entry, entry >> 32)
@@ -168,15 +171,15 @@ pub(crate) enum Token<'a> {
 pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
     let (&marker, rest) = bytes.split_first()?;
     // The size of the big-endian number after the marker, which is a value or a length.
-    let width = match marker {
+    let width_bytes = match marker {
         0xc4 | 0xcc | 0xd0 | 0xd9 => 1,
         0xc5 | 0xcd | 0xd1 | 0xda | 0xdc | 0xde => 2,
         0xc6 | 0xca | 0xce | 0xd2 | 0xdb | 0xdd | 0xdf => 4,
         0xcb | 0xcf | 0xd3 => 8,
         _ => 0,
     };
-    let (digits, rest) = rest.split_at_checked(width)?;
-    let number = digits.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+    let (number_bytes, rest) = rest.split_at_checked(width_bytes)?;
+    let number = number_bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let count = match marker {
         0x80..=0x9f => usize::from(marker & 15),
         0xa0..=0xbf => usize::from(marker & 31),
@@ -189,7 +192,9 @@ pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
         0xcc..=0xcf => Token::Int(number.into()),
         0xd0..=0xd3 => {
             // Shift left and back to sign-extend.
-            Token::Int(((number << (64 - 8 * width)).cast_signed() >> (64 - 8 * width)).into())
+            Token::Int(
+                ((number << (64 - 8 * width_bytes)).cast_signed() >> (64 - 8 * width_bytes)).into(),
+            )
         }
         0xca => Token::Float(f32::from_bits(number.try_into().ok()?).into()),
         0xcb => Token::Float(f64::from_bits(number)),
@@ -208,7 +213,7 @@ pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
 
 /// Returns the input after the first value, or `None` if that is malformed or nested too deeply.
 pub(crate) fn skip_first_value(bytes: &[u8]) -> Option<&[u8]> {
-    skip_value::<LEVELS_MAX>(bytes)
+    skip_value::<DEPTH_MAX>(bytes)
 }
 
 /// Skips one value that is nested at most `LEVELS` deep, without recursing or allocating.
@@ -227,35 +232,35 @@ fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
         }
         remaining -= 1;
         let (&marker, rest) = bytes.split_first()?;
-        let number = |length| {
+        let read_length = |length| {
             Some(rest.get(..length)?.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)))
         };
-        let low = |bits: u8| usize::from(marker & bits);
+        let marker_bits = |bits: u8| usize::from(marker & bits);
         // The number of bytes to skip after the marker, and of nested values that follow them.
-        let (skipped, values) = match marker {
+        let (skip_bytes, child_count) = match marker {
             0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => (0, 0),
             0xcc | 0xd0 => (1, 0),
             0xcd | 0xd1 => (2, 0),
             0xca | 0xce | 0xd2 => (4, 0),
             0xcb | 0xcf | 0xd3 => (8, 0),
-            0xa0..=0xbf => (low(31), 0),
-            0xc4 | 0xd9 => (1 + number(1)?, 0),
-            0xc5 | 0xda => (2 + number(2)?, 0),
-            0xc6 | 0xdb => (4 + number(4)?, 0),
-            0x90..=0x9f => (0, low(15)),
-            0xdc => (2, number(2)?),
-            0xdd => (4, number(4)?),
-            0x80..=0x8f => (0, 2 * low(15)),
-            0xde => (2, 2 * number(2)?),
-            0xdf => (4, 2 * number(4)?),
+            0xa0..=0xbf => (marker_bits(31), 0),
+            0xc4 | 0xd9 => (1 + read_length(1)?, 0),
+            0xc5 | 0xda => (2 + read_length(2)?, 0),
+            0xc6 | 0xdb => (4 + read_length(4)?, 0),
+            0x90..=0x9f => (0, marker_bits(15)),
+            0xdc => (2, read_length(2)?),
+            0xdd => (4, read_length(4)?),
+            0x80..=0x8f => (0, 2 * marker_bits(15)),
+            0xde => (2, 2 * read_length(2)?),
+            0xdf => (4, 2 * read_length(4)?),
             // The reserved byte and extension types, which serde's data model never produces.
             0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
         };
-        bytes = rest.get(skipped..)?;
-        if values > 0 {
+        bytes = rest.get(skip_bytes..)?;
+        if child_count > 0 {
             *outer_remaining.get_mut(level)? = remaining;
             level += 1;
-            remaining = values;
+            remaining = child_count;
         }
     }
 }
@@ -265,24 +270,24 @@ mod tests {
     use super::*;
 
     fn read_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-        read_nested(bytes, Nesting::Message)
+        read_with_limit(bytes, NestingLimit::Message)
     }
 
     #[test]
-    fn extends_allows_only_added_fields() {
+    fn detects_changes_other_than_added_fields() {
         let written = |value: serde_json::Value| {
             let mut bytes = Vec::new();
             write(&value, &mut bytes).unwrap();
             bytes
         };
-        let is_part = |old, new| extends(&written(new), &written(old));
+        let is_extension = |old, new| only_adds_fields(&written(new), &written(old));
         use serde_json::json;
-        assert!(is_part(json!({"Paid": {"left": 3}}), json!({"Paid": {"fee": 1, "left": 3}})));
-        assert!(is_part(json!([1, {"a": [2]}]), json!([1, {"b": null, "a": [2]}])));
-        assert!(!is_part(json!({"left": 3}), json!({"left": 4, "fee": 1})));
-        assert!(!is_part(json!({"left": 3}), json!({"fee": 3})));
-        assert!(!is_part(json!([1]), json!([1, 2])));
-        assert!(!is_part(json!("Paid"), json!({"Paid": 1})));
+        assert!(is_extension(json!({"Paid": {"left": 3}}), json!({"Paid": {"fee": 1, "left": 3}})));
+        assert!(is_extension(json!([1, {"a": [2]}]), json!([1, {"b": null, "a": [2]}])));
+        assert!(!is_extension(json!({"left": 3}), json!({"left": 4, "fee": 1})));
+        assert!(!is_extension(json!({"left": 3}), json!({"fee": 3})));
+        assert!(!is_extension(json!([1]), json!([1, 2])));
+        assert!(!is_extension(json!("Paid"), json!({"Paid": 1})));
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(super) struct ValueScope {
     /// The nearest enclosing field.
     key: FieldKey,
     /// The number of collections between that field and the value.
-    level: u32,
+    depth: u32,
     /// The first kind seen in this value, ignoring `Option` wrappers.
     kind: Option<ValueKind>,
 }
@@ -44,9 +44,9 @@ pub(super) struct ValueScope {
 pub(crate) type SchemaSummary = BTreeMap<String, BTreeSet<u32>>;
 
 /// Returns the first path that both summaries contain with conflicting types.
-pub(crate) fn difference<'a>(one: &'a SchemaSummary, other: &SchemaSummary) -> Option<&'a str> {
-    let differs = |(name, own): &(&String, &BTreeSet<u32>)| {
-        other.get(*name).is_some_and(|theirs| observations_conflict(own, theirs))
+pub(crate) fn first_conflict<'a>(one: &'a SchemaSummary, other: &SchemaSummary) -> Option<&'a str> {
+    let differs = |(name, ours): &(&String, &BTreeSet<u32>)| {
+        other.get(*name).is_some_and(|theirs| observations_conflict(ours, theirs))
     };
     one.iter().find(differs).map(|(name, _)| name.as_str())
 }
@@ -54,21 +54,24 @@ pub(crate) fn difference<'a>(one: &'a SchemaSummary, other: &SchemaSummary) -> O
 /// Whether two members' observations of one field imply that it has different types.
 fn observations_conflict(ours: &BTreeSet<u32>, theirs: &BTreeSet<u32>) -> bool {
     // A conflict needs an observation unique to each side. A superset may just mean more data.
-    theirs.difference(ours).any(|known| {
-        ours.difference(theirs).any(|mine| match (mine / KIND_STRIDE, known / KIND_STRIDE) {
-            // Both are indexes, so a field or variant has moved, or the field count has changed.
-            (0, 0) => true,
-            // A dynamically typed field may hold a number on one member and a string on another.
-            // Only a change of integer width, or between string and enum, implies a different type.
-            (level, same) if level == same => {
-                let kinds = [mine % KIND_STRIDE, known % KIND_STRIDE];
-                let is = |one: ValueKind, other: ValueKind| {
-                    let pair = [one as u32, other as u32];
-                    kinds == pair || kinds == [pair[1], pair[0]]
-                };
-                is(ValueKind::Int, ValueKind::Int128) || is(ValueKind::Text, ValueKind::Variant)
+    theirs.difference(ours).any(|their_observation| {
+        ours.difference(theirs).any(|our_observation| {
+            match (our_observation / KIND_STRIDE, their_observation / KIND_STRIDE) {
+                // Both are indexes, so a field or variant has moved, or the field count has changed.
+                (0, 0) => true,
+                // A dynamically typed field may hold a number on one member and a string on another.
+                // Only a change of integer width, or between string and enum, implies a different type.
+                (our_depth, their_depth) if our_depth == their_depth => {
+                    let kinds = [our_observation % KIND_STRIDE, their_observation % KIND_STRIDE];
+                    let is_pair = |one: ValueKind, other: ValueKind| {
+                        let pair = [one as u32, other as u32];
+                        kinds == pair || kinds == [pair[1], pair[0]]
+                    };
+                    is_pair(ValueKind::Int, ValueKind::Int128)
+                        || is_pair(ValueKind::Text, ValueKind::Variant)
+                }
+                _ => false,
             }
-            _ => false,
         })
     })
 }
@@ -84,30 +87,34 @@ impl ObservedSchema {
     /// Records the index of a field or variant within its type.
     pub(super) fn record_index(
         &mut self,
-        [owner, variant]: [&'static str; 2],
+        [type_name, variant]: [&'static str; 2],
         name: &'static str,
         index: u32,
     ) {
-        self.observations.entry([owner, variant, name]).or_default().insert(index);
+        self.observations.entry([type_name, variant, name]).or_default().insert(index);
     }
 
     /// Enters a field, or an element if `field` is `None`. Pass the result to
     /// [`leave`](Self::leave).
     pub(super) fn enter(&mut self, field: Option<FieldKey>) -> ValueScope {
-        let ValueScope { key, level, .. } = self.current;
-        let (key, level) = field.map_or((key, DEPTH_MAX.min(level + 1)), |field| (field, 0));
-        std::mem::replace(&mut self.current, ValueScope { key, level, kind: None })
+        let ValueScope { key, depth, .. } = self.current;
+        let (key, depth) = field.map_or((key, DEPTH_MAX.min(depth + 1)), |field| (field, 0));
+        std::mem::replace(&mut self.current, ValueScope { key, depth, kind: None })
     }
 
     /// Records the kind of the value that has just ended, and returns to the `parent` scope.
     pub(super) fn leave(&mut self, parent: ValueScope) {
-        let ValueScope { key, level, kind: first } = std::mem::replace(&mut self.current, parent);
-        let seen = first.map(|kind| KIND_STRIDE * (level + 1) + kind as u32);
-        self.observations.entry(key).or_default().extend(seen);
+        let ValueScope { key, depth, kind: first_kind } =
+            std::mem::replace(&mut self.current, parent);
+        let observation = first_kind.map(|kind| KIND_STRIDE * (depth + 1) + kind as u32);
+        self.observations.entry(key).or_default().extend(observation);
     }
 
     pub(crate) fn summary(&self) -> SchemaSummary {
-        self.observations.iter().map(|(key, known)| (key.join("."), known.clone())).collect()
+        self.observations
+            .iter()
+            .map(|(key, observations)| (key.join("."), observations.clone()))
+            .collect()
     }
 }
 
@@ -146,8 +153,8 @@ mod tests {
             summary(&moved::Shop::default()),
             summary(&wider::Shop::default()),
         ] {
-            assert!(difference(&first, &other).is_some(), "{other:?}");
-            assert!(difference(&other, &first).is_some(), "{other:?}");
+            assert!(first_conflict(&first, &other).is_some(), "{other:?}");
+            assert!(first_conflict(&other, &first).is_some(), "{other:?}");
         }
     }
 
@@ -156,12 +163,12 @@ mod tests {
     fn detects_changed_element_types() {
         let (narrow, wide) =
             (BTreeMap::from([("a", vec![1_u64])]), BTreeMap::from([("a", vec![1_u128])]));
-        assert!(difference(&summary(&narrow), &summary(&wide)).is_some());
+        assert!(first_conflict(&summary(&narrow), &summary(&wide)).is_some());
         #[derive(Serialize)]
         enum Color {
             Red,
         }
-        assert!(difference(&summary(&["red"]), &summary(&[Color::Red])).is_some());
+        assert!(first_conflict(&summary(&["red"]), &summary(&[Color::Red])).is_some());
     }
 
     /// The kind of a dynamically typed value depends on the data.
@@ -170,7 +177,7 @@ mod tests {
         let values = [serde_value(&1_u8), serde_value(&"one"), serde_value(&[1.5])];
         for one in &values {
             for other in &values {
-                assert_eq!(difference(one, other), None);
+                assert_eq!(first_conflict(one, other), None);
             }
         }
     }
@@ -196,9 +203,9 @@ mod tests {
         let states = [State::Open(None), State::Open(Some(1)), paid(0), paid(1), paid(2)];
         for one in &states {
             for other in &states {
-                assert_eq!(difference(&summary(one), &summary(other)), None);
+                assert_eq!(first_conflict(&summary(one), &summary(other)), None);
             }
         }
-        assert_eq!(difference(&summary(&states), &summary(&[&states[0]])), None);
+        assert_eq!(first_conflict(&summary(&states), &summary(&[&states[0]])), None);
     }
 }

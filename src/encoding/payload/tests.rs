@@ -153,8 +153,8 @@ fn bincode_rejects_lossy_values() {
         fee: u64,
     }
     let shop = Shop { coupons: vec![], accounts: vec![1, 2, 3, 4, 5], fee: 3 };
-    let refused = encode_error(&shop, Encoding::Bincode);
-    assert!(refused.contains("Shop") && refused.contains("skip_serializing_if"), "{refused}");
+    let error = encode_error(&shop, Encoding::Bincode);
+    assert!(error.contains("Shop") && error.contains("skip_serializing_if"), "{error}");
     assert_round_trips(&shop, Encoding::MessagePack);
     assert!(encode_error(&attributes(), Encoding::Bincode).contains("Attributes"));
 }
@@ -166,9 +166,9 @@ fn messagepack_rejects_lossy_values() {
         id: u32,
         memo: Option<Option<String>>,
     }
-    let refused = encode_error(&Order { id: 1, memo: Some(None) }, Encoding::MessagePack);
-    assert!(refused.contains("Order") && refused.contains("`memo`"), "{refused}");
-    assert!(refused.contains("Encoding::Bincode"), "{refused}");
+    let error = encode_error(&Order { id: 1, memo: Some(None) }, Encoding::MessagePack);
+    assert!(error.contains("Order") && error.contains("`memo`"), "{error}");
+    assert!(error.contains("Encoding::Bincode"), "{error}");
     assert_round_trips(&Order { id: 1, memo: Some(None) }, Encoding::Bincode);
     assert_round_trips(&Order { id: 1, memo: Some(Some("x".into())) }, Encoding::MessagePack);
     encode_error(&Some(()), Encoding::MessagePack);
@@ -184,8 +184,8 @@ fn messagepack_rejects_lossy_values() {
     struct Deep(Vec<Deep>);
     let deep = |levels| (1..levels).fold(Deep(vec![]), |inner, _| Deep(vec![inner]));
     assert_round_trips(&deep(128), Encoding::MessagePack);
-    let refused = encode_error(&deep(5_000), Encoding::MessagePack);
-    assert!(refused.contains("128 levels"), "{refused}");
+    let error = encode_error(&deep(5_000), Encoding::MessagePack);
+    assert!(error.contains("128 levels"), "{error}");
 }
 
 #[test]
@@ -268,13 +268,13 @@ fn rejects_skipped_field_with_different_default() {
 
     let order = |count| Order { item: 1, count, last: 9 };
     write(&order(5), Encoding::MessagePack).unwrap();
-    let refused = write(&order(0), Encoding::MessagePack).unwrap_err().to_string();
-    assert!(refused.contains("count"), "{refused}");
-    let unequal = check_round_trip(
+    let error = write(&order(0), Encoding::MessagePack).unwrap_err().to_string();
+    assert!(error.contains("count"), "{error}");
+    let mismatch = check_round_trip(
         &field_hashes(&order(0), Encoding::MessagePack).unwrap(),
         &order(3),
         Encoding::MessagePack,
     );
-    let unequal = unequal.unwrap_err().to_string();
-    assert!(unequal.contains("count") && !unequal.contains("last"), "{unequal}");
+    let mismatch = mismatch.unwrap_err().to_string();
+    assert!(mismatch.contains("count") && !mismatch.contains("last"), "{mismatch}");
 }

@@ -92,7 +92,7 @@ impl<R: Runtime> EventualHealth<R> {
             WarningKind::DiskStalled,
             disk_stall_message(self.pending_fsync_duration(), DISK_STALL_TIMEOUT),
         );
-        let all = [
+        let codes_by_kind = [
             (WarningKind::DiskStalled, ErrorCode::DiskHangs),
             (WarningKind::Corruption, ErrorCode::Damaged),
             (WarningKind::DiskFull, ErrorCode::DiskFull),
@@ -100,8 +100,9 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::StateRoundTrip, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),
         ];
-        all.into_iter()
-            .filter_map(|(cause, code)| Some(code.because(self.warnings.message(cause)?)))
+        codes_by_kind
+            .into_iter()
+            .filter_map(|(kind, code)| Some(code.because(self.warnings.message(kind)?)))
     }
 }
 
@@ -119,7 +120,7 @@ mod tests {
         let health = EventualHealth::<TokioRuntime>::new();
         let sample = |last, count, is_blocking| ClosedTimestampSample {
             closed: HlcTimestamp(last),
-            count,
+            activated_digests: count,
             is_blocking,
         };
         health.update_stall_times((2..=5).map(|node| (node, sample(0, 0, false))));

@@ -42,13 +42,13 @@ impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn readiness(&self) -> Health {
         let EventualStatus { waits_for, outdated, waits: blocked_on, tentative, .. } =
             self.status();
-        let not_writable =
+        let write_rejection =
             waits_for.map(|node| format!("rejecting writes until first contact with node {node}"));
-        let (fenced, is_leaving) = {
+        let (fence_message, is_draining) = {
             let replica = self.store.replica();
             (replica.fence_message(), replica.is_draining())
         };
-        let not_writable = not_writable.or(fenced).or(is_leaving.then(|| {
+        let write_rejection = write_rejection.or(fence_message).or(is_draining.then(|| {
             "rejecting writes while handing over this node's writes to the other members".into()
         }));
         let blocked_on = blocked_on.map(|BlockedOn { node, ms }| {
@@ -59,16 +59,16 @@ impl<R: Runtime> HealthReporter<R> {
             )
         });
         self.check_node_and_disk(DISK_STALL_TIMEOUT)
-            .with_check("member", not_writable)
+            .with_check("member", write_rejection)
             .with_check("release", outdated)
             .with_note("finality", blocked_on)
     }
 
     /// Renders all metrics of this process.
     pub(crate) fn metrics(&self) -> String {
-        let flag = |good: bool| f64::from(u8::from(good));
-        metric::ALIVE.set(flag(self.liveness().is_ok()));
-        metric::READY.set(flag(self.readiness().is_ok()));
+        let to_gauge = |is_ok: bool| f64::from(u8::from(is_ok));
+        metric::ALIVE.set(to_gauge(self.liveness().is_ok()));
+        metric::READY.set(to_gauge(self.readiness().is_ok()));
         metric::render() + &process::render()
     }
 }

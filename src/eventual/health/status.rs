@@ -22,25 +22,25 @@ const STALL_THRESHOLD_MS: u64 = 1_000;
 
 impl EventualStatus {
     /// Builds the fields that come from the replica, and leaves placeholders for
-    /// [`with_node_state`](Self::with_node_state). `stalled` is how long each peer has made no
+    /// [`with_node_state`](Self::with_node_state). `stall_times` is how long each peer has made no
     /// progress, and `fault` is why the node stopped, if it has.
     fn from_replica(
         identity: &Identity,
         replica: &Replica,
         wall_ms: u64,
-        stalled: &BTreeMap<u64, Duration>,
+        stall_times: &BTreeMap<u64, Duration>,
         fault: Option<&CodedError>,
     ) -> Self {
-        let tail = replica.tentative();
+        let tentative_log = replica.tentative();
         Self {
             cluster: identity.cluster.clone(),
             id: identity.node,
             have: replica.version_vector().clone(),
-            stable: tail.final_count(),
-            tentative: tail.len(),
-            revised: tail.stats.revised,
-            rollbacks: tail.stats.rollbacks,
-            applies: tail.stats.applies,
+            stable: tentative_log.final_count(),
+            tentative: tentative_log.len(),
+            revised: tentative_log.stats.revised,
+            rollbacks: tentative_log.stats.rollbacks,
+            applies: tentative_log.stats.applies,
             heard: replica
                 .peer_closed_timestamps()
                 .map(|(node, timestamp)| {
@@ -52,12 +52,12 @@ impl EventualStatus {
             fault: fault.map(ToString::to_string),
             fault_fact: fault.map(|fault| fault.fact),
             encoding: replica.cluster_version().map(|version| version.encoding),
-            release: tail.current().applier.effective_release(),
+            release: tentative_log.current().applier.effective_app_version(),
             members: BTreeMap::new(),
             revoked: 0,
             tentative_max: 0,
             number: 0,
-            waits: BlockedOn::longest_stall(stalled).filter(|_| tail.len() > 0),
+            waits: BlockedOn::longest_stall(stall_times).filter(|_| tentative_log.len() > 0),
             outdated: replica.upgrade_required_error().map(|error| error.nested_message()),
             warnings: Vec::new(),
             warning_facts: Vec::new(),
@@ -105,12 +105,12 @@ impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn status(&self) -> EventualStatus {
         let status = {
             let replica = self.store.replica();
-            let stalled = self.health.update_stall_times(replica.peer_progress());
+            let stall_times = self.health.update_stall_times(replica.peer_progress());
             EventualStatus::from_replica(
                 &self.context.identity,
                 &replica,
                 self.context.wall_clock.now_ms(),
-                &stalled,
+                &stall_times,
                 self.context.stop_reason(),
             )
         };
@@ -133,7 +133,7 @@ impl<R: Runtime> HealthReporter<R> {
             .context
             .membership()
             .replicators()
-            .filter_map(|replicator| replicator.denial())
+            .filter_map(|replicator| replicator.access_denied_error())
             .collect();
         let membership_warnings = membership_warnings.into_iter().chain(denied);
         let warnings = self

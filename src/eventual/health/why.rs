@@ -22,7 +22,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> HealthReporter<R> {
     /// Fetches each peer's status, and diagnoses the cluster's problems.
-    pub(crate) async fn why(&self) -> Why {
+    pub(crate) async fn diagnose(&self) -> Why {
         if self.context.check_running().is_err() {
             // A stopped node has closed its transport, and would wrongly report its peers as down.
             return Why::from_replicas(
@@ -49,7 +49,7 @@ impl<R: Runtime> HealthReporter<R> {
                 let status = versioned::read_reply::<EventualStatus>(&reply);
                 status.map_err(|error| ErrorCode::Refused.because(error.nested_message()))
             });
-            (replicator.node, replicator.peer.addr.clone(), status)
+            (replicator.node_id, replicator.peer.addr.clone(), status)
         });
         let mut replicas = vec![self.status()];
         let mut unreachable = BTreeMap::new();

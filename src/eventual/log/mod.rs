@@ -82,11 +82,11 @@ impl Operation {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FinalityRecord {
     /// No further operation can have a timestamp at or below this one.
-    pub(crate) upto: HlcTimestamp,
+    pub(crate) final_up_to: HlcTimestamp,
     /// The disk ID of each participating member, by node ID, where known.
-    pub(crate) disks: BTreeMap<u64, u64>,
+    pub(crate) disk_ids: BTreeMap<u64, u64>,
     /// Former members' disks. Operations have become final without them, so they can never rejoin.
-    pub(crate) retired: BTreeSet<u64>,
+    pub(crate) retired_disk_ids: BTreeSet<u64>,
 }
 
 /// An entry in the operation log. Variants are encoded by position, so only append new ones.
@@ -105,28 +105,28 @@ pub(super) enum OperationLogEntry {
     Finality(FinalityRecord),
     /// The incarnation since which this log has recorded all local responses.
     ResponsesComplete {
-        since: u64,
+        since_incarnation: u64,
     },
-    /// The hashes of this node's responses to consecutive operations, starting at `first`. Only
+    /// The hashes of this node's responses to consecutive operations, starting at `first_sequence`. Only
     /// older builds write this.
     LegacyResponseHashes {
-        first: u64,
-        digests: Vec<u64>,
+        first_sequence: u64,
+        hashes: Vec<u64>,
     },
     /// A notice in this node's revocation feed.
     Notice(RevocationNotice),
     /// A new membership.
     Members(EventualMembership),
-    /// This node's responses to consecutive operations, starting at `first`, and the application
+    /// This node's responses to consecutive operations, starting at `first_sequence`, and the application
     /// version that computed them. Builds that do not log the application version (up to `3820a58`)
     /// cannot decode this or any later variant.
     Responses {
-        release: u32,
-        first: u64,
+        app_version: u32,
+        first_sequence: u64,
         responses: Vec<TentativeResponse>,
     },
     /// The application version for operations that precede the first agreed version.
-    InitialRelease(u32),
+    InitialAppVersion(u32),
     /// The cluster ID.
     ClusterId(u64),
     /// This node's Paxos acceptor state for the next membership change.
@@ -149,10 +149,10 @@ pub(super) enum OperationLogEntry {
     HlcOffset(HlcOffset),
 }
 
-/// The hash of the final state after `count` operations.
+/// The hash of the final state after `op_count` operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FinalStateHash {
-    pub(crate) count: u64,
+    pub(crate) op_count: u64,
     pub(crate) hash: u64,
     /// The fingerprint of the state's schema.
     pub(crate) schema_fingerprint: u64,
@@ -162,8 +162,8 @@ pub(crate) struct FinalStateHash {
 /// real time of a stopped node's unreplicated writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HlcOffset {
-    pub(crate) from: HlcTimestamp,
-    pub(crate) ms: u64,
+    pub(crate) effective_from: HlcTimestamp,
+    pub(crate) offset_ms: u64,
 }
 
 /// Metadata for which the latest log entry wins. A purge rewrites it, so it is never lost.
@@ -175,12 +175,12 @@ pub(crate) struct LogMetadata {
     /// The membership, if it has changed since the cluster was created.
     pub(super) members: Option<EventualMembership>,
     /// The application version for operations that precede the first agreed version, if known.
-    pub(crate) initial_release: Option<u32>,
+    pub(crate) initial_app_version: Option<u32>,
     /// The cluster ID, or 0 if none is known yet.
     pub(crate) cluster_id: u64,
     pub(super) acceptor: Option<AcceptorState>,
     /// If this node was excluded from the cluster, the operations that the members had.
-    pub(crate) exclusion: Option<VersionVector>,
+    pub(crate) replicated_at_exclusion: Option<VersionVector>,
     /// A lower bound for future notice numbers, set when the data directory turns out to have been
     /// replaced by an older copy. 0 otherwise.
     pub(crate) min_notice_number: u64,
@@ -195,11 +195,13 @@ impl LogMetadata {
             OperationLogEntry::Ceiling(ceiling) => self.ceiling = *ceiling,
             OperationLogEntry::Finality(finality) => self.finality.clone_from(finality),
             OperationLogEntry::Members(members) => self.members = Some(members.clone()),
-            OperationLogEntry::InitialRelease(release) => self.initial_release = Some(*release),
+            OperationLogEntry::InitialAppVersion(app_version) => {
+                self.initial_app_version = Some(*app_version)
+            }
             OperationLogEntry::ClusterId(id) => self.cluster_id = *id,
             OperationLogEntry::Acceptor(acceptor) => self.acceptor = Some(acceptor.clone()),
             OperationLogEntry::Excluded { replicated } => {
-                self.exclusion =
+                self.replicated_at_exclusion =
                     Some(replicated.clone()).filter(|replicated| !replicated.is_empty());
             }
             OperationLogEntry::MinNoticeNumber(from) => self.min_notice_number = *from,
@@ -223,10 +225,10 @@ impl LogMetadata {
             finality,
             ceiling,
             members,
-            initial_release,
+            initial_app_version,
             cluster_id,
             acceptor,
-            exclusion,
+            replicated_at_exclusion: exclusion,
             min_notice_number,
             state_hash,
             hlc_offset,
@@ -235,7 +237,7 @@ impl LogMetadata {
             .into_iter();
         always
             .chain(members.map(OperationLogEntry::Members))
-            .chain(initial_release.map(OperationLogEntry::InitialRelease))
+            .chain(initial_app_version.map(OperationLogEntry::InitialAppVersion))
             .chain((cluster_id != 0).then_some(OperationLogEntry::ClusterId(cluster_id)))
             .chain(acceptor.map(OperationLogEntry::Acceptor))
             .chain(exclusion.map(|replicated| OperationLogEntry::Excluded { replicated }))
@@ -283,7 +285,7 @@ pub(crate) struct OperationLog {
     /// This node's current incarnation.
     author: ReplicaId,
     /// The running application version.
-    release: u32,
+    app_version: u32,
     state: Mutex<OperationLogState>,
 }
 
@@ -303,11 +305,11 @@ struct OperationLogState {
     responses_complete_since: Option<u64>,
     /// The entries up to which the log may be purged: every operation, with its author and sequence
     /// number, and the last entry of each run of other entries, with `None`.
-    entries: VecDeque<(LogId, Option<(ReplicaId, u64)>)>,
+    purge_points: VecDeque<(LogId, Option<(ReplicaId, u64)>)>,
     /// Index of the first entry.
     first_index: u64,
     /// The estimated size of the operations appended since the last purge.
-    bytes: u64,
+    bytes_since_purge: u64,
 }
 
 impl OperationLogState {
@@ -316,11 +318,11 @@ impl OperationLogState {
         let operation = entry.operation();
         match operation {
             Some(operation) => {
-                self.bytes += operation.payload.len() as u64 + OPERATION_OVERHEAD_BYTES;
+                self.bytes_since_purge += operation.payload.len() as u64 + OPERATION_OVERHEAD_BYTES;
             }
-            None => drop(self.entries.pop_back_if(|(_, operation)| operation.is_none())),
+            None => drop(self.purge_points.pop_back_if(|(_, operation)| operation.is_none())),
         }
-        self.entries.push_back((id, operation.map(|it| (it.author, it.sequence))));
+        self.purge_points.push_back((id, operation.map(|it| (it.author, it.sequence))));
     }
 }
 
@@ -333,16 +335,16 @@ const PURGE_ENTRIES_MIN: usize = 256;
 impl RecoveredLog {
     /// Returns whether the log has never held an operation or a timestamp ceiling.
     pub(crate) fn is_new(&self) -> bool {
-        let LogMetadata { initial_release, cluster_id: cluster, .. } = self.metadata;
+        let LogMetadata { initial_app_version, cluster_id, .. } = self.metadata;
         self.operations.is_empty()
             && self.metadata
-                == LogMetadata { initial_release, cluster_id: cluster, ..LogMetadata::default() }
+                == LogMetadata { initial_app_version, cluster_id, ..LogMetadata::default() }
     }
 }
 
 impl OperationLog {
     /// Recovers the log and starts a new incarnation. `random` must be a random number below 2^63,
-    /// and `release` is the running application version.
+    /// and `app_version` is the running application version.
     ///
     /// # Errors
     /// Returns `InvalidData` if the log is corrupt, or any other I/O error.
@@ -350,19 +352,19 @@ impl OperationLog {
         store: Arc<dyn LogStore>,
         node: u64,
         random: u64,
-        release: u32,
+        app_version: u32,
     ) -> io::Result<(Self, RecoveredLog)> {
         let (mut state, recovered) = recovery::recover(&*store, node, random)?;
         let incarnation = recovered.incarnation;
         state.metadata = recovered.metadata.clone();
         let author = ReplicaId { node, incarnation };
-        let since = *state.responses_complete_since.get_or_insert(incarnation);
-        let log = Self { store, author, release, state: Mutex::new(state) };
+        let since_incarnation = *state.responses_complete_since.get_or_insert(incarnation);
+        let log = Self { store, author, app_version, state: Mutex::new(state) };
         // No need to wait: operations are fsynced before they are sent, which covers these too.
         log.append_entries(
             &[
                 OperationLogEntry::Start { incarnation },
-                OperationLogEntry::ResponsesComplete { since },
+                OperationLogEntry::ResponsesComplete { since_incarnation },
             ],
             Box::new(drop),
         );
@@ -375,28 +377,32 @@ impl OperationLog {
         &self,
         operations: Vec<Operation>,
         responses: Vec<TentativeResponse>,
-        done: FlushCallback,
+        on_durable: FlushCallback,
     ) {
         let first = operations.first().map_or(0, |first| first.sequence);
         let mut entries: Vec<OperationLogEntry> =
             operations.into_iter().map(OperationLogEntry::Operation).collect();
         if !responses.is_empty() {
-            entries.push(OperationLogEntry::Responses { release: self.release, first, responses });
+            entries.push(OperationLogEntry::Responses {
+                app_version: self.app_version,
+                first_sequence: first,
+                responses,
+            });
         }
-        self.append_entries(&entries, done);
+        self.append_entries(&entries, on_durable);
     }
 
     /// Appends operations received from a peer, each with its response if known.
     pub(crate) fn append_remote(
         &self,
         operations: Vec<(Operation, Option<LoggedResponse>)>,
-        done: FlushCallback,
+        on_durable: FlushCallback,
     ) {
         let entries = operations.into_iter().map(|(operation, logged)| match logged {
             Some(logged) => OperationLogEntry::RemoteOperation(operation, logged),
             None => OperationLogEntry::Operation(operation),
         });
-        self.append_entries(&entries.collect::<Vec<_>>(), done);
+        self.append_entries(&entries.collect::<Vec<_>>(), on_durable);
     }
 
     /// Reads the entire log from disk. This blocks.
@@ -407,7 +413,7 @@ impl OperationLog {
 
     /// Returns the estimated size of the operations appended since the last purge.
     pub(crate) fn bytes_since_purge(&self) -> u64 {
-        self.state().bytes
+        self.state().bytes_since_purge
     }
 
     /// Returns the last logged hash of the final state.
@@ -417,22 +423,26 @@ impl OperationLog {
 
     /// Logs the HLC offset if it has grown.
     pub(crate) fn save_hlc_offset(&self, hlc_offset: HlcOffset) {
-        if hlc_offset.ms > 0
-            && self.state().metadata.hlc_offset.is_none_or(|saved| saved.ms < hlc_offset.ms)
+        if hlc_offset.offset_ms > 0
+            && self
+                .state()
+                .metadata
+                .hlc_offset
+                .is_none_or(|saved| saved.offset_ms < hlc_offset.offset_ms)
         {
             self.save_metadata(OperationLogEntry::HlcOffset(hlc_offset), Box::new(drop));
         }
     }
 
     /// Persists a new timestamp ceiling.
-    pub(crate) fn save_ceiling(&self, ceiling: HlcTimestamp, done: FlushCallback) {
-        self.save_metadata(OperationLogEntry::Ceiling(ceiling), done);
+    pub(crate) fn save_ceiling(&self, ceiling: HlcTimestamp, on_durable: FlushCallback) {
+        self.save_metadata(OperationLogEntry::Ceiling(ceiling), on_durable);
     }
 
     /// Applies and persists a metadata entry.
-    pub(super) fn save_metadata(&self, entry: OperationLogEntry, done: FlushCallback) {
+    pub(super) fn save_metadata(&self, entry: OperationLogEntry, on_durable: FlushCallback) {
         self.state().metadata.apply(&entry);
-        self.append_entries(&[entry], done);
+        self.append_entries(&[entry], on_durable);
     }
 
     /// Returns the cluster ID, or 0 if none is known yet.
@@ -441,13 +451,13 @@ impl OperationLog {
     }
 
     /// Returns the application version for operations before the first agreed version, if known.
-    pub(crate) fn initial_release(&self) -> Option<u32> {
-        self.state().metadata.initial_release
+    pub(crate) fn initial_app_version(&self) -> Option<u32> {
+        self.state().metadata.initial_app_version
     }
 
     /// Returns the operations that the members had, if this node was excluded from the cluster.
-    pub(crate) fn exclusion(&self) -> Option<VersionVector> {
-        self.state().metadata.exclusion.clone()
+    pub(crate) fn replicated_at_exclusion(&self) -> Option<VersionVector> {
+        self.state().metadata.replicated_at_exclusion.clone()
     }
 
     /// Returns this node's Paxos state for the next membership change.
@@ -458,16 +468,21 @@ impl OperationLog {
     /// Skips ahead in the notice numbering after a disk rollback, so that numbers issued since the
     /// copy was made are not reused.
     pub(crate) fn on_disk_rollback(&self, random: u64) {
-        let from = self.state().feed.skip_ahead(random);
-        self.save_metadata(OperationLogEntry::MinNoticeNumber(from), Box::new(drop));
+        let next_number = self.state().feed.skip_ahead(random);
+        self.save_metadata(OperationLogEntry::MinNoticeNumber(next_number), Box::new(drop));
     }
 
     /// Records that the responses of earlier incarnations are incomplete. Called when this node
     /// gets its own operations back from a peer.
     pub(crate) fn mark_responses_incomplete(&self) {
-        let since = self.author.incarnation;
-        if self.state().responses_complete_since.replace(since) != Some(since) {
-            self.append_entries(&[OperationLogEntry::ResponsesComplete { since }], Box::new(drop));
+        let since_incarnation = self.author.incarnation;
+        if self.state().responses_complete_since.replace(since_incarnation)
+            != Some(since_incarnation)
+        {
+            self.append_entries(
+                &[OperationLogEntry::ResponsesComplete { since_incarnation }],
+                Box::new(drop),
+            );
         }
     }
 
@@ -478,7 +493,7 @@ impl OperationLog {
             && author.incarnation <= self.author.incarnation
     }
 
-    fn append_entries(&self, entries: &[OperationLogEntry], done: FlushCallback) {
+    fn append_entries(&self, entries: &[OperationLogEntry], on_durable: FlushCallback) {
         let mut state = self.state();
         let mut records = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -489,7 +504,7 @@ impl OperationLog {
             records.push(Record { id, payload: codec::encode_tagged(entry).into() });
         }
         drop(state);
-        self.store.append(records, done);
+        self.store.append(records, on_durable);
     }
 
     /// Removes the log prefix whose operations are all in `compacted`, if it is long enough to be
@@ -498,34 +513,40 @@ impl OperationLog {
         let mut state = self.state();
         let is_purgeable = |operation: &Option<(ReplicaId, u64)>| {
             operation.is_none_or(|(author, sequence)| {
-                compacted.get(&author).is_some_and(|upto| sequence <= *upto)
+                compacted.get(&author).is_some_and(|up_to| sequence <= *up_to)
             })
         };
-        let count =
-            state.entries.iter().take_while(|(_, operation)| is_purgeable(operation)).count();
-        let Some(&(upto, _)) = count.checked_sub(1).and_then(|header| state.entries.get(header))
+        let purgeable_count =
+            state.purge_points.iter().take_while(|(_, operation)| is_purgeable(operation)).count();
+        let Some(&(up_to, _)) =
+            purgeable_count.checked_sub(1).and_then(|header| state.purge_points.get(header))
         else {
             return;
         };
         // A purge rewrites all retained revocations, so skip it if it would save too little.
-        let retained = state.feed.len() + state.outbox.iter().len();
-        let entries = usize::try_from(upto.index + 1 - state.first_index).unwrap_or(usize::MAX);
-        let operations = state.entries.range(..count).filter(|(_, it)| it.is_some()).count();
-        if entries < PURGE_ENTRIES_MIN || (entries < 4 * retained && 2 * operations < retained) {
+        let retained_revocations = state.feed.len() + state.outbox.iter().len();
+        let purged_entries =
+            usize::try_from(up_to.index + 1 - state.first_index).unwrap_or(usize::MAX);
+        let purged_operations =
+            state.purge_points.range(..purgeable_count).filter(|(_, it)| it.is_some()).count();
+        if purged_entries < PURGE_ENTRIES_MIN
+            || (purged_entries < 4 * retained_revocations
+                && 2 * purged_operations < retained_revocations)
+        {
             return;
         }
-        state.entries.drain(..count);
-        (state.first_index, state.bytes) = (upto.index + 1, 0);
-        shrink_if_sparse(&mut state.entries);
+        state.purge_points.drain(..purgeable_count);
+        (state.first_index, state.bytes_since_purge) = (up_to.index + 1, 0);
+        shrink_if_sparse(&mut state.purge_points);
         let incarnation = self.author.incarnation;
-        let since = state.responses_complete_since.unwrap_or(incarnation);
+        let since_incarnation = state.responses_complete_since.unwrap_or(incarnation);
         let revoked = state.feed.iter().cloned().map(OperationLogEntry::Notice);
         let revoked =
             revoked.chain(state.outbox.iter().cloned().map(OperationLogEntry::Revocation));
         let outbox_state = OperationLogEntry::Outbox(state.outbox.state.clone());
         let header = [
             OperationLogEntry::Start { incarnation },
-            OperationLogEntry::ResponsesComplete { since },
+            OperationLogEntry::ResponsesComplete { since_incarnation },
             outbox_state,
         ];
         // Append the metadata and revocations again first, because the prefix may contain them.
@@ -533,7 +554,7 @@ impl OperationLog {
             header.into_iter().chain(state.metadata.to_entries()).chain(revoked).collect();
         drop(state);
         self.append_entries(&rewritten, Box::new(drop));
-        self.store.purge(upto, Box::new(drop));
+        self.store.purge(up_to, Box::new(drop));
     }
 
     fn state(&self) -> MutexGuard<'_, OperationLogState> {
@@ -583,7 +604,7 @@ mod tests {
             (recovered.incarnation > 7, recovered.metadata.ceiling),
             (true, HlcTimestamp(50))
         );
-        let logged = LoggedResponse { response, release: Some(0) };
+        let logged = LoggedResponse { response, app_version: Some(0) };
         assert_eq!(recovered.responses, [((operation(1).author, 1), logged)].into());
         assert_eq!(recovered.operations, [operation(1)]);
     }
@@ -610,9 +631,9 @@ mod tests {
         let (log, _) = open(&store);
         log.save_ceiling(HlcTimestamp(50), Box::new(drop));
         let finality = FinalityRecord {
-            upto: HlcTimestamp(40),
-            disks: [(1, 11)].into(),
-            retired: [12].into(),
+            final_up_to: HlcTimestamp(40),
+            disk_ids: [(1, 11)].into(),
+            retired_disk_ids: [12].into(),
         };
         let revoked = RevocationNotice {
             number: 0,
@@ -629,10 +650,10 @@ mod tests {
         }];
         let batch = revocation_outbox::RevocationBatch {
             revoked: revocations,
-            unknown: VersionVector::new(),
+            unknown_up_to: VersionVector::new(),
         };
         log.save_finality(finality.clone(), batch, Box::new(drop));
-        log.save_metadata(OperationLogEntry::InitialRelease(3), Box::new(drop));
+        log.save_metadata(OperationLogEntry::InitialAppVersion(3), Box::new(drop));
         log.save_metadata(OperationLogEntry::ClusterId(9), Box::new(drop));
         log.append((1..=305).map(operation).collect(), Vec::new(), Box::new(drop));
         log.purge(&VersionVector::from([(operation(1).author, 303)]));
@@ -640,7 +661,7 @@ mod tests {
         let metadata = LogMetadata {
             ceiling: HlcTimestamp(50),
             finality,
-            initial_release: Some(3),
+            initial_app_version: Some(3),
             cluster_id: 9,
             ..LogMetadata::default()
         };

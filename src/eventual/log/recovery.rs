@@ -33,27 +33,27 @@ pub(super) fn recover(
     node: u64,
     random: u64,
 ) -> io::Result<(OperationLogState, RecoveredLog)> {
-    let end = store.state().last.map_or(0, |last| last.index + 1);
-    let first = store.state().purged.map_or(0, |purged| purged.index + 1);
+    let end_index = store.state().last.map_or(0, |last| last.index + 1);
+    let first_index = store.state().purged.map_or(0, |purged| purged.index + 1);
     let mut recovered = RecoveredLog { incarnation: random, ..RecoveredLog::default() };
     let (feed, outbox) = (RevocationFeed::new(random), RevocationOutbox::new(node));
     let mut state = OperationLogState {
-        first_index: first,
-        next_index: end,
+        first_index,
+        next_index: end_index,
         feed,
         outbox,
         ..OperationLogState::default()
     };
-    let mut next = first;
-    while next < end {
-        let records = store.read(next..end, READ_BATCH_BYTES)?;
+    let mut next_index = first_index;
+    while next_index < end_index {
+        let records = store.read(next_index..end_index, READ_BATCH_BYTES)?;
         let Some(last) = records.last() else {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("log entry {next} is missing"),
+                format!("log entry {next_index} is missing"),
             ));
         };
-        next = last.id.index + 1;
+        next_index = last.id.index + 1;
         for record in records {
             let entry: OperationLogEntry = codec::decode_tagged(&record.payload)?;
             state.track_entry(record.id, &entry);
@@ -81,27 +81,30 @@ fn replay_entry(
     author: ReplicaId,
     (state, recovered): (&mut OperationLogState, &mut RecoveredLog),
 ) {
-    let mut add_responses = |first: u64, responses: &mut dyn Iterator<Item = LoggedResponse>| {
-        recovered.responses.extend((first..).map(|sequence| (author, sequence)).zip(responses));
-    };
+    let mut add_responses =
+        |first_sequence: u64, responses: &mut dyn Iterator<Item = LoggedResponse>| {
+            recovered
+                .responses
+                .extend((first_sequence..).map(|sequence| (author, sequence)).zip(responses));
+        };
     match entry {
-        OperationLogEntry::LegacyResponseHashes { first, digests } => {
+        OperationLogEntry::LegacyResponseHashes { first_sequence, hashes: digests } => {
             let logged = |digest| LoggedResponse {
                 response: TentativeResponse::Hash(digest),
-                release: None,
+                app_version: None,
             };
-            add_responses(first, &mut digests.into_iter().map(logged));
+            add_responses(first_sequence, &mut digests.into_iter().map(logged));
         }
-        OperationLogEntry::Responses { release, first, responses } => {
-            let logged = |response| LoggedResponse { response, release: Some(release) };
-            add_responses(first, &mut responses.into_iter().map(logged));
+        OperationLogEntry::Responses { app_version, first_sequence, responses } => {
+            let logged = |response| LoggedResponse { response, app_version: Some(app_version) };
+            add_responses(first_sequence, &mut responses.into_iter().map(logged));
         }
         OperationLogEntry::RemoteOperation(operation, logged) => {
             recovered.responses.insert((operation.author, operation.sequence), logged);
             recovered.operations.push(operation);
         }
         OperationLogEntry::Start { incarnation } => recovered.previous_incarnation = incarnation,
-        OperationLogEntry::ResponsesComplete { since } => {
+        OperationLogEntry::ResponsesComplete { since_incarnation: since } => {
             state.responses_complete_since = Some(since);
         }
         OperationLogEntry::Notice(notice) => {
@@ -121,11 +124,11 @@ fn replay_entry(
             (state.outbox.state, state.records_peer_responses) = (outbox_state, true);
         }
         OperationLogEntry::Operation(operation) => recovered.operations.push(operation),
-        OperationLogEntry::MinNoticeNumber(from) => state.feed.raise_next_number(from),
+        OperationLogEntry::MinNoticeNumber(min_number) => state.feed.raise_next_number(min_number),
         OperationLogEntry::Ceiling(_)
         | OperationLogEntry::Finality(_)
         | OperationLogEntry::Members(_)
-        | OperationLogEntry::InitialRelease(_)
+        | OperationLogEntry::InitialAppVersion(_)
         | OperationLogEntry::ClusterId(_)
         | OperationLogEntry::Acceptor(_)
         | OperationLogEntry::Excluded { .. }

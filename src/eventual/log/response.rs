@@ -27,25 +27,25 @@ pub(crate) enum TentativeResponse {
     Hash(u64),
     /// A response to a write with a checked idempotency key. It is also revoked if the key belongs
     /// to a different command in the final order.
-    Checked(Box<TentativeResponse>),
+    KeyChecked(Box<TentativeResponse>),
 }
 
 impl TentativeResponse {
     pub(crate) fn from_outcome(outcome: &Outcome) -> Self {
-        match outcome.len() <= FULL_RESPONSE_BYTES_MAX {
+        match outcome.response_len() <= FULL_RESPONSE_BYTES_MAX {
             true => Self::Full(outcome.clone()),
             false => Self::Hash(outcome.digest()),
         }
     }
 
-    /// Returns the response without its `Checked` wrapper.
+    /// Returns the response without its `KeyChecked` wrapper.
     pub(crate) fn inner(&self) -> &Self {
-        if let Self::Checked(response) = self { response } else { self }
+        if let Self::KeyChecked(response) = self { response } else { self }
     }
 
     /// Returns the number of response bytes stored.
     pub(crate) fn len(&self) -> usize {
-        if let Self::Full(outcome) = self.inner() { outcome.len() } else { 0 }
+        if let Self::Full(outcome) = self.inner() { outcome.response_len() } else { 0 }
     }
 
     /// Returns whether `outcome` equals the recorded response.
@@ -53,7 +53,7 @@ impl TentativeResponse {
         match self {
             Self::Full(recorded) => recorded == outcome,
             Self::Hash(hash) => outcome.digest() == *hash,
-            Self::Checked(response) => response.matches(outcome),
+            Self::KeyChecked(response) => response.matches(outcome),
         }
     }
 
@@ -62,7 +62,7 @@ impl TentativeResponse {
     pub(crate) fn is_extended_by(&self, outcome: &Outcome) -> bool {
         match (self.inner(), outcome) {
             (Self::Full(Outcome::Response(recorded)), Outcome::Response(current)) => {
-                payload::extends(current, recorded)
+                payload::only_adds_fields(current, recorded)
             }
             _ => self.matches(outcome),
         }
@@ -73,7 +73,7 @@ impl TentativeResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LoggedResponse {
     pub(crate) response: TentativeResponse,
-    pub(crate) release: Option<u32>,
+    pub(crate) app_version: Option<u32>,
 }
 
 /// Recorded responses, keyed by the operation's author and sequence number.
@@ -81,10 +81,10 @@ pub(crate) type LoggedResponses = BTreeMap<(ReplicaId, u64), LoggedResponse>;
 
 impl LoggedResponse {
     /// Returns whether the response agrees with `outcome`, as computed by application version
-    /// `release`. If the versions differ, either side may have additional fields.
-    pub(crate) fn agrees_with(&self, outcome: &Outcome, release: u32) -> bool {
+    /// `app_version`. If the versions differ, either side may have additional fields.
+    pub(crate) fn agrees_with(&self, outcome: &Outcome, app_version: u32) -> bool {
         match self.response.inner() {
-            TentativeResponse::Full(recorded) if self.release != Some(release) => {
+            TentativeResponse::Full(recorded) if self.app_version != Some(app_version) => {
                 self.response.is_extended_by(outcome)
                     || TentativeResponse::Full(outcome.clone()).is_extended_by(recorded)
             }

@@ -56,7 +56,7 @@ pub(crate) struct RevocationFeed {
     /// Notice numbers by the operation's author and sequence number.
     by_operation: BTreeMap<(ReplicaId, u64), u64>,
     /// The highest notice number that a consumer has acknowledged.
-    acked: u64,
+    acked_number: u64,
 }
 
 /// Maps a random value to a large notice number that still fits in a JavaScript number.
@@ -81,19 +81,19 @@ impl RevocationFeed {
     }
 
     /// Raises the lower bound for the next notice number.
-    pub(crate) fn raise_next_number(&mut self, from: u64) {
-        self.min_next_number = self.min_next_number.max(from);
+    pub(crate) fn raise_next_number(&mut self, min_number: u64) {
+        self.min_next_number = self.min_next_number.max(min_number);
     }
 
     /// Assigns numbers to new notices, and drops those that are already in the feed.
     pub(crate) fn assign_numbers(&self, revoked: Vec<RevocationNotice>) -> Vec<RevocationNotice> {
-        let fresh = revoked
+        let new_notices = revoked
             .into_iter()
             .filter(|r| !self.by_operation.contains_key(&(r.author, r.sequence)));
-        let first =
+        let first_number =
             self.by_number.last_key_value().map_or(self.min_next_number, |(last, _)| last + 1);
-        (first.max(self.min_next_number)..)
-            .zip(fresh)
+        (first_number.max(self.min_next_number)..)
+            .zip(new_notices)
             .map(|(number, revoked)| RevocationNotice { number, ..revoked })
             .collect()
     }
@@ -148,7 +148,9 @@ impl RevocationFeed {
         let mut bytes = 0;
         let fits = |notice: &&RevocationNotice| {
             let before = bytes;
-            bytes += size_of::<RevocationNotice>() + notice.command.len() + notice.outcome.len();
+            bytes += size_of::<RevocationNotice>()
+                + notice.command.len()
+                + notice.outcome.response_len();
             before == 0 || bytes <= BATCH_BYTES_MAX
         };
         let next = self.by_number.range(number + 1..).map(|(_, notice)| notice);
@@ -158,10 +160,10 @@ impl RevocationFeed {
     /// Acknowledges the notices up to `number`. Returns the operations of the newly acknowledged
     /// ones.
     pub(super) fn ack(&mut self, number: u64) -> Vec<(ReplicaId, u64)> {
-        if number <= self.acked || !self.by_number.contains_key(&number) {
+        if number <= self.acked_number || !self.by_number.contains_key(&number) {
             return Vec::new();
         }
-        let from = std::mem::replace(&mut self.acked, number) + 1;
+        let from = std::mem::replace(&mut self.acked_number, number) + 1;
         self.by_number.range(from..=number).map(|(_, it)| (it.author, it.sequence)).collect()
     }
 

@@ -84,7 +84,7 @@ impl OperationLog {
         &self,
         covered: &VersionVector,
         local: VersionVector,
-        done: FlushCallback,
+        on_durable: FlushCallback,
     ) {
         let outbox_state = {
             let outbox = &mut self.state().outbox;
@@ -92,7 +92,7 @@ impl OperationLog {
             outbox.mark_local_unknown(local);
             outbox.state.clone()
         };
-        self.append_entries(&[OperationLogEntry::Outbox(outbox_state)], done);
+        self.append_entries(&[OperationLogEntry::Outbox(outbox_state)], on_durable);
     }
 
     /// Persists a new finality record, preceded by the revocations that it causes.
@@ -100,7 +100,7 @@ impl OperationLog {
         &self,
         finality: FinalityRecord,
         batch: RevocationBatch,
-        done: FlushCallback,
+        on_durable: FlushCallback,
     ) {
         let mut entries = self.update_outbox(|state| {
             state.metadata.finality = finality.clone();
@@ -112,23 +112,23 @@ impl OperationLog {
                 .collect()
         });
         entries.push(OperationLogEntry::Finality(finality));
-        self.append_entries(&entries, done);
+        self.append_entries(&entries, on_durable);
     }
 
     /// Persists a new membership, and the removed members whose notices this node now delivers.
-    /// `before` holds the previous members' IDs, and `version_vector` is this node's version
+    /// `previous_ids` holds the previous members' IDs, and `version_vector` is this node's version
     /// vector.
     pub(crate) fn save_members(
         &self,
-        before: &BTreeSet<u64>,
+        previous_ids: &BTreeSet<u64>,
         next: &EventualMembership,
         version_vector: &VersionVector,
-        done: FlushCallback,
+        on_durable: FlushCallback,
     ) {
         self.update_outbox_state(|state| {
-            state.outbox.on_membership_change((before, &next.ids()), version_vector);
+            state.outbox.on_membership_change((previous_ids, &next.ids()), version_vector);
         });
-        for removed in before
+        for removed in previous_ids
             .difference(&next.ids())
             .filter(|removed| self.state().outbox.may_miss_notices_of(**removed))
         {
@@ -138,43 +138,45 @@ impl OperationLog {
                  receive all of that node's responses. Some notices may never be delivered"
             );
         }
-        self.save_metadata(OperationLogEntry::Members(next.clone()), done);
+        self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);
     }
 
     /// Adds to this node's feed the unacknowledged notices of the members whose successor it is.
-    /// `orphans` are further incarnations to adopt, because their disks were lost. Calls `done` to
+    /// `orphans` are further incarnations to adopt, because their disks were lost. Calls `on_durable` to
     /// create the fsync callback only if there is something to log.
-    pub(crate) fn take_over_notices(
+    pub(crate) fn publish_adopted_notices(
         &self,
         orphans: Vec<ReplicaId>,
-        done: impl FnOnce() -> FlushCallback,
+        on_durable: impl FnOnce() -> FlushCallback,
     ) {
         let entries = self.update_outbox(|state| {
             state.outbox.adopt(orphans);
-            let notices = state.outbox.take_over();
+            let notices = state.outbox.claim_adopted_notices();
             state.publish_notices(notices)
         });
         if !entries.is_empty() {
-            self.append_entries(&entries, done());
+            self.append_entries(&entries, on_durable());
         }
     }
 
     /// Returns, for each author, how far its notices have been acknowledged on any node.
     pub(crate) fn acked_notices(&self) -> VersionVector {
-        self.state().outbox.state.acked.clone()
+        self.state().outbox.state.acked_up_to.clone()
     }
 
     /// Merges the acknowledgements that a peer reported.
     pub(crate) fn merge_acks(&self, acked: VersionVector) {
         if !acked.is_empty() {
-            self.update_outbox_state(|state| merge_into(&mut state.outbox.state.acked, acked));
+            self.update_outbox_state(|state| {
+                merge_into(&mut state.outbox.state.acked_up_to, acked)
+            });
         }
     }
 
     /// Acknowledges this node's notices up to `number`.
     pub(crate) fn ack_notices(&self, number: u64) {
         self.update_outbox_state(|state| {
-            merge_into(&mut state.outbox.state.acked, state.feed.ack(number));
+            merge_into(&mut state.outbox.state.acked_up_to, state.feed.ack(number));
         });
     }
 }

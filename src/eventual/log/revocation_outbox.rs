@@ -53,18 +53,18 @@ pub(crate) struct RevokedResponse {
 pub(crate) struct RevocationBatch {
     pub(crate) revoked: Vec<RevokedResponse>,
     /// For each author, the last operation whose response this node never received.
-    pub(crate) unknown: VersionVector,
+    pub(crate) unknown_up_to: VersionVector,
 }
 
 /// The outbox's durable state. Each version vector is a watermark: one sequence number per author.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutboxState {
     /// Responses up to here may have been revoked without this node knowing.
-    unknown: VersionVector,
+    unknown_up_to: VersionVector,
     /// Notices up to here have been acknowledged on some node.
-    pub(crate) acked: VersionVector,
+    pub(crate) acked_up_to: VersionVector,
     /// This node has already taken over the notices up to here.
-    taken_over: VersionVector,
+    claimed_up_to: VersionVector,
     /// The removed members whose notices this node delivers.
     adopted_nodes: BTreeSet<u64>,
     /// Earlier incarnations whose notices this node delivers, where the node ID is in use again.
@@ -77,7 +77,7 @@ type OperationId = (ReplicaId, u64);
 /// The most recent revoked responses of all nodes, and which of them this node must deliver.
 #[derive(Debug, Default)]
 pub(crate) struct RevocationOutbox {
-    node: u64,
+    node_id: u64,
     pub(super) state: OutboxState,
     revoked: BTreeMap<OperationId, RevokedResponse>,
     /// Insertion order, for evicting the oldest.
@@ -88,7 +88,7 @@ pub(crate) struct RevocationOutbox {
 
 impl RevocationOutbox {
     pub(super) fn new(node: u64) -> Self {
-        Self { node, ..Self::default() }
+        Self { node_id: node, ..Self::default() }
     }
 
     /// Records the revocations of a finality step. Returns those that were not known yet, and the
@@ -97,21 +97,22 @@ impl RevocationOutbox {
         &mut self,
         batch: RevocationBatch,
     ) -> (Vec<RevokedResponse>, Vec<RevocationNotice>) {
-        self.mark_remote_unknown(&batch.unknown);
+        self.mark_remote_unknown(&batch.unknown_up_to);
         let (mut added, mut notices) = (Vec::new(), Vec::new());
         for mut revoked in batch.revoked {
             let RevocationNotice { author, sequence, .. } = revoked.notice;
-            let first = self
+            let earlier_attempt = self
                 .by_command
                 .get(&revoked.command_id)
-                .filter(|first| **first != (author, sequence));
-            let first = first.and_then(|first| self.revoked.get(first));
+                .filter(|earlier_attempt| **earlier_attempt != (author, sequence));
+            let earlier_attempt =
+                earlier_attempt.and_then(|earlier_attempt| self.revoked.get(earlier_attempt));
             // A retry needs no notice if an earlier attempt has one with the same outcome.
             // Injected bug: delivers a notice for every attempt.
-            revoked.is_duplicate &= first
+            revoked.is_duplicate &= earlier_attempt
                 .is_some_and(|it| it.notice.outcome == revoked.notice.outcome)
                 && !bug_injected(Bug::LetterTwice);
-            if author.node == self.node && !revoked.is_duplicate {
+            if author.node == self.node_id && !revoked.is_duplicate {
                 notices.push(revoked.notice.clone());
             }
             added.extend(self.insert(revoked.clone()).then_some(revoked));
@@ -138,23 +139,26 @@ impl RevocationOutbox {
                 self.by_command.remove(&old.command_id);
             }
             // The evicted outcome becomes unknown, unless it is also in this node's own feed.
-            if oldest.0.node != self.node || old.is_duplicate {
-                merge_into(&mut self.state.unknown, [oldest]);
+            if oldest.0.node != self.node_id || old.is_duplicate {
+                merge_into(&mut self.state.unknown_up_to, [oldest]);
             }
         }
         true
     }
 
-    /// Marks the outcomes of other nodes' responses up to `upto` as unknown.
-    pub(super) fn mark_remote_unknown(&mut self, upto: &VersionVector) {
-        let others = upto.iter().filter(|(author, _)| author.node != self.node);
-        merge_into(&mut self.state.unknown, others.map(|(author, sequence)| (*author, *sequence)));
+    /// Marks the outcomes of other nodes' responses up to `up_to` as unknown.
+    pub(super) fn mark_remote_unknown(&mut self, up_to: &VersionVector) {
+        let others = up_to.iter().filter(|(author, _)| author.node != self.node_id);
+        merge_into(
+            &mut self.state.unknown_up_to,
+            others.map(|(author, sequence)| (*author, *sequence)),
+        );
     }
 
-    /// Marks the outcomes of this node's responses up to `upto` as unknown, because a snapshot
+    /// Marks the outcomes of this node's responses up to `up_to` as unknown, because a snapshot
     /// covers them.
-    pub(super) fn mark_local_unknown(&mut self, upto: VersionVector) {
-        merge_into(&mut self.state.unknown, upto);
+    pub(super) fn mark_local_unknown(&mut self, up_to: VersionVector) {
+        merge_into(&mut self.state.unknown_up_to, up_to);
     }
 
     /// Returns the revocation of a final operation, if one is recorded.
@@ -165,7 +169,7 @@ impl RevocationOutbox {
     /// Returns whether a response may have been revoked even though [`get`](Self::get) finds
     /// nothing.
     pub(crate) fn is_unknown(&self, author: ReplicaId, sequence: u64) -> bool {
-        contains_op(&self.state.unknown, author, sequence)
+        contains_op(&self.state.unknown_up_to, author, sequence)
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &RevokedResponse> {
@@ -182,7 +186,7 @@ impl RevocationOutbox {
         let OutboxState { adopted_nodes: nodes, adopted_authors: authors, .. } = &mut self.state;
         // The successor is the remaining member with the lowest ID.
         // Injected bug: no member takes over a removed member's notices.
-        if before.intersection(after).next() == Some(&self.node) && !bug_injected(Bug::NoHeir) {
+        if before.intersection(after).next() == Some(&self.node_id) && !bug_injected(Bug::NoHeir) {
             nodes.extend(before.difference(after));
             // On a removal, also adopt every other former member. The removed node may have been
             // their successor, or they may have been on the losing side of a split brain.
@@ -214,19 +218,23 @@ impl RevocationOutbox {
     /// responses.
     pub(super) fn may_miss_notices_of(&self, node: u64) -> bool {
         self.state.adopted_nodes.contains(&node)
-            && self.state.unknown.keys().any(|author| author.node == node)
+            && self.state.unknown_up_to.keys().any(|author| author.node == node)
     }
 
     /// Takes over the unacknowledged notices of the authors whose successor is this node. Each
     /// notice is returned only once.
-    pub(super) fn take_over(&mut self) -> Vec<RevocationNotice> {
+    pub(super) fn claim_adopted_notices(&mut self) -> Vec<RevocationNotice> {
         let OutboxState {
-            acked, taken_over, adopted_nodes: nodes, adopted_authors: authors, ..
+            acked_up_to: acked,
+            claimed_up_to: taken_over,
+            adopted_nodes: nodes,
+            adopted_authors: authors,
+            ..
         } = &mut self.state;
         let mut notices = Vec::new();
         // Visit each author once, jumping over its range of revocations.
-        let mut next = self.revoked.keys().next().map(|(author, _)| *author);
-        while let Some(author) = next.filter(|_| !nodes.is_empty() || !authors.is_empty()) {
+        let mut next_author = self.revoked.keys().next().map(|(author, _)| *author);
+        while let Some(author) = next_author.filter(|_| !nodes.is_empty() || !authors.is_empty()) {
             let end = (author, u64::MAX);
             if nodes.contains(&author.node) || authors.contains(&author) {
                 let watermark =
@@ -237,7 +245,7 @@ impl RevocationOutbox {
                 );
             }
             let later = self.revoked.range((Excluded(end), Unbounded));
-            next = later.map(|((author, _), _)| *author).next();
+            next_author = later.map(|((author, _), _)| *author).next();
         }
         merge_into(taken_over, notices.iter().map(|notice| (notice.author, notice.sequence)));
         notices

@@ -14,7 +14,7 @@ use super::{Operation, RecoveredLog, recovery, response::TentativeResponse};
 use crate::{
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     encoding::payload,
     error::{Error, StartError},
@@ -27,7 +27,7 @@ use crate::{
 /// [`unreplicated_writes`].
 #[derive(Clone)]
 pub struct UnreplicatedWrite {
-    accepted: Time,
+    accepted_at: Time,
     client: Option<String>,
     command: Bytes,
     response: Option<Bytes>,
@@ -36,7 +36,7 @@ pub struct UnreplicatedWrite {
 impl UnreplicatedWrite {
     /// Returns the time at which the node accepted the write.
     pub fn accepted(&self) -> Time {
-        self.accepted
+        self.accepted_at
     }
 
     /// Returns the name of the client that sent the write. See [`At::client`](crate::At::client).
@@ -104,7 +104,7 @@ fn format_utc(time: Time) -> String {
 
 impl fmt::Display for UnreplicatedWrite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}  {}", format_utc(self.accepted), to_json(&self.command))?;
+        write!(f, "{}  {}", format_utc(self.accepted_at), to_json(&self.command))?;
         match &self.response {
             Some(response) => write!(f, "  response: {}", to_json(response)),
             None => Ok(()),
@@ -115,7 +115,7 @@ impl fmt::Display for UnreplicatedWrite {
 impl Serialize for UnreplicatedWrite {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut out = serializer.serialize_struct("UnreplicatedWrite", 4)?;
-        out.serialize_field("accepted_ms", &self.accepted.as_millis())?;
+        out.serialize_field("accepted_ms", &self.accepted_at.as_millis())?;
         out.serialize_field("client", &self.client)?;
         out.serialize_field("command", &to_json(&self.command))?;
         out.serialize_field("response", &self.response.as_deref().map(to_json))?;
@@ -163,18 +163,21 @@ fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<Unrep
     // The random seed (0) is irrelevant, because no new incarnation starts.
     let (_, RecoveredLog { metadata, operations, mut responses, .. }) =
         recovery::recover(log, node, 0)?;
-    let is_replicated = |operation: &Operation| match &metadata.exclusion {
+    let is_replicated = |operation: &Operation| match &metadata.replicated_at_exclusion {
         Some(replicated) => {
-            replicated.get(&operation.author).is_some_and(|upto| operation.sequence <= *upto)
+            replicated.get(&operation.author).is_some_and(|up_to| operation.sequence <= *up_to)
         }
         // Without the peers' version vector, assume that final and remote operations are safe.
-        None => operation.timestamp <= metadata.finality.upto || operation.author.node != node,
+        None => {
+            operation.timestamp <= metadata.finality.final_up_to || operation.author.node != node
+        }
     };
     let unreplicated = operations.into_iter().filter(|operation| !is_replicated(operation));
     let writes = unreplicated.filter_map(|operation| {
         let Operation { author, sequence, timestamp, payload } = operation;
         let proposal = Proposal::from_bytes(payload).ok()?;
-        let is_command = matches!(proposal.origin(), Origin::Session { .. } | Origin::Keyed { .. });
+        let is_command =
+            matches!(proposal.kind(), ProposalKind::Session { .. } | ProposalKind::Keyed { .. });
         let response = match responses
             .remove(&(author, sequence))
             .map(|logged| logged.response.inner().clone())
@@ -184,10 +187,10 @@ fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<Unrep
         };
         let hlc_offset_ms = metadata
             .hlc_offset
-            .filter(|offset| offset.from <= timestamp)
-            .map_or(0, |offset| offset.ms);
+            .filter(|offset| offset.effective_from <= timestamp)
+            .map_or(0, |offset| offset.offset_ms);
         is_command.then(|| UnreplicatedWrite {
-            accepted: Time::from_millis(timestamp.wall_ms().saturating_sub(hlc_offset_ms)),
+            accepted_at: Time::from_millis(timestamp.wall_ms().saturating_sub(hlc_offset_ms)),
             client: proposal.client().map(str::to_owned),
             command: Bytes::copy_from_slice(proposal.command()),
             response,

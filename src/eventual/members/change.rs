@@ -37,7 +37,7 @@ use crate::{
     error_code::ErrorCode,
     eventual::{
         context::EventualContext,
-        store::{ReplicaStore, log_failure},
+        store::{ReplicaStore, log_write_error},
         sync::{peer_errors::GRACE_PERIOD, sender::SyncSender},
     },
     runtime::{self, Instant, Runtime},
@@ -84,8 +84,8 @@ impl<R: Runtime> MembershipService<R> {
     async fn add_member(&self, node: u64, addr: String) -> Result<(), Error> {
         self.check_addr_unused(node, &addr)?;
         self.change_membership(|members| {
-            let listed = members.nodes.get(&node) == Some(&addr);
-            (!listed).then(|| members.with_node(R::random_below(u64::MAX), node, addr.clone()))
+            let is_member = members.nodes.get(&node) == Some(&addr);
+            (!is_member).then(|| members.with_node(R::random_below(u64::MAX), node, addr.clone()))
         })
         .await
     }
@@ -94,19 +94,19 @@ impl<R: Runtime> MembershipService<R> {
     async fn remove_member(&self, node: u64) -> Result<(), Error> {
         self.check_removable(node)?;
         self.change_membership(|members| {
-            let listed = members.nodes.contains_key(&node);
-            listed.then(|| members.without_node(R::random_below(u64::MAX), node))
+            let is_member = members.nodes.contains_key(&node);
+            is_member.then(|| members.without_node(R::random_below(u64::MAX), node))
         })
         .await
     }
 
     /// Replaces a member that is no longer running with a new one.
-    async fn replace_member(&self, lost: u64, node: u64, addr: String) -> Result<(), Error> {
-        self.check_removable(lost)?;
+    async fn replace_member(&self, lost_id: u64, node: u64, addr: String) -> Result<(), Error> {
+        self.check_removable(lost_id)?;
         self.check_addr_unused(node, &addr)?;
-        let moves =
+        let changes_addr =
             self.context.membership().members.nodes.get(&node).is_some_and(|known| *known != addr);
-        if moves
+        if changes_addr
             && self.store.with_replica(|replica| {
                 Ok(node == self.context.identity.node || replica.is_reachable(node))
             })?
@@ -117,9 +117,9 @@ impl<R: Runtime> MembershipService<R> {
         }
         self.change_membership(|members| {
             let is_done =
-                members.nodes.get(&node) == Some(&addr) && !members.nodes.contains_key(&lost);
+                members.nodes.get(&node) == Some(&addr) && !members.nodes.contains_key(&lost_id);
             let id = R::random_below(u64::MAX);
-            (!is_done).then(|| members.without_node(id, lost).with_node(id, node, addr.clone()))
+            (!is_done).then(|| members.without_node(id, lost_id).with_node(id, node, addr.clone()))
         })
         .await
     }
@@ -144,8 +144,10 @@ impl<R: Runtime> MembershipService<R> {
     /// Rejects an address at which another member is running.
     fn check_addr_unused(&self, node: u64, addr: &str) -> Result<(), Error> {
         let members = self.context.membership().members.clone();
-        let mut same_addr =
-            members.nodes.iter().filter(|(other, at)| **other != node && *at == addr);
+        let mut same_addr = members
+            .nodes
+            .iter()
+            .filter(|(other, other_addr)| **other != node && *other_addr == addr);
         let node_id = self.context.identity.node;
         match self.store.with_replica(|replica| {
             Ok(same_addr.find(|(other, _)| **other == node_id || replica.is_reachable(**other)))
@@ -242,7 +244,7 @@ impl<R: Runtime> MembershipService<R> {
         // A new node has no data to defend. Any other node may overrule a forced recovery that
         // removed it.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
-        let before = {
+        let previous_ids = {
             let membership = &mut *self.context.membership();
             let is_overruled =
                 next.nodes.contains_key(&node_id) && membership.members.is_overruled_by(&next);
@@ -265,7 +267,7 @@ impl<R: Runtime> MembershipService<R> {
                 )));
             }
             // Wait briefly before stopping: a peer may know a membership that supersedes this one.
-            if self.split_brain.note_exclusion() < GRACE_PERIOD {
+            if self.split_brain.start_or_read_exclusion_timer() < GRACE_PERIOD {
                 return Err(Error::Unavailable(format!(
                     "node {node_id} is checking with its peers whether it was removed"
                 )));
@@ -282,18 +284,22 @@ impl<R: Runtime> MembershipService<R> {
             Ok((replica.version_vector().clone(), replica.drained_peers()))
         })?;
         // A new node's configured `peers` are not a previous membership, so infer no removals.
-        let before = if is_new { next.ids() } else { before };
+        let previous_ids = if is_new { next.ids() } else { previous_ids };
         let saved = self
             .store
-            .persist(|log, done| log.save_members(&before, &next, &version_vector, done))
+            .persist(|log, on_durable| {
+                log.save_members(&previous_ids, &next, &version_vector, on_durable)
+            })
             .await;
         if let Err(error) = saved {
-            let reason = log_failure(&error);
+            let reason = log_write_error(&error);
             self.context.halt(reason.clone());
             return Err(Error::Unknown(reason.text));
         }
         tracing::info!(node = node_id, members = ?next.nodes, "membership changed");
-        for removed in before.difference(&next.ids()).filter(|removed| !drained.contains(removed)) {
+        for removed in
+            previous_ids.difference(&next.ids()).filter(|removed| !drained.contains(removed))
+        {
             tracing::warn!(
                 node = node_id,
                 "node {removed} was removed without handing over its writes to this node, so its \
@@ -328,7 +334,7 @@ impl<R: Runtime> MembershipService<R> {
             let is_leaving = |node: &u64| self.store.replica().is_peer_draining(*node);
             let should_retry =
                 result.as_ref().is_err_and(|error| error.code() == ErrorCode::NotNow)
-                    && removed_by(&op).iter().any(is_leaving);
+                    && nodes_removed_by(&op).iter().any(is_leaving);
             if !should_retry || R::Instant::now() >= deadline {
                 return result;
             }
@@ -338,8 +344,8 @@ impl<R: Runtime> MembershipService<R> {
 
     /// Makes one attempt at an admin operation, and rejects those that need strong mode.
     async fn try_admin_op(&self, op: AdminRequest) -> Result<(), Error> {
-        let stored = |node| self.context.membership().members.nodes.get(&node).cloned();
-        let op = op.with_valid_address(&*self.context.transport, stored)?;
+        let current_addr_of = |node| self.context.membership().members.nodes.get(&node).cloned();
+        let op = op.with_valid_address(&*self.context.transport, current_addr_of)?;
         match op {
             AdminRequest::Add { node, addr } => self.add_member(node, addr).await,
             AdminRequest::Remove { node } => self.remove_member(node).await,
@@ -374,7 +380,7 @@ impl<R: Runtime> MembershipService<R> {
         &self,
         request: &PaxosRequest,
     ) -> Result<PaxosResponse, Error> {
-        if cluster_ids_compatible(request.cluster, self.store.cluster_id()) {
+        if cluster_ids_compatible(request.cluster_id, self.store.cluster_id()) {
             // If this fails, the response reports the mismatch.
             let _ = self.adopt_membership(request.current.clone()).await;
         }
@@ -383,7 +389,7 @@ impl<R: Runtime> MembershipService<R> {
 }
 
 /// Returns the members that an admin operation removes.
-pub(in crate::eventual) fn removed_by(op: &AdminRequest) -> Vec<u64> {
+pub(in crate::eventual) fn nodes_removed_by(op: &AdminRequest) -> Vec<u64> {
     match op {
         AdminRequest::Remove { node } | AdminRequest::Replace { lost: node, .. } => vec![*node],
         AdminRequest::Recover { lost } => lost.iter().copied().collect(),

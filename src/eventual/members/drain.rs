@@ -37,7 +37,7 @@ impl<R: Runtime> Drainer<R> {
     }
 
     /// Drains for up to `timeout`. Returns whether this node can be removed without losing writes.
-    pub(crate) async fn hand_over(&self, timeout: Duration) -> bool {
+    pub(crate) async fn drain_for_removal(&self, timeout: Duration) -> bool {
         // Callers retry in a loop, which must not starve other tasks.
         yield_now().await;
         self.start_draining();
@@ -52,7 +52,7 @@ impl<R: Runtime> Drainer<R> {
 
     /// Drains before a shutdown. Any peer's copy is enough here, because nodes that merely shut
     /// down are expected to return.
-    pub(in crate::eventual) async fn drain(&self) {
+    pub(in crate::eventual) async fn drain_for_shutdown(&self) {
         self.start_draining();
         if bug_injected(Bug::LeavesAtOnce) {
             // Injected bug: shuts down without replicating the remaining writes.

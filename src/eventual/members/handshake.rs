@@ -53,9 +53,9 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::eventual) struct HandshakeRequest {
     pub(super) mode: Mode,
-    pub(super) node: u64,
+    pub(super) node_id: u64,
     /// The caller's disk ID.
-    pub(super) disk: u64,
+    pub(super) disk_id: u64,
     pub(super) members: EventualMembership,
 }
 
@@ -65,21 +65,21 @@ pub(crate) struct HandshakeResponse {
     /// The responder's node ID and incarnation.
     pub(super) author: ReplicaId,
     /// The responder's disk ID.
-    disk: u64,
+    disk_id: u64,
     pub(super) members: EventualMembership,
     /// Whether the caller's disk has been retired.
-    pub(super) retired: bool,
+    pub(super) is_caller_retired: bool,
     /// The caller's highest closed timestamp known to the responder, in case the caller's disk was
     /// rolled back.
     caller_closed_timestamp: HlcTimestamp,
     /// The responder's wall clock. The caller compares clocks before it closes any timestamp.
     pub(super) wall_ms: u64,
     /// The responder's application version, or `None` if its build does not report one.
-    pub(crate) release: Option<u32>,
+    pub(crate) app_version: Option<u32>,
     /// The application version for operations that precede the first agreed version, if known.
-    pub(crate) initial_release: Option<u32>,
+    pub(crate) initial_app_version: Option<u32>,
     /// The responder's cluster ID, or 0 if it knows none yet.
-    pub(crate) cluster: u64,
+    pub(crate) cluster_id: u64,
     /// The number of operations that each of the caller's recent incarnations reported accepting.
     pub(crate) caller_op_counts: Vec<(ReplicaId, u64)>,
     /// The responder's version vector.
@@ -93,9 +93,9 @@ pub(crate) struct HandshakeResponse {
 // Each line gives the protocol version that added a field, and its default for older peers.
 versioned::added_fields! {
     HandshakeResponse {
-        6 release = None;
-        6 initial_release = None;
-        6 cluster = 0;
+        6 app_version = None;
+        6 initial_app_version = None;
+        6 cluster_id = 0;
         6 caller_op_counts = Vec::new();
         6 version_vector = VersionVector::new();
         11 protocol_version = 0;
@@ -130,21 +130,21 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// Validates a peer's handshake, adopts its membership if that is newer, and describes this
-    /// node. `request` is the message's header word, which identifies the caller's cluster.
+    /// node. `header` is the message's header word, which identifies the caller's cluster.
     pub(in crate::eventual) async fn handle_handshake(
         &self,
         handshake: HandshakeRequest,
-        request: u128,
+        header: u128,
     ) -> Result<HandshakeResponse, Error> {
-        let HandshakeRequest { node, disk, members, .. } = handshake;
+        let HandshakeRequest { node_id: node, disk_id, members, .. } = handshake;
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         // Check this first. Adopting another cluster's membership could make this node stop.
-        if !protocol_version::may_be_from(request, log.cluster_id()) {
+        if !protocol_version::may_be_from_cluster(header, log.cluster_id()) {
             return Err(other_cluster_error(&format!("the calling node {node}")));
         }
         let is_duplicate = self
             .store
-            .with_replica(|r| Ok(!r.is_retired(disk) && r.runs_on_other_disk(node, disk)))?;
+            .with_replica(|r| Ok(!r.is_retired(disk_id) && r.runs_on_other_disk(node, disk_id)))?;
         if is_duplicate {
             let addr =
                 self.context.membership().members.nodes.get(&node).cloned().unwrap_or_default();
@@ -158,19 +158,20 @@ impl<R: Runtime> HandshakeService<R> {
         let members = self.context.membership().members.clone();
         self.store.with_replica(|replica| {
             // Injected bug: lets a retired disk rejoin.
-            let retired = replica.is_retired(disk) && !bug_injected(Bug::RetiredReturns);
+            let is_caller_retired =
+                replica.is_retired(disk_id) && !bug_injected(Bug::RetiredReturns);
             Ok(HandshakeResponse {
-                release: Some(self.context.machine.release),
-                initial_release: log.initial_release(),
-                cluster: log.cluster_id(),
+                app_version: Some(self.context.machine.app_version),
+                initial_app_version: log.initial_app_version(),
+                cluster_id: log.cluster_id(),
                 caller_op_counts: replica.op_counts_of(node),
                 version_vector: replica.version_vector().clone(),
                 protocol_version: PROTOCOL_VERSION,
                 uptime_ms: self.context.wall_clock.uptime_ms().unsigned_abs(),
                 author: replica.author(),
-                disk: self.context.identity.disk,
+                disk_id: self.context.identity.disk,
                 members,
-                retired,
+                is_caller_retired,
                 caller_closed_timestamp: replica.highest_closed_by(node),
                 wall_ms: self.context.wall_clock.now_ms(),
             })
@@ -179,13 +180,13 @@ impl<R: Runtime> HandshakeService<R> {
 
     /// Performs the handshake with a peer, validates the response and applies it.
     pub(in crate::eventual) async fn handshake(&self, node: u64, peer: &Peer) -> Result<(), Error> {
-        let sent_at = self.context.wall_clock.uptime_ms();
+        let sent_uptime_ms = self.context.wall_clock.uptime_ms();
         let Some(response) = self.prober.send_handshake(peer, HANDSHAKE_TIMEOUT).await? else {
             // The peer's build predates handshakes.
             return Ok(());
         };
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
-        if !cluster_ids_compatible(response.cluster, log.cluster_id()) {
+        if !cluster_ids_compatible(response.cluster_id, log.cluster_id()) {
             return Err(other_cluster_error(&format!("node {node} at {}", peer.addr)));
         }
         if self.store.with_replica(|replica| {
@@ -205,10 +206,10 @@ impl<R: Runtime> HandshakeService<R> {
         let peer_has_data = !response.version_vector.is_empty();
         let info = PeerHandshake {
             author: response.author,
-            disk: response.disk,
-            release: response.release,
+            disk_id: response.disk_id,
+            app_version: response.app_version,
             // Builds that report no application version have no cluster IDs either.
-            has_cluster_id: response.release.map(|_| response.cluster != 0),
+            has_cluster_id: response.app_version.map(|_| response.cluster_id != 0),
             op_counts: response.caller_op_counts,
             version_vector: response.version_vector,
             protocol_version: response.protocol_version,
@@ -217,10 +218,10 @@ impl<R: Runtime> HandshakeService<R> {
         // removed.
         self.store.with_replica(|replica| Ok(replica.on_handshake(node, info)))??;
         // A peer cannot retire our disk if its membership is outdated or may still be overruled.
-        let local = self.context.membership().members.clone();
-        let may_lose = local.supersedes(&response.members)
-            || response.members.force_removed(self.context.identity.node, &local);
-        if response.retired && !may_lose {
+        let local_members = self.context.membership().members.clone();
+        let peer_may_be_outranked = local_members.supersedes(&response.members)
+            || response.members.has_force_removed(self.context.identity.node, &local_members);
+        if response.is_caller_retired && !peer_may_be_outranked {
             let reason = format!(
                 "this data directory is obsolete, because node {} was removed or has since run \
                  on a different directory. Restart the node on an empty directory. If the node \
@@ -233,21 +234,26 @@ impl<R: Runtime> HandshakeService<R> {
         }
         self.membership.adopt_membership(response.members).await?;
         // Adopt the peer's cluster ID if ours is still unknown (0).
-        if response.cluster != 0 && log.cluster_id() == 0 {
-            self.store.persist_metadata(OperationLogEntry::ClusterId(response.cluster)).await?;
+        if response.cluster_id != 0 && log.cluster_id() == 0 {
+            self.store.persist_metadata(OperationLogEntry::ClusterId(response.cluster_id)).await?;
         }
         // A new node adopts the initial application version of a peer that has data. Between two
         // empty nodes, the lower version wins.
-        let takes_precedence = |initial_release: &u32| {
-            peer_has_data || log.initial_release().is_none_or(|local| *initial_release < local)
+        let takes_precedence = |initial_app_version: &u32| {
+            peer_has_data
+                || log
+                    .initial_app_version()
+                    .is_none_or(|local_members| *initial_app_version < local_members)
         };
-        if let Some(initial_release) = response.initial_release.filter(takes_precedence)
-            && log.initial_release() != Some(initial_release)
+        if let Some(initial_app_version) = response.initial_app_version.filter(takes_precedence)
+            && log.initial_app_version() != Some(initial_app_version)
             && self.store.with_replica(|replica| Ok(replica.is_new()))?
         {
-            self.store.persist_metadata(OperationLogEntry::InitialRelease(initial_release)).await?;
+            self.store
+                .persist_metadata(OperationLogEntry::InitialAppVersion(initial_app_version))
+                .await?;
             self.store.with_replica(|replica| {
-                replica.set_initial_release(initial_release);
+                replica.set_initial_app_version(initial_app_version);
                 Ok(())
             })?;
         }
@@ -255,10 +261,10 @@ impl<R: Runtime> HandshakeService<R> {
             replica.record_clock_sample(
                 node,
                 response.wall_ms,
-                self.context.wall_clock.wall_ms_at(sent_at),
+                self.context.wall_clock.wall_ms_at(sent_uptime_ms),
                 self.context.wall_clock.now_ms(),
             );
-            replica.observe(response.caller_closed_timestamp);
+            replica.observe_timestamp(response.caller_closed_timestamp);
             Ok(())
         })
     }
@@ -286,7 +292,7 @@ impl<R: Runtime> HandshakeService<R> {
         for (node, addr) in removed {
             let peer = Peer { addr, node: Some(node), disk: None };
             if let Ok(Some(response)) = self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await
-                && cluster_ids_compatible(response.cluster, self.store.cluster_id())
+                && cluster_ids_compatible(response.cluster_id, self.store.cluster_id())
             {
                 // A fatal error has already stopped this node. Otherwise the next pass retries.
                 let _ = self.membership.adopt_membership(response.members).await;
@@ -314,7 +320,7 @@ impl<R: Runtime> HandshakeService<R> {
         let others: Vec<_> = self.context.membership().replicators().collect();
         for replicator in others {
             // The next pass retries unreachable members.
-            let _ = self.handshake(replicator.node, &replicator.peer).await;
+            let _ = self.handshake(replicator.node_id, &replicator.peer).await;
         }
     }
 

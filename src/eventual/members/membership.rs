@@ -68,9 +68,9 @@ impl EventualMembership {
         (self.id, self.ids())
     }
 
-    /// Returns a descendant with the same members, and an even ID derived from the random `id`.
-    pub(super) fn child(&self, id: u64) -> Self {
-        let mut next = Self { id: id & !1, ..self.clone() };
+    /// Returns a descendant with the same members, and an even ID derived from the random `random`.
+    pub(super) fn child(&self, random: u64) -> Self {
+        let mut next = Self { id: random & !1, ..self.clone() };
         next.ancestors.insert(self.id);
         next
     }
@@ -82,17 +82,17 @@ impl EventualMembership {
         Self { id: id | 1, ..next }
     }
 
-    /// Returns a descendant in which `node` is a member at `addr`. `id` must be random.
-    pub(super) fn with_node(&self, id: u64, node: u64, addr: String) -> Self {
-        let mut next = self.child(id);
+    /// Returns a descendant in which `node` is a member at `addr`. `random` must be random.
+    pub(super) fn with_node(&self, random: u64, node: u64, addr: String) -> Self {
+        let mut next = self.child(random);
         next.removed.remove(&node);
         next.nodes.insert(node, addr);
         next
     }
 
-    /// Returns a descendant without `node`. `id` must be random.
-    pub(super) fn without_node(&self, id: u64, node: u64) -> Self {
-        let mut next = self.child(id);
+    /// Returns a descendant without `node`. `random` must be random.
+    pub(super) fn without_node(&self, random: u64, node: u64) -> Self {
+        let mut next = self.child(random);
         next.removed.extend(next.nodes.remove(&node).map(|addr| (node, addr)));
         next
     }
@@ -123,23 +123,25 @@ impl EventualMembership {
     pub(super) fn recovery_ages_ms<'a>(
         &'a self,
         other: &'a Self,
-        time_ms: u64,
+        now_ms: u64,
     ) -> impl Iterator<Item = u64> + 'a {
         // Odd IDs come from forced recoveries, and their high bits hold the creation time.
         let times = self.ids_since_fork(other).filter(|id| id & 1 == 1).map(|id| id >> RANDOM_BITS);
-        times.filter(move |at| *at <= time_ms + DAY_MS).map(move |at| time_ms.saturating_sub(at))
+        times
+            .filter(move |recovered_at_ms| *recovered_at_ms <= now_ms + DAY_MS)
+            .map(move |recovered_at_ms| now_ms.saturating_sub(recovered_at_ms))
     }
 
     /// Returns whether this membership descends from `other` through a forced recovery and excludes
     /// `node`.
-    pub(super) fn force_removed(&self, node: u64, other: &Self) -> bool {
+    pub(super) fn has_force_removed(&self, node: u64, other: &Self) -> bool {
         let is_lost = self.ancestors.contains(&other.id) && !self.nodes.contains_key(&node);
         is_lost && self.ids_since_fork(other).any(|id| id & 1 == 1)
     }
 
     /// Returns whether a forced recovery was recent enough that the removed members may reappear.
-    pub(in crate::eventual) fn may_be_overruled(&self, time_ms: u64) -> bool {
-        self.recovery_ages_ms(&Self::default(), time_ms).any(|ago_ms| ago_ms < OVERRULE_WINDOW_MS)
+    pub(in crate::eventual) fn may_be_overruled(&self, now_ms: u64) -> bool {
+        self.recovery_ages_ms(&Self::default(), now_ms).any(|age_ms| age_ms < OVERRULE_WINDOW_MS)
     }
 
     /// Returns whether `next` undoes a forced recovery in this membership's history: it does not
@@ -160,7 +162,7 @@ impl EventualMembership {
 /// A handle to the task that replicates to one peer.
 #[derive(Debug)]
 pub(in crate::eventual) struct Replicator {
-    pub(in crate::eventual) node: u64,
+    pub(in crate::eventual) node_id: u64,
     pub(in crate::eventual) peer: Peer,
     /// Wakes the task when there is something to send.
     pub(in crate::eventual) wake: Notify,
@@ -170,7 +172,7 @@ pub(in crate::eventual) struct Replicator {
 
 impl Replicator {
     /// Returns the last error if one of the two nodes has denied the other's identity.
-    pub(in crate::eventual) fn denial(&self) -> Option<CodedError> {
+    pub(in crate::eventual) fn access_denied_error(&self) -> Option<CodedError> {
         let last_error = self.last_error.lock();
         last_error.as_ref().map(Error::to_coded).filter(|reason| reason.fact == ErrorCode::ShutOut)
     }
@@ -233,9 +235,9 @@ mod tests {
         let (first, then) = (EventualMembership::initial(nodes(&[1, 2, 3])), 1_800_000_000_000);
         let forced =
             first.force_remove(u64::MAX, then, &[2, 3].into()).with_node(8, 4, "n4".into());
-        assert!(forced.force_removed(2, &first) && !forced.force_removed(1, &first));
-        assert!(!forced.force_removed(2, &first.child(6)), "not a descendant");
-        assert!(!first.without_node(8, 2).force_removed(2, &first), "it was voted out");
+        assert!(forced.has_force_removed(2, &first) && !forced.has_force_removed(1, &first));
+        assert!(!forced.has_force_removed(2, &first.child(6)), "not a descendant");
+        assert!(!first.without_node(8, 2).has_force_removed(2, &first), "it was voted out");
         assert_eq!(forced.recovery_ages_ms(&first, then + 7).max(), Some(7));
         assert_eq!(forced.recovery_ages_ms(&first, then - 2 * DAY_MS).max(), None, "in the future");
         assert!(

@@ -28,7 +28,7 @@ pub(crate) struct PaxosRequest {
     /// prepare phase, before any value is accepted.
     pub(in crate::eventual) removed: BTreeSet<u64>,
     /// The cluster ID, or 0 if none is known yet.
-    pub(in crate::eventual) cluster: u64,
+    pub(in crate::eventual) cluster_id: u64,
 }
 
 /// An acceptor's response.
@@ -85,9 +85,9 @@ impl AcceptorState {
 /// Returns whether `agreed` is a quorum of `members`: more than half of it, or exactly half
 /// including the lowest ID.
 pub(in crate::eventual) fn is_quorum(members: &BTreeSet<u64>, agreed: &BTreeSet<u64>) -> bool {
-    let count = 2 * agreed.intersection(members).count();
+    let doubled_votes = 2 * agreed.intersection(members).count();
     let has_lowest = members.first().is_some_and(|lowest| agreed.contains(lowest));
-    count > members.len() || count == members.len() && has_lowest
+    doubled_votes > members.len() || doubled_votes == members.len() && has_lowest
 }
 
 #[cfg(test)]
@@ -125,7 +125,7 @@ mod tests {
             current: before.clone(),
             proposed: next.cloned(),
             removed: BTreeSet::new(),
-            cluster: 0,
+            cluster_id: 0,
         };
         let mut acceptor = AcceptorState::default();
         assert_eq!(

@@ -54,13 +54,13 @@ impl<R: Runtime> PaxosService<R> {
         round: u64,
         rivals: &BTreeSet<u64>,
     ) -> Result<PaxosOutcome, Error> {
-        let all = members.ids();
+        let member_ids = members.ids();
         let mut request = PaxosRequest {
             ballot: (round, self.context.identity.node),
             current: members.clone(),
             proposed: None,
-            removed: all.difference(&proposed.ids()).copied().collect(),
-            cluster: self.store.cluster_id(),
+            removed: member_ids.difference(&proposed.ids()).copied().collect(),
+            cluster_id: self.store.cluster_id(),
         };
         // The first iteration is the prepare phase, and the second is the accept phase.
         let mut next = proposed;
@@ -94,7 +94,7 @@ impl<R: Runtime> PaxosService<R> {
             // Require our own vote, because only its durable promise keeps us from reusing the
             // ballot.
             let has_quorum =
-                is_quorum(&all, &agreed) && agreed.contains(&self.context.identity.node);
+                is_quorum(&member_ids, &agreed) && agreed.contains(&self.context.identity.node);
             // Injected bug: proceeds without a quorum, so both sides of a partition can change the
             // membership.
             if !has_quorum && !bug_injected(Bug::OneSidedList) {
@@ -104,7 +104,7 @@ impl<R: Runtime> PaxosService<R> {
                      members are running and reachable, then retry the change. Use `recover` only \
                      if the other members are permanently lost. Missing votes: {}",
                     agreed.len(),
-                    all.len(),
+                    member_ids.len(),
                     failures.join("; ")
                 );
                 return Err(match request.proposed {
@@ -114,8 +114,8 @@ impl<R: Runtime> PaxosService<R> {
             }
             if request.proposed.is_none() {
                 // A previously accepted value may already be chosen, so it replaces ours.
-                let last = prior_values.into_iter().max_by_key(|(ballot, _)| *ballot);
-                next = last.map_or(next, |(_, membership)| membership);
+                let highest_accepted = prior_values.into_iter().max_by_key(|(ballot, _)| *ballot);
+                next = highest_accepted.map_or(next, |(_, membership)| membership);
                 request.proposed = Some(next.clone());
             }
         }
@@ -151,7 +151,7 @@ impl<R: Runtime> PaxosService<R> {
         let _guard = self.acceptor_lock.lock().await;
         let members = self.context.membership().members.clone();
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
-        if !cluster_ids_compatible(request.cluster, log.cluster_id()) {
+        if !cluster_ids_compatible(request.cluster_id, log.cluster_id()) {
             return Err(other_cluster_error(&format!("the proposing node {}", request.ballot.1)));
         }
         if request.proposed.is_none() {
@@ -166,7 +166,9 @@ impl<R: Runtime> PaxosService<R> {
         if matches!(vote, PaxosResponse::Granted(_)) {
             let saved = self
                 .store
-                .persist(|log, done| log.save_metadata(OperationLogEntry::Acceptor(acceptor), done))
+                .persist(|log, on_durable| {
+                    log.save_metadata(OperationLogEntry::Acceptor(acceptor), on_durable)
+                })
                 .await;
             saved.map_err(|error| {
                 Error::Unavailable(format!("failed to persist the vote: {error}"))

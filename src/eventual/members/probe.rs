@@ -46,11 +46,11 @@ impl<R: Runtime> PeerProber<R> {
         timeout: Duration,
     ) -> Result<Option<HandshakeResponse>, Error> {
         let node = self.context.identity.node;
-        let disk = self.context.identity.disk;
+        let disk_id = self.context.identity.disk;
         let members = self.context.membership().members.clone();
-        let handshake = HandshakeRequest { mode: Mode::Eventual, node, disk, members };
+        let handshake = HandshakeRequest { mode: Mode::Eventual, node_id: node, disk_id, members };
         let body = codec::encode(&handshake).into();
-        let request = protocol_version::request_header_from(self.store.cluster_id());
+        let request = protocol_version::request_header_with_cluster(self.store.cluster_id());
         let request = Message { kind: Kind::Probe, request, body };
         let reply = self.context.call_peer(peer, request, timeout).await?;
         match versioned::read_reply(&reply) {
@@ -60,10 +60,13 @@ impl<R: Runtime> PeerProber<R> {
         }
     }
 
-    /// Fails if another process with this node's ID responds at `own_addr`, this node's address.
-    pub(crate) async fn check_duplicate_node(&self, own_addr: &str) -> Result<(), StartError> {
-        let peer =
-            Peer { addr: own_addr.to_owned(), node: Some(self.context.identity.node), disk: None };
+    /// Fails if another process with this node's ID responds at `local_addr`, this node's address.
+    pub(crate) async fn check_duplicate_node(&self, local_addr: &str) -> Result<(), StartError> {
+        let peer = Peer {
+            addr: local_addr.to_owned(),
+            node: Some(self.context.identity.node),
+            disk: None,
+        };
         // No response, or a response from a different node ID, is no evidence of a clone.
         let Ok(Some(response)) = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await else {
             return Ok(());
@@ -74,7 +77,7 @@ impl<R: Runtime> PeerProber<R> {
         if local.is_ok_and(|local| local == response.author) || bug_injected(Bug::CopyUnnoticed) {
             return Ok(());
         }
-        Err(StartError::Config(self.duplicate_node_message(&format!("responding at {own_addr}"))))
+        Err(StartError::Config(self.duplicate_node_message(&format!("responding at {local_addr}"))))
     }
 
     /// Builds the message for two processes that run under one node ID.
@@ -104,9 +107,9 @@ impl<R: Runtime> PeerProber<R> {
         });
         let reported = join_all(requests).await.into_iter().flatten();
         let known = self.store.with_replica(|replica| Ok(replica.replicated_on(&members.ids())));
-        let before = self.store.log().and_then(|log| log.exclusion());
+        let previously_logged = self.store.log().and_then(|log| log.replicated_at_exclusion());
         let mut replicated = VersionVector::new();
-        for (author, sequence) in reported.chain(known).chain(before).flatten() {
+        for (author, sequence) in reported.chain(known).chain(previously_logged).flatten() {
             let highest = replicated.entry(author).or_default();
             *highest = sequence.max(*highest);
         }
@@ -114,7 +117,7 @@ impl<R: Runtime> PeerProber<R> {
             Ok(replica
                 .version_vector()
                 .iter()
-                .any(|(author, n)| replicated.get(author).is_none_or(|upto| upto < n)))
+                .any(|(author, n)| replicated.get(author).is_none_or(|up_to| up_to < n)))
         });
         // If the write fails, the next start detects the exclusion again.
         let _ = self.store.persist_metadata(OperationLogEntry::Excluded { replicated }).await;

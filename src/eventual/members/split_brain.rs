@@ -143,7 +143,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let members = self.context.membership().members.clone();
         let rivals = incoming.ids();
         // Injected bug: a running majority accepts its removal instead of contesting it.
-        if !incoming.force_removed(self.context.identity.node, &members)
+        if !incoming.has_force_removed(self.context.identity.node, &members)
             || bug_injected(Bug::MajorityYields)
         {
             return Ok(incoming);
@@ -153,11 +153,12 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let handshakes = peers(&incoming).map(async |(_, peer)| {
             self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await.ok().flatten()
         });
-        let time_ms = join_all(handshakes).await.into_iter().flatten().map(|it| it.wall_ms).max();
-        let time_ms = time_ms.unwrap_or_else(|| {
+        let rival_wall_ms =
+            join_all(handshakes).await.into_iter().flatten().map(|it| it.wall_ms).max();
+        let rival_wall_ms = rival_wall_ms.unwrap_or_else(|| {
             self.store.replica().corrected_wall_ms(self.context.wall_clock.now_ms())
         });
-        let Some(recovery_age_ms) = incoming.recovery_ages_ms(&members, time_ms).max() else {
+        let Some(recovery_age_ms) = incoming.recovery_ages_ms(&members, rival_wall_ms).max() else {
             return Ok(incoming);
         };
         let removed = peers(&members).filter(|(node, _)| !rivals.contains(node));
@@ -168,7 +169,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             let response = self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await;
             (node, response.ok().flatten().map(|it| it.uptime_ms))
         });
-        let claim = contest_outcome(
+        let outcome = contest_outcome(
             &members.ids(),
             &join_all(uptimes).await.into_iter().collect(),
             recovery_age_ms,
@@ -180,7 +181,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                     .into(),
             )
         };
-        match claim {
+        match outcome {
             ContestOutcome::Wins => {
                 let round = self.store.log().map_or(1, |log| log.acceptor_state().next_round());
                 let proposed = members.child(R::random_below(u64::MAX));
@@ -199,7 +200,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             }
             ContestOutcome::Undecided => {
                 // Reject writes only after a grace period, not because of one lost response.
-                if self.note_exclusion() > GRACE_PERIOD {
+                if self.start_or_read_exclusion_timer() > GRACE_PERIOD {
                     self.store.replica().fence_writes(FenceReason::Contested);
                 }
                 Err(undecided())
@@ -234,11 +235,11 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 R::sleep(self.context.config.heartbeat).await;
             }
         }
-        let remove = if is_removed { "" } else { "remove it and then " };
+        let removal_step = if is_removed { "" } else { "remove it and then " };
         let reason = format!(
             "node {node_id} was force-recovered while other members were still alive, and those \
              members have overridden the recovery. Note that {}. When you no longer need its \
-             data, the node can rejoin. First, use `sixbells members` to {remove}add it again. \
+             data, the node can rejoin. First, use `sixbells members` to {removal_step}add it again. \
              Then start it on an empty directory",
             self.prober.record_exclusion(&winners).await
         );
@@ -265,7 +266,13 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let Some(response) = self.prober.send_handshake(peer, HANDSHAKE_TIMEOUT).await? else {
             return Ok(false);
         };
-        let HandshakeResponse { members, retired, version_vector, protocol_version, .. } = response;
+        let HandshakeResponse {
+            members,
+            is_caller_retired: retired,
+            version_vector,
+            protocol_version,
+            ..
+        } = response;
         if !members.supersedes(&self.context.membership().members) {
             return Err(Error::Unavailable(
                 "the peer has not yet learned the result of the membership vote".into(),
@@ -277,7 +284,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         // Send an empty digest that closes no timestamp, so that the winners cannot finalize
         // anything before they have the whole log.
         let digest = SyncDigest {
-            node,
+            node_id: node,
             members: members.ids(),
             wall_ms: self.context.wall_clock.now_ms(),
             version_vector: VersionVector::new(),
@@ -337,7 +344,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
 
     /// Starts the exclusion timer if necessary, and returns how long this node has known of a
     /// membership that excludes it.
-    pub(in crate::eventual) fn note_exclusion(&self) -> Duration {
+    pub(in crate::eventual) fn start_or_read_exclusion_timer(&self) -> Duration {
         let now = R::Instant::now();
         now - *self.context.membership().excluded_since.get_or_insert(now)
     }

@@ -20,7 +20,7 @@
 //! - A cluster whose first command preceded any version operation stays unversioned.
 //! - In clusters created by older builds, operations before the first agreed version keep the
 //!   application version that first applied them. The log records it as
-//!   `OperationLogEntry::InitialRelease`.
+//!   `OperationLogEntry::InitialAppVersion`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use bytes::Bytes;
 
 use crate::{
     command::{
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
     compat::peer_versions::PeerVersions,
@@ -110,14 +110,17 @@ impl<R: Runtime> VersionNegotiator<R> {
         }
         // Members that have not reported a version may run an older one. In that case, leave the
         // application version unset for the maintenance loop to raise.
-        let release = self
-            .store
-            .with_replica(|replica| Ok(replica.min_release(self.context.machine.release)))?;
-        let version = match release {
-            Some(release) => ClusterVersion::with_release(self.context.machine.encoding, release),
-            None => ClusterVersion { encoding: self.context.machine.encoding, release: 0 },
+        let app_version = self.store.with_replica(|replica| {
+            Ok(replica.min_app_version(self.context.machine.app_version))
+        })?;
+        let version = match app_version {
+            Some(app_version) => {
+                ClusterVersion::with_agreed_app_version(self.context.machine.encoding, app_version)
+            }
+            None => ClusterVersion { encoding: self.context.machine.encoding, app_version: 0 },
         };
-        let proposal = Proposal::new(random_request_id::<R>(), Origin::SetVersion(version), &[]);
+        let proposal =
+            Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let result = self.proposer.accept_local(proposal, &mut Token::default(), deadline).await;
         match (self.store.with_replica(|replica| Ok(replica.cluster_version()))?, result) {
             // Either our proposal or another member's took effect.
@@ -128,15 +131,16 @@ impl<R: Runtime> VersionNegotiator<R> {
     }
 
     /// Proposes a higher application version once all members run it.
-    pub(in crate::eventual) async fn propose_release_upgrade(&self) {
-        let wanted = self.store.with_replica(|replica| {
-            let release = replica.min_release(self.context.machine.release);
-            let wanted = release.filter(|release| !replica.has_agreed_release(*release));
-            Ok(replica.cluster_version().zip(wanted))
+    pub(in crate::eventual) async fn propose_app_version_upgrade(&self) {
+        let upgrade = self.store.with_replica(|replica| {
+            let release = replica.min_app_version(self.context.machine.app_version);
+            let upgrade = release.filter(|release| !replica.has_agreed_app_version(*release));
+            Ok(replica.cluster_version().zip(upgrade))
         });
-        let Ok(Some((version, release))) = wanted else { return };
-        let version = ClusterVersion::with_release(version.encoding, release);
-        let proposal = Proposal::new(random_request_id::<R>(), Origin::SetVersion(version), &[]);
+        let Ok(Some((version, release))) = upgrade else { return };
+        let version = ClusterVersion::with_agreed_app_version(version.encoding, release);
+        let proposal =
+            Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let deadline = R::Instant::now() + self.context.config.request_timeout;
         // On failure, the maintenance loop retries.
         if self.proposer.accept_local(proposal, &mut Token::default(), deadline).await.is_ok() {

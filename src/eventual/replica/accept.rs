@@ -12,7 +12,7 @@ use super::{Replica, ReplicaError, ceiling_reached_error, hlc::HlcTimestamp, pee
 use crate::{
     command::{
         applier,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     error::{Error, overloaded},
     error_code::ErrorCode,
@@ -55,22 +55,26 @@ impl Replica {
         Ok(results)
     }
 
-    /// Assigns the next timestamp. `batched` counts the operations of this batch that are not in
+    /// Assigns the next timestamp. `batched_count` counts the operations of this batch that are not in
     /// the tentative log yet.
-    fn next_timestamp(&mut self, batched: usize, physical_ms: u64) -> Result<HlcTimestamp, Error> {
-        self.check_writable(batched)?;
+    fn next_timestamp(
+        &mut self,
+        batched_count: usize,
+        physical_ms: u64,
+    ) -> Result<HlcTimestamp, Error> {
+        self.check_writable(batched_count)?;
         self.clock.next(physical_ms).ok_or_else(ceiling_reached_error)
     }
 
     /// Returns the reason why writes must wait, if it is a condition that should clear soon.
     pub(crate) fn write_blocker(&self, wall_ms: u64) -> Option<Error> {
-        if self.draining {
+        if self.is_draining {
             return None;
         }
         let unsynced = self.awaited_initial_peer().map(|node| {
             Error::Unavailable(format!("this node is new, and has not heard from node {node} yet"))
         });
-        let untried = self.untried_peer().map(|node| {
+        let untried = self.peer_awaiting_first_attempt().map(|node| {
             Error::Unavailable(format!(
                 "this node has just started, and accepts writes only after it has tried to \
                  contact node {node}. Retry shortly"
@@ -82,26 +86,26 @@ impl Replica {
             .or_else(|| (reading >= self.clock.ceiling()).then(ceiling_reached_error))
     }
 
-    /// Fails if this node must reject a write. `batched` counts towards the limit on tentative
+    /// Fails if this node must reject a write. `batched_count` counts towards the limit on tentative
     /// operations.
-    fn check_writable(&self, batched: usize) -> Result<(), Error> {
+    fn check_writable(&self, batched_count: usize) -> Result<(), Error> {
         if let Some(error) = self.upgrade_required_error() {
             return Err(error);
         }
-        if let Some(why) = self.fence_message() {
-            return Err(Error::Unavailable(why));
+        if let Some(message) = self.fence_message() {
+            return Err(Error::Unavailable(message));
         }
-        if self.draining {
+        if self.is_draining {
             return Err(Error::Unavailable("the node is shutting down".into()));
         }
-        if self.tentative.current().applier.due().is_some() {
+        if self.tentative.current().applier.next_timer_at().is_some() {
             return Err(Error::refused(
                 ErrorCode::Misconfigured,
                 "this state machine sets timers (`StateMachine::due`), which only strong mode \
                  supports",
             ));
         }
-        let tentative = self.tentative.len() + batched as u64;
+        let tentative = self.tentative.len() + batched_count as u64;
         if tentative >= self.config.tentative_max as u64 {
             let blocker = self.slowest_peer().map_or(String::new(), |(node, _)| {
                 format!(
@@ -140,24 +144,25 @@ impl Replica {
 
     /// Returns an error if a proposal must be rejected instead of delayed.
     pub(crate) fn rejection_for(&self, proposal: &Proposal) -> Option<Error> {
-        match proposal.origin() {
+        match proposal.kind() {
             // Another member's proposal may have arrived first.
-            Origin::SetVersion(version) => {
-                let agreed =
-                    version.agreed_release().map_or(self.cluster_version().is_some(), |release| {
-                        self.has_agreed_release(release)
+            ProposalKind::SetVersion(version) => {
+                let agreed = version
+                    .agreed_app_version()
+                    .map_or(self.cluster_version().is_some(), |app_version| {
+                        self.has_agreed_app_version(app_version)
                     });
                 agreed.then(|| {
                     Error::invalid("the members have already agreed on this application version")
                 })
             }
-            Origin::Keyed { .. } if proposal.rejects_reuse() => self
+            ProposalKind::Keyed { .. } if proposal.rejects_reuse() => self
                 .tentative
                 .current()
                 .applier
                 .sessions()
                 .is_key_reused(proposal)
-                .then(applier::key_reused),
+                .then(applier::key_reused_error),
             _ => (!self.knows_session(proposal)).then_some(Error::SessionExpired),
         }
     }
@@ -165,16 +170,16 @@ impl Replica {
     /// Returns whether a proposal's session, if it has one, is known here. A session that was just
     /// opened on another node may not have been replicated yet.
     pub(crate) fn knows_session(&self, proposal: &Proposal) -> bool {
-        match proposal.origin() {
-            Origin::Session { session, .. } => {
+        match proposal.kind() {
+            ProposalKind::Session { session_id: session, .. } => {
                 self.tentative.current().applier.sessions().contains_session(session)
             }
-            Origin::OpenSession { .. }
-            | Origin::Keyed { .. }
-            | Origin::SetVersion(_)
-            | Origin::StartLeaderTask { .. }
-            | Origin::SetHlcOffset { .. }
-            | Origin::MarkLearner { .. } => true,
+            ProposalKind::OpenSession { .. }
+            | ProposalKind::Keyed { .. }
+            | ProposalKind::SetVersion(_)
+            | ProposalKind::StartLeaderTask { .. }
+            | ProposalKind::SetHlcOffset { .. }
+            | ProposalKind::MarkLearner { .. } => true,
         }
     }
 
@@ -189,7 +194,10 @@ impl Replica {
     }
 
     /// Returns a peer that this node has not tried to contact since it started.
-    pub(crate) fn untried_peer(&self) -> Option<u64> {
-        self.peers.iter().find(|(_, peer)| peer.failures.is_none()).map(|(node, _)| *node)
+    pub(crate) fn peer_awaiting_first_attempt(&self) -> Option<u64> {
+        self.peers
+            .iter()
+            .find(|(_, peer)| peer.consecutive_failures.is_none())
+            .map(|(node, _)| *node)
     }
 }

@@ -119,7 +119,7 @@ impl Replica {
                 peer.presumed_offset.filter(|presumed| presumed.is_better_than(new));
             peer.agreed_with_majority = false;
         }
-        self.clock_samples += 1;
+        self.clock_sample_count += 1;
     }
 
     /// Decides whether to accept a step of the system clock. Returns the step in milliseconds once
@@ -133,8 +133,8 @@ impl Replica {
             self.samples_at_step = None;
             return step;
         };
-        let samples_at_step = *self.samples_at_step.get_or_insert(self.clock_samples);
-        (self.clock_samples > samples_at_step).then(|| {
+        let samples_at_step = *self.samples_at_step.get_or_insert(self.clock_sample_count);
+        (self.clock_sample_count > samples_at_step).then(|| {
             self.samples_at_step = None;
             step_ms
         })
@@ -204,24 +204,24 @@ impl Replica {
                 last_increase_ms: wall_ms,
             };
         }
-        let wanted_ms = self.clock.last().wall_ms().saturating_sub(corrected_ms);
+        let needed_offset_ms = self.clock.last().wall_ms().saturating_sub(corrected_ms);
         let threshold_ms =
             self.config.clock_skew_max_ms.saturating_add(HLC_SLACK_MS).unsigned_abs();
         // Injected bug: never proposes an offset, so commands keep seeing a time in the future.
-        if wanted_ms.saturating_sub(hlc_offset_ms) <= threshold_ms
+        if needed_offset_ms.saturating_sub(hlc_offset_ms) <= threshold_ms
             || bug_injected(Bug::StampsStayAhead)
         {
             return None;
         }
         // Wait 250 ms, doubled for each increase so far.
-        let backing_off =
+        let is_backing_off =
             wall_ms.abs_diff(backoff.last_increase_ms) < 250 << backoff.increases.min(32);
-        let allowed = !backing_off
+        let is_allowed = !is_backing_off
             && corrected_ms >= EARLIEST_PLAUSIBLE_MS
-            && wanted_ms <= HLC_OFFSET_MAX_MS
+            && needed_offset_ms <= HLC_OFFSET_MAX_MS
             && self.cluster_version().is_some()
             && self.peers.values().all(|peer| peer.protocol_version >= HLC_OFFSET_PROTOCOL);
-        (allowed && self.majority_confirms(corrected_ms, wall_ms)).then_some(wanted_ms)
+        (is_allowed && self.majority_confirms(corrected_ms, wall_ms)).then_some(needed_offset_ms)
     }
 
     /// Returns whether recent samples show a majority of the members' clocks close to `time_ms`.

@@ -14,7 +14,7 @@ use crate::status::eventual::{ReplicaId, VersionVector};
 /// A summary of the sender's replication state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SyncDigest {
-    pub(crate) node: u64,
+    pub(crate) node_id: u64,
     /// The sender's membership, including itself.
     pub(crate) members: BTreeSet<u64>,
     /// The sender's wall-clock time.
@@ -33,7 +33,7 @@ pub(crate) struct SyncDigest {
 impl SyncDigest {
     /// Returns whether `version_vector` includes all of the sender's operations, which is required
     /// before its closed timestamp can take effect.
-    pub(in crate::eventual) fn covered_by(&self, version_vector: &VersionVector) -> bool {
+    pub(in crate::eventual) fn is_covered_by(&self, version_vector: &VersionVector) -> bool {
         covers(version_vector, &self.version_vector)
             && contains_op(version_vector, self.last_local_op.0, self.last_local_op.1)
     }

@@ -47,38 +47,39 @@ impl Replica {
 
     /// Returns the record to persist if more operations can become final.
     pub(crate) fn next_finality(&self) -> Option<FinalityRecord> {
-        let upto = self.tentative.last_finalizable(self.frontier())?;
-        let peer_disks = self.peers.iter().map(|(node, peer)| (*node, peer.disk));
-        let mut disks = self.finality.disks.clone();
-        let mut retired = self.finality.retired.clone();
+        let up_to = self.tentative.last_finalizable(self.frontier())?;
+        let peer_disks = self.peers.iter().map(|(node, peer)| (*node, peer.disk_id));
+        let mut disks = self.finality.disk_ids.clone();
+        let mut retired = self.finality.retired_disk_ids.clone();
         let members = self.members();
         // Retire the disks of removed members, and those that a member has replaced. A disk ID
         // identifies a data directory, and is 0 while unknown.
         retired.extend(disks.extract_if(.., |node, _| !members.contains(node)).map(|old| old.1));
-        for (node, disk) in
-            peer_disks.chain([(self.author.node, self.disk)]).filter(|(_, disk)| *disk != 0)
+        for (node, disk_id) in peer_disks
+            .chain([(self.author.node, self.disk_id)])
+            .filter(|(_, disk_id)| *disk_id != 0)
         {
-            retired.extend(disks.insert(node, disk).filter(|old| *old != disk));
+            retired.extend(disks.insert(node, disk_id).filter(|old| *old != disk_id));
         }
-        Some(FinalityRecord { upto, disks, retired })
+        Some(FinalityRecord { final_up_to: up_to, disk_ids: disks, retired_disk_ids: retired })
     }
 
     /// Applies a finality record, which must already be durable.
     pub(crate) fn finalize(&mut self, finality: FinalityRecord) -> Result<(), ReplicaError> {
         self.finality = finality;
-        Ok(self.tentative.commit_up_to(self.finality.upto)?)
+        Ok(self.tentative.finalize_up_to(self.finality.final_up_to)?)
     }
 
     /// Returns whether operations have become final without this former member's disk.
-    pub(crate) fn is_retired(&self, disk: u64) -> bool {
-        self.finality.retired.contains(&disk)
+    pub(crate) fn is_retired(&self, disk_id: u64) -> bool {
+        self.finality.retired_disk_ids.contains(&disk_id)
     }
 
     /// Advances the local closed timestamp to now. Does nothing until this node has tried to
     /// contact every peer, because the wall clock cannot be trusted before it is compared with
     /// theirs.
     pub(crate) fn close_timestamp(&mut self, wall_ms: u64) {
-        if self.untried_peer().is_some() {
+        if self.peer_awaiting_first_attempt().is_some() {
             return;
         }
         self.clock.close_timestamp(self.hlc_physical_ms(wall_ms));

@@ -33,16 +33,16 @@ pub(in crate::eventual) struct PeerReplica {
     pub(in crate::eventual) author: ReplicaId,
     /// Earlier incarnations, and other processes that use this node ID. Their requests are
     /// rejected.
-    replaced: BTreeSet<ReplicaId>,
+    replaced_authors: BTreeSet<ReplicaId>,
     /// The incarnation in the latest handshake.
     pub(in crate::eventual) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
-    pub(in crate::eventual) disk: u64,
+    pub(in crate::eventual) disk_id: u64,
     /// Whether the peer has moved to a new disk, and this node has yet to decide whether it
     /// delivers the old disk's revocation notices.
     pub(in crate::eventual) has_new_disk: bool,
     /// The application version, if reported.
-    pub(in crate::eventual) release: Option<u32>,
+    pub(in crate::eventual) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.
     pub(in crate::eventual) has_cluster_id: Option<bool>,
     /// How many operations each recent incarnation reported accepting.
@@ -65,9 +65,9 @@ pub(in crate::eventual) struct PeerReplica {
     /// Whether the latest sample agreed with the majority when some other clock stepped.
     pub(super) agreed_with_majority: bool,
     /// The position in our arrival order of the first operation that the peer may be missing.
-    pub(in crate::eventual) cursor: u64,
+    pub(in crate::eventual) send_cursor: u64,
     /// The number of consecutive failed exchanges, or `None` before the first attempt.
-    pub(in crate::eventual) failures: Option<u32>,
+    pub(in crate::eventual) consecutive_failures: Option<u32>,
     /// Whether this node has caught up with at least one of the peer's digests.
     pub(in crate::eventual) has_synced: bool,
     /// The highest protocol version that the peer understands, or 0 if unknown.
@@ -91,14 +91,14 @@ impl PeerReplica {
     /// Returns whether `author` is a dead process or a clone, because another incarnation has since
     /// responded at the member's address.
     pub(in crate::eventual) fn is_replaced(&self, author: ReplicaId) -> bool {
-        self.replaced.contains(&author)
+        self.replaced_authors.contains(&author)
     }
 
     /// Records that `author` responded at the member's address.
     pub(in crate::eventual) fn confirm_author(&mut self, author: ReplicaId) {
         if self.author != author {
-            self.replaced.insert(self.author);
-            self.replaced.remove(&author);
+            self.replaced_authors.insert(self.author);
+            self.replaced_authors.remove(&author);
         }
     }
 
@@ -120,7 +120,7 @@ impl PeerReplica {
             // are lost, so stop waiting for them.
             self.author = digest.last_local_op.0;
             self.version_vector.clear();
-            self.cursor = 0;
+            self.send_cursor = 0;
             self.pending_digests.clear();
         }
         // Digests can be reordered, so merge instead of overwriting.
@@ -136,7 +136,7 @@ impl PeerReplica {
     /// Creates the state for a member added at runtime. It counts as already tried, so that writes
     /// do not wait for first contact.
     pub(in crate::eventual) fn newly_added() -> Self {
-        Self { failures: Some(1), ..Self::default() }
+        Self { consecutive_failures: Some(1), ..Self::default() }
     }
 
     /// Discards the effective and pending closed timestamps.
@@ -157,7 +157,7 @@ impl PeerReplica {
     pub(in crate::eventual) fn activate_closed_timestamps(&mut self, local: &VersionVector) {
         let is_ready = |digest: &mut SyncDigest| {
             // Injected bug: honours a closed timestamp before its operations have arrived.
-            digest.covered_by(local) || bug_injected(Bug::PromiseTooEarly)
+            digest.is_covered_by(local) || bug_injected(Bug::PromiseTooEarly)
         };
         while let Some(digest) = self.pending_digests.pop_front_if(is_ready) {
             self.closed_timestamp = self.closed_timestamp.max(digest.closed_timestamp);
@@ -173,7 +173,7 @@ pub(crate) struct ClosedTimestampSample {
     /// The effective closed timestamp.
     pub(in crate::eventual) closed: HlcTimestamp,
     /// The number of digests that have taken effect.
-    pub(in crate::eventual) count: u64,
+    pub(in crate::eventual) activated_digests: u64,
     /// Whether this peer is blocking tentative operations from becoming final.
     pub(in crate::eventual) is_blocking: bool,
 }
@@ -183,6 +183,7 @@ impl ClosedTimestampSample {
     /// unless it blocks finality: a peer with a slow clock repeats it harmlessly while idle, but a
     /// peer with a hung disk repeats it while operations wait.
     pub(in crate::eventual) fn progressed_since(self, before: Self) -> bool {
-        self.closed != before.closed || self.count != before.count && !self.is_blocking
+        self.closed != before.closed
+            || self.activated_digests != before.activated_digests && !self.is_blocking
     }
 }

@@ -32,9 +32,9 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct PeerHandshake {
     pub(crate) author: ReplicaId,
-    pub(crate) disk: u64,
+    pub(crate) disk_id: u64,
     /// The peer's application version, if its build reports one.
-    pub(crate) release: Option<u32>,
+    pub(crate) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.
     pub(crate) has_cluster_id: Option<bool>,
     /// How many operations our recent incarnations accepted, according to the peer.
@@ -57,12 +57,12 @@ pub(crate) enum FenceReason {
 impl Replica {
     /// Starts rejecting writes, because they would probably be lost.
     pub(crate) fn fence_writes(&mut self, reason: FenceReason) {
-        self.fence = Some(reason);
+        self.write_fence = Some(reason);
     }
 
     /// Returns the reason why writes are fenced, if they are.
     pub(crate) fn fence_message(&self) -> Option<String> {
-        let reason = match self.fence? {
+        let reason = match self.write_fence? {
             FenceReason::Excluded => {
                 "its data directory is no longer part of the cluster. Add the node again and \
                  start it on an empty directory"
@@ -79,7 +79,7 @@ impl Replica {
     /// Lifts an exclusion fence after a successful exchange with a peer that has the same
     /// membership. Returns whether there was one.
     pub(crate) fn clear_exclusion(&mut self) -> bool {
-        self.fence.take_if(|fence| *fence == FenceReason::Excluded).is_some()
+        self.write_fence.take_if(|fence| *fence == FenceReason::Excluded).is_some()
     }
 
     /// Records a peer's handshake response. Rejects a retired disk, because accepting it would
@@ -91,15 +91,15 @@ impl Replica {
     ) -> Result<(), Error> {
         let PeerHandshake {
             author,
-            disk,
-            release,
+            disk_id,
+            app_version,
             has_cluster_id,
             op_counts,
             version_vector,
             protocol_version,
         } = handshake;
         // Injected bug: lets a retired disk rejoin.
-        if self.is_retired(disk) && !bug_injected(Bug::RetiredReturns) {
+        if self.is_retired(disk_id) && !bug_injected(Bug::RetiredReturns) {
             return Err(Error::Unavailable(format!(
                 "node {node} runs on a data directory that is no longer part of the cluster"
             )));
@@ -109,14 +109,15 @@ impl Replica {
             *highest = (*highest).max(count);
         }
         if let Some(peer) = self.peers.get_mut(&node) {
-            let previous_disk = Some(peer.disk).filter(|disk| *disk != 0).or(self
+            let previous_disk = Some(peer.disk_id).filter(|disk_id| *disk_id != 0).or(self
                 .finality
-                .disks
+                .disk_ids
                 .get(&node)
                 .copied());
-            peer.has_new_disk |= previous_disk.is_some_and(|previous_disk| previous_disk != disk);
-            (peer.handshake_author, peer.disk) = (author, disk);
-            (peer.release, peer.has_cluster_id) = (release, has_cluster_id);
+            peer.has_new_disk |=
+                previous_disk.is_some_and(|previous_disk| previous_disk != disk_id);
+            (peer.handshake_author, peer.disk_id) = (author, disk_id);
+            (peer.app_version, peer.has_cluster_id) = (app_version, has_cluster_id);
             (peer.handshake_vector, peer.protocol_version) = (version_vector, protocol_version);
         }
         Ok(())
@@ -124,7 +125,9 @@ impl Replica {
 
     /// Returns whether the last handshake with `node` was with the incarnation `author`.
     pub(crate) fn has_handshake_with(&self, node: u64, author: ReplicaId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.disk != 0 && peer.handshake_author == author)
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author == author)
     }
 
     /// Returns the earlier incarnations of peers that have moved to a new disk since the last call,
@@ -153,14 +156,14 @@ impl Replica {
     }
 
     /// Returns the lowest application version among the members, or `None` if any is unknown.
-    pub(crate) fn min_release(&self, local: u32) -> Option<u32> {
-        let others = self.peers.values().map(|peer| peer.release);
+    pub(crate) fn min_app_version(&self, local: u32) -> Option<u32> {
+        let others = self.peers.values().map(|peer| peer.app_version);
         others.chain([Some(local)]).min().flatten()
     }
 
     /// Returns a peer's application version, if it has reported one.
-    pub(crate) fn release_of(&self, node: u64) -> Option<u32> {
-        self.peers.get(&node).and_then(|peer| peer.release)
+    pub(crate) fn app_version_of(&self, node: u64) -> Option<u32> {
+        self.peers.get(&node).and_then(|peer| peer.app_version)
     }
 
     /// Returns whether this node should generate the cluster ID: it has the lowest node ID, and
@@ -173,16 +176,18 @@ impl Replica {
     /// Returns whether this node is new and still needs a first handshake, which supplies the
     /// initial application version and the cluster ID.
     pub(crate) fn awaits_first_handshake(&self) -> bool {
-        let is_contacted = |peer: &PeerReplica| peer.disk != 0 || peer.failures == Some(0);
+        let is_contacted =
+            |peer: &PeerReplica| peer.disk_id != 0 || peer.consecutive_failures == Some(0);
         self.is_new() && !self.peers.is_empty() && !self.peers.values().any(is_contacted)
     }
 
-    /// Returns whether `node` is reachable on a disk other than `disk`, in which case the caller is
+    /// Returns whether `node` is reachable on a disk other than `disk_id`, in which case the caller is
     /// a second process using its ID.
-    pub(crate) fn runs_on_other_disk(&self, node: u64, disk: u64) -> bool {
-        let has_other_disk =
-            |peer: &PeerReplica| peer.failures == Some(0) && peer.disk != 0 && peer.disk != disk;
-        disk != 0 && self.peers.get(&node).is_some_and(has_other_disk)
+    pub(crate) fn runs_on_other_disk(&self, node: u64, disk_id: u64) -> bool {
+        let has_other_disk = |peer: &PeerReplica| {
+            peer.consecutive_failures == Some(0) && peer.disk_id != 0 && peer.disk_id != disk_id
+        };
+        disk_id != 0 && self.peers.get(&node).is_some_and(has_other_disk)
     }
 
     /// Returns how many operations each of a peer's recent incarnations reported accepting.
@@ -227,7 +232,9 @@ impl Replica {
 
     /// Returns whether `author` differs from the incarnation in the last handshake with `node`.
     pub(crate) fn needs_handshake(&self, node: u64, author: ReplicaId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.disk != 0 && peer.handshake_author != author)
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author != author)
     }
 
     /// Returns a sample of each peer's closed timestamp progress.
@@ -239,7 +246,7 @@ impl Replica {
                 *node,
                 ClosedTimestampSample {
                     closed: peer.closed_timestamp,
-                    count: peer.activated_digests,
+                    activated_digests: peer.activated_digests,
                     is_blocking: blocker == Some(*node),
                 },
             )
@@ -249,19 +256,20 @@ impl Replica {
     /// Records whether an exchange with a peer succeeded.
     pub(crate) fn record_reachability(&mut self, node: u64, reached: bool) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            let before = peer.failures.unwrap_or(0);
-            peer.failures = Some(if reached { 0 } else { before + 1 });
+            let before = peer.consecutive_failures.unwrap_or(0);
+            peer.consecutive_failures = Some(if reached { 0 } else { before + 1 });
         }
     }
 
     /// Returns whether the last exchange with a peer succeeded.
     pub(crate) fn is_reachable(&self, node: u64) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.failures == Some(0))
+        self.peers.get(&node).is_some_and(|peer| peer.consecutive_failures == Some(0))
     }
 
     /// Returns a reachable peer that has reported no disk ID, because its build has no handshake.
     pub(crate) fn legacy_peer(&self) -> Option<u64> {
-        let is_legacy = |peer: &PeerReplica| peer.failures == Some(0) && peer.disk == 0;
+        let is_legacy =
+            |peer: &PeerReplica| peer.consecutive_failures == Some(0) && peer.disk_id == 0;
         self.peers.iter().find(|(_, peer)| is_legacy(peer)).map(|(node, _)| *node)
     }
 
@@ -271,7 +279,7 @@ impl Replica {
         self.peers
             .get(&node)
             .map_or(HlcTimestamp(0), PeerReplica::highest_closed)
-            .max(self.finality.upto)
+            .max(self.finality.final_up_to)
     }
 
     /// Sets the membership, and discards the closed timestamps announced under the previous one.
@@ -281,7 +289,7 @@ impl Replica {
         for node in members.iter().filter(|node| **node != self.author.node) {
             self.peers.entry(*node).or_insert_with(PeerReplica::newly_added);
         }
-        self.fence.take_if(|fence| *fence == FenceReason::Contested);
+        self.write_fence.take_if(|fence| *fence == FenceReason::Contested);
         if self.peers.is_empty() {
             // Without peers, the local clock is the only source of time.
             self.clock_correction_ms = 0;
@@ -293,7 +301,7 @@ impl Replica {
         // Announce the departure again, so that peers learn of any revocation notices that the
         // application has acknowledged since.
         self.peers.values_mut().for_each(|peer| peer.acked_our_leave = false);
-        if std::mem::replace(&mut self.draining, true) {
+        if std::mem::replace(&mut self.is_draining, true) {
             return None;
         }
         // Passing 0 lowers the clock's upper bound as far as is safe. A new node has no bound.
@@ -302,7 +310,7 @@ impl Replica {
 
     /// Returns whether this node is draining.
     pub(crate) fn is_draining(&self) -> bool {
-        self.draining
+        self.is_draining
     }
 
     /// Returns whether every operation here is also on at least one peer. Finality does not imply
@@ -315,12 +323,14 @@ impl Replica {
     /// removed too. This node's own writes must also be on a quorum, because a minority may be
     /// partitioned and already removed.
     pub(crate) fn is_safe_to_remove(&self) -> bool {
-        let own =
+        let local_ops =
             || self.version_vector.iter().filter(|(author, _)| author.node == self.author.node);
-        let has_own = |peer: &PeerReplica| {
-            own().all(|(author, sequence)| contains_op(&peer.version_vector, *author, *sequence))
+        let has_local_ops = |peer: &PeerReplica| {
+            local_ops()
+                .all(|(author, sequence)| contains_op(&peer.version_vector, *author, *sequence))
         };
-        let holders = self.peers.iter().filter(|(_, peer)| has_own(peer)).map(|(node, _)| *node);
+        let holders =
+            self.peers.iter().filter(|(_, peer)| has_local_ops(peer)).map(|(node, _)| *node);
         self.is_replicated_to(|peer| !peer.is_draining)
             && is_quorum(&self.members(), &holders.chain([self.author.node]).collect())
     }
@@ -344,7 +354,7 @@ impl Replica {
 
     /// Returns whether every reachable peer is caught up and knows that this node is leaving.
     pub(crate) fn is_leave_acked(&self) -> bool {
-        self.peers.values().all(|peer| peer.acked_our_leave || peer.failures != Some(0))
+        self.peers.values().all(|peer| peer.acked_our_leave || peer.consecutive_failures != Some(0))
     }
 
     /// Processes the digest of a sync request after its operations have been applied. `is_draining`
@@ -354,7 +364,7 @@ impl Replica {
         mut digest: SyncDigest,
         is_draining: bool,
     ) -> Result<(), ReplicaError> {
-        let node = digest.node;
+        let node = digest.node_id;
         if self.needs_handshake(node, digest.last_local_op.0) {
             // The sender may be a second process with the member's ID. Ignore its closed timestamp,
             // which the real member would not honour.
@@ -362,7 +372,7 @@ impl Replica {
         }
         if let Some(peer) = self.peers.get_mut(&node) {
             (peer.has_sent_request, peer.is_draining) = (true, is_draining);
-            peer.is_drained = is_draining && digest.covered_by(&self.version_vector);
+            peer.is_drained = is_draining && digest.is_covered_by(&self.version_vector);
         }
         self.on_digest(digest)
     }
@@ -388,7 +398,7 @@ impl Replica {
     /// Rejects a digest with a different membership. Otherwise one of the two nodes could finalize
     /// operations without the consent of the other's members.
     pub(crate) fn check_same_members(&self, digest: &SyncDigest) -> Result<(), Error> {
-        let (node, theirs, ours) = (digest.node, &digest.members, self.members());
+        let (node, theirs, ours) = (digest.node_id, &digest.members, self.members());
         if *theirs == ours && self.peers.contains_key(&node) {
             return Ok(());
         }
@@ -406,17 +416,18 @@ impl Replica {
         digest: &SyncDigest,
         operations: &[Operation],
     ) -> Result<(), Error> {
-        let node = digest.node;
+        let node = digest.node_id;
         if self.peers.get(&node).is_some_and(|peer| peer.is_replaced(digest.last_local_op.0)) {
             return Err(Error::refused(ErrorCode::Replaced, format!("{REPLACED} as node {node}")));
         }
-        let mut fresh =
+        let mut new_operations =
             operations.iter().filter(|o| !contains_op(&self.version_vector, o.author, o.sequence));
-        let Some(late) = fresh.find(|o| self.tentative.is_final(o.timestamp, o.author)) else {
+        let Some(late) = new_operations.find(|o| self.tentative.is_final(o.timestamp, o.author))
+        else {
             return Ok(());
         };
         let author = late.author;
-        let (code, what) = match author.node == node {
+        let (code, reason) = match author.node == node {
             true => (ErrorCode::TooLate, TOO_LATE),
             false => {
                 (ErrorCode::Invalid, "relayed operations are older than the finalized history")
@@ -425,7 +436,7 @@ impl Replica {
         Err(Error::refused(
             code,
             format!(
-                "{what}. The rejected operation came from {author} and has timestamp {}",
+                "{reason}. The rejected operation came from {author} and has timestamp {}",
                 late.timestamp
             ),
         ))

@@ -33,7 +33,7 @@ pub(in crate::eventual) struct PeerStateHashes {
     /// Hashes by operation count, then by node ID.
     by_count: BTreeMap<u64, BTreeMap<u64, u64>>,
     /// Peers whose mismatch has already been logged.
-    logged: BTreeSet<u64>,
+    logged_mismatches: BTreeSet<u64>,
     /// Peer incarnations that are ignored because they run another application version.
     ignored: BTreeMap<u64, ReplicaId>,
 }
@@ -69,30 +69,30 @@ impl PeerStateHashes {
         &mut self,
         local_hashes: &BTreeMap<u64, u64>,
         node_id: u64,
-        members: usize,
+        member_count: usize,
     ) -> Option<(Vec<u64>, u64)> {
-        for (count, others) in &self.by_count {
+        for (count, peer_hashes) in &self.by_count {
             let Some(local) = local_hashes.get(count) else { continue };
             let disagreeing =
-                others.iter().filter(|(_, hash)| *hash != local).map(|(node, _)| *node);
-            for node in disagreeing.filter(|node| self.logged.insert(*node)) {
+                peer_hashes.iter().filter(|(_, hash)| *hash != local).map(|(node, _)| *node);
+            for node in disagreeing.filter(|node| self.logged_mismatches.insert(*node)) {
                 tracing::error!(
                     node,
                     count,
                     "state divergence detected: the local state hash differs from a peer's"
                 );
             }
-            let all_reported = others.len() + 1 >= members;
+            let all_reported = peer_hashes.len() + 1 >= member_count;
             // Wait for more reports while no hash has a majority.
-            if !all_reported && plurality_size(*local, others) * 2 <= members {
+            if !all_reported && plurality_size(*local, peer_hashes) * 2 <= member_count {
                 continue;
             }
             // In a tie, the hash of the member with the lowest ID wins.
-            let wins_tie = others
+            let wins_tie = peer_hashes
                 .first_key_value()
                 .is_none_or(|(lowest_id, hash)| node_id < *lowest_id || hash == local);
-            if outvoted_by(*local, others, wins_tie).is_some() {
-                let disagreeing = others.iter().filter(|(_, hash)| *hash != local);
+            if outvoted_by(*local, peer_hashes, wins_tie).is_some() {
+                let disagreeing = peer_hashes.iter().filter(|(_, hash)| *hash != local);
                 return Some((disagreeing.map(|(node, _)| *node).collect(), *count));
             }
         }

@@ -75,10 +75,10 @@ const COMMUTE_PAIRS_MAX: usize = 1 << 14;
 /// After this many consecutive failures, commutativity is tested only occasionally.
 const COMMUTE_MISSES_MAX: u32 = 16;
 
-/// The positions that [`ReplicaState::order_and_time`] derives from timestamps overflow in the year
+/// The positions that [`ReplicaState::position_and_time`] derives from timestamps overflow in the year
 /// 2109, which a wrong clock can reach. From this value on, they are derived from the operation
 /// count instead.
-const COUNT_BASED_ORDER_START: u64 = u64::MAX - (1 << 48);
+const COUNT_BASED_POSITION_START: u64 = u64::MAX - (1 << 48);
 
 /// A fatal error in the tentative log.
 #[derive(Debug, thiserror::Error)]
@@ -116,7 +116,7 @@ impl TentativeEntry {
 #[derive(Debug)]
 pub(crate) struct ReplicaState {
     pub(crate) applier: Applier,
-    pub(crate) count: u64,
+    pub(crate) op_count: u64,
 }
 
 impl ReplicaState {
@@ -126,40 +126,40 @@ impl ReplicaState {
         key: OrderKey,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
-        let (order, time) = self.order_and_time(key);
-        let session = stable_session_id(proposal);
-        let outcome = self.applier.apply_with(order, session, Some(time), proposal)?;
-        self.count += 1;
+        let (position, time) = self.position_and_time(key);
+        let session_id = stable_session_id(proposal);
+        let outcome = self.applier.apply_in_order(position, session_id, Some(time), proposal)?;
+        self.op_count += 1;
         Ok(outcome)
     }
 
     /// Like [`apply`](Self::apply), for a late operation that commutes with all later ones.
     fn apply_late(&mut self, key: OrderKey, proposal: &Proposal) -> Result<Outcome, CodecError> {
-        let (order, time) = self.order_and_time(key);
-        let outcome = self.applier.apply_late(order, time, proposal)?;
-        self.count += 1;
+        let (position, time) = self.position_and_time(key);
+        let outcome = self.applier.apply_late(position, time, proposal)?;
+        self.op_count += 1;
         Ok(outcome)
     }
 
     /// Returns the position and time that the state machine sees for an operation. Unlike an index,
     /// the position is unaffected by late arrivals. Operations with equal timestamps may share a
     /// position, and are then never applied out of order.
-    fn order_and_time(&self, (timestamp, author): OrderKey) -> (u64, Time) {
+    fn position_and_time(&self, (timestamp, author): OrderKey) -> (u64, Time) {
         // The low six bits hold part of the node ID, to break most ties between equal timestamps.
         const NODES: u64 = 64;
         let hlc_offset_ms = self.applier.hlc_offset_ms();
-        let number = match timestamp.0.min(u64::MAX / NODES) * NODES + author.node % NODES {
-            number if number >= COUNT_BASED_ORDER_START && hlc_offset_ms > 0 => {
-                COUNT_BASED_ORDER_START + self.count
+        let position = match timestamp.0.min(u64::MAX / NODES) * NODES + author.node % NODES {
+            position if position >= COUNT_BASED_POSITION_START && hlc_offset_ms > 0 => {
+                COUNT_BASED_POSITION_START + self.op_count
             }
-            number => number,
+            position => position,
         };
-        (number, Time::from_millis(timestamp.wall_ms().saturating_sub(hlc_offset_ms)))
+        (position, Time::from_millis(timestamp.wall_ms().saturating_sub(hlc_offset_ms)))
     }
 
     /// Returns a cheap point-in-time copy.
     pub(crate) fn capture(&self) -> Self {
-        Self { applier: self.applier.capture(), count: self.count }
+        Self { applier: self.applier.capture(), op_count: self.op_count }
     }
 }
 
@@ -229,7 +229,7 @@ impl TentativeLog {
         let current = base_state.capture();
         let (entries, checkpoints) = (BTreeMap::new(), BTreeMap::new());
         let (state_to_hash, stats) = (None, ReplayStats::default());
-        let (frontier, final_count) = (base_prefix.frontier, base_state.count);
+        let (frontier, final_count) = (base_prefix.frontier, base_state.op_count);
         let (undecodable, commute_misses) = (None, 0);
         Self {
             base_state,
@@ -309,13 +309,13 @@ impl TentativeLog {
             return false;
         }
         let Some(&first) = late.first() else { return false };
-        let (from, before) = self.checkpoint_before(first);
+        let (from, start_state) = self.checkpoint_before(first);
         // Collect `(position, proposal, is_late)` for the late and the already applied operations.
         let mut order = Vec::new();
         for (key, entry) in self.entries.range((from.map_or(Unbounded, Excluded), Unbounded)) {
             let is_late = late.binary_search(key).is_ok();
             if is_late || entry.outcome.is_some() {
-                order.push((self.current.order_and_time(*key).0, &entry.proposal, is_late));
+                order.push((self.current.position_and_time(*key).0, &entry.proposal, is_late));
             }
             if late.len().saturating_mul(order.len()) > COMMUTE_PAIRS_MAX {
                 return false;
@@ -325,25 +325,25 @@ impl TentativeLog {
         // depend on the operation count.
         if order
             .windows(2)
-            .any(|pair| pair[0].0 == pair[1].0 || pair[1].0 >= COUNT_BASED_ORDER_START)
+            .any(|pair| pair[0].0 == pair[1].0 || pair[1].0 >= COUNT_BASED_POSITION_START)
         {
             return false;
         }
         let order: Vec<_> = order.into_iter().map(|(_, proposal, late)| (proposal, late)).collect();
         let entry_count = self.entries.len() as u64;
-        if !self.current.applier.commutes(&order, &before.applier, entry_count) {
+        if !self.current.applier.commutes(&order, &start_state.applier, entry_count) {
             return false;
         }
         self.commute_misses = 0;
         for key in late {
             let Some(entry) = self.entries.get_mut(key) else { return false };
-            let duplicates_before = self.current.applier.duplicates();
+            let duplicates_before = self.current.applier.duplicate_count();
             // The caller's replay will hit the same error and handle it.
             let Ok(outcome) = self.current.apply_late(*key, &entry.proposal) else {
                 return false;
             };
             entry.outcome = Some(outcome);
-            entry.is_retry = self.current.applier.duplicates() > duplicates_before;
+            entry.is_retry = self.current.applier.duplicate_count() > duplicates_before;
             self.stats.applies += 1;
             // Later checkpoints must include the operation too.
             for (_, checkpoint) in self.checkpoints.range_mut((Excluded(*key), Unbounded)) {
@@ -365,21 +365,21 @@ impl TentativeLog {
         }
     }
 
-    /// Recomputes the state after `count` operations, if the last of them is in this log and has a
-    /// timestamp at or below `upto`.
+    /// Recomputes the state after `op_count` operations, if the last of them is in this log and has a
+    /// timestamp at or below `up_to`.
     pub(crate) fn state_at(
         &self,
         count: u64,
-        upto: HlcTimestamp,
+        up_to: HlcTimestamp,
     ) -> Result<Option<ReplicaState>, TentativeLogError> {
         let nth =
-            count.checked_sub(self.base_state.count + 1).and_then(|n| usize::try_from(n).ok());
+            count.checked_sub(self.base_state.op_count + 1).and_then(|n| usize::try_from(n).ok());
         let last = nth.and_then(|nth| self.entries.keys().nth(nth));
-        let Some(&last) = last.filter(|last| last.0 <= upto && self.undecodable.is_none()) else {
+        let Some(&last) = last.filter(|last| last.0 <= up_to && self.undecodable.is_none()) else {
             return Ok(None);
         };
-        let (from, before) = self.checkpoint_before(last);
-        let mut state = before.capture();
+        let (from, checkpoint) = self.checkpoint_before(last);
+        let mut state = checkpoint.capture();
         for (key, entry) in self.entries.range((from.map_or(Unbounded, Excluded), Included(last))) {
             state.apply(*key, &entry.proposal)?;
         }
@@ -404,13 +404,13 @@ impl TentativeLog {
     /// Applies the operations after `from` to the current state, taking checkpoints along the way.
     fn replay(&mut self, from: Option<OrderKey>) -> Result<(), TentativeLogError> {
         let start = from.map_or(Unbounded, Excluded);
-        let end = self.base_state.count + self.entries.len() as u64;
-        let mut last_checkpoint =
-            self.checkpoints.last_key_value().map_or(self.base_state.count, |(_, s)| s.count);
+        let end_count = self.base_state.op_count + self.entries.len() as u64;
+        let mut last_checkpoint_count =
+            self.checkpoints.last_key_value().map_or(self.base_state.op_count, |(_, s)| s.op_count);
         let mut took_checkpoint = false;
         self.undecodable = None;
         for (key, entry) in self.entries.range_mut((start, Unbounded)) {
-            let duplicates_before = self.current.applier.duplicates();
+            let duplicates_before = self.current.applier.duplicate_count();
             let outcome = match self.current.apply(*key, &entry.proposal) {
                 Ok(outcome) => outcome,
                 Err(error) => {
@@ -423,11 +423,12 @@ impl TentativeLog {
                 self.stats.revised += 1;
             }
             entry.outcome = Some(outcome);
-            entry.is_retry = self.current.applier.duplicates() > duplicates_before;
-            if self.current.count - last_checkpoint >= checkpoint_spacing(end - self.current.count)
+            entry.is_retry = self.current.applier.duplicate_count() > duplicates_before;
+            if self.current.op_count - last_checkpoint_count
+                >= checkpoint_spacing(end_count - self.current.op_count)
             {
                 self.checkpoints.insert(*key, self.current.capture());
-                last_checkpoint = self.current.count;
+                last_checkpoint_count = self.current.op_count;
                 took_checkpoint = true;
             }
         }
@@ -439,16 +440,18 @@ impl TentativeLog {
 
     /// Drops checkpoints that are denser than their distance from the end requires.
     fn thin_checkpoints(&mut self) {
-        let mut before = self.base_state.count;
-        let end = self.current.count;
+        let mut last_kept_count = self.base_state.op_count;
+        let end_count = self.current.op_count;
         let counts: Vec<(OrderKey, u64)> =
-            self.checkpoints.iter().map(|(key, state)| (*key, state.count)).collect();
+            self.checkpoints.iter().map(|(key, state)| (*key, state.op_count)).collect();
         for (index, (key, count)) in counts.iter().enumerate() {
-            let next = counts.get(index + 1).map_or(end, |(_, count)| *count);
-            if index + 1 < counts.len() && next - before <= checkpoint_spacing(end - next) {
+            let next_count = counts.get(index + 1).map_or(end_count, |(_, count)| *count);
+            if index + 1 < counts.len()
+                && next_count - last_kept_count <= checkpoint_spacing(end_count - next_count)
+            {
                 self.checkpoints.remove(key);
             } else {
-                before = *count;
+                last_kept_count = *count;
             }
         }
     }
@@ -458,12 +461,12 @@ impl TentativeLog {
         Some((timestamp, author)) <= self.frontier
     }
 
-    /// Returns the timestamp of the last operation that finalizing up to `upto` would make final,
+    /// Returns the timestamp of the last operation that finalizing up to `up_to` would make final,
     /// or `None` if there is none.
-    pub(crate) fn last_finalizable(&self, upto: HlcTimestamp) -> Option<HlcTimestamp> {
-        // The greatest possible author makes the range include every operation at `upto`.
-        let last = ReplicaId { node: u64::MAX, incarnation: u64::MAX };
-        let end = (upto, last);
+    pub(crate) fn last_finalizable(&self, up_to: HlcTimestamp) -> Option<HlcTimestamp> {
+        // The greatest possible author makes the range include every operation at `up_to`.
+        let max_author = ReplicaId { node: u64::MAX, incarnation: u64::MAX };
+        let end = (up_to, max_author);
         if self.frontier >= Some(end) {
             return None;
         }
@@ -477,36 +480,37 @@ impl TentativeLog {
         .map(|(timestamp, _)| timestamp)
     }
 
-    /// Finalizes the operations with timestamps up to `upto`.
-    pub(crate) fn commit_up_to(&mut self, upto: HlcTimestamp) -> Result<(), TentativeLogError> {
-        let (mut before, from) = (self.final_count, self.frontier.map_or(Unbounded, Excluded));
+    /// Finalizes the operations with timestamps up to `up_to`.
+    pub(crate) fn finalize_up_to(&mut self, up_to: HlcTimestamp) -> Result<(), TentativeLogError> {
+        let (mut scanned_count, from) =
+            (self.final_count, self.frontier.map_or(Unbounded, Excluded));
         let undecodable = self.undecodable.as_ref().map(|(undecodable, _)| *undecodable);
         let tentative = self.entries.range((from, Unbounded)).map(|(key, _)| *key);
         let is_final = |key: &OrderKey| {
-            key.0 <= upto && undecodable.is_none_or(|undecodable| *key < undecodable)
+            key.0 <= up_to && undecodable.is_none_or(|undecodable| *key < undecodable)
         };
         for key in tentative.take_while(is_final) {
             (self.frontier, self.final_count) = (Some(key), self.final_count + 1);
         }
         // Capture the state at each newly final count at which members compare hashes.
         while let Some(count) =
-            self.hashes.next_candidate(before).filter(|next| *next <= self.final_count)
+            self.hashes.next_candidate_index(scanned_count).filter(|next| *next <= self.final_count)
         {
             if self.hashes.try_claim(count) {
                 self.advance_base(count)?;
                 self.state_to_hash = Some(self.base_state.capture());
             }
-            before = count;
+            scanned_count = count;
         }
         self.advance_base_to_checkpoint(self.final_count);
         Ok(())
     }
 
-    /// Advances the base state to the last checkpoint with at most `count` operations, without
+    /// Advances the base state to the last checkpoint with at most `op_count` operations, without
     /// applying anything.
     fn advance_base_to_checkpoint(&mut self, count: u64) {
         while let Some(first) =
-            self.checkpoints.first_entry().filter(|checkpoint| checkpoint.get().count <= count)
+            self.checkpoints.first_entry().filter(|checkpoint| checkpoint.get().op_count <= count)
         {
             let (key, state) = first.remove_entry();
             while self.base_prefix.frontier < Some(key)
@@ -518,20 +522,20 @@ impl TentativeLog {
         }
     }
 
-    /// Advances the base state to exactly `count` operations, all of which must be final.
+    /// Advances the base state to exactly `op_count` operations, all of which must be final.
     fn advance_base(&mut self, count: u64) -> Result<(), TentativeLogError> {
         self.advance_base_to_checkpoint(count);
         // If every operation is final, copy the current state instead of applying them again.
         if self.undecodable.is_none()
-            && self.base_state.count < count
-            && self.current.count == count
+            && self.base_state.op_count < count
+            && self.current.op_count == count
         {
             self.base_state = self.current.capture();
             while let Some((key, entry)) = self.entries.pop_first() {
                 self.base_prefix.push(key, &entry);
             }
         }
-        while self.base_state.count < count
+        while self.base_state.op_count < count
             && let Some((key, entry)) = self.entries.pop_first()
         {
             self.base_state.apply(key, &entry.proposal)?;
@@ -553,9 +557,9 @@ impl TentativeLog {
 
     /// Sets the application version for operations before the first agreed version. The log must be
     /// empty.
-    pub(crate) fn set_initial_release(&mut self, release: u32) {
-        self.base_state.applier.set_initial_release(release);
-        self.current.applier.set_initial_release(release);
+    pub(crate) fn set_initial_release(&mut self, app_version: u32) {
+        self.base_state.applier.set_initial_app_version(app_version);
+        self.current.applier.set_initial_app_version(app_version);
     }
 
     /// Returns the state with all operations applied, including tentative ones.
@@ -581,24 +585,24 @@ impl TentativeLog {
     pub(crate) fn install_snapshot(
         &mut self,
         base_state: ReplicaState,
-        base: FinalPrefix,
+        final_prefix: FinalPrefix,
     ) -> Result<bool, TentativeLogError> {
-        if base.frontier <= self.frontier {
+        if final_prefix.frontier <= self.frontier {
             return Ok(false);
         }
         let is_covered = |key: &OrderKey, entry: &TentativeEntry| {
-            base.covered.get(&key.1).is_some_and(|upto| entry.sequence <= *upto)
+            final_prefix.covered.get(&key.1).is_some_and(|up_to| entry.sequence <= *up_to)
         };
         self.entries.retain(|key, entry| !is_covered(key, entry));
         if let Some((&(timestamp, author), _)) = self.entries.first_key_value()
-            && Some((timestamp, author)) <= base.frontier
+            && Some((timestamp, author)) <= final_prefix.frontier
         {
             return Err(TentativeLogError::BelowFrontier { author, stamp: timestamp });
         }
         self.checkpoints.clear();
         self.current = base_state.capture();
-        (self.frontier, self.final_count) = (base.frontier, base_state.count);
-        (self.base_state, self.base_prefix) = (base_state, base);
+        (self.frontier, self.final_count) = (final_prefix.frontier, base_state.op_count);
+        (self.base_state, self.base_prefix) = (base_state, final_prefix);
         self.replay(self.base_prefix.frontier)?;
         Ok(true)
     }
@@ -616,7 +620,7 @@ impl TentativeLog {
     /// Returns the number of tentative operations.
     pub(crate) fn len(&self) -> u64 {
         // This can underflow only if an injected bug has skipped operations.
-        (self.base_state.count + self.entries.len() as u64).saturating_sub(self.final_count)
+        (self.base_state.op_count + self.entries.len() as u64).saturating_sub(self.final_count)
     }
 }
 

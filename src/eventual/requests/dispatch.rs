@@ -24,11 +24,11 @@ use crate::{
     encoding::codec,
     error::Error,
     error_code::{CodedError, ErrorCode},
-    eventual::{Eventual, members::change::removed_by},
+    eventual::{Eventual, members::change::nodes_removed_by},
     runtime::{BoxFuture, Instant, Runtime},
     transport::{
         Caller, Kind, Message, Request, RequiredAccess, Service,
-        rpc::{self, AdminRequest, named_reply, stopped_as_unavailable},
+        rpc::{self, AdminRequest, self_describing_reply, stopped_as_unavailable},
         versioned,
     },
     types::ids::RequestId,
@@ -132,7 +132,7 @@ impl<R: Runtime> Eventual<R> {
             ),
             // Do not acknowledge the notices, or no member would deliver them again after this
             // node's removal.
-            EventualRequest::Receipt(ReceiptRequest::Revoked { after })
+            EventualRequest::Receipt(ReceiptRequest::ListRevocations { after })
                 if side_effects == SideEffects::Suppressed =>
             {
                 Box::pin(self.receipts.list_revoked(id, after, deadline)).await
@@ -143,13 +143,15 @@ impl<R: Runtime> Eventual<R> {
             EventualRequest::Status => {
                 versioned::reply(message.request, &Ok(self.reporter.status()))
             }
-            EventualRequest::Why => named_reply(id, &Box::pin(self.reporter.why()).await),
+            EventualRequest::Diagnose => {
+                self_describing_reply(id, &Box::pin(self.reporter.diagnose()).await)
+            }
             EventualRequest::Schemas => rpc::reply(id, &Ok(self.context.schemas.encode_history())),
             EventualRequest::SchemaSummary => {
                 rpc::reply(id, &Box::pin(self.divergence.schema_summary()).await)
             }
-            EventualRequest::Backup { id: download, offset } => {
-                rpc::reply(id, &Box::pin(self.backups.backup_chunk(download, offset)).await)
+            EventualRequest::Backup { id: backup_id, offset } => {
+                rpc::reply(id, &Box::pin(self.backups.backup_chunk(backup_id, offset)).await)
             }
             EventualRequest::AdminOp(op) => {
                 rpc::reply(id, &Box::pin(self.handle_admin_op(op)).await)
@@ -185,15 +187,15 @@ impl<R: Runtime> Eventual<R> {
             return self.reads.read_causal(token, query, wait_deadline).await;
         }
         // The token's timestamp would advance the clock that orders other clients' writes.
-        let (result, mut seen) =
+        let (result, mut updated_token) =
             self.reads.read_causal(token.without_timestamp(), query, wait_deadline).await?;
-        seen.merge_timestamp(&token);
-        Ok((result, seen))
+        updated_token.merge_timestamp(&token);
+        Ok((result, updated_token))
     }
 
     async fn handle_admin_op(&self, op: AdminRequest) -> Result<(), Error> {
         // Catch mistyped node IDs.
-        for node in removed_by(&op) {
+        for node in nodes_removed_by(&op) {
             if !self.context.membership().members.was_ever_member(node) {
                 return Err(Error::invalid(format!("node {node} has never been a member")));
             }
@@ -214,14 +216,14 @@ impl<R: Runtime> Eventual<R> {
                 id,
                 &self.writes.handle_propose_with_receipt(token, proposal, deadline).await,
             ),
-            ReceiptRequest::Settled(receipt) => {
+            ReceiptRequest::AwaitOutcome(receipt) => {
                 let outcome = self
                     .receipts
                     .poll_on_finality(poll_deadline, || self.receipts.receipt_outcome(receipt))
                     .await;
                 rpc::reply(id, &outcome.map_err(stopped_as_unavailable))
             }
-            ReceiptRequest::Revoked { after } => {
+            ReceiptRequest::ListRevocations { after } => {
                 self.receipts.acknowledge_revoked(after);
                 self.receipts.list_revoked(id, after, deadline).await
             }

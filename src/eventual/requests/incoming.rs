@@ -46,7 +46,7 @@ pub(super) enum EventualRequest<'a> {
     Receipt(ReceiptRequest),
     Status,
     /// Asks for a diagnosis of the cluster.
-    Why,
+    Diagnose,
     /// Asks for the history of the application's schemas.
     Schemas,
     /// Asks for the fields and variants that occur in the final state.
@@ -87,7 +87,7 @@ impl<'a> EventualRequest<'a> {
             Kind::Sync => Self::Sync { body },
             Kind::Snapshot => Self::SnapshotChunk(Box::new(decode_request(body)?)),
             Kind::Status => match rpc::decode_status_request(Mode::Eventual, body)? {
-                StatusRequest::Why => Self::Why,
+                StatusRequest::Diagnose => Self::Diagnose,
                 StatusRequest::Schemas => Self::Schemas,
                 StatusRequest::SchemaSummary => Self::SchemaSummary,
                 _ => Self::Status,
@@ -120,7 +120,9 @@ pub(super) fn required_access(message: &Message) -> RequiredAccess {
     {
         return RequiredAccess::Client(match request {
             ReceiptRequest::Write(..) => Rights::Write,
-            ReceiptRequest::Settled(_) | ReceiptRequest::Revoked { .. } => Rights::Read,
+            ReceiptRequest::AwaitOutcome(_) | ReceiptRequest::ListRevocations { .. } => {
+                Rights::Read
+            }
         });
     }
     RequiredAccess::of(message.kind)

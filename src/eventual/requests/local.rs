@@ -69,10 +69,10 @@ impl<R: Runtime> CausalSessionBackend for Eventual<R> {
         Box::pin(async move {
             let deadline = R::Instant::now() + self.context.config.request_timeout;
             self.reads.wait_for_token(&token, deadline).await?;
-            let request = random_request_id::<R>();
+            let request_id = random_request_id::<R>();
             let command = self.versions.encode_command(command, deadline).await?;
             let (response, _) =
-                self.writes.write_in_session(request, &command, &mut token, deadline).await?;
+                self.writes.write_in_session(request_id, &command, &mut token, deadline).await?;
             Ok((response, token))
         })
     }
@@ -94,13 +94,13 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
         Box::pin(async move {
             let deadline = R::Instant::now() + self.context.config.request_timeout;
             let command = self.versions.encode_command(command, deadline).await?;
-            let request = random_request_id::<R>();
+            let request_id = random_request_id::<R>();
             let mut token = Token::default();
-            self.writes.write_in_session(request, &command, &mut token, deadline).await
+            self.writes.write_in_session(request_id, &command, &mut token, deadline).await
         })
     }
 
-    fn settled(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>> {
+    fn final_outcome(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>> {
         Box::pin(async move {
             let outcome = self
                 .receipts

@@ -148,30 +148,32 @@ impl<R: Runtime> ReceiptService<R> {
         }
     }
 
-    /// Replies with the revocations that follow `after`, and acknowledges none.
+    /// Replies with the revocations that follow `after_number`, and acknowledges none.
     pub(in crate::eventual) async fn list_revoked(
         &self,
         id: RequestId,
-        after: u64,
+        after_number: u64,
         deadline: R::Instant,
     ) -> Message {
-        let until = Some(halfway_to::<R>(deadline));
-        let listed = self.poll_on_finality(until, || self.notices_after(after, usize::MAX)).await;
-        rpc::reply(id, &listed.map(Option::unwrap_or_default).map_err(stopped_as_unavailable))
+        let poll_deadline = Some(halfway_to::<R>(deadline));
+        let notices = self
+            .poll_on_finality(poll_deadline, || self.notices_after(after_number, usize::MAX))
+            .await;
+        rpc::reply(id, &notices.map(Option::unwrap_or_default).map_err(stopped_as_unavailable))
     }
 
-    /// Returns up to `max` notices with numbers above `after`, or `None` if the caller must wait.
+    /// Returns up to `max` notices with numbers above `after_number`, or `None` if the caller must wait.
     pub(in crate::eventual) fn notices_after(
         &self,
-        after: u64,
+        after_number: u64,
         max: usize,
     ) -> Result<Option<Vec<RevocationNotice>>, Error> {
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
-        let is_leaving = self.store.with_replica(|replica| Ok(replica.is_draining()))?;
-        match log.with_revocations(|feed, _| feed.read_after(after, max)) {
+        let is_draining = self.store.with_replica(|replica| Ok(replica.is_draining()))?;
+        match log.with_revocations(|feed, _| feed.read_after(after_number, max)) {
             // A draining node delivers no more notices. It has reported its acknowledgements to its
             // peers, and its successor will deliver the rest.
-            Ok(revoked) => Ok(Some(revoked).filter(|revoked| !revoked.is_empty() && !is_leaving)),
+            Ok(revoked) => Ok(Some(revoked).filter(|revoked| !revoked.is_empty() && !is_draining)),
             Err(reason) => Err(Error::refused(
                 ErrorCode::NoLongerKept,
                 format!("node {} {reason}", self.context.identity.node),

@@ -23,7 +23,7 @@ use super::{halfway_to, receipt::ReceiptId, token::Token};
 use crate::{
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     error::Error,
     error_code::ErrorCode,
@@ -108,8 +108,10 @@ impl<R: Runtime> Proposer<R> {
     /// make its state diverge permanently.
     fn ignored_field_error(&self, replica: &Replica, proposal: &Proposal) -> Option<Error> {
         let command = Some(proposal.command()).filter(|command| !command.is_empty())?;
-        let (node, field) =
-            self.context.schemas.ignored_by(command, |node| replica.members().contains(&node))?;
+        let (node, field) = self
+            .context
+            .schemas
+            .find_ignored_field(command, |node| replica.members().contains(&node))?;
         Some(Error::refused(
             ErrorCode::OlderRelease,
             format!(
@@ -130,7 +132,7 @@ impl<R: Runtime> Proposer<R> {
         let wall_ms = self.context.wall_clock.now_ms();
         self.update_hlc_offset(replica, wall_ms)?;
         let node_blocker = replica.write_blocker(wall_ms);
-        let (mut ready, mut checked) =
+        let (mut ready, mut rejects_reuse_flags) =
             (Vec::with_capacity(proposals.len()), Vec::with_capacity(proposals.len()));
         // First, find the proposals that are blocked or rejected. `None` marks one that is ready.
         let classify = |proposal: Result<Proposal, Error>| match proposal {
@@ -141,41 +143,45 @@ impl<R: Runtime> Proposer<R> {
                     .or_else(|| self.ignored_field_error(replica, &proposal))
                     .map(AcceptResult::Rejected);
                 let result = rejection.or_else(|| node_blocker.clone().map(AcceptResult::Blocked));
-                checked.extend(result.is_none().then_some(proposal.rejects_reuse()));
+                rejects_reuse_flags.extend(result.is_none().then_some(proposal.rejects_reuse()));
                 ready.extend(result.is_none().then(|| proposal.with_reject_reuse(false)));
                 result
             }
         };
         let results: Vec<Option<AcceptResult>> = proposals.into_iter().map(classify).collect();
         // Then apply the ready ones, and fill in their results in order.
-        let mut accepted = replica.accept_all(ready, wall_ms)?.into_iter().zip(checked);
+        let mut accepted = replica.accept_all(ready, wall_ms)?.into_iter().zip(rejects_reuse_flags);
         let (mut operations, mut responses) =
             (Vec::with_capacity(accepted.len()), Vec::with_capacity(accepted.len()));
-        let mut next = || match accepted.next().expect("invariant: one for each fresh proposal") {
-            (Ok(operation), is_checked) => {
-                let (outcome, mut response) = replica.record_local_response(&operation);
-                if is_checked {
-                    response = replica.mark_key_checked(&operation, response);
+        let mut next_accepted_result =
+            || match accepted.next().expect("invariant: one for each fresh proposal") {
+                (Ok(operation), is_checked) => {
+                    let (outcome, mut response) = replica.record_local_response(&operation);
+                    if is_checked {
+                        response = replica.mark_key_checked(&operation, response);
+                    }
+                    let receipt = ReceiptId::from_operation(&operation);
+                    responses.push(response);
+                    operations.push(operation);
+                    AcceptResult::Accepted(outcome, receipt)
                 }
-                let receipt = ReceiptId::from_operation(&operation);
-                responses.push(response);
-                operations.push(operation);
-                AcceptResult::Accepted(outcome, receipt)
-            }
-            // Earlier proposals in this batch used up the timestamps below the ceiling.
-            (Err(rejection), _) if rejection == ceiling_reached_error() => {
-                AcceptResult::Blocked(rejection)
-            }
-            (Err(rejection), _) => AcceptResult::Rejected(rejection),
-        };
-        let results = results.into_iter().map(|result| result.unwrap_or_else(&mut next)).collect();
-        let (durable, synced) = oneshot::channel();
+                // Earlier proposals in this batch used up the timestamps below the ceiling.
+                (Err(rejection), _) if rejection == ceiling_reached_error() => {
+                    AcceptResult::Blocked(rejection)
+                }
+                (Err(rejection), _) => AcceptResult::Rejected(rejection),
+            };
+        let results = results
+            .into_iter()
+            .map(|result| result.unwrap_or_else(&mut next_accepted_result))
+            .collect();
+        let (fsync_tx, fsync_rx) = oneshot::channel();
         if let Some(log) = self.store.log()
             && !operations.is_empty()
         {
-            log.append(operations, responses, self.store.flush_callback(replica, durable));
+            log.append(operations, responses, self.store.flush_callback(replica, fsync_tx));
         }
-        Ok((results, synced))
+        Ok((results, fsync_rx))
     }
 
     /// Proposes an HLC offset if a wrong clock has pushed timestamps far ahead, so that the next
@@ -195,8 +201,11 @@ impl<R: Runtime> Proposer<R> {
         if let Some(ms) = new_offset
             && replica.write_blocker(wall_ms).is_none()
         {
-            let proposal =
-                Proposal::new(random_request_id::<R>(), Origin::SetHlcOffset { ms }, &[]);
+            let proposal = Proposal::new(
+                random_request_id::<R>(),
+                ProposalKind::SetHlcOffset { offset_ms: ms },
+                &[],
+            );
             // Ignore a rejection, because the next command will be rejected too.
             if let Some(Ok(operation)) = replica.accept_all(vec![proposal], wall_ms)?.pop() {
                 tracing::warn!(
@@ -215,8 +224,8 @@ impl<R: Runtime> Proposer<R> {
             }
         }
         log.save_hlc_offset(HlcOffset {
-            from: replica.last_timestamp(),
-            ms: replica.hlc_offset_ms(),
+            effective_from: replica.last_timestamp(),
+            offset_ms: replica.hlc_offset_ms(),
         });
         Ok(())
     }

@@ -97,11 +97,11 @@ impl<R: Runtime> ReadService<R> {
         replica: &Replica,
         token: &Token,
     ) -> Option<String> {
-        let ahead_max = self.context.config.clock_ahead_max.as_millis();
-        token.blocker(
+        let ahead_max_ms = self.context.config.clock_ahead_max.as_millis();
+        token.not_ready_reason(
             replica,
             replica.hlc_physical_ms(self.context.wall_clock.now_ms()),
-            u64::try_from(ahead_max).unwrap_or(u64::MAX),
+            u64::try_from(ahead_max_ms).unwrap_or(u64::MAX),
         )
     }
 
@@ -142,19 +142,19 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<(Bytes, Token), Error> {
         self.wait_for_token(&token, deadline).await?;
-        let (durable, synced) = oneshot::channel();
+        let (fsync_tx, synced) = oneshot::channel();
         let result = self.store.with_replica(|replica| {
             if let Some(reason) = replica.read_blocker() {
                 return Ok(Err(reason));
             }
             token.observe_replica(replica);
             if replica.all_durable() {
-                drop(durable.send(Ok(())));
+                drop(fsync_tx.send(Ok(())));
             } else {
                 // An empty append is a barrier that completes once all earlier writes are durable.
-                let done = self.store.flush_callback(replica, durable);
+                let on_durable = self.store.flush_callback(replica, fsync_tx);
                 if let Some(log) = self.store.log() {
-                    log.append(Vec::new(), Vec::new(), done);
+                    log.append(Vec::new(), Vec::new(), on_durable);
                 }
             }
             Ok(run_query(replica.tentative().current(), query))

@@ -75,9 +75,9 @@ pub(crate) enum ReceiptRequest {
     /// Submits a write. The response includes a receipt ID.
     Write(Token, Proposal),
     /// Waits for the final outcome of a write.
-    Settled(ReceiptId),
+    AwaitOutcome(ReceiptId),
     /// Waits for the revocation notices with numbers above `after`.
-    Revoked { after: u64 },
+    ListRevocations { after: u64 },
 }
 
 /// The encoded final outcome of a revoked response, or `None` if the response was confirmed.
@@ -92,7 +92,7 @@ pub(crate) trait ReceiptBackend: Send + Sync {
     ) -> BoxFuture<'a, Result<(Bytes, ReceiptId), Error>>;
 
     /// Waits until the write is final.
-    fn settled(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>>;
+    fn final_outcome(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>>;
 
     /// Waits for notices with numbers above `after`. A client queries the node at `addr`, and a
     /// local node ignores it.
@@ -149,7 +149,7 @@ impl<S: StateMachine> Receipt<S> {
         backend: &dyn ReceiptBackend,
         id: ReceiptId,
     ) -> Result<Settled<S::Response>, Error> {
-        Ok(match backend.settled(id).await? {
+        Ok(match backend.final_outcome(id).await? {
             None => Settled::Final,
             Some(outcome) => Settled::Revoked(decode_final_response::<S>(outcome)?),
         })
@@ -194,20 +194,26 @@ pub struct RevokedAnswers<S> {
     /// The address of the node to query, or `None` for a local node.
     addr: Option<String>,
     /// The number of the last notice consumed, or 0 to start from the beginning.
-    after: u64,
+    last_number: u64,
     buffered: std::vec::IntoIter<RevocationNotice>,
     machine: PhantomData<fn() -> S>,
 }
 
 impl<S> fmt::Debug for RevokedAnswers<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RevokedAnswers").field("after", &self.after).finish_non_exhaustive()
+        f.debug_struct("RevokedAnswers").field("after", &self.last_number).finish_non_exhaustive()
     }
 }
 
 impl<S: StateMachine> RevokedAnswers<S> {
     pub(crate) fn new(backend: Arc<dyn ReceiptBackend>, addr: Option<String>, after: u64) -> Self {
-        Self { backend, addr, after, buffered: Vec::new().into_iter(), machine: PhantomData }
+        Self {
+            backend,
+            addr,
+            last_number: after,
+            buffered: Vec::new().into_iter(),
+            machine: PhantomData,
+        }
     }
 
     /// Waits for the next revocation notice.
@@ -221,13 +227,14 @@ impl<S: StateMachine> RevokedAnswers<S> {
             match self.buffered.next() {
                 Some(revoked) => break revoked,
                 None => {
-                    let more = self.backend.next_notices(self.addr.as_deref(), self.after).await?;
+                    let more =
+                        self.backend.next_notices(self.addr.as_deref(), self.last_number).await?;
                     self.buffered = more.into_iter();
                 }
             }
         };
         let RevocationNotice { number, author, sequence, timestamp, command, outcome } = revoked;
-        self.after = number;
+        self.last_number = number;
         let command = payload::read(&command).map_err(|e| {
             Error::Unknown(format!(
                 "revocation notice {number} was received, but the command in the notice cannot \

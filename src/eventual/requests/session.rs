@@ -100,7 +100,7 @@ impl<S: StateMachine> EventualSession<S> {
     pub async fn read(&mut self, query: S::Query) -> Result<S::Answer, Error> {
         let (result, token) = self.backend.read_after(self.token.clone(), &query).await?;
         self.token = token;
-        backend::decode_answer(&result)
+        backend::decode_query_result(&result)
     }
 
     /// Returns the token that records what this session has seen.

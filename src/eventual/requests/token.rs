@@ -44,12 +44,12 @@ impl Token {
 
     /// Advances the replica's HLC past this token's timestamp.
     pub(in crate::eventual) fn advance_clock_of(&self, replica: &mut Replica) {
-        replica.observe(self.stamp);
+        replica.observe_timestamp(self.stamp);
     }
 
     /// Returns the reason why `replica` cannot serve this token yet: it is missing an operation, or
     /// the token's timestamp is too far ahead.
-    pub(in crate::eventual) fn blocker(
+    pub(in crate::eventual) fn not_ready_reason(
         &self,
         replica: &Replica,
         wall_ms: u64,
@@ -65,8 +65,8 @@ impl Token {
         {
             return Some(format!("operation {sequence} of {author} is missing"));
         }
-        let ahead = self.stamp.wall_ms().saturating_sub(wall_ms);
-        (self.stamp > replica.last_timestamp() && ahead > ahead_max_ms)
-            .then(|| format!("the session's timestamp is {ahead} ms ahead of this node's clock"))
+        let ahead_ms = self.stamp.wall_ms().saturating_sub(wall_ms);
+        (self.stamp > replica.last_timestamp() && ahead_ms > ahead_max_ms)
+            .then(|| format!("the session's timestamp is {ahead_ms} ms ahead of this node's clock"))
     }
 }

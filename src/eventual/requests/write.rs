@@ -16,7 +16,7 @@ use crate::{
     command::{
         applier::Outcome,
         client_session::{ClientSession, SequenceGuard},
-        proposal::{IdempotencyKey, Origin, Proposal},
+        proposal::{IdempotencyKey, Proposal, ProposalKind},
     },
     encoding::payload::Payload,
     error::Error,
@@ -67,40 +67,40 @@ impl<R: Runtime> WriteService<R> {
     /// by this node's session.
     pub(in crate::eventual) async fn write_local(
         self: &Arc<Self>,
-        request: RequestId,
+        request_id: RequestId,
         key: Option<IdempotencyKey>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
         let deadline = R::Instant::now() + self.context.config.request_timeout;
         let command = self.versions.encode_command(command, deadline).await?;
         if let Some(key) = key {
-            let proposal = key.proposal(request, self.context.config.keys_max, &command);
+            let proposal = key.proposal(request_id, self.context.config.keys_max, &command);
             let written = self.propose(proposal, &mut Token::default(), deadline).await;
             let response = written.and_then(|(outcome, _)| outcome.into_response());
-            audit::log_local_write(request, &response);
+            audit::log_local_write(request_id, &response);
             return response;
         }
         let mut token = Token::default();
-        Ok(self.write_in_session(request, &command, &mut token, deadline).await?.0)
+        Ok(self.write_in_session(request_id, &command, &mut token, deadline).await?.0)
     }
 
     /// Executes a command in this node's own deduplication session.
     pub(in crate::eventual) async fn write_in_session(
         self: &Arc<Self>,
-        request: RequestId,
+        request_id: RequestId,
         command: &[u8],
         token: &mut Token,
         deadline: R::Instant,
     ) -> Result<(Bytes, ReceiptId), Error> {
-        let sequence = self.reserve_sequence(deadline).await?;
-        let proposal = Proposal::new(request, sequence.origin(), command);
+        let sequence_guard = self.reserve_sequence(deadline).await?;
+        let proposal = Proposal::new(request_id, sequence_guard.proposal_kind(), command);
         let response = self.propose(proposal, token, deadline).await;
         let response =
             response.and_then(|(outcome, receipt)| Ok((outcome.into_response()?, receipt)));
         if response == Err(Error::SessionExpired) {
-            self.session.on_expired(&sequence);
+            self.session.on_expired(&sequence_guard);
         }
-        audit::log_local_write(request, &response);
+        audit::log_local_write(request_id, &response);
         response
     }
 
@@ -115,7 +115,7 @@ impl<R: Runtime> WriteService<R> {
             async move {
                 let open = Proposal::new(
                     random_request_id::<R>(),
-                    Origin::OpenSession { sessions_max },
+                    ProposalKind::OpenSession { sessions_max },
                     &[],
                 );
                 Ok(this.propose(open, &mut Token::default(), deadline).await?.0)

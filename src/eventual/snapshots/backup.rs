@@ -55,8 +55,8 @@ impl SnapshotState for ExportedState {
         self.0.save(out)
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
-        let check = self.0.into_check()?;
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
+        let check = self.0.into_read_back_check()?;
         Ok(Box::new(move |saved| {
             let _: BTreeSet<u64> = codec::read(saved)?;
             check(saved)
@@ -116,7 +116,7 @@ impl<R: Runtime> BackupService<R> {
         let guard = self.backup_lock.clone().lock_owned().await;
         let built = R::aside(move || {
             let _guard = guard;
-            let ReplicaState { applier, count } = state;
+            let ReplicaState { applier, op_count: count } = state;
             // Eventual mode has no terms, and uses the operation count as the index.
             let last = LogId { term: 0, index: count };
             let encoding = applier.version().unwrap_or(ClusterVersion::LEGACY).encoding;
@@ -147,24 +147,27 @@ pub(crate) fn restore(
 ) -> Result<(), StartError> {
     let opened = backup::open(path)?;
     let info = opened.info.clone();
-    let failed = |e| StartError::io(format!("restore the backup {}", path.display()), e);
+    let restore_error = |e| StartError::io(format!("restore the backup {}", path.display()), e);
     let mut applier = Applier::new((machine.create)());
     let loaded = opened.load(|input| {
         // Skip the set of removed nodes.
         let _: BTreeSet<u64> = codec::read(input)?;
         applier.load(input)
     });
-    loaded
-        .map_err(|e| failed(applier.with_field_path(e, |inspect| backup::reload(path, inspect))))?;
-    let applier = applier.into_eventual(machine.encoding).map_err(|e| failed(e.into()))?;
+    loaded.map_err(|e| {
+        restore_error(applier.with_field_path(e, |inspect| backup::reload(path, inspect)))
+    })?;
+    let applier = applier.into_eventual(machine.encoding).map_err(|e| restore_error(e.into()))?;
     // Represent the backup as one synthetic operation that precedes all others. Its author derives
     // from the backup's header, so members that restore the same file agree on it.
     let checksum = crc32fast::hash(&codec::encode(&info));
     let author = ReplicaId { node: 0, incarnation: 1 + u64::from(checksum) };
-    let base =
+    let final_prefix =
         FinalPrefix { frontier: Some((HlcTimestamp(1), author)), covered: [(author, 1)].into() };
-    let state = ReplicaState { applier, count: info.last.index.max(1) };
-    let (snapshots, _) = SnapshotStore::open(disk).map_err(failed)?;
-    let file = snapshots.build_as_received(snapshot_meta(&state, &base), state).map_err(failed)?;
-    snapshots.publish(file).map(drop).map_err(failed)
+    let state = ReplicaState { applier, op_count: info.last.index.max(1) };
+    let (snapshots, _) = SnapshotStore::open(disk).map_err(restore_error)?;
+    let file = snapshots
+        .build_as_received(snapshot_meta(&state, &final_prefix), state)
+        .map_err(restore_error)?;
+    snapshots.publish(file).map(drop).map_err(restore_error)
 }

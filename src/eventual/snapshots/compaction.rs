@@ -73,46 +73,52 @@ impl<R: Runtime> SnapshotService<R> {
     /// Takes a snapshot whenever enough operations have become final, and compacts the log. Runs
     /// until the node stops.
     pub(in crate::eventual) async fn compaction_loop(self: Arc<Self>) {
-        let mut last_attempt = 0;
+        let mut last_attempt_count = 0;
         let mut retry_at = R::Instant::now() + RETRY_INTERVAL;
         while self.context.check_running().is_ok() {
             if R::Instant::now() >= retry_at {
                 // Forget the last attempt, so that a failed snapshot is due again.
-                last_attempt = 0;
+                last_attempt_count = 0;
             }
-            let tried_before = last_attempt;
-            if let Err(error) = self.compact_once(&mut last_attempt).await {
+            let previous_attempt_count = last_attempt_count;
+            if let Err(error) = self.compact_once(&mut last_attempt_count).await {
                 return self.context.halt(
                     ErrorCode::Unknown
                         .because(format!("snapshot failed: {}", error.nested_message())),
                 );
             }
-            if last_attempt != tried_before {
+            if last_attempt_count != previous_attempt_count {
                 retry_at = R::Instant::now() + RETRY_INTERVAL;
             }
             R::sleep(self.context.config.heartbeat).await;
         }
     }
 
-    /// Runs one compaction pass. `last_attempt` is the operation count of the last snapshot
+    /// Runs one compaction pass. `last_attempt_count` is the operation count of the last snapshot
     /// attempt, successful or not.
-    async fn compact_once(&self, last_attempt: &mut u64) -> Result<(), Error> {
-        let last =
-            self.store.snapshot().and_then(|file| file.meta.last).map_or(0, |last| last.index);
+    async fn compact_once(&self, last_attempt_count: &mut u64) -> Result<(), Error> {
+        let snapshot_op_count = self
+            .store
+            .snapshot()
+            .and_then(|file| file.meta.last)
+            .map_or(0, |snapshot_op_count| snapshot_op_count.index);
         let needs_rebuild = self.health.take_rebuild_request();
-        let due = self.store.with_replica(|replica| {
+        let state_to_snapshot = self.store.with_replica(|replica| {
             if !needs_rebuild
                 && replica.tentative().final_count()
-                    < last.max(*last_attempt) + self.context.config.snapshot_entries
+                    < snapshot_op_count.max(*last_attempt_count)
+                        + self.context.config.snapshot_entries
             {
                 return Ok(None);
             }
-            let (state, base) = replica.final_state()?;
-            Ok(Some((state.capture(), base.clone())))
+            let (state, final_prefix) = replica.final_state()?;
+            Ok(Some((state.capture(), final_prefix.clone())))
         })?;
-        if let (Some((state, base)), Some(snapshots)) = (due, self.store.snapshots()) {
-            *last_attempt = state.count;
-            self.take_snapshot(snapshots, state, base).await?;
+        if let (Some((state, final_prefix)), Some(snapshots)) =
+            (state_to_snapshot, self.store.snapshots())
+        {
+            *last_attempt_count = state.op_count;
+            self.take_snapshot(snapshots, state, final_prefix).await?;
         }
         if let Some(state_hash) =
             self.store.with_replica(|replica| Ok(replica.tentative().hashes().newest()))?
@@ -123,11 +129,12 @@ impl<R: Runtime> SnapshotService<R> {
         let may_be_overruled =
             self.context.membership().members.may_be_overruled(self.context.wall_clock.now_ms());
         // In this mode, the `membership` field describes which operations the snapshot includes.
-        let base: FinalPrefix = codec::decode(&file.meta.membership)
+        let final_prefix: FinalPrefix = codec::decode(&file.meta.membership)
             .map_err(|e| Error::Stopped(format!("failed to decode the local snapshot: {e}")))?;
         let compact_batch = || {
             self.store.with_replica(|replica| {
-                let (compacted, more) = replica.compact(&base.covered, COMPACTION_BATCH);
+                let (compacted, has_more) =
+                    replica.compact(&final_prefix.covered, COMPACTION_BATCH);
                 // Keep the log after a forced recovery. If the removed members turn out to be alive
                 // and overrule it, the log is needed to hand over the writes or to list the lost
                 // ones.
@@ -137,7 +144,7 @@ impl<R: Runtime> SnapshotService<R> {
                 if let Some(log) = self.store.log().filter(|log| !must_retain(log)) {
                     log.purge(&compacted);
                 }
-                Ok(more)
+                Ok(has_more)
             })
         };
         while compact_batch()? {
@@ -151,13 +158,15 @@ impl<R: Runtime> SnapshotService<R> {
         &self,
         snapshots: SnapshotStore,
         state: ReplicaState,
-        base: FinalPrefix,
+        final_prefix: FinalPrefix,
     ) -> Result<(), Error> {
         let store = snapshots.clone();
-        let before = self.store.snapshot();
+        let previous_snapshot = self.store.snapshot();
         let built = R::aside(move || {
-            let file = store.build(snapshot_meta(&state, &base), state)?;
-            before.map_or(Ok(()), |before| before.remove_if_superseded(&file)).map(|()| file)
+            let file = store.build(snapshot_meta(&state, &final_prefix), state)?;
+            previous_snapshot
+                .map_or(Ok(()), |previous_snapshot| previous_snapshot.remove_if_superseded(&file))
+                .map(|()| file)
         });
         match built.await.and_then(|built| built) {
             Ok(file) => {
@@ -166,7 +175,7 @@ impl<R: Runtime> SnapshotService<R> {
             }
             // This is not fatal, because the log and memory still hold the state.
             Err(error) => {
-                let cause = if is_disk_full(&error) {
+                let kind = if is_disk_full(&error) {
                     WarningKind::DiskFull
                 } else {
                     WarningKind::StateRoundTrip
@@ -175,7 +184,7 @@ impl<R: Runtime> SnapshotService<R> {
                     "cannot take a snapshot. As a result, the log grows until a snapshot \
                      succeeds. Cause: {error}"
                 );
-                self.health.warnings.raise(cause, text);
+                self.health.warnings.raise(kind, text);
             }
         }
         snapshots.spawn_gc::<R>();
@@ -193,13 +202,16 @@ impl<R: Runtime> SnapshotService<R> {
     pub(in crate::eventual) async fn send_snapshot(&self, peer: &Peer) -> Result<(), Error> {
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         // Only strong mode uses the vote and the cluster ID.
-        let from =
-            SnapshotSenderInfo { node: self.context.identity.node, vote: Bytes::new(), cluster: 0 };
+        let from = SnapshotSenderInfo {
+            node_id: self.context.identity.node,
+            vote: Bytes::new(),
+            cluster_id: 0,
+        };
         let transfer =
             SnapshotTransfer::<R>::start(&*self.context.transport, peer, &self.context.config)
                 .await?;
         let sent = transfer.send(from, file, |_| {});
-        sent.await.map_err(|undelivered| match undelivered {
+        sent.await.map_err(|send_error| match send_error {
             SnapshotSendError::Failed(error) => error,
             SnapshotSendError::Corrupt(corruption) => {
                 self.health.on_corrupt_snapshot(&corruption);
@@ -216,7 +228,7 @@ impl<R: Runtime> SnapshotService<R> {
     ) -> Result<SnapshotReply<()>, Error> {
         let from = chunk.from;
         let received = self.snapshot_receiver.receive_chunk::<R>(chunk).await;
-        let refused = |error: io::Error| {
+        let to_rejection = |error: io::Error| {
             if is_disk_full(&error) {
                 let text = format!(
                     "not enough disk space for the snapshot from node {from}. This node cannot \
@@ -229,18 +241,18 @@ impl<R: Runtime> SnapshotService<R> {
                 CodedError::from_io(&error).with_prefix("failed to receive the snapshot: "),
             )
         };
-        let file = match received.map_err(refused)? {
+        let file = match received.map_err(to_rejection)? {
             // The snapshot is incomplete, so ask for the next offset.
-            Err(next) => return Ok(SnapshotReply::Next(next)),
+            Err(next_offset) => return Ok(SnapshotReply::Next(next_offset)),
             Ok(file) => file,
         };
         let Some(snapshots) = self.store.snapshots() else { return Ok(SnapshotReply::Done(())) };
-        let (applier, read) =
+        let (applier, file_to_load) =
             (self.store.with_replica(|replica| Ok(replica.empty_applier()))?, file.clone());
-        let loaded = R::blocking(move || load(&read, ReadPacing::Cooperative, applier))
+        let loaded = R::blocking(move || load(&file_to_load, ReadPacing::Cooperative, applier))
             .await
             .and_then(|loaded| loaded);
-        let (state, base) = loaded.map_err(|error| {
+        let (state, final_prefix) = loaded.map_err(|error| {
             let text = format!(
                 "cannot read the snapshot from node {from}. This node cannot catch up until both \
                  nodes run the same application version. Cause: {error}"
@@ -249,10 +261,11 @@ impl<R: Runtime> SnapshotService<R> {
             Error::refused(ErrorCode::Unreadable, format!("failed to load the snapshot: {error}"))
         })?;
         self.health.warnings.clear(WarningKind::Undecodable);
-        let should_install =
-            self.store.with_replica(|replica| Ok(replica.should_install(state.count, &base)))?;
+        let should_install = self
+            .store
+            .with_replica(|replica| Ok(replica.should_install(state.op_count, &final_prefix)))?;
         if should_install {
-            self.mark_covered_responses_unknown(&base).await?;
+            self.mark_covered_responses_unknown(&final_prefix).await?;
         }
         let store = snapshots.clone();
         let published = R::blocking(move || {
@@ -266,7 +279,7 @@ impl<R: Runtime> SnapshotService<R> {
             self.store.set_latest_snapshot(file);
             self.clear_snapshot_warnings();
             snapshots.spawn_gc::<R>();
-            self.store.with_replica(|replica| replica.install_snapshot(state, base))?;
+            self.store.with_replica(|replica| replica.install_snapshot(state, final_prefix))?;
             self.context.finalized.notify_waiters();
         }
         Ok(SnapshotReply::Done(()))
@@ -274,22 +287,28 @@ impl<R: Runtime> SnapshotService<R> {
 
     /// Durably marks the responses that a snapshot covers as unknown. This must precede the
     /// installation, because snapshots do not record revocations.
-    async fn mark_covered_responses_unknown(&self, base: &FinalPrefix) -> Result<(), Error> {
-        let (hidden, missing_local_ops) = self.store.with_replica(|replica| {
-            Ok((replica.local_tentative_in(base), replica.is_missing_local_ops_in(base)))
+    async fn mark_covered_responses_unknown(
+        &self,
+        final_prefix: &FinalPrefix,
+    ) -> Result<(), Error> {
+        let (covered_tentative, missing_local_ops) = self.store.with_replica(|replica| {
+            Ok((
+                replica.local_tentative_in(final_prefix),
+                replica.is_missing_local_ops_in(final_prefix),
+            ))
         })?;
-        if !hidden.is_empty() {
+        if !covered_tentative.is_empty() {
             tracing::warn!(
                 node = self.context.identity.node,
                 "a peer's snapshot includes local writes that were still tentative. If the \
                  responses to those writes were revoked, no revocation notices will be delivered"
             );
         }
-        let saved = self.store.persist(|log, done| {
+        let saved = self.store.persist(|log, on_durable| {
             if missing_local_ops {
                 log.mark_responses_incomplete();
             }
-            log.save_unknown_outcomes(&base.covered, hidden, done);
+            log.save_unknown_outcomes(&final_prefix.covered, covered_tentative, on_durable);
         });
         saved.await.map_err(stopped_error)
     }

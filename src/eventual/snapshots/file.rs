@@ -16,21 +16,27 @@ use crate::{
     types::ids::LogId,
 };
 
-/// Builds the snapshot metadata. Eventual mode stores `base` in the `membership` field.
-pub(in crate::eventual) fn snapshot_meta(state: &ReplicaState, base: &FinalPrefix) -> SnapshotMeta {
-    let last = Some(LogId { term: 0, index: state.count });
-    SnapshotMeta { last, membership: codec::encode(base).into() }
+/// Builds the snapshot metadata. Eventual mode stores `final_prefix` in the `membership` field.
+pub(in crate::eventual) fn snapshot_meta(
+    state: &ReplicaState,
+    final_prefix: &FinalPrefix,
+) -> SnapshotMeta {
+    let last = Some(LogId { term: 0, index: state.op_count });
+    SnapshotMeta { last, membership: codec::encode(final_prefix).into() }
 }
 
 /// Loads a snapshot's state and the description of the operations that it includes.
 pub(in crate::eventual) fn load(
     file: &SnapshotFile,
-    reading: ReadPacing,
+    pacing: ReadPacing,
     mut applier: Applier,
 ) -> io::Result<(ReplicaState, FinalPrefix)> {
-    let base = codec::decode(&file.meta.membership)?;
-    file.load(reading, |input| applier.load(input))?;
-    Ok((ReplicaState { applier, count: file.meta.last.map_or(0, |last| last.index) }, base))
+    let final_prefix = codec::decode(&file.meta.membership)?;
+    file.load(pacing, |input| applier.load(input))?;
+    Ok((
+        ReplicaState { applier, op_count: file.meta.last.map_or(0, |last| last.index) },
+        final_prefix,
+    ))
 }
 
 impl SnapshotState for ReplicaState {
@@ -42,7 +48,7 @@ impl SnapshotState for ReplicaState {
         self.applier.save(out)
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
-        self.applier.into_check()
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
+        self.applier.into_read_back_check()
     }
 }

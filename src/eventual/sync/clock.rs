@@ -14,7 +14,7 @@ use crate::{
         health::monitor::EventualHealth,
         replica::hlc::HlcTimestamp,
         requests::propose::Proposer,
-        store::{ReplicaStore, log_failure},
+        store::{ReplicaStore, log_write_error},
     },
     runtime::Runtime,
 };
@@ -81,7 +81,7 @@ impl<R: Runtime> ClockDriver<R> {
             self.context.finality_wakeup.notify_one();
             if let Some(ceiling) = next_ceiling {
                 if let Err(error) = self.save_ceiling(ceiling).await {
-                    return self.context.halt(log_failure(&error));
+                    return self.context.halt(log_write_error(&error));
                 }
                 continue;
             }
@@ -93,7 +93,8 @@ impl<R: Runtime> ClockDriver<R> {
     async fn save_ceiling(&self, ceiling: HlcTimestamp) -> std::io::Result<()> {
         // This runs twice a second, so it detects a hung disk even when there are no writes.
         self.health.set_fsync_pending(true);
-        let saved = self.store.persist(|log, done| log.save_ceiling(ceiling, done)).await;
+        let saved =
+            self.store.persist(|log, on_durable| log.save_ceiling(ceiling, on_durable)).await;
         self.health.set_fsync_pending(false);
         saved?;
         self.store.replica().raise_ceiling(ceiling);

@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     encoding::{
         codec,
-        payload::observed_schema::{SchemaSummary, difference},
+        payload::observed_schema::{SchemaSummary, first_conflict},
     },
     error::Error,
     eventual::{context::EventualContext, replica::divergence_error, store::ReplicaStore},
@@ -77,8 +77,8 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// Returns whether a peer has our application version and state schema, or `None` if it does
     /// not respond.
     async fn peer_runs_same_app(&self, node: u64) -> Option<bool> {
-        if self.store.with_replica(|replica| Ok(replica.release_of(node))).ok()?
-            != Some(self.context.machine.release)
+        if self.store.with_replica(|replica| Ok(replica.app_version_of(node))).ok()?
+            != Some(self.context.machine.app_version)
         {
             return Some(false);
         }
@@ -97,7 +97,9 @@ impl<R: Runtime> DivergenceDetector<R> {
         }
         let reply = fetch(StatusRequest::SchemaSummary).await?;
         match rpc::read_reply::<SchemaSummary>(&reply) {
-            Ok(theirs) => Some(difference(&self.schema_summary().await.ok()?, &theirs).is_none()),
+            Ok(theirs) => {
+                Some(first_conflict(&self.schema_summary().await.ok()?, &theirs).is_none())
+            }
             Err(Error::Refused(_)) => Some(false),
             Err(_) => None,
         }
@@ -106,8 +108,8 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// Summarizes the fields and variants that occur in the final state.
     pub(in crate::eventual) async fn schema_summary(&self) -> Result<SchemaSummary, Error> {
         let state = self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture()))?;
-        let outline =
-            R::aside(move || state.applier.schema_summary()).await.and_then(|outline| outline);
-        outline.map_err(|error| Error::Unavailable(error.to_string()))
+        let summary =
+            R::aside(move || state.applier.schema_summary()).await.and_then(|summary| summary);
+        summary.map_err(|error| Error::Unavailable(error.to_string()))
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        store::{ReplicaStore, log_failure},
+        store::{ReplicaStore, log_write_error},
     },
     runtime::Runtime,
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -44,7 +44,7 @@ impl<R: Runtime> Finalizer<R> {
         let next = || {
             self.store.with_replica(|replica| {
                 let next = replica.next_finality();
-                Ok(next.map(|next| (replica.revocations_up_to(next.upto), next)))
+                Ok(next.map(|next| (replica.revocations_up_to(next.final_up_to), next)))
             })
         };
         let mut was_synced = false;
@@ -58,7 +58,7 @@ impl<R: Runtime> Finalizer<R> {
             if !std::mem::replace(&mut was_synced, is_synced) && is_synced {
                 self.context.finalized.notify_waiters();
             }
-            if self.take_over_notices().await.is_err() {
+            if self.publish_adopted_notices().await.is_err() {
                 return;
             }
             let Some((batch, finality)) = next else {
@@ -69,10 +69,12 @@ impl<R: Runtime> Finalizer<R> {
             if !bug_injected(Bug::FinalityForgotten)
                 && let Err(error) = self
                     .store
-                    .persist(|log, done| log.save_finality(finality.clone(), batch, done))
+                    .persist(|log, on_durable| {
+                        log.save_finality(finality.clone(), batch, on_durable)
+                    })
                     .await
             {
-                return self.context.halt(log_failure(&error));
+                return self.context.halt(log_write_error(&error));
             }
             // An error has already stopped the node, which ends the loop.
             let _ = self.store.with_replica(|replica| replica.finalize(finality));
@@ -84,24 +86,24 @@ impl<R: Runtime> Finalizer<R> {
 
     /// Adds the undelivered revocation notices of removed members to this node's feed. Does nothing
     /// until all peers have reported which notices were acknowledged, to avoid duplicates.
-    async fn take_over_notices(&self) -> Result<(), Error> {
-        let mut synced = None;
+    async fn publish_adopted_notices(&self) -> Result<(), Error> {
+        let mut pending_fsync = None;
         self.store.with_replica(|replica| {
             if let Some(log) = self.store.log()
                 && replica.is_synced_with_all()
                 && !replica.is_draining()
             {
                 let orphans = replica.take_orphaned_authors();
-                log.take_over_notices(orphans, || {
-                    let (durable, written) = oneshot::channel();
-                    synced = Some(written);
-                    self.store.flush_callback(replica, durable)
+                log.publish_adopted_notices(orphans, || {
+                    let (fsync_tx, fsync_rx) = oneshot::channel();
+                    pending_fsync = Some(fsync_rx);
+                    self.store.flush_callback(replica, fsync_tx)
                 });
             }
             Ok(())
         })?;
-        if let Some(synced) = synced {
-            self.store.wait_for_fsync(synced).await?;
+        if let Some(pending_fsync) = pending_fsync {
+            self.store.wait_for_fsync(pending_fsync).await?;
             self.context.finalized.notify_waiters();
         }
         Ok(())

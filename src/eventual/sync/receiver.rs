@@ -104,20 +104,20 @@ impl<R: Runtime> SyncReceiver<R> {
     /// Handles a sync request, and returns our digest once its operations are durable.
     pub(in crate::eventual) async fn handle_sync(
         self: &Arc<Self>,
-        request: u128,
+        header: u128,
         body: &Bytes,
     ) -> Result<SyncDigest, Error> {
         // A header word of 0 means that the body has no extension.
-        let (sync_request, ext): (SyncRequest, SyncRequestExt) = match request {
+        let (sync_request, ext): (SyncRequest, SyncRequestExt) = match header {
             0 => (decode_request(body)?, SyncRequestExt::default()),
             _ => decode_request(body)?,
         };
-        let synced = if sync_request.operations.is_empty() {
+        let fsync_rx = if sync_request.operations.is_empty() {
             self.apply_sync_request(sync_request, ext, None)?
         } else {
             self.merge_operations(sync_request, ext).await?
         };
-        self.store.wait_for_fsync(synced).await?;
+        self.store.wait_for_fsync(fsync_rx).await?;
         self.store.with_replica(|replica| Ok(replica.next_digest(self.context.wall_clock.now_ms())))
     }
 
@@ -155,7 +155,7 @@ impl<R: Runtime> SyncReceiver<R> {
         replayed: Option<BackgroundReplay>,
     ) -> Result<FsyncReceiver, Error> {
         let node = self.context.identity.node;
-        let (durable, synced) = oneshot::channel();
+        let (fsync_tx, fsync_rx) = oneshot::channel();
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         self.store.with_replica(|replica| {
             if let Err(refused) = check_sync_request(replica, &sync_request) {
@@ -182,11 +182,11 @@ impl<R: Runtime> SyncReceiver<R> {
             }
             replica.on_request_digest(sync_request.digest, ext.is_draining)?;
             log.merge_acks(ext.acked_notices);
-            log.append_remote(received, self.store.flush_callback(replica, durable));
+            log.append_remote(received, self.store.flush_callback(replica, fsync_tx));
             Ok(Ok(()))
         })??;
         self.context.finality_wakeup.notify_one();
         self.context.peer_exchanged.notify_waiters();
-        Ok(synced)
+        Ok(fsync_rx)
     }
 }

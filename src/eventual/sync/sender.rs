@@ -61,43 +61,43 @@ impl<R: Runtime> SyncSender<R> {
 
     /// Replicates to one peer until it is removed or moves, or this node stops.
     async fn replication_loop(self: Arc<Self>, replicator: Arc<Replicator>) {
-        let node = replicator.node;
+        let node = replicator.node_id;
         let peer = &replicator.peer;
         // After a failure, send no operations until a handshake succeeds. Building a batch for an
         // unreachable peer on every attempt would cost more than the writes themselves.
-        let mut connected = false;
+        let mut is_connected = false;
         let mut retried_mismatch = false;
         let mut errors = PeerErrorLog::<R>::default();
         while self.context.check_running().is_ok() && self.is_current_replicator(&replicator) {
-            let result = self.replicate_once(node, peer, connected).await;
+            let result = self.replicate_once(node, peer, is_connected).await;
             // The memberships differ. Retry once with a handshake, which reconciles them, before
             // marking the peer as unreachable.
-            if connected
+            if is_connected
                 && !retried_mismatch
                 && result.as_ref().is_err_and(|error| error.code() == ErrorCode::Invalid)
             {
-                (connected, retried_mismatch) = (false, true);
+                (is_connected, retried_mismatch) = (false, true);
                 continue;
             }
             // Allow another such retry only after a full exchange has succeeded.
-            retried_mismatch &= !(connected && result.is_ok());
+            retried_mismatch &= !(is_connected && result.is_ok());
             // After startup, writes wait until this node has tried to contact every peer once.
-            let all_now_tried = self.store.with_replica(|replica| {
-                let before = replica.untried_peer();
+            let completed_first_attempts = self.store.with_replica(|replica| {
+                let before = replica.peer_awaiting_first_attempt();
                 replica.record_reachability(node, result.is_ok());
-                Ok(before.is_some() && replica.untried_peer().is_none())
+                Ok(before.is_some() && replica.peer_awaiting_first_attempt().is_none())
             });
-            if all_now_tried == Ok(true) {
+            if completed_first_attempts == Ok(true) {
                 self.handshakes.detect_disk_rollback();
                 self.context.writes_unblocked.notify_waiters();
             }
             self.context.peer_exchanged.notify_waiters();
             match result {
-                Ok(more) => {
+                Ok(has_more) => {
                     errors = PeerErrorLog::default();
                     replicator.set_last_error(None);
-                    if !connected || more {
-                        connected = true;
+                    if !is_connected || has_more {
+                        is_connected = true;
                         continue;
                     }
                     let woken = replicator.wake.notified();
@@ -110,7 +110,7 @@ impl<R: Runtime> SyncSender<R> {
                     return self.context.halt(error.to_coded());
                 }
                 Err(error) => {
-                    connected = false;
+                    is_connected = false;
                     if !errors.record(self.context.identity.node, node, &error) {
                         let message =
                             self.prober.duplicate_node_message(&format!("reported by node {node}"));
@@ -123,21 +123,26 @@ impl<R: Runtime> SyncSender<R> {
         }
     }
 
-    /// Runs one exchange with a peer. If `connected` is false, it starts with a handshake and sends
+    /// Runs one exchange with a peer. If `is_connected` is false, it starts with a handshake and sends
     /// only the digest. Returns whether more operations are waiting to be sent.
-    async fn replicate_once(&self, node: u64, peer: &Peer, connected: bool) -> Result<bool, Error> {
-        if !connected {
+    async fn replicate_once(
+        &self,
+        node: u64,
+        peer: &Peer,
+        is_connected: bool,
+    ) -> Result<bool, Error> {
+        if !is_connected {
             self.handshakes.handshake(node, peer).await?;
         }
-        if connected && self.store.with_replica(|replica| Ok(replica.needs_snapshot(node)))? {
+        if is_connected && self.store.with_replica(|replica| Ok(replica.needs_snapshot(node)))? {
             self.snapshots.send_snapshot(peer).await?;
         }
         let bytes_max = usize::try_from(self.context.config.append_bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
-        let sent_at = self.context.wall_clock.uptime_ms();
+        let sent_uptime_ms = self.context.wall_clock.uptime_ms();
         let (sync_request, ext, is_draining) = self.store.with_replica(|replica| {
             let operations =
-                if connected { replica.next_batch_for(node, bytes_max) } else { Vec::new() };
+                if is_connected { replica.next_batch_for(node, bytes_max) } else { Vec::new() };
             let is_draining = replica.is_draining();
             let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| {
                 let sent = |o: &Operation| replica.response_of(o).cloned();
@@ -167,7 +172,7 @@ impl<R: Runtime> SyncSender<R> {
             self.context.config.append_timeout,
         );
         let reply = self.context.call_peer(peer, request, timeout).await?;
-        let received_at = self.context.wall_clock.uptime_ms();
+        let received_uptime_ms = self.context.wall_clock.uptime_ms();
         let digest: SyncDigest = rpc::read_reply(&reply)?;
         if self
             .store
@@ -175,12 +180,12 @@ impl<R: Runtime> SyncSender<R> {
         {
             self.handshakes.handshake(node, peer).await?;
         }
-        let more = self.store.with_replica(|replica| {
+        let has_more = self.store.with_replica(|replica| {
             if let Err(refused) = replica.check_same_members(&digest) {
                 return Ok(Err(refused));
             }
-            let [sent_ms, received_ms] =
-                [sent_at, received_at].map(|uptime| self.context.wall_clock.wall_ms_at(uptime));
+            let [sent_ms, received_ms] = [sent_uptime_ms, received_uptime_ms]
+                .map(|uptime| self.context.wall_clock.wall_ms_at(uptime));
             replica.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
             replica.on_response_digest(digest)?;
             // The peer counts this node as a member, so clear any logged exclusion. An empty vector
@@ -199,7 +204,7 @@ impl<R: Runtime> SyncSender<R> {
             Ok(Ok(sent && !replica.next_batch_for(node, 1).is_empty()))
         })?;
         self.context.finality_wakeup.notify_one();
-        more
+        has_more
     }
 
     /// Starts a replication task for each new or moved member, and makes obsolete tasks exit.
@@ -212,15 +217,15 @@ impl<R: Runtime> SyncSender<R> {
             .filter(|(node, _)| **node != self.context.identity.node);
         let peers: BTreeMap<u64, String> = peers.map(|(node, at)| (*node, at.clone())).collect();
         membership.replicators.retain(|node, replicator| {
-            let stays = peers.get(node) == Some(&replicator.peer.addr);
+            let is_current = peers.get(node) == Some(&replicator.peer.addr);
             replicator.wake.notify_one();
-            stays
+            is_current
         });
         for (node, addr) in peers {
             membership.replicators.entry(node).or_insert_with(|| {
                 let peer = Peer { addr, node: Some(node), disk: None };
                 let replicator = Arc::new(Replicator {
-                    node,
+                    node_id: node,
                     peer,
                     wake: Notify::new(),
                     last_error: Mutex::default(),
@@ -236,7 +241,7 @@ impl<R: Runtime> SyncSender<R> {
         self.context
             .membership()
             .replicators
-            .get(&replicator.node)
+            .get(&replicator.node_id)
             .is_some_and(|current| Arc::ptr_eq(current, replicator))
     }
 }

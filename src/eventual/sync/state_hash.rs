@@ -43,7 +43,7 @@ impl<R: Runtime> StateHashLogger<R> {
                 && self.is_newer_than_logged_hash(count)
             {
                 let state_hash = FinalStateHash {
-                    count,
+                    op_count: count,
                     hash,
                     schema_fingerprint: self.context.schemas.fingerprints().state,
                 };
@@ -59,7 +59,7 @@ impl<R: Runtime> StateHashLogger<R> {
                 .store
                 .log()
                 .and_then(|log| log.state_hash())
-                .map_or(0, |state_hash| state_hash.count)
+                .map_or(0, |state_hash| state_hash.op_count)
     }
 
     /// Hashes the final state during shutdown, and logs the hash.
@@ -73,7 +73,7 @@ impl<R: Runtime> StateHashLogger<R> {
                 Ok(None)
             }
         });
-        let Ok(Some(ReplicaState { applier, count })) = state else { return };
+        let Ok(Some(ReplicaState { applier, op_count: count })) = state else { return };
         if let Ok(Ok(Ok(hash))) =
             R::timeout(SHUTDOWN_HASH_TIMEOUT, R::blocking(move || applier.hash())).await
         {

@@ -30,7 +30,7 @@ use super::{
     store::{CheckpointError, CheckpointHeader, ScrubCursor, StoredCheckpoint, TableStore},
 };
 use crate::{
-    encoding::payload::Nesting,
+    encoding::payload::NestingLimit,
     error_code::CodedError,
     runtime::sync::{Mutex, MutexGuard},
     storage::{Disk, MemoryDisk, SnapshotState},
@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The name of the current table file.
-const FILE: &str = "tables";
+const TABLES_FILE: &str = "tables";
 
 /// The name prefix of incomplete or replaced files, which are removed at startup.
 const TEMP_PREFIX: &str = "temporary-tables-";
@@ -52,7 +52,7 @@ pub(crate) struct Checkpointer {
     current: Mutex<Option<CurrentStore>>,
     has_tables: AtomicBool,
     /// See [`allow_deep_state`](Self::allow_deep_state).
-    deep_state: AtomicBool,
+    allows_deep_state: AtomicBool,
     /// Held while scrubbing (reading rows in the background to detect corruption), so that shutdown
     /// can wait until the file is released.
     scrub_lock: Mutex<()>,
@@ -64,9 +64,9 @@ pub(crate) struct Checkpointer {
 #[derive(Clone, Debug)]
 struct CurrentStore {
     store: Arc<TableStore>,
-    last: Option<LogId>,
+    last_log_id: Option<LogId>,
     /// Whether the state came from another node, so that the local log may be missing its entries.
-    received: bool,
+    is_received: bool,
 }
 
 /// The outcome of a checkpoint.
@@ -103,7 +103,7 @@ impl Checkpointer {
             next_sequence: AtomicU64::new(1),
             current: Mutex::default(),
             has_tables: AtomicBool::new(false),
-            deep_state: AtomicBool::new(false),
+            allows_deep_state: AtomicBool::new(false),
             scrub_lock: Mutex::default(),
             shutting_down: Arc::default(),
         }
@@ -112,23 +112,25 @@ impl Checkpointer {
     /// Opens the table file, if any. Pass its checkpoint to [`load_state`](Self::load_state) to
     /// load the state.
     pub(crate) fn from_disk(disk: &Arc<dyn Disk>) -> io::Result<(Self, Option<StoredCheckpoint>)> {
-        let exists = disk.names()?.iter().any(|name| name == FILE);
+        let exists = disk.names()?.iter().any(|name| name == TABLES_FILE);
         let this = Self::new(Arc::downgrade(disk));
         if !exists {
             return Ok((this, None));
         }
-        let Some((store, checkpoint)) = this.open_store(FILE.into())? else {
+        let Some((store, checkpoint)) = this.open_store(TABLES_FILE.into())? else {
             return Ok((this, None));
         };
-        this.set_current(checkpoint.as_ref().map(|StoredCheckpoint { header: head, .. }| {
-            CurrentStore { store, last: head.meta.last, received: head.received }
+        this.set_current(checkpoint.as_ref().map(|StoredCheckpoint { header, .. }| CurrentStore {
+            store,
+            last_log_id: header.meta.last,
+            is_received: header.is_received,
         }));
         Ok((this, checkpoint))
     }
 
     /// Sets whether a saved state and its rows may be nested more deeply than a command.
     pub(crate) fn allow_deep_state(&self, allowed: bool) {
-        self.deep_state.store(allowed, Ordering::Relaxed);
+        self.allows_deep_state.store(allowed, Ordering::Relaxed);
     }
 
     fn current(&self) -> MutexGuard<'_, Option<CurrentStore>> {
@@ -159,16 +161,16 @@ impl Checkpointer {
     }
 
     /// Returns the error that has made the tables unreadable, if any.
-    pub(crate) fn fault(&self) -> Option<CodedError> {
-        self.current().as_ref().and_then(|current| current.store.fault())
+    pub(crate) fn fatal_error(&self) -> Option<CodedError> {
+        self.current().as_ref().and_then(|current| current.store.fatal_error())
     }
 
-    /// Scrubs about `bytes` of the file. Returns the position to resume from, or `None` at the end
-    /// of the file or after a [`fault`](Self::fault).
-    pub(crate) fn scrub(&self, from: ScrubCursor, bytes: usize) -> Option<ScrubCursor> {
+    /// Scrubs about `budget_bytes` of the file. Returns the position to resume from, or `None` at the end
+    /// of the file or after a [`fault`](Self::fatal_error).
+    pub(crate) fn scrub(&self, cursor: ScrubCursor, budget_bytes: usize) -> Option<ScrubCursor> {
         let _guard = self.scrub_lock.lock();
         let CurrentStore { store, .. } = self.current().clone()?;
-        store.scrub(from, bytes)
+        store.scrub(cursor, budget_bytes)
     }
 
     fn set_current(&self, next: Option<CurrentStore>) {
@@ -195,7 +197,7 @@ impl Checkpointer {
         let had_tables = self.has_tables();
         self.set_current(None);
         match self.disk.upgrade() {
-            Some(disk) if had_tables => disk.remove(FILE),
+            Some(disk) if had_tables => disk.remove(TABLES_FILE),
             _ => Ok(()),
         }
     }
@@ -229,8 +231,8 @@ impl Checkpointer {
 
     /// Clones a state for a checkpoint, which freezes the memtables of its tables.
     pub(crate) fn freeze<T>(&self, clone: impl FnOnce() -> T) -> (T, FrozenTables) {
-        let checkpoint = self.next_sequence.fetch_add(1, Ordering::Relaxed);
-        let mode = SerdeMode::Freezing(FrozenTables { checkpoint, ..FrozenTables::default() });
+        let checkpoint_seq = self.next_sequence.fetch_add(1, Ordering::Relaxed);
+        let mode = SerdeMode::Freezing(FrozenTables { checkpoint_seq, ..FrozenTables::default() });
         match with_mode(mode, clone) {
             (cloned, SerdeMode::Freezing(frozen)) => (cloned, frozen),
             (cloned, _) => (cloned, FrozenTables::default()),
@@ -246,7 +248,7 @@ impl Checkpointer {
         state: impl SnapshotState,
     ) -> io::Result<()> {
         store
-            .checkpoint(frozen.checkpoint, header, state, Nesting::State)
+            .checkpoint(frozen.checkpoint_seq, header, state, NestingLimit::State)
             .map_err(CheckpointError::into_io)
     }
 
@@ -255,11 +257,11 @@ impl Checkpointer {
     pub(crate) fn install(
         &self,
         store: Arc<TableStore>,
-        last: Option<LogId>,
-        received: bool,
+        last_log_id: Option<LogId>,
+        is_received: bool,
     ) -> io::Result<bool> {
         let mut current = self.current();
-        let is_newer = |current: &CurrentStore| current.last > last;
+        let is_newer = |current: &CurrentStore| current.last_log_id > last_log_id;
         if current.as_ref().is_some_and(is_newer) || self.shutting_down.load(Ordering::Relaxed) {
             return Ok(false);
         }
@@ -269,8 +271,8 @@ impl Checkpointer {
             let number = self.next_sequence.fetch_add(1, Ordering::Relaxed);
             old.store.rename(&format!("{TEMP_PREFIX}{number}"))?;
         }
-        store.rename(FILE)?;
-        let old = current.replace(CurrentStore { store, last, received });
+        store.rename(TABLES_FILE)?;
+        let old = current.replace(CurrentStore { store, last_log_id, is_received });
         self.has_tables.store(true, Ordering::Relaxed);
         drop(current);
         drop(old);
@@ -288,20 +290,20 @@ impl Checkpointer {
         header: CheckpointHeader,
         state: S,
     ) -> io::Result<CheckpointOutcome<S>> {
-        if frozen.tables == 0 || self.disk.strong_count() == 0 {
+        if frozen.table_count == 0 || self.disk.strong_count() == 0 {
             return Ok(CheckpointOutcome::NeedsFullSnapshot(state));
         }
         // Set `has_tables` before reading `shutting_down`. Shutdown does the reverse, so at least
         // one side sees the other.
         let had_tables = self.has_tables.swap(true, Ordering::SeqCst);
-        let (last, current) = (header.meta.last, self.current().clone());
+        let (last_log_id, current) = (header.meta.last, self.current().clone());
         // The frozen state is outdated if its file has been replaced or discarded since the freeze,
         // or if the current file already includes later log entries.
         let is_outdated = match (&frozen.store, &current) {
             (Some(frozen_store), Some(current)) => {
-                !Arc::ptr_eq(frozen_store, &current.store) || current.last > last
+                !Arc::ptr_eq(frozen_store, &current.store) || current.last_log_id > last_log_id
             }
-            (None, Some(current)) => current.last > last,
+            (None, Some(current)) => current.last_log_id > last_log_id,
             (Some(_), None) => true,
             (None, None) => false,
         };
@@ -311,9 +313,13 @@ impl Checkpointer {
         let (store, header) = match current {
             // An unchanged state stays marked as received, because the log may still be missing its
             // entries.
-            Some(CurrentStore { store, last: before, received }) => {
-                (store, CheckpointHeader { received: received && before == last, ..header })
-            }
+            Some(CurrentStore { store, last_log_id: previous_log_id, is_received }) => (
+                store,
+                CheckpointHeader {
+                    is_received: is_received && previous_log_id == last_log_id,
+                    ..header
+                },
+            ),
             None => match self.new_store()? {
                 Some(store) => (store, header),
                 None => {
@@ -322,9 +328,9 @@ impl Checkpointer {
                 }
             },
         };
-        let deep_state = self.deep_state.load(Ordering::Relaxed);
-        let nesting = if deep_state { Nesting::State } else { Nesting::Message };
-        match store.checkpoint(frozen.checkpoint, &header, state, nesting) {
+        let deep_state = self.allows_deep_state.load(Ordering::Relaxed);
+        let nesting = if deep_state { NestingLimit::State } else { NestingLimit::Message };
+        match store.checkpoint(frozen.checkpoint_seq, &header, state, nesting) {
             Err(CheckpointError::Recoverable(error)) => return Err(error),
             Err(CheckpointError::Fatal(error)) => return Ok(CheckpointOutcome::DiskFailed(error)),
             Ok(()) => {}
@@ -332,14 +338,14 @@ impl Checkpointer {
         let mut current = self.current();
         match &mut *current {
             Some(current) if Arc::ptr_eq(&current.store, &store) => {
-                (current.last, current.received) = (last, header.received);
-                return Ok(CheckpointOutcome::Saved(header.received));
+                (current.last_log_id, current.is_received) = (last_log_id, header.is_received);
+                return Ok(CheckpointOutcome::Saved(header.is_received));
             }
             _ => drop(current),
         }
         // The checkpoint went into a file that is not current, normally because it is the first
         // one.
-        Ok(match self.install(store, last, header.received) {
+        Ok(match self.install(store, last_log_id, header.is_received) {
             Ok(true) => CheckpointOutcome::Saved(false),
             Ok(false) => CheckpointOutcome::Outdated,
             // This is fatal, because the live state already reads its rows from the new file.

@@ -25,11 +25,11 @@ impl<S: SnapshotState> SnapshotState for WithTableRows<S> {
         with_mode(SerdeMode::Exporting, || self.0.save(out)).0
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
         let check = || {
             let mut bytes = Vec::new();
             self.0.save(&mut bytes)?;
-            self.0.into_check()?(&mut &bytes[..])
+            self.0.into_read_back_check()?(&mut &bytes[..])
         };
         with_mode(SerdeMode::Sampling(SAMPLE_ROWS), check).0?;
         // Everything has been checked by now, so the saved file need not be decoded.

@@ -32,10 +32,10 @@ impl<K, V> fmt::Debug for Iter<'_, K, V> {
 }
 
 impl<K: DeserializeOwned, V: Clone + DeserializeOwned + 'static> Iter<'_, K, V> {
-    fn decode_next(&mut self, found: Option<(EncodedKey, RowValue)>) -> Option<(K, V)> {
-        let (key, found) = found?;
+    fn decode_next(&mut self, row: Option<(EncodedKey, RowValue)>) -> Option<(K, V)> {
+        let (key, row) = row?;
         self.remaining = self.remaining.map(|left| left.saturating_sub(1));
-        Some((decode_key(&key), decode_value(&found)))
+        Some((decode_key(&key), decode_value(&row)))
     }
 }
 

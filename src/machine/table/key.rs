@@ -350,9 +350,9 @@ impl KeyDeserializer<'_> {
         loop {
             let length = self.0.iter().position(|byte| *byte == 0).ok_or_else(unexpected_end)?;
             bytes.extend_from_slice(&self.0[..length]);
-            let end = *self.0.get(length + 1).ok_or_else(unexpected_end)?;
+            let escape_byte = *self.0.get(length + 1).ok_or_else(unexpected_end)?;
             self.0 = &self.0[length + 2..];
-            match end {
+            match escape_byte {
                 0 => return Ok(bytes),
                 _ => bytes.push(0),
             }

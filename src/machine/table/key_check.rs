@@ -15,18 +15,19 @@ use crate::runtime::sync::Mutex;
 /// Checks a key that is about to be inserted.
 pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &TableLayers) {
     // Skip types known to be safe. Primitives, and tuples and arrays of them, have no module path.
-    let is_plain = !type_name::<K>().contains(':') || type_name::<K>() == type_name::<String>();
-    let Some(flaw) =
-        (!is_plain).then(|| find_problem(key, bytes, &layers.neighbours(bytes))).flatten()
+    let is_known_safe =
+        !type_name::<K>().contains(':') || type_name::<K>() == type_name::<String>();
+    let Some(problem) =
+        (!is_known_safe).then(|| find_problem(key, bytes, &layers.neighbours(bytes))).flatten()
     else {
         return;
     };
     let name = type_name::<K>();
-    debug_assert!(false, "`{name}` cannot be the key of a table, because {flaw}");
+    debug_assert!(false, "`{name}` cannot be the key of a table, because {problem}");
     static WARNED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     if WARNED.lock().insert(name) {
         tracing::warn!(
-            "`{name}` is the key of a table, but {flaw}. See the `Table` documentation for \
+            "`{name}` is the key of a table, but {problem}. See the `Table` documentation for \
              supported key types"
         );
     }

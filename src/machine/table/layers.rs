@@ -37,7 +37,7 @@ const SPLIT_ROWS_MAX: u64 = 50_000;
 /// Identifies one frozen version of a table: the checkpoint's sequence number, and the table's
 /// one-based position among those that the checkpoint froze. If the application clones a table, the
 /// two share this ID until the next checkpoint.
-pub(super) type CheckpointId = (u64, usize);
+pub(super) type TableVersion = (u64, usize);
 
 thread_local! {
     /// The estimated memory used by this thread's table writes.
@@ -54,15 +54,15 @@ pub(crate) fn take_dirty_bytes() -> u64 {
 #[derive(Clone, Default)]
 pub(super) struct TableLayers {
     /// The on-disk rows, or `None` if the table exists only in memory.
-    pub(super) rows: Option<Arc<DiskTable>>,
+    pub(super) disk_rows: Option<Arc<DiskTable>>,
     frozen: Memtable,
     active: Memtable,
     /// The checkpoint that froze `frozen`.
-    checkpoint_id: CheckpointId,
+    version: TableVersion,
     /// The checkpoint before that one.
-    previous_checkpoint_id: CheckpointId,
+    previous_version: TableVersion,
     /// In a checkpoint's clone, the live table to update when the checkpoint completes.
-    live: Option<Weak<RwLock<TableLayers>>>,
+    live_table: Option<Weak<RwLock<TableLayers>>>,
     /// The on-disk rows once `frozen` has been written. Shared, so that a clone that has replaced
     /// the live table also learns of the completed checkpoint.
     flushed_rows: Arc<OnceLock<Arc<DiskTable>>>,
@@ -86,13 +86,13 @@ pub(super) struct TableHash {
 impl TableLayers {
     /// Creates an empty in-memory table.
     pub(super) fn new() -> Self {
-        Self { hash: TableHash::known(0), ..Self::default() }
+        Self { hash: TableHash::from_sum(0), ..Self::default() }
     }
 
     /// Creates a table from on-disk rows and, if known, the sum of their hashes.
     pub(super) fn from_rows(rows: DiskTable, hash: Option<u64>) -> Self {
-        let hash = hash.map(TableHash::known).unwrap_or_default();
-        Self { len: rows.len(), rows: Some(Arc::new(rows)), hash, ..Self::default() }
+        let hash = hash.map(TableHash::from_sum).unwrap_or_default();
+        Self { len: rows.len(), disk_rows: Some(Arc::new(rows)), hash, ..Self::default() }
     }
 
     /// Creates a placeholder that holds only a table ID.
@@ -102,7 +102,7 @@ impl TableLayers {
 
     /// Creates a placeholder that holds only a row count and hash. Its table ID, 0, is a dummy.
     pub(super) fn from_digest(digest: MapDigest) -> Self {
-        Self { len: digest.count, hash: TableHash::known(digest.sum), ..Self::placeholder(0) }
+        Self { len: digest.count, hash: TableHash::from_sum(digest.sum), ..Self::placeholder(0) }
     }
 
     /// Looks up `key` in the memtables. `Some(None)` is a tombstone, and `None` means that the
@@ -136,12 +136,12 @@ impl TableLayers {
     /// Removes a key. Merges its tombstone with neighbouring ones if no older row lies in between.
     fn remove(&mut self, key: &EncodedKey) {
         self.active.values.remove(key);
-        let has_older_rows = self.rows.is_some() || !self.frozen.values.is_empty();
+        let has_older_rows = self.disk_rows.is_some() || !self.frozen.values.is_empty();
         if !has_older_rows || self.active.covering_tombstone(key).is_some() {
             return;
         }
-        let stored = self.rows.as_ref().map(|rows| rows.neighbours(key)).unwrap_or_default();
-        if !stored.exists && !self.frozen.values.contains_key(key) {
+        let on_disk = self.disk_rows.as_ref().map(|rows| rows.neighbours(key)).unwrap_or_default();
+        if !on_disk.exists && !self.frozen.values.contains_key(key) {
             return;
         }
         let KeyRange { mut from, mut to } = KeyRange::single(key);
@@ -149,18 +149,18 @@ impl TableLayers {
         // an adjacent tombstone only if it does not swallow one of those rows.
         let [prev, next] = neighbours(&self.frozen, key);
         let prev =
-            prev.into_iter().chain(self.first_visible(stored.prev, ScanDirection::Reverse)).max();
+            prev.into_iter().chain(self.first_visible(on_disk.prev, ScanDirection::Reverse)).max();
         let next =
-            next.into_iter().chain(self.first_visible(stored.next, ScanDirection::Forward)).min();
-        if let Some(span) = self.active.prev_tombstone(key)
-            && prev.is_none_or(|prev| span.to.as_ref().is_some_and(|to| prev < *to))
+            next.into_iter().chain(self.first_visible(on_disk.next, ScanDirection::Forward)).min();
+        if let Some(tombstone) = self.active.prev_tombstone(key)
+            && prev.is_none_or(|prev| tombstone.to.as_ref().is_some_and(|to| prev < *to))
         {
-            from = span.from;
+            from = tombstone.from;
         }
-        if let Some(span) = self.active.next_tombstone(key)
-            && next.is_none_or(|next| next >= span.from)
+        if let Some(tombstone) = self.active.next_tombstone(key)
+            && next.is_none_or(|next| next >= tombstone.from)
         {
-            to = span.to;
+            to = tombstone.to;
         }
         self.active.add_tombstone(KeyRange { from, to });
     }
@@ -172,7 +172,7 @@ impl TableLayers {
         direction: ScanDirection,
     ) -> Option<EncodedKey> {
         while let Some(tombstone) = self.frozen.covering_tombstone(key.as_ref()?) {
-            let rows = self.rows.as_ref()?;
+            let rows = self.disk_rows.as_ref()?;
             key = match direction {
                 ScanDirection::Reverse => rows.neighbours(&tombstone.from).prev,
                 ScanDirection::Forward => {
@@ -185,12 +185,12 @@ impl TableLayers {
         key
     }
 
-    /// Moves the rows from `key` onwards into a new table. `part` is the count and hash of the
+    /// Moves the rows from `key` onwards into a new table. `smaller_digest` is the count and hash of the
     /// smaller half, and the direction says on which side of `key` that half lies.
     pub(super) fn split_off(
         &mut self,
         key: &EncodedKey,
-        (direction, part): (ScanDirection, MapDigest),
+        (direction, smaller_digest): (ScanDirection, MapDigest),
     ) -> Self {
         let lower = KeyRange { from: EncodedKey::default(), to: Some(key.clone()) };
         let higher = KeyRange { from: key.clone(), to: None };
@@ -203,11 +203,14 @@ impl TableLayers {
             smaller.active.scan(small_range.clone(), ScanDirection::Forward).collect();
         smaller.active.add_tombstone(large_range);
         larger.active.remove_range(small_range);
-        (smaller.len, smaller.hash) = (part.count, TableHash::known(part.sum));
+        (smaller.len, smaller.hash) =
+            (smaller_digest.count, TableHash::from_sum(smaller_digest.sum));
         (larger.len, larger.hash.delta) =
-            (larger.len - part.count, larger.hash.delta.wrapping_sub(part.sum));
+            (larger.len - smaller_digest.count, larger.hash.delta.wrapping_sub(smaller_digest.sum));
         // A split uses little memory, but should trigger a checkpoint as single removals would.
-        DIRTY_BYTES.set(DIRTY_BYTES.get() + ENTRY_OVERHEAD_BYTES * part.count.min(SPLIT_ROWS_MAX));
+        DIRTY_BYTES.set(
+            DIRTY_BYTES.get() + ENTRY_OVERHEAD_BYTES * smaller_digest.count.min(SPLIT_ROWS_MAX),
+        );
         upper
     }
 
@@ -219,64 +222,64 @@ impl TableLayers {
             return [below, above];
         }
         let [frozen_below, frozen_above] = neighbours(&self.frozen, key);
-        let stored = self.rows.as_ref().map(|rows| rows.neighbours(key)).unwrap_or_default();
-        [frozen_below.or(stored.prev), above.or(frozen_above).or(stored.next)]
+        let on_disk = self.disk_rows.as_ref().map(|rows| rows.neighbours(key)).unwrap_or_default();
+        [frozen_below.or(on_disk.prev), above.or(frozen_above).or(on_disk.next)]
     }
 
     /// Freezes the active memtable, and returns the clone that the checkpoint will write.
     pub(super) fn freeze(
         &mut self,
-        checkpoint_id: CheckpointId,
-        live: Weak<RwLock<TableLayers>>,
+        version: TableVersion,
+        live_table: Weak<RwLock<TableLayers>>,
     ) -> Self {
         if let Some(rows) = mem::take(&mut self.flushed_rows).get() {
-            (self.rows, self.frozen) = (Some(rows.clone()), Memtable::default());
+            (self.disk_rows, self.frozen) = (Some(rows.clone()), Memtable::default());
         }
         let active = mem::take(&mut self.active);
         // Keep the changes that a failed checkpoint left unwritten.
         self.frozen = mem::take(&mut self.frozen).merge_newer(active);
-        (self.previous_checkpoint_id, self.checkpoint_id) = (self.checkpoint_id, checkpoint_id);
-        Self { live: Some(live), ..self.clone() }
+        (self.previous_version, self.version) = (self.version, version);
+        Self { live_table: Some(live_table), ..self.clone() }
     }
 
     /// Whether writing the memtables on top of the table in the file yields this table's contents.
-    /// `changed` is the version that last modified the table in the file.
+    /// `stored_version` is the version that last modified the table in the file.
     ///
     /// That holds if this table's on-disk rows already include that modification, or if it came
     /// from this table's own previous freeze. Otherwise, a clone of this table wrote it.
-    pub(super) fn is_based_on(&self, changed: CheckpointId) -> bool {
-        self.rows.as_ref().is_some_and(|rows| changed.0 <= rows.checkpoint)
-            || changed == self.previous_checkpoint_id
+    pub(super) fn is_based_on(&self, stored_version: TableVersion) -> bool {
+        self.disk_rows.as_ref().is_some_and(|rows| stored_version.0 <= rows.checkpoint_seq)
+            || stored_version == self.previous_version
     }
 
     /// Returns the table's version within the given checkpoint. A table that was not cloned with
     /// the state, such as one inside an `Arc`, was never frozen. It gets position 0, which matches
     /// no frozen table.
-    pub(super) fn id_in_checkpoint(&self, checkpoint: u64) -> CheckpointId {
-        if self.checkpoint_id.0 == checkpoint { self.checkpoint_id } else { (checkpoint, 0) }
+    pub(super) fn version_in_checkpoint(&self, checkpoint_seq: u64) -> TableVersion {
+        if self.version.0 == checkpoint_seq { self.version } else { (checkpoint_seq, 0) }
     }
 
     /// Switches the live table to the newly written rows and releases its frozen memtable.
-    pub(super) fn on_checkpoint_complete(&self, checkpoint: u64, rows: &Arc<DiskTable>) {
-        if self.checkpoint_id.0 == checkpoint {
+    pub(super) fn on_checkpoint_complete(&self, checkpoint_seq: u64, rows: &Arc<DiskTable>) {
+        if self.version.0 == checkpoint_seq {
             self.flushed_rows.get_or_init(|| rows.clone());
         }
-        let Some(live) = self.live.as_ref().and_then(Weak::upgrade) else { return };
+        let Some(live) = self.live_table.as_ref().and_then(Weak::upgrade) else { return };
         let mut live = super::write_lock(&live);
         // The live table may have been cleared or replaced in the meantime.
-        if live.checkpoint_id.0 == checkpoint {
-            live.rows = Some(rows.clone());
-            let saved = mem::take(&mut live.frozen);
+        if live.version.0 == checkpoint_seq {
+            live.disk_rows = Some(rows.clone());
+            let flushed = mem::take(&mut live.frozen);
             drop(live);
             // Free the memtable outside the lock, so that commands do not wait for it.
-            drop(saved);
+            drop(flushed);
         }
     }
 
     /// Returns the address of the live table, which identifies all clones of one frozen table.
     /// Returns `fallback` if this table was not frozen.
     pub(super) fn identity(&self, fallback: usize) -> usize {
-        self.live.as_ref().map_or(fallback, |live| live.as_ptr().addr())
+        self.live_table.as_ref().map_or(fallback, |live| live.as_ptr().addr())
     }
 
     /// Returns all changes that are not yet on disk.
@@ -285,9 +288,9 @@ impl TableLayers {
     }
 
     /// Iterates over the rows in a key range.
-    pub(super) fn entries(&self, span: KeyRange) -> MergeIter {
-        let layers = [self.active.clone(), self.frozen.clone()];
-        MergeIter::new(Levels { memtables: layers, rows: self.rows.clone() }, span)
+    pub(super) fn entries(&self, range: KeyRange) -> MergeIter {
+        let memtables = [self.active.clone(), self.frozen.clone()];
+        MergeIter::new(Levels { memtables, disk_rows: self.disk_rows.clone() }, range)
     }
 }
 
@@ -296,12 +299,12 @@ fn neighbours(memtable: &Memtable, key: &[u8]) -> [Option<EncodedKey>; 2] {
     let below = KeyRange { from: EncodedKey::default(), to: Some(key.into()) };
     let above = KeyRange { from: successor(key), to: None };
     [(below, ScanDirection::Reverse), (above, ScanDirection::Forward)]
-        .map(|(span, direction)| Some(memtable.scan(span, direction).next()?.0))
+        .map(|(range, direction)| Some(memtable.scan(range, direction).next()?.0))
 }
 
 impl TableHash {
     /// Creates a hash whose total is already known, so that no scan is needed.
-    fn known(sum: u64) -> Self {
+    fn from_sum(sum: u64) -> Self {
         Self { base: Arc::new(OnceLock::from(0)), delta: sum }
     }
 }

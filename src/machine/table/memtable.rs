@@ -13,14 +13,18 @@ use std::{any::Any, iter, ops::Bound, sync::Arc};
 
 use imbl::OrdMap;
 
-use crate::encoding::payload::{EncodeError, Encoding, Nesting};
+use crate::encoding::payload::{EncodeError, Encoding, NestingLimit};
 
 /// An encoded key.
 pub(super) type EncodedKey = Arc<[u8]>;
 
 /// A type-erased row value in memory.
 pub(super) trait ErasedValue: Any + Send + Sync {
-    fn encode_value(&self, encoding: Encoding, nesting: Nesting) -> Result<Vec<u8>, EncodeError>;
+    fn encode_value(
+        &self,
+        encoding: Encoding,
+        nesting: NestingLimit,
+    ) -> Result<Vec<u8>, EncodeError>;
 }
 
 /// A value and its approximate size in memory.
@@ -121,7 +125,7 @@ pub(super) struct Memtable {
 }
 
 /// The maximum number of entries that a scan fetches at a time.
-const CHUNK_MAX: usize = 64;
+const CHUNK_ENTRIES_MAX: usize = 64;
 
 impl Memtable {
     pub(super) fn is_empty(&self) -> bool {
@@ -187,22 +191,23 @@ impl Memtable {
     /// map's own iterators would borrow the map.
     pub(super) fn scan(
         &self,
-        span: KeyRange,
+        key_range: KeyRange,
         direction: ScanDirection,
     ) -> impl Iterator<Item = (EncodedKey, MemtableEntry)> + use<> {
         // Start with one entry and double the chunk size, because many scans stop early.
-        let (values, mut count) = (self.values.clone(), 1);
-        let mut remaining = Some(span).filter(|span| !span.is_empty() && !values.is_empty());
+        let (values, mut chunk_len) = (self.values.clone(), 1);
+        let mut remaining =
+            Some(key_range).filter(|key_range| !key_range.is_empty() && !values.is_empty());
         let chunks = iter::from_fn(move || {
-            let span = remaining.take()?;
-            let range = values.range::<_, [u8]>(span.bounds());
+            let key_range = remaining.take()?;
+            let range = values.range::<_, [u8]>(key_range.bounds());
             let range = range.map(|(key, entry)| (key.clone(), entry.clone()));
             let chunk: Vec<_> = match direction {
-                ScanDirection::Forward => range.take(count).collect(),
-                ScanDirection::Reverse => range.rev().take(count).collect(),
+                ScanDirection::Forward => range.take(chunk_len).collect(),
+                ScanDirection::Reverse => range.rev().take(chunk_len).collect(),
             };
-            remaining = span.remaining_after(&KeyRange::single(&chunk.last()?.0), direction);
-            count = (2 * count).min(CHUNK_MAX);
+            remaining = key_range.remaining_after(&KeyRange::single(&chunk.last()?.0), direction);
+            chunk_len = (2 * chunk_len).min(CHUNK_ENTRIES_MAX);
             Some(chunk)
         });
         chunks.flatten()

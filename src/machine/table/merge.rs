@@ -26,7 +26,7 @@ type LevelIter = Box<dyn Iterator<Item = RawRow> + Send + Sync>;
 /// A double-ended iterator over the rows in a key range.
 pub(super) struct MergeIter {
     levels: Levels,
-    span: KeyRange,
+    range: KeyRange,
     /// The forward and reverse cursors, each created on first use.
     cursors: [Option<MergeCursor>; 2],
 }
@@ -34,13 +34,13 @@ pub(super) struct MergeIter {
 /// The memtables, newest first, and the on-disk rows.
 pub(super) struct Levels {
     pub(super) memtables: [Memtable; 2],
-    pub(super) rows: Option<Arc<DiskTable>>,
+    pub(super) disk_rows: Option<Arc<DiskTable>>,
 }
 
 /// A cursor in one direction: an iterator and a peeked entry per level, and the last key returned.
 struct MergeCursor {
     sources: [Option<LevelIter>; 3],
-    next: [Option<RawRow>; 3],
+    peeked: [Option<RawRow>; 3],
     last_key: Option<EncodedKey>,
 }
 
@@ -50,19 +50,19 @@ impl Levels {
     fn iter_level(
         &self,
         level: usize,
-        span: KeyRange,
+        range: KeyRange,
         direction: ScanDirection,
     ) -> Option<LevelIter> {
         match self.memtables.get(level) {
-            _ if span.is_empty() => None,
+            _ if range.is_empty() => None,
             Some(memtable) if memtable.values.is_empty() => None,
             Some(memtable) => Some(Box::new(
                 memtable
-                    .scan(span, direction)
+                    .scan(range, direction)
                     .map(|(key, entry)| (key, RowValue::InMemory(entry.value))),
             )),
             None => {
-                let mut rows = self.rows.as_ref()?.range(&span, direction);
+                let mut rows = self.disk_rows.as_ref()?.range(&range, direction);
                 let rows = iter::from_fn(move || rows.next_row());
                 Some(Box::new(rows.map(|row| (row.key(), RowValue::OnDisk(row)))))
             }
@@ -74,10 +74,10 @@ impl Levels {
         &self,
         level: usize,
         source: &mut Option<LevelIter>,
-        span: &KeyRange,
+        range: &KeyRange,
         direction: ScanDirection,
     ) -> Option<RawRow> {
-        let mut last = None;
+        let mut previous_tombstone = None;
         while let Some(entry) = source.as_mut().and_then(Iterator::next) {
             match self.memtables[..level]
                 .iter()
@@ -86,12 +86,12 @@ impl Levels {
                 None => return Some(entry),
                 // Seek only on the second hit: many tombstones cover one row, and a step is
                 // cheaper.
-                Some(tombstone) if last.as_ref() == Some(&tombstone) => {
-                    *source = span
+                Some(tombstone) if previous_tombstone.as_ref() == Some(&tombstone) => {
+                    *source = range
                         .remaining_after(&tombstone, direction)
-                        .and_then(|left| self.iter_level(level, left, direction));
+                        .and_then(|remaining| self.iter_level(level, remaining, direction));
                 }
-                tombstone => last = tombstone,
+                tombstone => previous_tombstone = tombstone,
             }
         }
         *source = None;
@@ -100,27 +100,28 @@ impl Levels {
 }
 
 impl MergeIter {
-    pub(super) fn new(levels: Levels, span: KeyRange) -> Self {
-        Self { levels, span, cursors: [None, None] }
+    pub(super) fn new(levels: Levels, range: KeyRange) -> Self {
+        Self { levels, range, cursors: [None, None] }
     }
 
     /// Returns the next key in the given direction, with the value from the newest level.
     fn step(&mut self, direction: ScanDirection) -> Option<RawRow> {
-        let Self { levels, span, cursors: [forward, reverse] } = self;
+        let Self { levels, range, cursors: [forward, reverse] } = self;
         let (cursor, other) = if direction == ScanDirection::Forward {
             (forward, reverse)
         } else {
             (reverse, forward)
         };
-        let MergeCursor { sources, next, last_key } = cursor.get_or_insert_with(|| MergeCursor {
-            sources: [0, 1, 2].map(|level| levels.iter_level(level, span.clone(), direction)),
-            next: [None, None, None],
+        let MergeCursor { sources, peeked, last_key } = cursor.get_or_insert_with(|| MergeCursor {
+            sources: [0, 1, 2].map(|level| levels.iter_level(level, range.clone(), direction)),
+            peeked: [None, None, None],
             last_key: None,
         });
-        for (level, next) in next.iter_mut().enumerate().filter(|(_, next)| next.is_none()) {
-            *next = levels.next_visible(level, &mut sources[level], span, direction);
+        for (level, peeked) in peeked.iter_mut().enumerate().filter(|(_, peeked)| peeked.is_none())
+        {
+            *peeked = levels.next_visible(level, &mut sources[level], range, direction);
         }
-        let keys = next.iter().flatten().map(|(key, _)| key);
+        let keys = peeked.iter().flatten().map(|(key, _)| key);
         let key = keys
             .reduce(|one, other| if direction.is_before(other, one) { other } else { one })?
             .clone();
@@ -130,8 +131,9 @@ impl MergeIter {
             return None;
         }
         // Consume the key from every level that has it, and keep only the newest value.
-        let mut found =
-            next.iter_mut().filter_map(|next| next.take_if(|(candidate, _)| *candidate == key));
+        let mut found = peeked
+            .iter_mut()
+            .filter_map(|peeked| peeked.take_if(|(candidate, _)| *candidate == key));
         let newest = found.next();
         found.for_each(drop);
         *last_key = Some(key);

@@ -52,7 +52,7 @@ use self::{
 };
 use crate::{
     encoding::payload::{
-        self, EncodeError, Encoding, Nesting,
+        self, EncodeError, Encoding, NestingLimit,
         hasher::{self, ListOrder, MapDigest},
     },
     runtime::yield_thread,
@@ -63,7 +63,7 @@ pub(crate) use self::{
     export::WithTableRows,
     layers::take_dirty_bytes,
     serde_mode::{
-        FrozenTables, detecting_tables, is_opening_checkpoint, nesting, with_cached_hashes,
+        FrozenTables, detecting_tables, is_opening_checkpoint, nesting_limit, with_cached_hashes,
         with_sampled_rows, with_tables_as_maps, without_loading_rows,
     },
     store::{CheckpointHeader, ScrubCursor, StoredCheckpoint, TableStore},
@@ -158,15 +158,19 @@ fn write_lock(layers: &RwLock<TableLayers>) -> RwLockWriteGuard<'_, TableLayers>
 }
 
 impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ErasedValue for V {
-    fn encode_value(&self, encoding: Encoding, nesting: Nesting) -> Result<Vec<u8>, EncodeError> {
+    fn encode_value(
+        &self,
+        encoding: Encoding,
+        nesting: NestingLimit,
+    ) -> Result<Vec<u8>, EncodeError> {
         with_plain_mode(|| payload::write_row(self, encoding, nesting))
     }
 }
 
 /// Clones or decodes a row's value. Checkpoints verify that rows can be decoded, so this panics
 /// only if a later application version has changed the type.
-fn decode_value<V: Clone + DeserializeOwned + 'static>(found: &RowValue) -> V {
-    match found {
+fn decode_value<V: Clone + DeserializeOwned + 'static>(row_value: &RowValue) -> V {
+    match row_value {
         RowValue::InMemory(value) => {
             let value: &dyn std::any::Any = &**value;
             value.downcast_ref::<V>().expect("invariant: a table has one type").clone()
@@ -226,13 +230,13 @@ where
     V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
     /// Looks up an encoded key in the memtables, and then on disk.
-    fn find(&self, key: &[u8]) -> Option<V> {
+    fn get_encoded(&self, key: &[u8]) -> Option<V> {
         let layers = read_lock(&self.layers);
         if let Some(change) = layers.get_in_memory(key) {
             return change.map(|value| decode_value(&RowValue::InMemory(value.clone())));
         }
         // The lock is released first, so that only this caller waits for the disk.
-        let rows = layers.rows.clone();
+        let rows = layers.disk_rows.clone();
         drop(layers);
         rows?.get(key).map(|row| decode_value(&RowValue::OnDisk(row)))
     }
@@ -264,12 +268,12 @@ where
     {
         let bytes = encode_key(key);
         if cfg!(debug_assertions) {
-            let is_found = key::decode::<K>(&bytes).is_ok_and(|read| read.borrow() == key);
-            let (sought, name) = (type_name::<Q>(), type_name::<K>());
+            let round_trips = key::decode::<K>(&bytes).is_ok_and(|read| read.borrow() == key);
+            let (lookup_type, key_type) = (type_name::<Q>(), type_name::<K>());
             assert!(
-                is_found,
-                "`{sought}` serializes differently from the table's key type `{name}`, so the \
-                 lookup would miss. Pass a `&{name}`"
+                round_trips,
+                "`{lookup_type}` serializes differently from the table's key type `{key_type}`, so the \
+                 lookup would miss. Pass a `&{key_type}`"
             );
         }
         bytes
@@ -280,7 +284,7 @@ where
     where
         K: Borrow<Q>,
     {
-        self.find(&Self::encode_lookup_key(key))
+        self.get_encoded(&Self::encode_lookup_key(key))
     }
 
     /// Returns `true` if the table has an entry for `key`.
@@ -290,7 +294,7 @@ where
     {
         let key = Self::encode_lookup_key(key);
         let layers = read_lock(&self.layers);
-        match (layers.get_in_memory(&key), &layers.rows) {
+        match (layers.get_in_memory(&key), &layers.disk_rows) {
             (Some(change), _) => change.is_some(),
             (None, rows) => rows.as_ref().is_some_and(|rows| rows.get(&key).is_some()),
         }
@@ -301,7 +305,7 @@ where
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let bytes = encode_key(&key);
         key_check::check(&key, &bytes, &read_lock(&self.layers));
-        let old = self.find(&bytes);
+        let old = self.get_encoded(&bytes);
         let old_hash = old.as_ref().map(|old| Self::row_hash(&bytes, old));
         self.put(bytes, old_hash, Some(value));
         old
@@ -313,7 +317,7 @@ where
         K: Borrow<Q>,
     {
         let bytes = Self::encode_lookup_key(key);
-        let old = self.find(&bytes)?;
+        let old = self.get_encoded(&bytes)?;
         let old_hash = Self::row_hash(&bytes, &old);
         self.put(bytes, Some(old_hash), None);
         Some(old)
@@ -335,7 +339,7 @@ where
         K: Borrow<Q>,
     {
         let bytes = Self::encode_lookup_key(key);
-        let value = self.find(&bytes)?;
+        let value = self.get_encoded(&bytes)?;
         let old_hash = Some(Self::row_hash(&bytes, &value));
         Some(ValueMut { table: self, key: bytes, value: Some(value), old_hash, is_dirty: false })
     }
@@ -344,7 +348,7 @@ where
     pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
         let bytes = encode_key(&key);
         key_check::check(&key, &bytes, &read_lock(&self.layers));
-        let value = self.find(&bytes);
+        let value = self.get_encoded(&bytes);
         let old_hash = value.as_ref().map(|value| Self::row_hash(&bytes, value));
         Entry { key, guard: ValueMut { table: self, key: bytes, value, old_hash, is_dirty: false } }
     }
@@ -401,12 +405,12 @@ where
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
         // The iterator is a snapshot, so it does not see the writes below.
         let entries = read_lock(&self.layers).entries(KeyRange::all());
-        for (bytes, found) in entries {
-            let (key, mut value): (K, V) = (decode_key(&bytes), decode_value(&found));
-            let old_hash = Self::row_hash(&bytes, &value);
+        for (encoded_key, row_value) in entries {
+            let (key, mut value): (K, V) = (decode_key(&encoded_key), decode_value(&row_value));
+            let old_hash = Self::row_hash(&encoded_key, &value);
             let new = keep(&key, &mut value).then_some(value);
-            if new.as_ref().is_none_or(|value| Self::row_hash(&bytes, value) != old_hash) {
-                self.put(bytes.to_vec(), Some(old_hash), new);
+            if new.as_ref().is_none_or(|value| Self::row_hash(&encoded_key, value) != old_hash) {
+                self.put(encoded_key.to_vec(), Some(old_hash), new);
             }
         }
     }
@@ -431,23 +435,24 @@ where
     {
         let key = EncodedKey::from(Self::encode_lookup_key(from));
         let lower = KeyRange { from: EncodedKey::default(), to: Some(key.clone()) };
-        let parts = [
+        let halves = [
             (ScanDirection::Reverse, lower),
             (ScanDirection::Forward, KeyRange { from: key.clone(), to: None }),
         ];
-        let mut parts = parts.map(|(direction, span)| {
+        let mut halves = halves.map(|(direction, span)| {
             (direction, read_lock(&self.layers).entries(span), MapDigest::default())
         });
         // Scan both halves in lockstep, so that the cost depends only on the smaller one.
         loop {
-            for (direction, entries, part) in &mut parts {
-                let Some((bytes, found)) = entries.next() else {
+            for (direction, entries, digest) in &mut halves {
+                let Some((bytes, row_value)) = entries.next() else {
                     return Self::from_layers(
-                        write_lock(&self.layers).split_off(&key, (*direction, *part)),
+                        write_lock(&self.layers).split_off(&key, (*direction, *digest)),
                     );
                 };
-                part.sum = part.sum.wrapping_add(Self::row_hash(&bytes, &decode_value(&found)));
-                part.count += 1;
+                digest.sum =
+                    digest.sum.wrapping_add(Self::row_hash(&bytes, &decode_value(&row_value)));
+                digest.count += 1;
             }
         }
     }
@@ -512,15 +517,19 @@ impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
         // If the state is being cloned for a checkpoint, register this table and freeze its
         // memtable. This is how a checkpoint discovers the tables in the application's state.
-        let frozen = serde_mode::access_mode(|mode| {
-            let SerdeMode::Freezing(frozen) = mode else { return None };
-            let mut layers = write_lock(&self.layers);
-            frozen.tables += 1;
-            if frozen.store.is_none() {
-                frozen.store = layers.rows.as_ref().map(|rows| rows.store.clone());
-            }
-            Some(layers.freeze((frozen.checkpoint, frozen.tables), Arc::downgrade(&self.layers)))
-        });
+        let frozen =
+            serde_mode::access_mode(|mode| {
+                let SerdeMode::Freezing(frozen) = mode else { return None };
+                let mut layers = write_lock(&self.layers);
+                frozen.table_count += 1;
+                if frozen.store.is_none() {
+                    frozen.store = layers.disk_rows.as_ref().map(|rows| rows.store.clone());
+                }
+                Some(layers.freeze(
+                    (frozen.checkpoint_seq, frozen.table_count),
+                    Arc::downgrade(&self.layers),
+                ))
+            });
         Self::from_layers(frozen.unwrap_or_else(|| read_lock(&self.layers).clone()))
     }
 }

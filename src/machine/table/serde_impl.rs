@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     encoding::payload::{
-        self, Encoding, Nesting,
+        self, Encoding, NestingLimit,
         hasher::{ListOrder, MapDigest},
     },
     schema,
@@ -111,7 +111,7 @@ where
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
-        Table::in_memory(de::value::MapAccessDeserializer::new(map))
+        Table::deserialize_in_memory(de::value::MapAccessDeserializer::new(map))
     }
 }
 
@@ -176,14 +176,14 @@ where
                 let store = import.get_or_create_store().map_err(de::Error::custom)?;
                 let table = match store {
                     Some(store) => Self::import(&store, deserializer),
-                    None => Self::in_memory(deserializer),
+                    None => Self::deserialize_in_memory(deserializer),
                 };
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Importing(import));
                 table
             }
             other => {
                 serde_mode::access_mode(|mode| *mode = other);
-                Self::in_memory(deserializer)
+                Self::deserialize_in_memory(deserializer)
             }
         }
     }
@@ -211,7 +211,7 @@ where
     }
 
     /// Deserializes a map into a table that has no rows on disk yet.
-    fn in_memory<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+    fn deserialize_in_memory<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut table = Self::new();
         deserializer.deserialize_map(RowVisitor(&mut |key, value| {
             table.insert(key, value);
@@ -226,19 +226,19 @@ where
         deserializer: D,
     ) -> Result<Self, D::Error> {
         let encoding = encoding_of(deserializer.is_human_readable());
-        let mut sum = 0_u64;
-        let filled = store.import_table(|insert| {
+        let mut hash_sum = 0_u64;
+        let imported = store.import_table(|insert| {
             deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
                 let bytes = key::encode(&key).map_err(|e| e.to_string())?;
                 let row =
-                    value.encode_value(encoding, Nesting::State).map_err(|e| e.to_string())?;
-                sum = sum.wrapping_add(Self::row_hash(&bytes, &value));
+                    value.encode_value(encoding, NestingLimit::State).map_err(|e| e.to_string())?;
+                hash_sum = hash_sum.wrapping_add(Self::row_hash(&bytes, &value));
                 let row = store::encode_row(&bytes, &row);
                 insert(bytes, row).map_err(|e| e.to_string())
             }))
         });
-        let (read, rows) = filled.map_err(de::Error::custom)?;
-        read?;
-        Ok(Self::from_layers(TableLayers::from_rows(rows, Some(sum))))
+        let (decode_result, rows) = imported.map_err(de::Error::custom)?;
+        decode_result?;
+        Ok(Self::from_layers(TableLayers::from_rows(rows, Some(hash_sum))))
     }
 }

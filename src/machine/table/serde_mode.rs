@@ -17,7 +17,7 @@ use super::{
     checkpointer::TableImport,
     store::{CheckpointWriter, TableStore},
 };
-use crate::encoding::payload::{Nesting, hasher::ListOrder};
+use crate::encoding::payload::{NestingLimit, hasher::ListOrder};
 
 /// How tables behave in serde and `Clone` on this thread.
 #[derive(Default)]
@@ -46,9 +46,9 @@ pub(super) enum SerdeMode {
 #[derive(Debug, Default)]
 pub(crate) struct FrozenTables {
     /// The checkpoint's sequence number.
-    pub(super) checkpoint: u64,
+    pub(super) checkpoint_seq: u64,
     /// The number of tables frozen so far.
-    pub(crate) tables: usize,
+    pub(crate) table_count: usize,
     /// The store of the first table that has rows on disk.
     pub(super) store: Option<Arc<TableStore>>,
 }
@@ -116,10 +116,10 @@ pub(crate) fn is_opening_checkpoint() -> bool {
 }
 
 /// Returns the nesting limit for the state that this thread is saving.
-pub(crate) fn nesting() -> Nesting {
+pub(crate) fn nesting_limit() -> NestingLimit {
     access_mode(|mode| match mode {
         SerdeMode::Checkpointing(writer) => writer.nesting,
-        _ => Nesting::State,
+        _ => NestingLimit::State,
     })
 }
 

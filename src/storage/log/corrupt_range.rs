@@ -41,7 +41,7 @@ pub(crate) struct CorruptRange {
     /// The log state before the range.
     pub(super) state_before: LogState,
     /// The durable position stored in the record before the range.
-    pub(super) durable: u64,
+    pub(super) durable_position: u64,
     /// `None` if no later record identifies the lost entries.
     pub(super) anchor: Option<Anchor>,
     /// Markers that the range must have held, as inferred from the next checkpoint.
@@ -49,7 +49,7 @@ pub(crate) struct CorruptRange {
     /// Whether a later record has the node's vote.
     pub(super) has_later_vote: bool,
     /// The highest term of a later entry.
-    pub(super) later_term: u64,
+    pub(super) max_later_term: u64,
     /// The last purged entry, taking later records into account.
     pub(super) purged: Option<LogId>,
 }
@@ -77,24 +77,25 @@ pub(crate) enum RepairError {
 impl CorruptRange {
     /// Returns the indexes to fetch from a peer, or `None` if a peer's entries cannot help.
     pub(crate) fn indexes_to_fetch(&self) -> Option<Range<u64>> {
-        let first = self.state_before.next_index();
+        let first_index = self.state_before.next_index();
         let Some((lost, anchor)) = self.lost_indexes() else {
             // Without an anchor, only a single entry can be verified, by its checksum or contents.
-            return self.anchor.is_none().then_some(first..first + 1);
+            return self.anchor.is_none().then_some(first_index..first_index + 1);
         };
         // Across a term change, the peer's log must also match on both sides of the range.
-        let wanted = if self.is_single_term(anchor) {
+        let indexes = if self.is_single_term(anchor) {
             lost
         } else {
-            first.saturating_sub(1)..anchor.index + 1
+            first_index.saturating_sub(1)..anchor.index + 1
         };
-        Some(wanted).filter(|wanted| !wanted.is_empty())
+        Some(indexes).filter(|indexes| !indexes.is_empty())
     }
 
     /// Builds replacement records without a peer: the surviving entry with a rebuilt header,
     /// markers only, or placeholders for purged entries.
     pub(crate) fn repair_locally(&self) -> Option<Vec<u8>> {
-        let rebuilt = self.parse_unchecked().and_then(|entry| self.match_checksum(&entry));
+        let rebuilt =
+            self.parse_unchecked().and_then(|entry| self.encode_if_checksum_matches(&entry));
         // Even if no index is missing, a new leader may have truncated and replaced the preceding
         // entry within the range. That is ruled out if the term is unchanged, or if the range has
         // room for only one marker.
@@ -109,9 +110,9 @@ impl CorruptRange {
     /// Builds replacement records from a peer's copy of the
     /// [`indexes_to_fetch`](Self::indexes_to_fetch) entries.
     pub(crate) fn repair_from_peer(&self, peer_entries: &[Record]) -> Result<Vec<u8>, RepairError> {
-        let wanted = self.indexes_to_fetch().ok_or(RepairError::VoteMayBeLost)?;
+        let expected_indexes = self.indexes_to_fetch().ok_or(RepairError::VoteMayBeLost)?;
         let ids = || peer_entries.iter().map(|record| record.id);
-        if !ids().map(|id| id.index).eq(wanted)
+        if !ids().map(|id| id.index).eq(expected_indexes)
             || peer_entries.iter().any(|record| is_placeholder(&record.payload))
         {
             return Err(RepairError::Missing);
@@ -121,11 +122,12 @@ impl CorruptRange {
             peer_entries.iter().find(|record| record.id.index == self.state_before.next_index());
         let match_contents = |entry: &Record| {
             let survives = self.parse_unchecked().as_ref() == Some(entry);
-            survives.then(|| self.encode_entries(std::slice::from_ref(entry), self.durable))
+            survives
+                .then(|| self.encode_entries(std::slice::from_ref(entry), self.durable_position))
         };
-        if let Some(bytes) =
-            next.and_then(|entry| self.match_checksum(entry).or_else(|| match_contents(entry)))
-        {
+        if let Some(bytes) = next.and_then(|entry| {
+            self.encode_if_checksum_matches(entry).or_else(|| match_contents(entry))
+        }) {
             return Ok(bytes);
         }
         // Otherwise, rely on the Log Matching property.
@@ -147,12 +149,12 @@ impl CorruptRange {
 
     /// Returns the indexes of the lost entries, and the anchor that identifies them.
     fn lost_indexes(&self) -> Option<(Range<u64>, LogId)> {
-        let first = self.state_before.next_index();
-        let (end, anchor) = match self.anchor? {
+        let first_index = self.state_before.next_index();
+        let (end_index, anchor) = match self.anchor? {
             Anchor::Next(id) => (id.index, id),
             Anchor::Last(id) => (id.index + 1, id),
         };
-        (first <= end).then_some((first..end, anchor))
+        (first_index <= end_index).then_some((first_index..end_index, anchor))
     }
 
     /// Whether the entry before the range has the anchor's term, so that all lost entries have it
@@ -164,24 +166,27 @@ impl CorruptRange {
     /// Encodes `entries` and fills the rest of the range with markers, unless a vote may be lost.
     fn encode_padded(&self, entries: &[Record]) -> Result<Vec<u8>, RepairError> {
         let entry_bytes: u64 = entries.iter().map(records::encoded_len).sum();
-        let rest = self.length().checked_sub(entry_bytes).ok_or(RepairError::Unverified)?;
+        let remainder_bytes =
+            self.length().checked_sub(entry_bytes).ok_or(RepairError::Unverified)?;
         // Infer from its length whether the remainder held a vote. A marker is 38 bytes long and a
         // vote 39, so it takes 38 votes (39 markers' worth) to add up to a whole number of markers.
         // Together with truncated entries fewer could, but truncation requires a leader change.
-        let has_no_vote =
-            rest <= MARKER_BYTES || (self.has_one_leader() && rest < MARKER_BYTES * 39);
-        if !rest.is_multiple_of(MARKER_BYTES) || !(has_no_vote || self.has_later_vote) {
+        let has_no_vote = remainder_bytes <= MARKER_BYTES
+            || (self.has_one_leader() && remainder_bytes < MARKER_BYTES * 39);
+        if !remainder_bytes.is_multiple_of(MARKER_BYTES) || !(has_no_vote || self.has_later_vote) {
             return Err(RepairError::VoteMayBeLost);
         }
-        self.encode_with_markers(entries, rest / MARKER_BYTES).ok_or(RepairError::VoteMayBeLost)
+        self.encode_with_markers(entries, remainder_bytes / MARKER_BYTES)
+            .ok_or(RepairError::VoteMayBeLost)
     }
 
     /// Encodes `entries`, followed by `marker_count` markers. The known markers come last; the
     /// others repeat the previous commit position, and so have no effect.
     fn encode_with_markers(&self, entries: &[Record], marker_count: u64) -> Option<Vec<u8>> {
-        let mut out = self.encode_entries(entries, self.durable);
+        let mut out = self.encode_entries(entries, self.durable_position);
         let position = self.position + out.len() as u64;
-        let mut writer = RecordEncoder { out: &mut out, position, durable: self.durable };
+        let mut writer =
+            RecordEncoder { out: &mut out, position, durable_position: self.durable_position };
         for _ in 0..marker_count.checked_sub(self.markers.len() as u64)? {
             writer.change(&LogChange::Committed(self.state_before.committed?));
         }
@@ -196,7 +201,7 @@ impl CorruptRange {
     fn has_one_leader(&self) -> bool {
         let term = self.state_before.vote.filter(|vote| vote.committed).map(|vote| vote.term);
         let terms = [self.state_before.last, self.lost_indexes().map(|(_, anchor)| anchor)];
-        terms.iter().all(|id| id.map(|id| id.term) == term) && Some(self.later_term) <= term
+        terms.iter().all(|id| id.map(|id| id.term) == term) && Some(self.max_later_term) <= term
     }
 
     /// Parses the corrupt bytes as a single entry, without verifying them.
@@ -206,14 +211,19 @@ impl CorruptRange {
     }
 
     /// Encodes `entry`, if the result matches the checksum at the start of the range.
-    fn match_checksum(&self, entry: &Record) -> Option<Vec<u8>> {
+    fn encode_if_checksum_matches(&self, entry: &Record) -> Option<Vec<u8>> {
         if records::encoded_len(entry) != self.length() {
             return None;
         }
         // The header's durable position may be the corrupt part, so also try its likely values.
-        let durables = [records::unchecked_durable(&self.bytes)?, self.durable, self.position];
-        let candidates =
-            durables.map(|durable| self.encode_entries(std::slice::from_ref(entry), durable));
+        let durable_positions = [
+            records::unchecked_durable_position(&self.bytes)?,
+            self.durable_position,
+            self.position,
+        ];
+        let candidates = durable_positions.map(|durable_position| {
+            self.encode_entries(std::slice::from_ref(entry), durable_position)
+        });
         // A record's first four bytes are its checksum.
         candidates.into_iter().find(|bytes| bytes[..4] == self.bytes[..4])
     }
@@ -229,20 +239,20 @@ impl CorruptRange {
             return None;
         }
         let term = self.state_before.last.map_or(0, |last| last.term);
-        let empty = records::encoded_len(&Record { id: anchor, payload: Bytes::new() });
-        let min_bytes = count.checked_mul(empty)? + marker_count * MARKER_BYTES;
-        let rest = usize::try_from(self.length().checked_sub(min_bytes)?).ok()?;
+        let empty_entry_bytes = records::encoded_len(&Record { id: anchor, payload: Bytes::new() });
+        let min_bytes = count.checked_mul(empty_entry_bytes)? + marker_count * MARKER_BYTES;
+        let spare_bytes = usize::try_from(self.length().checked_sub(min_bytes)?).ok()?;
         // The first placeholder's payload takes up all the spare bytes.
         let entries = lost.clone().map(|index| Record {
             id: if index == anchor.index { anchor } else { LogId { term, index } },
-            payload: vec![0; if index == lost.start { rest } else { 0 }].into(),
+            payload: vec![0; if index == lost.start { spare_bytes } else { 0 }].into(),
         });
         self.encode_with_markers(&entries.collect::<Vec<_>>(), marker_count)
     }
 
-    fn encode_entries(&self, entries: &[Record], durable: u64) -> Vec<u8> {
+    fn encode_entries(&self, entries: &[Record], durable_position: u64) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut writer = RecordEncoder { out: &mut out, position: self.position, durable };
+        let mut writer = RecordEncoder { out: &mut out, position: self.position, durable_position };
         for entry in entries {
             writer.entry(entry);
         }
@@ -279,11 +289,11 @@ mod tests {
             position: 1_000,
             bytes: vec![0xff; 2 * 42 + extra],
             state_before: LogState { vote, committed: last, purged: None, last },
-            durable: 900,
+            durable_position: 900,
             anchor: Some(Anchor::Next(next)),
             markers: Vec::new(),
             has_later_vote: false,
-            later_term: next.term,
+            max_later_term: next.term,
             purged: None,
         }
     }
@@ -318,7 +328,7 @@ mod tests {
             Err(RepairError::VoteMayBeLost)
         );
         // A vote, a truncation and a blank entry are as long as three markers.
-        let gap = CorruptRange { later_term: 4, ..corrupt_range(3 * 38, id(2, 7)) };
+        let gap = CorruptRange { max_later_term: 4, ..corrupt_range(3 * 38, id(2, 7)) };
         assert_eq!(gap.repair_from_peer(&peer_entries), Err(RepairError::VoteMayBeLost));
         assert!(
             CorruptRange { has_later_vote: true, ..gap }.repair_from_peer(&peer_entries).is_ok()

@@ -29,8 +29,8 @@ use std::{
 
 use super::{
     FlushCallback, LogState, LogStore, Record, Vote,
-    state::{LogOp, take_bytes},
-    write_buffer::{RECENT_BYTES, WriteBuffer, WriteGroup},
+    state::{LogOp, take_up_to_bytes},
+    write_buffer::{CACHE_BYTES, WriteBuffer, WriteGroup},
 };
 use crate::{
     runtime::{
@@ -62,7 +62,7 @@ fn record_group_metrics(bytes: u64, writes: usize) {
 
 /// Records the metrics for one fsync.
 pub(in crate::storage) fn record_sync_metrics(stopwatch: Stopwatch) {
-    metric::LOG_SYNC.record(stopwatch.seconds());
+    metric::LOG_SYNC.record(stopwatch.elapsed_secs());
     metric::LOG_SYNCS.add(1);
 }
 
@@ -79,7 +79,7 @@ pub(in crate::storage) struct GroupCommit<E: StorageEngine> {
     pub(in crate::storage) shared: Arc<CommitQueue>,
     pub(in crate::storage) engine: Arc<E>,
     /// The writer thread, or `None` if a simulation drives the writes.
-    writer: Option<JoinHandle<()>>,
+    writer_thread: Option<JoinHandle<()>>,
 }
 
 /// State shared between callers and the writer thread.
@@ -95,13 +95,13 @@ pub(in crate::storage) struct CommitQueue {
 struct CommitQueueState {
     buffer: WriteBuffer,
     /// The engine's first error, with which all later writes fail.
-    failed: Option<LatchedError>,
-    closing: bool,
+    failure: Option<LatchedError>,
+    is_closing: bool,
     /// The number of callers blocked on a full queue. The writer skips the notification if there
     /// are none, because it is just as expensive without a waiter.
     blocked_callers: usize,
     /// Whether the writer thread is waiting for work and has not been notified yet.
-    writer_idle: bool,
+    is_writer_idle: bool,
 }
 
 /// A cloneable I/O error, so that one failure can be reported to many writes.
@@ -121,50 +121,51 @@ impl LatchedError {
 impl<E: StorageEngine> GroupCommit<E> {
     /// Starts the writer thread.
     pub(in crate::storage) fn start(opened: OpenedEngine<E>) -> io::Result<Self> {
-        let mut this = Self::without_thread(opened, RECENT_BYTES);
-        this.writer = Some(thread::Builder::new().name("sixbells-log".into()).spawn({
+        let mut this = Self::without_thread(opened, CACHE_BYTES);
+        this.writer_thread = Some(thread::Builder::new().name("sixbells-log".into()).spawn({
             let (shared, engine) = (this.shared.clone(), this.engine.clone());
             move || shared.writer_loop(&*engine)
         })?);
         Ok(this)
     }
 
-    /// Creates a store whose caller writes the groups. Caches up to `recent_bytes_max` bytes of
+    /// Creates a store whose caller writes the groups. Caches up to `cache_bytes_max` bytes of
     /// written entries.
     pub(in crate::storage) fn without_thread(
         OpenedEngine { engine, state, first_index }: OpenedEngine<E>,
-        recent_bytes_max: usize,
+        cache_bytes_max: usize,
     ) -> Self {
-        let buffer = WriteBuffer::new(state, first_index, recent_bytes_max);
+        let buffer = WriteBuffer::new(state, first_index, cache_bytes_max);
         let queue = CommitQueueState {
             buffer,
-            failed: None,
-            closing: false,
+            failure: None,
+            is_closing: false,
             blocked_callers: 0,
-            writer_idle: false,
+            is_writer_idle: false,
         };
         let (work_ready, not_full) = (Condvar::new(), Condvar::new());
         let shared = Arc::new(CommitQueue { state: Mutex::new(queue), work_ready, not_full });
-        Self { shared, engine: Arc::new(engine), writer: None }
+        Self { shared, engine: Arc::new(engine), writer_thread: None }
     }
 
     /// Enqueues a write, blocking while the queue is full.
-    fn push(&self, op: LogOp, done: Option<FlushCallback>) {
+    fn push(&self, op: LogOp, callback: Option<FlushCallback>) {
         let mut queue = self.shared.lock();
-        while self.writer.is_some() && queue.buffer.is_full() && queue.failed.is_none() {
+        while self.writer_thread.is_some() && queue.buffer.is_full() && queue.failure.is_none() {
             queue.blocked_callers += 1;
             queue = self.shared.not_full.wait(queue).unwrap_or_else(PoisonError::into_inner);
             queue.blocked_callers -= 1;
         }
-        if let Some(failure) = queue.failed.clone() {
+        if let Some(failure) = queue.failure.clone() {
             drop(queue);
-            if let Some(done) = done {
-                run_callback(done, Err(failure.to_io_error()));
+            if let Some(callback) = callback {
+                run_callback(callback, Err(failure.to_io_error()));
             }
             return;
         }
-        queue.buffer.push(op, done);
-        let wake_writer = queue.buffer.is_group_ready(false) && mem::take(&mut queue.writer_idle);
+        queue.buffer.push(op, callback);
+        let wake_writer =
+            queue.buffer.is_group_ready(false) && mem::take(&mut queue.is_writer_idle);
         drop(queue);
         if wake_writer {
             self.shared.work_ready.notify_one();
@@ -186,7 +187,7 @@ impl<E: StorageEngine> LogStore for GroupCommit<E> {
             }
             let from_disk = catch_engine_panic(|| self.engine.read(disk_range.clone(), bytes_max));
             let queue = self.shared.lock();
-            let raced = queue.buffer.truncations != truncations
+            let raced = queue.buffer.truncation_count != truncations
                 || queue.buffer.first_index > disk_range.start;
             drop(queue);
             match from_disk {
@@ -245,7 +246,7 @@ fn concat_entries(
     // If the engine stopped early at `bytes_max`, appending cached entries would leave a gap.
     let complete = from_disk.len() as u64 == disk_range.end - disk_range.start;
     let rest = cached.into_iter().take(if complete { usize::MAX } else { 0 });
-    Ok(take_bytes(from_disk.into_iter().chain(rest), bytes_max))
+    Ok(take_up_to_bytes(from_disk.into_iter().chain(rest), bytes_max))
 }
 
 impl CommitQueue {
@@ -255,11 +256,12 @@ impl CommitQueue {
 
     /// Runs the writer thread.
     fn writer_loop(&self, engine: &impl StorageEngine) {
-        while let Some(WriteGroup { ops, callbacks, sync, last_seq }) = self.wait_for_group() {
+        while let Some(WriteGroup { ops, callbacks, needs_sync, last_seq }) = self.wait_for_group()
+        {
             // If the metrics recorder panics, fail the log instead of silently losing this thread.
             let written = catch_engine_panic(|| {
-                if !ops.is_empty() || sync {
-                    record_group_metrics(engine.write(&ops, sync)?, callbacks.len());
+                if !ops.is_empty() || needs_sync {
+                    record_group_metrics(engine.write(&ops, needs_sync)?, callbacks.len());
                 }
                 Ok(())
             });
@@ -274,7 +276,7 @@ impl CommitQueue {
     fn wait_for_group(&self) -> Option<WriteGroup> {
         let mut queue = self.lock();
         loop {
-            let closing = queue.closing;
+            let closing = queue.is_closing;
             if let Some(group) = queue.buffer.take_group(closing) {
                 let blocked_callers = queue.blocked_callers;
                 drop(queue);
@@ -286,9 +288,9 @@ impl CommitQueue {
             if closing {
                 return None;
             }
-            queue.writer_idle = true;
+            queue.is_writer_idle = true;
             queue = self.work_ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
-            queue.writer_idle = false;
+            queue.is_writer_idle = false;
         }
     }
 
@@ -315,7 +317,7 @@ impl CommitQueue {
             callbacks = queue.buffer.drain_callbacks();
             self.not_full.notify_all();
             if callbacks.is_empty() {
-                queue.failed = Some(failure);
+                queue.failure = Some(failure);
                 return;
             }
         }
@@ -324,12 +326,12 @@ impl CommitQueue {
 
 impl<E: StorageEngine> Drop for GroupCommit<E> {
     fn drop(&mut self) {
-        self.shared.lock().closing = true;
+        self.shared.lock().is_closing = true;
         self.shared.work_ready.notify_one();
         // A callback may drop the last handle on the writer thread, which cannot join itself.
         let is_current_thread =
             |writer: &JoinHandle<()>| writer.thread().id() == thread::current().id();
-        let writer = self.writer.take().filter(|writer| !is_current_thread(writer));
+        let writer = self.writer_thread.take().filter(|writer| !is_current_thread(writer));
         if let Some(Err(_)) = writer.map(JoinHandle::join) {
             tracing::error!("the log's writer thread panicked");
         }
@@ -349,9 +351,9 @@ pub(in crate::storage) fn catch_engine_panic<T>(
 }
 
 /// Invokes a callback, catching a panic so that the remaining callbacks still run.
-fn run_callback(done: FlushCallback, result: io::Result<()>) {
+fn run_callback(callback: FlushCallback, result: io::Result<()>) {
     let call = || {
-        done(result);
+        callback(result);
         Ok(())
     };
     if catch_engine_panic(call).is_err() {
@@ -364,8 +366,8 @@ impl<E: StorageEngine> fmt::Debug for GroupCommit<E> {
         let queue = self.shared.lock();
         f.debug_struct("GroupCommit")
             .field("state", &queue.buffer.state)
-            .field("queued", &queue.buffer.queued())
-            .field("failed", &queue.failed)
+            .field("queued", &queue.buffer.queue_len())
+            .field("failed", &queue.failure)
             .finish_non_exhaustive()
     }
 }

@@ -22,7 +22,7 @@ pub(in crate::storage) struct Segment {
     pub(in crate::storage) path: PathBuf,
     pub(in crate::storage) file: Arc<dyn RandomAccessFile>,
     /// The log position of the segment's first byte.
-    pub(in crate::storage) start: u64,
+    pub(in crate::storage) start_position: u64,
 }
 
 /// A run of entries within one segment.
@@ -83,7 +83,10 @@ impl WalIndex {
     pub(in crate::storage) fn take_obsolete_segments(&mut self) -> Vec<PathBuf> {
         let mut obsolete = Vec::new();
         while let Some(next) = self.segments.get(1)
-            && self.locations.front().is_none_or(|location| location.position >= next.start)
+            && self
+                .locations
+                .front()
+                .is_none_or(|location| location.position >= next.start_position)
         {
             obsolete.extend(self.segments.pop_front().map(|segment| segment.path));
         }
@@ -103,10 +106,14 @@ impl WalIndex {
             if bytes > bytes_max && !spans.is_empty() {
                 break;
             }
-            let file = self.segments.partition_point(|segment| segment.start <= location.position);
-            let segment = &self.segments[file - 1];
+            let segments_before = self
+                .segments
+                .partition_point(|segment| segment.start_position <= location.position);
+            let segment = &self.segments[segments_before - 1];
             match spans.last_mut() {
-                Some(span) if span.segment.start == segment.start => span.locations.push(*location),
+                Some(span) if span.segment.start_position == segment.start_position => {
+                    span.locations.push(*location)
+                }
                 _ => {
                     spans
                         .push(SegmentSpan { segment: segment.clone(), locations: vec![*location] });

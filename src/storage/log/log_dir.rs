@@ -32,7 +32,7 @@ use crate::{
 
 const MAGIC: &str = "sixbells-log";
 /// The file that names the log's engine and format version. It is durable before the log is used.
-pub(crate) const FORMAT: &str = "format";
+pub(crate) const FORMAT_FILE: &str = "format";
 const CREATING_FILE: &str = "creating";
 const WATERMARK_FILE: &str = "witness";
 const ENGINE_DIR: &str = "log";
@@ -53,7 +53,7 @@ pub(in crate::storage) struct LogDir {
 impl LogDir {
     /// Creates the directory if necessary, locks it, checks its format and reads the watermark.
     pub(in crate::storage) fn open(dir: &Path, engine: LogEngine) -> Result<Self, StartError> {
-        if !dir.join(lock::FILE).exists() {
+        if !dir.join(lock::LOCK_FILE).exists() {
             // No node has used the directory, so it may belong to another program. Check that
             // before creating anything in it.
             Self::check_format(&OsFiles, dir, engine)?;
@@ -92,7 +92,7 @@ impl LogDir {
         dir: &Path,
         configured: LogEngine,
     ) -> Result<(), StartError> {
-        let file = dir.join(FORMAT);
+        let file = dir.join(FORMAT_FILE);
         if !file.try_exists().map_err(|e| StartError::io(format!("{}", file.display()), e))? {
             return Ok(());
         }
@@ -131,7 +131,7 @@ impl LogDir {
             // The rename is atomic, so a crash cannot leave a partial format file.
             let creating = self.dir.join(CREATING_FILE);
             write_and_sync(files, &creating, format_line(self.engine).as_bytes())?;
-            files.rename(&creating, &self.dir.join(FORMAT))?;
+            files.rename(&creating, &self.dir.join(FORMAT_FILE))?;
             files.sync_names(&self.dir)?;
             self.dir.parent().map_or(Ok(()), |parent| files.sync_names(parent))
         };
@@ -140,9 +140,9 @@ impl LogDir {
         Ok(())
     }
 
-    /// Records that the log is durable up to `upto`.
-    pub(in crate::storage) fn set_watermark(&self, upto: u64) -> io::Result<()> {
-        self.watermark_file.write_all_at(&encode_watermark(upto), 0)
+    /// Records that the log is durable up to `watermark`.
+    pub(in crate::storage) fn set_watermark(&self, watermark: u64) -> io::Result<()> {
+        self.watermark_file.write_all_at(&encode_watermark(watermark), 0)
     }
 
     /// Returns `true` if `dir` contains a compatible log, and `false` if one must be created.
@@ -151,7 +151,7 @@ impl LogDir {
         dir: &Path,
         engine: LogEngine,
     ) -> Result<bool, StartError> {
-        let file = dir.join(FORMAT);
+        let file = dir.join(FORMAT_FILE);
         let found = match read_file(files, &file) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -188,17 +188,17 @@ impl LogDir {
             found => found.map_err(context)?,
         };
         let is_creating = exists(files, &dir.join(CREATING_FILE)).map_err(context)?;
-        let created: &[&str] =
+        let leftover_names: &[&str] =
             if is_creating { &[CREATING_FILE, WATERMARK_FILE, ENGINE_DIR] } else { &[] };
-        let is_ours = |file: &Path| {
-            let ours = |name: &&str| file.file_name().is_some_and(|found| found == *name);
-            ours(&lock::FILE) || created.iter().any(ours)
+        let is_expected = |file: &Path| {
+            let has_name = |name: &&str| file.file_name().is_some_and(|found| found == *name);
+            has_name(&lock::LOCK_FILE) || leftover_names.iter().any(has_name)
         };
-        match found.into_iter().find(|file| !is_ours(file)) {
+        match found.into_iter().find(|file| !is_expected(file)) {
             None => Ok(()),
             Some(file) => {
                 let reason = format!(
-                    "unexpected file: the directory has no {FORMAT} file, so it is not a \
+                    "unexpected file: the directory has no {FORMAT_FILE} file, so it is not a \
                      sixbells log"
                 );
                 Err(StartError::Foreign { file, reason })

@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::{
     FlushCallback, LogState, LogStore, Record, Vote,
-    state::{LogOp, take_bytes},
+    state::{LogOp, take_up_to_bytes},
 };
 use crate::{
     runtime::sync::{Mutex, MutexGuard},
@@ -38,12 +38,12 @@ struct MemoryLogInner {
     /// The writes since the last sync.
     unsynced: Vec<LogOp>,
     /// The callbacks that the next sync will invoke.
-    waiting: Vec<FlushCallback>,
-    paused: bool,
-    fail_next: bool,
-    failed: bool,
+    pending_callbacks: Vec<FlushCallback>,
+    is_paused: bool,
+    should_fail_next_sync: bool,
+    has_failed: bool,
     /// A crashed log ignores writes, because its simulated process is dead.
-    crashed: bool,
+    has_crashed: bool,
 }
 
 #[derive(Clone, Default)]
@@ -93,25 +93,25 @@ impl MemoryLog {
     /// Pauses syncing. Writes remain pending until [`Self::release`] is called.
     #[doc(alias = "pause")]
     pub fn hold(&self) {
-        self.lock().paused = true;
+        self.lock().is_paused = true;
     }
 
     /// Syncs all pending writes, invokes their callbacks in order, and resumes immediate syncing.
     #[doc(alias = "resume")]
     pub fn release(&self) {
         let mut inner = self.lock();
-        inner.paused = false;
+        inner.is_paused = false;
         Self::sync(inner);
     }
 
     /// Makes the next sync fail, which permanently fails the log.
     pub fn fail_next_sync(&self) {
-        self.lock().fail_next = true;
+        self.lock().should_fail_next_sync = true;
     }
 
     /// Returns the number of completion callbacks that are waiting for a sync.
     pub fn waiting(&self) -> usize {
-        self.lock().waiting.len()
+        self.lock().pending_callbacks.len()
     }
 
     /// Simulates a crash, and returns a new log that contains only the synced writes. This log
@@ -119,8 +119,8 @@ impl MemoryLog {
     pub fn crash(&self) -> MemoryLog {
         let lost = {
             let mut inner = self.lock();
-            inner.crashed = true;
-            mem::take(&mut inner.waiting)
+            inner.has_crashed = true;
+            mem::take(&mut inner.pending_callbacks)
         };
         drop(lost);
         self.copy()
@@ -139,13 +139,13 @@ impl MemoryLog {
 
     fn write(&self, op: LogOp, done: FlushCallback) {
         let mut inner = self.lock();
-        if inner.crashed {
+        if inner.has_crashed {
             drop(inner);
             return drop(done);
         }
         inner.apply(op);
-        inner.waiting.push(done);
-        if !inner.paused {
+        inner.pending_callbacks.push(done);
+        if !inner.is_paused {
             Self::sync(inner);
         }
     }
@@ -153,14 +153,14 @@ impl MemoryLog {
     /// Simulates an fsync: makes the pending writes durable unless the log has failed, and invokes
     /// their callbacks.
     fn sync(mut inner: MutexGuard<'_, MemoryLogInner>) {
-        inner.failed |= mem::take(&mut inner.fail_next);
-        let failed = inner.failed;
+        inner.has_failed |= mem::take(&mut inner.should_fail_next_sync);
+        let failed = inner.has_failed;
         if !failed {
             for op in mem::take(&mut inner.unsynced) {
                 inner.synced.apply(op);
             }
         }
-        let callbacks = mem::take(&mut inner.waiting);
+        let callbacks = mem::take(&mut inner.pending_callbacks);
         // Unlock first, because a callback may re-enter the log.
         drop(inner);
         for done in callbacks {
@@ -175,7 +175,7 @@ impl MemoryLog {
             id: LogId { term: *term, index },
             payload: payload.clone(),
         });
-        take_bytes(records, bytes_max)
+        take_up_to_bytes(records, bytes_max)
     }
 }
 
@@ -203,7 +203,7 @@ impl LogStore for MemoryLog {
     fn save_committed(&self, committed: LogId) {
         // This triggers no sync, so it becomes durable only with the next write.
         let mut inner = self.lock();
-        if !inner.crashed {
+        if !inner.has_crashed {
             inner.apply(LogOp::SaveCommitted(committed));
         }
     }
@@ -223,7 +223,7 @@ impl fmt::Debug for MemoryLog {
         f.debug_struct("MemoryLog")
             .field("state", &inner.current.state)
             .field("synced", &inner.synced.state)
-            .field("waiting", &inner.waiting.len())
+            .field("waiting", &inner.pending_callbacks.len())
             .finish_non_exhaustive()
     }
 }

@@ -36,7 +36,7 @@ const FRAMING_BYTES: u32 = HEADER_BYTES + 1;
 /// The last byte of every record. A single bit flip cannot turn it into zero.
 const END_MARKER: u8 = 0xa5;
 /// The size of the term and index that precede an entry's payload.
-const ID_BYTES: u32 = 16;
+const LOG_ID_BYTES: u32 = 16;
 /// An upper bound on positions, which keeps position arithmetic from overflowing.
 const POSITION_MAX: u64 = 1 << 62;
 /// An upper bound on the size of any record other than an entry.
@@ -106,7 +106,7 @@ impl RecordLocation {
 
     /// Returns the payload size, assuming that the record is an entry.
     pub(in crate::storage) fn payload_bytes(&self) -> u64 {
-        u64::from(self.length.saturating_sub(FRAMING_BYTES + ID_BYTES))
+        u64::from(self.length.saturating_sub(FRAMING_BYTES + LOG_ID_BYTES))
     }
 }
 
@@ -115,7 +115,7 @@ impl RecordLocation {
 pub(in crate::storage) struct DecodedRecord {
     pub(in crate::storage) record: WalRecord,
     /// The position up to which the log was durable when the record was written.
-    pub(in crate::storage) durable: u64,
+    pub(in crate::storage) durable_position: u64,
     pub(in crate::storage) location: RecordLocation,
 }
 
@@ -126,7 +126,7 @@ pub(in crate::storage) struct RecordEncoder<'a> {
     /// The position of the next record.
     pub(in crate::storage) position: u64,
     /// The position up to which the log has been fsynced, which is stored in each header.
-    pub(in crate::storage) durable: u64,
+    pub(in crate::storage) durable_position: u64,
 }
 
 impl RecordEncoder<'_> {
@@ -159,7 +159,7 @@ impl RecordEncoder<'_> {
         let (position, start) = (self.position, self.out.len());
         // Reserve space for the checksum and the length.
         self.out.extend_from_slice(&[0; 8]);
-        self.out.extend_from_slice(&self.durable.to_le_bytes());
+        self.out.extend_from_slice(&self.durable_position.to_le_bytes());
         self.out.push(kind as u8);
         write_body(self.out);
         self.out.push(END_MARKER);
@@ -176,7 +176,7 @@ impl RecordEncoder<'_> {
 
 /// Returns the encoded size of an entry.
 pub(in crate::storage) fn encoded_len(record: &Record) -> u64 {
-    u64::from(FRAMING_BYTES + ID_BYTES) + record.payload.len() as u64
+    u64::from(FRAMING_BYTES + LOG_ID_BYTES) + record.payload.len() as u64
 }
 
 /// Computes a record's checksum. `rest` is the record after its 4-byte checksum field.
@@ -190,7 +190,7 @@ pub(in crate::storage) fn checksum(position: u64, rest: &[u8]) -> u32 {
 /// The fields of a record whose checksum has not been verified.
 struct RawRecord<'a> {
     crc: u32,
-    durable: u64,
+    durable_position: u64,
     kind: u8,
     body: &'a [u8],
 }
@@ -204,9 +204,9 @@ impl<'a> RawRecord<'a> {
         };
         // The header has the checksum at offset 0, the body length at 4, the durable position at 8
         // and the record type at 16.
-        let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| header[at + i]));
-        let durable = u64::from(word(8)) | u64::from(word(12)) << 32;
-        let length = word(4) as usize;
+        let read_u32 = |offset: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| header[offset + i]));
+        let durable_position = u64::from(read_u32(8)) | u64::from(read_u32(12)) << 32;
+        let length = read_u32(4) as usize;
         let kind = header[16];
         if ![RecordType::Checkpoint, RecordType::Entry, RecordType::Change]
             .iter()
@@ -217,7 +217,7 @@ impl<'a> RawRecord<'a> {
         let too_long =
             ("the record extends past the end of the file", Some(FRAMING_BYTES as usize + length));
         let (_end, body) = rest.get(..=length).and_then(<[u8]>::split_last).ok_or(too_long)?;
-        Ok(Self { crc: word(0), durable, kind, body })
+        Ok(Self { crc: read_u32(0), durable_position, kind, body })
     }
 
     fn length(&self) -> usize {
@@ -228,56 +228,57 @@ impl<'a> RawRecord<'a> {
 /// Returns the declared size of the record at the start of `bytes`, if its header is plausible.
 pub(in crate::storage) fn declared_len(bytes: &[u8]) -> Option<usize> {
     match RawRecord::parse(bytes) {
-        Ok(parts) => Some(parts.length()),
+        Ok(raw) => Some(raw.length()),
         Err((_, length)) => length,
     }
 }
 
 /// Checks cheaply whether `bytes` could start a record that was written when the log was durable
-/// beyond `durable`. If so, returns how many bytes [`decode`] must checksum to confirm it.
+/// beyond `durable_position`. If so, returns how many bytes [`decode`] must checksum to confirm it.
 pub(in crate::storage) fn candidate_len(
     bytes: &[u8],
     position: u64,
-    durable: u64,
+    durable_position: u64,
 ) -> Option<usize> {
-    let plausible = |parts: &RawRecord<'_>| (durable + 1..=position).contains(&parts.durable);
-    RawRecord::parse(bytes).ok().filter(plausible).map(|parts| parts.length())
+    let plausible =
+        |raw: &RawRecord<'_>| (durable_position + 1..=position).contains(&raw.durable_position);
+    RawRecord::parse(bytes).ok().filter(plausible).map(|raw| raw.length())
 }
 
 /// Returns a segment's start position from its leading checkpoint, without verifying it.
 pub(in crate::storage) fn checkpoint_position(bytes: &[u8]) -> Option<u64> {
-    let parts =
-        RawRecord::parse(bytes).ok().filter(|parts| parts.kind == RecordType::Checkpoint as u8)?;
-    parts.body.first_chunk().map(|start| u64::from_le_bytes(*start))
+    let raw =
+        RawRecord::parse(bytes).ok().filter(|raw| raw.kind == RecordType::Checkpoint as u8)?;
+    raw.body.first_chunk().map(|start| u64::from_le_bytes(*start))
 }
 
 /// Decodes and verifies the record at the start of `bytes`, which were read from `position`.
 pub(in crate::storage) fn decode(bytes: &[u8], position: u64) -> Result<DecodedRecord, String> {
-    let parts = RawRecord::parse(bytes).map_err(|(reason, _)| reason)?;
-    let length = parts.length();
+    let raw = RawRecord::parse(bytes).map_err(|(reason, _)| reason)?;
+    let length = raw.length();
     if position > POSITION_MAX {
         return Err("the log position is out of range".into());
     }
     // Check this before the checksum, because recovery tries every offset after a torn record.
-    if parts.durable > position {
+    if raw.durable_position > position {
         return Err("the record does not belong at this position".into());
     }
     // Injected bug: accept a record whose checksum does not match.
-    if checksum(position, &bytes[4..length]) != parts.crc && !bug_injected(Bug::TornTailAccepted) {
+    if checksum(position, &bytes[4..length]) != raw.crc && !bug_injected(Bug::TornTailAccepted) {
         return Err("checksum does not match".into());
     }
-    let said = decode_body(parts.kind, parts.body).map_err(|error| error.to_string())?;
+    let record = decode_body(raw.kind, raw.body).map_err(|error| error.to_string())?;
     let length = u32::try_from(length).map_err(|error| error.to_string())?;
     Ok(DecodedRecord {
-        record: said,
-        durable: parts.durable,
+        record,
+        durable_position: raw.durable_position,
         location: RecordLocation { position, length },
     })
 }
 
 fn decode_body(kind: u8, body: &[u8]) -> Result<WalRecord, codec::CodecError> {
     if kind == RecordType::Entry as u8 {
-        let (id, _) = body.split_at((ID_BYTES as usize).min(body.len()));
+        let (id, _) = body.split_at((LOG_ID_BYTES as usize).min(body.len()));
         return codec::decode(id).map(WalRecord::Entry);
     }
     if kind == RecordType::Checkpoint as u8 {
@@ -295,7 +296,7 @@ pub(in crate::storage) fn decode_entry(bytes: &Bytes, position: u64) -> Result<R
         {
             Ok(Record {
                 id,
-                payload: bytes.slice((HEADER_BYTES + ID_BYTES) as usize..bytes.len() - 1),
+                payload: bytes.slice((HEADER_BYTES + LOG_ID_BYTES) as usize..bytes.len() - 1),
             })
         }
         other => Err(format!(
@@ -309,12 +310,12 @@ pub(in crate::storage) fn decode_entry(bytes: &Bytes, position: u64) -> Result<R
 /// Parses `bytes` as one entry, ignoring the header and checksum.
 pub(super) fn unchecked_entry(bytes: &[u8]) -> Option<(LogId, &[u8])> {
     let (_end, body) = bytes.get(HEADER_BYTES as usize..)?.split_last()?;
-    let (id, payload) = body.split_at_checked(ID_BYTES as usize)?;
+    let (id, payload) = body.split_at_checked(LOG_ID_BYTES as usize)?;
     Some((codec::decode(id).ok()?, payload))
 }
 
 /// Reads the durable position from a header, without verifying it.
-pub(super) fn unchecked_durable(bytes: &[u8]) -> Option<u64> {
+pub(super) fn unchecked_durable_position(bytes: &[u8]) -> Option<u64> {
     bytes.get(8..)?.first_chunk().map(|durable| u64::from_le_bytes(*durable))
 }
 
@@ -323,7 +324,7 @@ pub(super) fn unchecked_durable(bytes: &[u8]) -> Option<u64> {
 pub(in crate::storage) struct WalReplay {
     pub(in crate::storage) state: LogState,
     /// Whether any record has been replayed.
-    started: bool,
+    has_started: bool,
     /// The index from which all entries have been seen.
     pub(in crate::storage) first_index: u64,
     /// Whether the first checkpoint refers to unpurged entries in earlier segments.
@@ -335,7 +336,7 @@ impl WalReplay {
     pub(in crate::storage) fn apply(&mut self, record: &WalRecord) -> Result<(), String> {
         let state = self.state;
         match *record {
-            WalRecord::Checkpoint(checkpoint) if !self.started => {
+            WalRecord::Checkpoint(checkpoint) if !self.has_started => {
                 self.first_index = checkpoint.next_index();
                 self.starts_mid_log = checkpoint.last != checkpoint.purged;
             }
@@ -370,7 +371,7 @@ impl WalReplay {
         }
         record.apply_to(&mut self.state);
         self.first_index = self.first_index.min(self.state.next_index());
-        self.started = true;
+        self.has_started = true;
         Ok(())
     }
 
@@ -391,7 +392,7 @@ mod tests {
 
     fn write<T>(put: impl FnOnce(&mut RecordEncoder<'_>) -> T) -> Vec<u8> {
         let mut out = Vec::new();
-        put(&mut RecordEncoder { out: &mut out, position: 1000, durable: 900 });
+        put(&mut RecordEncoder { out: &mut out, position: 1000, durable_position: 900 });
         out
     }
 
@@ -437,7 +438,7 @@ mod tests {
         let (mut offset, mut records) = (0, Vec::new());
         while offset < bytes.len() {
             let decoded = decode(&bytes[offset..], 1000 + offset as u64).unwrap();
-            assert_eq!(decoded.durable, 900);
+            assert_eq!(decoded.durable_position, 900);
             offset += decoded.location.length as usize;
             records.push(decoded.record);
         }

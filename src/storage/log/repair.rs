@@ -59,13 +59,13 @@ struct RepairScan {
     entries: BTreeMap<u64, IntactEntry>,
     state: LogState,
     /// The fsynced position stored in the header of the last intact record.
-    durable: u64,
+    durable_position: u64,
     /// The number of corrupt ranges seen.
-    corrupt_ranges: usize,
+    corrupt_range_count: usize,
     /// The first corrupt range, unless its position is unknown.
     first_corrupt: Option<CorruptRange>,
     /// Whether the first corrupt range is still waiting for its anchor.
-    awaiting_anchor: bool,
+    is_awaiting_anchor: bool,
     /// The position and corrected bytes of each record with a single flipped bit.
     corrections: Vec<(u64, Vec<u8>)>,
 }
@@ -104,15 +104,15 @@ impl WalRepair {
 
     /// Returns whether the log is free of corruption and contains entry `id`.
     pub(crate) fn is_intact_and_contains(&self, id: LogId) -> bool {
-        let RepairScan { entries, corrupt_ranges, state, .. } = &self.scan;
+        let RepairScan { entries, corrupt_range_count, state, .. } = &self.scan;
         let has_entry = entries.get(&id.index).is_some_and(|entry| entry.term == id.term);
-        *corrupt_ranges == 0 && has_entry && id.index >= state.first_index()
+        *corrupt_range_count == 0 && has_entry && id.index >= state.first_index()
     }
 
     /// Returns whether the corruption cannot be located in the log, as when a segment's checkpoint
     /// is destroyed.
     pub(crate) fn is_beyond_repair(&self) -> bool {
-        self.scan.corrupt_ranges > 0 && self.scan.first_corrupt.is_none()
+        self.scan.corrupt_range_count > 0 && self.scan.first_corrupt.is_none()
     }
 
     /// Overwrites the first corrupt range with `bytes`, and rescans the log.
@@ -214,21 +214,23 @@ impl RepairScan {
         watermark: u64,
         on_entry: &mut dyn FnMut(LogId, &[u8]),
     ) {
-        let used = used_len(bytes);
-        if used == 0 {
+        let used_bytes = used_len(bytes);
+        if used_bytes == 0 {
             return;
         }
-        let verified_start =
-            |bytes: &[u8]| checkpoint_position(bytes).filter(|start| decode(bytes, *start).is_ok());
-        let Some(start) = verified_start(bytes)
+        let verified_start = |bytes: &[u8]| {
+            checkpoint_position(bytes)
+                .filter(|start_position| decode(bytes, *start_position).is_ok())
+        };
+        let Some(start_position) = verified_start(bytes)
             .or_else(|| verified_start(&find_bit_flip(bytes, verified_start)?))
         else {
             return self.on_corruption(None);
         };
-        self.segments.insert(start, path);
+        self.segments.insert(start_position, path);
         let mut offset = 0;
-        while offset < used {
-            let position = start + offset as u64;
+        while offset < used_bytes {
+            let position = start_position + offset as u64;
             if let Ok(decoded) = decode(&bytes[offset..], position) {
                 let end = offset + decoded.location.length as usize;
                 if let (WalRecord::Entry(_), Some((id, payload))) =
@@ -241,7 +243,7 @@ impl RepairScan {
                 continue;
             }
             // Leave a torn tail to normal recovery.
-            if (InvalidRecord { file: bytes, offset, used, start })
+            if (InvalidRecord { segment_bytes: bytes, offset, used_bytes, start_position })
                 .corruption_evidence(watermark)
                 .is_none()
             {
@@ -252,7 +254,7 @@ impl RepairScan {
                 self.corrections.push((position, record));
                 continue;
             }
-            let end = next_record(&bytes[..used], offset, start);
+            let end = next_intact_offset(&bytes[..used_bytes], offset, start_position);
             self.on_corruption(Some((position, &bytes[offset..end])));
             offset = end;
         }
@@ -260,32 +262,33 @@ impl RepairScan {
 
     /// Records a corrupt range, with its position and bytes if they are known.
     fn on_corruption(&mut self, corrupt: Option<(u64, &[u8])>) {
-        let is_first = self.corrupt_ranges == 0;
-        (self.corrupt_ranges, self.awaiting_anchor) = (self.corrupt_ranges + 1, is_first);
+        let is_first = self.corrupt_range_count == 0;
+        (self.corrupt_range_count, self.is_awaiting_anchor) =
+            (self.corrupt_range_count + 1, is_first);
         if let Some((position, bytes)) = corrupt.filter(|_| is_first) {
             self.first_corrupt = Some(CorruptRange {
                 position,
                 bytes: bytes.to_vec(),
                 state_before: self.state,
-                durable: self.durable,
+                durable_position: self.durable_position,
                 anchor: None,
                 markers: Vec::new(),
                 has_later_vote: false,
-                later_term: 0,
+                max_later_term: 0,
                 purged: None,
             });
         }
     }
 
     /// Processes an intact record, and notes what it reveals about the first corrupt range.
-    fn on_record(&mut self, DecodedRecord { record, durable, location }: &DecodedRecord) {
-        self.durable = *durable;
+    fn on_record(&mut self, DecodedRecord { record, durable_position, location }: &DecodedRecord) {
+        self.durable_position = *durable_position;
         if let Some(range) = &mut self.first_corrupt {
             range.has_later_vote |=
                 matches!(record, WalRecord::Checkpoint(_) | WalRecord::Change(LogChange::Vote(_)));
             // If there is only one corrupt range, it must have held any commit or purge that this
             // checkpoint reflects but the scan has not seen.
-            if let (WalRecord::Checkpoint(checkpoint), 1) = (record, self.corrupt_ranges) {
+            if let (WalRecord::Checkpoint(checkpoint), 1) = (record, self.corrupt_range_count) {
                 let committed =
                     checkpoint.committed.filter(|_| checkpoint.committed != self.state.committed);
                 let purged = checkpoint.purged.filter(|_| checkpoint.purged != self.state.purged);
@@ -295,7 +298,7 @@ impl RepairScan {
             // `None` means that the search for an anchor continues, and `Some(None)` that it fails.
             let anchor = match *record {
                 WalRecord::Entry(id) => {
-                    range.later_term = range.later_term.max(id.term);
+                    range.max_later_term = range.max_later_term.max(id.term);
                     Some(Some(Anchor::Next(id)))
                 }
                 WalRecord::Checkpoint(state) => Some(state.last.map(Anchor::Last)),
@@ -308,8 +311,8 @@ impl RepairScan {
                 }
                 WalRecord::Change(_) => None,
             };
-            if let Some(anchor) = anchor.filter(|_| self.awaiting_anchor) {
-                (range.anchor, self.awaiting_anchor) = (anchor, false);
+            if let Some(anchor) = anchor.filter(|_| self.is_awaiting_anchor) {
+                (range.anchor, self.is_awaiting_anchor) = (anchor, false);
             }
         }
         // After lost records, a truncation or purge may not fit the state, and applying it would
@@ -322,7 +325,7 @@ impl RepairScan {
                     IntactEntry {
                         term: id.term,
                         location: *location,
-                        corrupt_ranges_before: self.corrupt_ranges,
+                        corrupt_ranges_before: self.corrupt_range_count,
                     },
                 );
                 true
@@ -367,16 +370,16 @@ fn correct_bit_flip(bytes: &[u8], position: u64) -> Option<Vec<u8>> {
 }
 
 /// Returns the offset of the next intact record after `corrupt_offset`, or the end of the segment.
-fn next_record(file: &[u8], corrupt_offset: usize, start: u64) -> usize {
-    let mut budget = SEARCH_BUDGET_BYTES;
+fn next_intact_offset(file: &[u8], corrupt_offset: usize, start_position: u64) -> usize {
+    let mut budget_bytes = SEARCH_BUDGET_BYTES;
     for offset in corrupt_offset + 1..file.len() {
-        let (bytes, position) = (&file[offset..], start + offset as u64);
+        let (bytes, position) = (&file[offset..], start_position + offset as u64);
         let Some(cost) = candidate_len(bytes, position, 0) else { continue };
         if decode(bytes, position).is_ok() {
             return offset;
         }
-        let Some(left) = budget.checked_sub(cost) else { break };
-        budget = left;
+        let Some(left) = budget_bytes.checked_sub(cost) else { break };
+        budget_bytes = left;
     }
     file.len()
 }

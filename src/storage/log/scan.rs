@@ -48,7 +48,7 @@ pub(in crate::storage) struct ScannedSegment {
     /// The position after the last valid record.
     pub(in crate::storage) end: u64,
     /// The torn write that follows the last valid record, if any.
-    pub(in crate::storage) tail: Option<TornTail>,
+    pub(in crate::storage) torn_tail: Option<TornTail>,
 }
 
 /// The remains of an interrupted write that was never acknowledged.
@@ -67,28 +67,28 @@ pub(in crate::storage) fn scan(
     mut on_record: impl FnMut(&WalRecord, RecordLocation) -> Result<(), String>,
 ) -> Result<Vec<ScannedSegment>, StartError> {
     let mut scanned: Vec<ScannedSegment> = Vec::new();
-    let mut empty: Option<&Path> = None;
+    let mut first_empty: Option<&Path> = None;
     for path in paths {
         let bytes = sync_and_read(&**files, path)?;
-        let used = used_len(&bytes);
+        let used_bytes = used_len(&bytes);
         let previous = scanned.last();
-        if used == 0 {
-            empty = empty.or(Some(path));
+        if used_bytes == 0 {
+            first_empty = first_empty.or(Some(path));
             continue;
         }
-        if let Some(empty) = empty {
+        if let Some(first_empty) = first_empty {
             let reason = format!(
                 "this segment is empty, but the later segment {} follows it",
                 path.display()
             );
-            return Err(corruption(empty, 0, reason));
+            return Err(corruption(first_empty, 0, reason));
         }
-        if let Some(ScannedSegment { tail: Some(tail), path: file, start, end }) = previous {
+        if let Some(ScannedSegment { torn_tail: Some(tail), path: file, start, end }) = previous {
             let reason = format!("{}; more files follow, so this is not a torn write", tail.reason);
             return Err(corruption(file, end - start, reason));
         }
         let start = segment_start(path, &bytes, previous)?;
-        scanned.push(scan_segment(path, start, &bytes, used, watermark, &mut on_record)?);
+        scanned.push(scan_segment(path, start, &bytes, used_bytes, watermark, &mut on_record)?);
     }
     let end = scanned.last().map_or(0, |file| file.end);
     // Injected bug: accept a log that has lost acknowledged data.
@@ -145,20 +145,20 @@ pub(in crate::storage) fn segment_start(
     }
 }
 
-/// Scans the records of one segment, which begins at log position `start`. `used` is its length
+/// Scans the records of one segment, which begins at log position `start_position`. `used_bytes` is its length
 /// without trailing zeros.
 pub(in crate::storage) fn scan_segment(
     path: &Path,
-    start: u64,
+    start_position: u64,
     bytes: &[u8],
-    used: usize,
+    used_bytes: usize,
     watermark: u64,
     on_record: &mut impl FnMut(&WalRecord, RecordLocation) -> Result<(), String>,
 ) -> Result<ScannedSegment, StartError> {
     let mut offset = 0;
-    let mut tail = None;
-    while offset < used {
-        let position = start + offset as u64;
+    let mut torn_tail = None;
+    while offset < used_bytes {
+        let position = start_position + offset as u64;
         match decode(&bytes[offset..], position) {
             Ok(DecodedRecord { record, location, .. }) => {
                 if (offset == 0) != matches!(record, WalRecord::Checkpoint(_)) {
@@ -170,32 +170,38 @@ pub(in crate::storage) fn scan_segment(
                 offset += location.length as usize;
             }
             Err(error) => {
-                let invalid = InvalidRecord { file: bytes, offset, used, start };
+                let invalid =
+                    InvalidRecord { segment_bytes: bytes, offset, used_bytes, start_position };
                 if let Some(reason) = invalid.corruption_evidence(watermark) {
                     return Err(corruption(path, offset as u64, format!("{error}; {reason}")));
                 }
-                tail = Some(TornTail { bytes: (used - offset) as u64, reason: error });
+                torn_tail = Some(TornTail { bytes: (used_bytes - offset) as u64, reason: error });
                 break;
             }
         }
     }
-    Ok(ScannedSegment { path: path.to_owned(), start, end: start + offset as u64, tail })
+    Ok(ScannedSegment {
+        path: path.to_owned(),
+        start: start_position,
+        end: start_position + offset as u64,
+        torn_tail,
+    })
 }
 
 /// An offset in a segment at which decoding failed.
 pub(super) struct InvalidRecord<'a> {
-    pub(super) file: &'a [u8],
+    pub(super) segment_bytes: &'a [u8],
     pub(super) offset: usize,
     /// The segment's length without trailing zeros.
-    pub(super) used: usize,
+    pub(super) used_bytes: usize,
     /// The segment's start position.
-    pub(super) start: u64,
+    pub(super) start_position: u64,
 }
 
 impl InvalidRecord<'_> {
     /// Returns the evidence that this is corruption, or `None` if it is a torn tail.
     pub(super) fn corruption_evidence(&self, watermark: u64) -> Option<String> {
-        let position = self.start + self.offset as u64;
+        let position = self.start_position + self.offset as u64;
         if bug_injected(Bug::DamageCut) {
             // Injected bug: treat all corruption as a torn tail.
             return None;
@@ -206,21 +212,26 @@ impl InvalidRecord<'_> {
                  had been acknowledged"
             ));
         }
-        let mut budget = SEARCH_BUDGET_BYTES;
+        let mut budget_bytes = SEARCH_BUDGET_BYTES;
         // Search for a later record that was written after this one had been fsynced. Injected bug:
         // count any later record, so that a torn write is reported as corruption.
-        let since = if !bug_injected(Bug::TearIsDamage) { position } else { 0 };
-        for offset in self.offset + 1..self.used {
-            let (bytes, candidate) = (&self.file[offset..], self.start + offset as u64);
-            let Some(cost) = candidate_len(bytes, candidate, since) else { continue };
-            if decode(bytes, candidate).is_ok_and(|found| found.durable > since) {
+        let durable_threshold = if !bug_injected(Bug::TearIsDamage) { position } else { 0 };
+        for offset in self.offset + 1..self.used_bytes {
+            let (bytes, candidate_position) =
+                (&self.segment_bytes[offset..], self.start_position + offset as u64);
+            let Some(cost) = candidate_len(bytes, candidate_position, durable_threshold) else {
+                continue;
+            };
+            if decode(bytes, candidate_position)
+                .is_ok_and(|found| found.durable_position > durable_threshold)
+            {
                 return Some(format!(
                     "this is not a torn write, because the data was durable before the record at \
                      byte {offset} was written"
                 ));
             }
-            budget = budget.saturating_sub(cost);
-            if budget == 0 {
+            budget_bytes = budget_bytes.saturating_sub(cost);
+            if budget_bytes == 0 {
                 return Some("too much data follows for this to be a torn write".into());
             }
         }
@@ -229,9 +240,9 @@ impl InvalidRecord<'_> {
 
     /// Returns whether the record's end marker or one of its sectors was never written.
     fn is_torn(&self) -> bool {
-        let end =
-            self.offset + declared_len(&self.file[self.offset..]).unwrap_or(HEADER_BYTES as usize);
-        let Some(record) = self.file.get(self.offset..end) else { return true };
+        let end = self.offset
+            + declared_len(&self.segment_bytes[self.offset..]).unwrap_or(HEADER_BYTES as usize);
+        let Some(record) = self.segment_bytes.get(self.offset..end) else { return true };
         let first = SECTOR_BYTES - self.offset % SECTOR_BYTES;
         let (first, others) = record.split_at(first.min(record.len()));
         let unwritten = |part: &[u8]| part.iter().all(|byte| *byte == 0);

@@ -51,7 +51,7 @@ const REMOVAL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size of one write of zeros. It is small because it delays other I/O.
 const ZERO_CHUNK_BYTES: usize = 128 << 10;
 /// How many bytes of zeros are written between fsyncs.
-const SYNC_BYTES: u64 = 1 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// A zero-filled segment that is ready for use.
 #[derive(Debug)]
@@ -110,8 +110,12 @@ impl SegmentAllocator {
         mode: AllocatorMode,
     ) -> io::Result<Self> {
         let ((jobs, job_rx), (allocated_tx, allocated)) = (channel(), channel());
-        let removals =
-            RemovalQueue { segment_dir, paths: VecDeque::new(), stuck: false, last_attempt: None };
+        let removals = RemovalQueue {
+            segment_dir,
+            paths: VecDeque::new(),
+            last_attempt_failed: false,
+            last_attempt: None,
+        };
         let worker = AllocatorWorker { removals, pending: None, allocated_tx };
         let driver = match mode {
             AllocatorMode::Manual => {
@@ -282,8 +286,8 @@ struct PendingSegment {
     path: PathBuf,
     file: Arc<dyn RandomAccessFile>,
     bytes: u64,
-    written: u64,
-    durable: u64,
+    written_bytes: u64,
+    synced_bytes: u64,
     zeros: AlignedBuf,
 }
 
@@ -302,24 +306,25 @@ impl PendingSegment {
         let path = dir.join(format!("{number:020}.{EXTENSION}"));
         let mut zeros = AlignedBuf::new(ZERO_CHUNK_BYTES);
         zeros.as_mut_vec().extend_from_slice(&[0; ZERO_CHUNK_BYTES]);
-        Ok(Self { path, file, bytes, written: 0, durable: 0, zeros })
+        Ok(Self { path, file, bytes, written_bytes: 0, synced_bytes: 0, zeros })
     }
 
     fn is_filled(&self) -> bool {
-        self.written == self.bytes
+        self.written_bytes == self.bytes
     }
 
     /// Writes zeros until `parts` out of [`PREALLOC_PARTS`] are filled.
     fn fill_to(&mut self, parts: u64) -> io::Result<()> {
         let target = (self.bytes * parts / PREALLOC_PARTS).next_multiple_of(BLOCK_BYTES as u64);
-        while self.written < target {
-            let remaining = usize::try_from(target - self.written).unwrap_or(ZERO_CHUNK_BYTES);
+        while self.written_bytes < target {
+            let remaining =
+                usize::try_from(target - self.written_bytes).unwrap_or(ZERO_CHUNK_BYTES);
             let chunk = &self.zeros.pad_to_block()[..remaining.min(ZERO_CHUNK_BYTES)];
-            self.file.write_all_at(chunk, self.written)?;
-            self.written += chunk.len() as u64;
-            if self.written - self.durable >= SYNC_BYTES {
+            self.file.write_all_at(chunk, self.written_bytes)?;
+            self.written_bytes += chunk.len() as u64;
+            if self.written_bytes - self.synced_bytes >= SYNC_INTERVAL_BYTES {
                 self.file.sync()?;
-                self.durable = self.written;
+                self.synced_bytes = self.written_bytes;
             }
         }
         Ok(())
@@ -347,7 +352,7 @@ struct RemovalQueue {
     paths: VecDeque<PathBuf>,
     /// Whether the last attempt to remove the oldest segment failed. If so, it is retried at the
     /// next allocation or removal request, rather than on a timer.
-    stuck: bool,
+    last_attempt_failed: bool,
     /// Time since the last removal attempt.
     last_attempt: Option<Stopwatch>,
 }
@@ -355,20 +360,21 @@ struct RemovalQueue {
 impl RemovalQueue {
     /// Returns the delay until the next removal, or `Duration::MAX` if none is scheduled.
     fn next_delay(&self) -> Duration {
-        if self.stuck || self.paths.is_empty() {
+        if self.last_attempt_failed || self.paths.is_empty() {
             return Duration::MAX;
         }
         // Measure from the last removal. Jobs arrive constantly and must not restart the delay.
         let elapsed = self
             .last_attempt
-            .map_or(REMOVAL_INTERVAL, |watch| Duration::from_secs_f64(watch.seconds()));
+            .map_or(REMOVAL_INTERVAL, |watch| Duration::from_secs_f64(watch.elapsed_secs()));
         REMOVAL_INTERVAL.saturating_sub(elapsed)
     }
 
     fn remove_one(&mut self) {
         let Some(oldest) = self.paths.front() else { return };
         let removed = recycle_or_remove(&self.segment_dir, oldest);
-        (self.stuck, self.last_attempt) = (removed.is_err(), Some(Stopwatch::start()));
+        (self.last_attempt_failed, self.last_attempt) =
+            (removed.is_err(), Some(Stopwatch::start()));
         match removed {
             Ok(()) => drop(self.paths.pop_front()),
             Err(error) => {
@@ -379,7 +385,7 @@ impl RemovalQueue {
     }
 
     fn remove_all(mut self) {
-        while !self.stuck && !self.paths.is_empty() {
+        while !self.last_attempt_failed && !self.paths.is_empty() {
             self.remove_one();
         }
     }

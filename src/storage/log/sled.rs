@@ -1,7 +1,7 @@
 //! The sled log engine. No other module uses the `sled` crate.
 //!
 //! Consecutive entries are packed into *slots*, one per group commit if they fit. Each slot is
-//! split into *chunks* of at most [`VALUE_BYTES`], each stored as one sled value. One more value
+//! split into *chunks* of at most [`CHUNK_BYTES_MAX`], each stored as one sled value. One more value
 //! holds the [`SledMeta`], and is updated in the same atomic batch as the slots that it describes.
 //!
 //! sled either treats corruption as the end of its log or panics, and its flush does not reach the
@@ -49,9 +49,9 @@ use crate::{
 
 /// The maximum size of a sled value. A sled leaf holds up to 17 values and is rewritten as a whole.
 /// It must stay below 128 KiB, because sled moves larger leaves to files that it never fsyncs.
-const VALUE_BYTES: usize = 7 << 10;
+const CHUNK_BYTES_MAX: usize = 7 << 10;
 /// The maximum payload of a slot with more than one entry.
-const SLOT_BYTES: usize = 64 << 10;
+const SLOT_BYTES_MAX: usize = 64 << 10;
 /// The size at which a batch is committed, because sled holds a batch in memory.
 const BATCH_BYTES: usize = 4 << 20;
 /// The number of removals at which a batch is committed, because sled holds their pages in memory.
@@ -81,9 +81,9 @@ struct SlotIndex {
 /// A slot's last index, checksum and number of sled values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SlotInfo {
-    last: u64,
+    last_index: u64,
     crc: u32,
-    values: u16,
+    chunk_count: u16,
 }
 
 /// Opens the database in `log_dir` and verifies all of its contents.
@@ -200,24 +200,24 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
     }
     let mut index = SlotIndex { meta: codec::decode_tagged(body)?, slots: BTreeMap::new() };
     let state = index.meta.state();
-    let mut xor = 0;
-    let (mut first, mut previous) = (None, None::<LogId>);
+    let mut checksum_xor = 0;
+    let (mut first_index, mut previous) = (None, None::<LogId>);
     for entry in db.scan_prefix([SLOT_PREFIX]) {
         let (key, _) = entry.map_err(io_error)?;
-        let (start, value) =
-            split_key(&key).ok_or_else(|| invalid_data("the log contains an unrecognized key"))?;
+        let (slot_start, chunk_number) = parse_slot_key(&key)
+            .ok_or_else(|| invalid_data("the log contains an unrecognized key"))?;
         // `read_slot` reads all chunks of a slot, so act only on the first.
-        if value > 0 {
+        if chunk_number > 0 {
             continue;
         }
-        let (slot, records) = read_slot(db, start)?;
-        xor ^= slot.crc;
-        index.slots.insert(start, slot);
+        let (slot, records) = read_slot(db, slot_start)?;
+        checksum_xor ^= slot.crc;
+        index.slots.insert(slot_start, slot);
         // Skip the leftovers of an interrupted multi-batch purge.
-        if slot.last < state.first_index() {
+        if slot.last_index < state.first_index() {
             continue;
         }
-        first.get_or_insert(start);
+        first_index.get_or_insert(slot_start);
         for record in records {
             if let Some(last) = previous
                 && (last.index + 1 != record.id.index || last.term > record.id.term)
@@ -232,11 +232,12 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
     }
     // The slots must match the metadata's checksum and last entry, and leave no gap after the
     // purged prefix.
-    if xor != index.meta.checksum_xor
+    if checksum_xor != index.meta.checksum_xor
         || previous.or(state.purged) != state.last
-        || (state.purged.is_some() && first.is_some_and(|first| first > state.first_index()))
+        || (state.purged.is_some()
+            && first_index.is_some_and(|first_index| first_index > state.first_index()))
     {
-        let found = first.zip(previous);
+        let found = first_index.zip(previous);
         let reason = format!(
             "the log's entries do not match its meta record. Details for a bug report: expected \
              {state:?}, found {found:?}"
@@ -251,38 +252,38 @@ struct SledBatch {
     index: SlotIndex,
     batch: Batch,
     bytes: usize,
-    removed: usize,
+    removed_chunks: usize,
 }
 
 impl SledBatch {
     fn new(index: SlotIndex) -> Self {
-        SledBatch { index, batch: Batch::default(), bytes: 0, removed: 0 }
+        SledBatch { index, batch: Batch::default(), bytes: 0, removed_chunks: 0 }
     }
 
     /// Adds one slot that holds `records`, unless there are none.
     fn put_slot(&mut self, records: &[Record]) {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return };
-        let (crc, encoded) = sled_format::pack(records);
-        let mut values: u16 = 0;
-        for part in encoded.chunks(VALUE_BYTES) {
-            self.batch.insert(&slot_key(first.id.index, values), part);
-            values += 1;
+        let (crc, encoded) = sled_format::encode_slot(records);
+        let mut chunk_count: u16 = 0;
+        for chunk in encoded.chunks(CHUNK_BYTES_MAX) {
+            self.batch.insert(&slot_key(first.id.index, chunk_count), chunk);
+            chunk_count += 1;
         }
         self.bytes += encoded.len();
         self.index.meta.checksum_xor ^= crc;
-        let slot = SlotInfo { last: last.id.index, crc, values };
+        let slot = SlotInfo { last_index: last.id.index, crc, chunk_count };
         let replaced = self.index.slots.insert(first.id.index, slot);
         assert!(replaced.is_none(), "slot {} is in use: {replaced:?}", first.id.index);
     }
 
-    fn remove_slot(&mut self, first: u64) {
-        let slot = self.index.slots.remove(&first);
+    fn remove_slot(&mut self, first_index: u64) {
+        let slot = self.index.slots.remove(&first_index);
         let slot = slot.expect("invariant: only slots of the index are removed");
         self.index.meta.checksum_xor ^= slot.crc;
-        for value in 0..slot.values {
-            self.batch.remove(&slot_key(first, value));
+        for chunk_number in 0..slot.chunk_count {
+            self.batch.remove(&slot_key(first_index, chunk_number));
         }
-        self.removed += usize::from(slot.values);
+        self.removed_chunks += usize::from(slot.chunk_count);
     }
 
     /// Packs `records` into slots. Whenever the batch is full, commits it and starts another.
@@ -291,7 +292,7 @@ impl SledBatch {
             let mut bytes = 0;
             let fits = records.iter().take_while(|record| {
                 bytes += record.payload.len();
-                bytes <= SLOT_BYTES
+                bytes <= SLOT_BYTES_MAX
             });
             let (slot, rest) = records.split_at(fits.count().max(1));
             if self.bytes > BATCH_BYTES {
@@ -310,13 +311,16 @@ impl SledBatch {
             LogOp::TruncateAfter(_) => self = self.truncate(db, op)?,
             LogOp::Purge(_) => {
                 self.index.meta.apply(op);
-                let floor = self.index.meta.state().first_index();
-                while let Some((first, _)) =
-                    self.index.slots.first_key_value().filter(|(_, slot)| slot.last < floor)
+                let first_live_index = self.index.meta.state().first_index();
+                while let Some((slot_start, _)) = self
+                    .index
+                    .slots
+                    .first_key_value()
+                    .filter(|(_, slot)| slot.last_index < first_live_index)
                 {
-                    let first = *first;
-                    self.remove_slot(first);
-                    if self.removed >= BATCH_REMOVALS {
+                    let slot_start = *slot_start;
+                    self.remove_slot(slot_start);
+                    if self.removed_chunks >= BATCH_REMOVALS {
                         self = SledBatch::new(self.commit(db)?);
                     }
                 }
@@ -330,23 +334,27 @@ impl SledBatch {
     fn truncate(mut self, db: &Db, op: &LogOp) -> io::Result<Self> {
         let mut meta = self.index.meta;
         meta.apply(op);
-        let (floor, end) = (meta.state().first_index(), meta.state().next_index());
-        let straddling =
-            self.index.slots.range(..end).next_back().filter(|(_, slot)| slot.last >= end);
-        let straddling = straddling.map(|(first, _)| *first);
+        let (first_live_index, end_index) = (meta.state().first_index(), meta.state().next_index());
+        let straddling = self
+            .index
+            .slots
+            .range(..end_index)
+            .next_back()
+            .filter(|(_, slot)| slot.last_index >= end_index);
+        let straddling = straddling.map(|(slot_start, _)| *slot_start);
         let mut kept = Vec::new();
-        if let Some(first) = straddling {
+        if let Some(slot_start) = straddling {
             // The slot may be in this batch, so commit the batch before reading it.
             self = SledBatch::new(self.commit(db)?);
-            kept = read_slot(db, first)?.1;
-            kept.retain(|record| (floor..end).contains(&record.id.index));
+            kept = read_slot(db, slot_start)?.1;
+            kept.retain(|record| (first_live_index..end_index).contains(&record.id.index));
         }
         self.index.meta.apply(op);
-        while let Some((first, _)) =
-            self.index.slots.last_key_value().filter(|(_, slot)| slot.last >= end)
+        while let Some((slot_start, _)) =
+            self.index.slots.last_key_value().filter(|(_, slot)| slot.last_index >= end_index)
         {
-            let first = *first;
-            self.remove_slot(first);
+            let slot_start = *slot_start;
+            self.remove_slot(slot_start);
         }
         self.put_slot(&kept);
         Ok(self)
@@ -414,13 +422,18 @@ impl StorageEngine for SledEngine {
     fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>> {
         let slots: Vec<u64> = {
             let index = self.lock();
-            let start = index.slots.range(..=range.start).next_back().map(|(first, _)| *first);
+            let start =
+                index.slots.range(..=range.start).next_back().map(|(slot_start, _)| *slot_start);
             let start = start.unwrap_or(range.start);
-            index.slots.range(start..range.end.max(start)).map(|(first, _)| *first).collect()
+            index
+                .slots
+                .range(start..range.end.max(start))
+                .map(|(slot_start, _)| *slot_start)
+                .collect()
         };
         let (mut records, mut bytes) = (Vec::new(), 0_u64);
-        for first in slots {
-            let (_, slot) = read_slot(&self.db, first).map_err(|e| match e.kind() {
+        for slot_start in slots {
+            let (_, slot) = read_slot(&self.db, slot_start).map_err(|e| match e.kind() {
                 io::ErrorKind::InvalidData => {
                     Corruption { file: self.path(), offset: 0, reason: e.to_string() }.into()
                 }
@@ -446,33 +459,34 @@ impl fmt::Debug for SledEngine {
 
 /// Builds the key of a chunk from its slot's first log index and its number within the slot. Both
 /// are big-endian, so that keys sort by log index.
-fn slot_key(first: u64, value: u16) -> [u8; 11] {
+fn slot_key(first_index: u64, chunk_number: u16) -> [u8; 11] {
     let mut key = [SLOT_PREFIX; 11];
-    key[1..9].copy_from_slice(&first.to_be_bytes());
-    key[9..].copy_from_slice(&value.to_be_bytes());
+    key[1..9].copy_from_slice(&first_index.to_be_bytes());
+    key[9..].copy_from_slice(&chunk_number.to_be_bytes());
     key
 }
 
 /// Parses a key built by [`slot_key`].
-fn split_key(key: &IVec) -> Option<(u64, u16)> {
-    let (first, value) = key.get(1..)?.split_first_chunk()?;
-    let value = value.try_into().ok()?;
-    Some((u64::from_be_bytes(*first), u16::from_be_bytes(value)))
+fn parse_slot_key(key: &IVec) -> Option<(u64, u16)> {
+    let (first_index, chunk_number) = key.get(1..)?.split_first_chunk()?;
+    let chunk_number = chunk_number.try_into().ok()?;
+    Some((u64::from_be_bytes(*first_index), u16::from_be_bytes(chunk_number)))
 }
 
-/// Reads and verifies the slot that starts at index `first`.
-fn read_slot(db: &Db, first: u64) -> io::Result<(SlotInfo, Vec<Record>)> {
-    let corrupt = |what: &str| invalid_data(format!("the slot of entry {first} {what}"));
+/// Reads and verifies the slot that starts at index `first_index`.
+fn read_slot(db: &Db, first_index: u64) -> io::Result<(SlotInfo, Vec<Record>)> {
+    let corrupt = |what: &str| invalid_data(format!("the slot of entry {first_index} {what}"));
     let mut encoded = BytesMut::new();
-    let mut values: u16 = 0;
+    let mut chunk_count: u16 = 0;
     while sled_format::is_incomplete(&encoded) {
-        let value = db.get(slot_key(first, values)).map_err(io_error)?;
-        encoded.extend_from_slice(&value.ok_or_else(|| corrupt("is missing or truncated"))?);
-        values = values.checked_add(1).ok_or_else(|| corrupt("has too many chunks"))?;
+        let chunk = db.get(slot_key(first_index, chunk_count)).map_err(io_error)?;
+        encoded.extend_from_slice(&chunk.ok_or_else(|| corrupt("is missing or truncated"))?);
+        chunk_count = chunk_count.checked_add(1).ok_or_else(|| corrupt("has too many chunks"))?;
     }
-    let (crc, records) = sled_format::unpack(first, encoded.freeze()).map_err(corrupt)?;
-    let last = records.last().map_or(first, |record| record.id.index);
-    Ok((SlotInfo { last, crc, values }, records))
+    let (crc, records) =
+        sled_format::decode_slot(first_index, encoded.freeze()).map_err(corrupt)?;
+    let last_index = records.last().map_or(first_index, |record| record.id.index);
+    Ok((SlotInfo { last_index, crc, chunk_count }, records))
 }
 
 fn invalid_data(reason: impl Into<String>) -> io::Error {

@@ -46,7 +46,7 @@ impl SledMeta {
 }
 
 /// Encodes a slot, and returns its checksum and bytes.
-pub(in crate::storage) fn pack(records: &[Record]) -> (u32, Bytes) {
+pub(in crate::storage) fn encode_slot(records: &[Record]) -> (u32, Bytes) {
     let mut encoded = BytesMut::zeroed(HEADER_BYTES);
     for Record { id, payload } in records {
         encoded.put_u64_le(id.term);
@@ -69,27 +69,27 @@ pub(in crate::storage) fn is_incomplete(mut encoded: &[u8]) -> bool {
     (encoded.len() as u64) < length
 }
 
-/// Verifies and decodes the slot that starts at index `first`. Returns its checksum and entries.
-pub(in crate::storage) fn unpack(
-    first: u64,
+/// Verifies and decodes the slot that starts at index `first_index`. Returns its checksum and entries.
+pub(in crate::storage) fn decode_slot(
+    first_index: u64,
     mut encoded: Bytes,
 ) -> Result<(u32, Vec<Record>), &'static str> {
     let header = encoded.try_get_u32_le().and_then(|crc| Ok((crc, encoded.try_get_u64_le()?)));
     let Ok((crc, length)) = header else { return Err("has no header") };
-    if encoded.len() as u64 != length || checksum(first, &encoded) != crc {
+    if encoded.len() as u64 != length || checksum(first_index, &encoded) != crc {
         return Err("does not match its checksum");
     }
     let mut records = Vec::new();
     while !encoded.is_empty() {
-        records.push(unpack_record(&mut encoded).ok_or("cannot be decoded")?);
+        records.push(decode_record(&mut encoded).ok_or("cannot be decoded")?);
     }
-    if records.first().is_none_or(|record| record.id.index != first) {
+    if records.first().is_none_or(|record| record.id.index != first_index) {
         return Err("does not begin with the expected entry");
     }
     Ok((crc, records))
 }
 
-fn unpack_record(bytes: &mut Bytes) -> Option<Record> {
+fn decode_record(bytes: &mut Bytes) -> Option<Record> {
     let term = bytes.try_get_u64_le().ok()?;
     let index = bytes.try_get_u64_le().ok()?;
     let length = usize::try_from(bytes.try_get_u64_le().ok()?).ok()?;
@@ -97,9 +97,9 @@ fn unpack_record(bytes: &mut Bytes) -> Option<Record> {
     Some(Record { id: LogId { term, index }, payload })
 }
 
-pub(in crate::storage) fn checksum(first: u64, body: &[u8]) -> u32 {
+pub(in crate::storage) fn checksum(first_index: u64, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&first.to_le_bytes());
+    hasher.update(&first_index.to_le_bytes());
     hasher.update(body);
     hasher.finalize()
 }
@@ -115,15 +115,15 @@ mod tests {
             payload: Bytes::from_static(payload),
         };
         let records = [record(7, b"one"), record(8, b""), record(9, b"three")];
-        let (crc, bytes) = pack(&records);
-        assert_eq!(unpack(7, bytes.clone()), Ok((crc, records.to_vec())));
-        assert!(unpack(8, bytes.clone()).is_err(), "accepted a slot under the wrong key");
+        let (crc, bytes) = encode_slot(&records);
+        assert_eq!(decode_slot(7, bytes.clone()), Ok((crc, records.to_vec())));
+        assert!(decode_slot(8, bytes.clone()).is_err(), "accepted a slot under the wrong key");
         for i in 0..bytes.len() {
             assert!(is_incomplete(&bytes[..i]));
-            assert!(unpack(7, bytes.slice(..i)).is_err());
+            assert!(decode_slot(7, bytes.slice(..i)).is_err());
             let mut flipped = bytes.to_vec();
             flipped[i] ^= 1 << (i % 8);
-            assert!(unpack(7, flipped.into()).is_err(), "bit {} of byte {i}", i % 8);
+            assert!(decode_slot(7, flipped.into()).is_err(), "bit {} of byte {i}", i % 8);
         }
     }
 }

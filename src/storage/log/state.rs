@@ -96,12 +96,12 @@ impl LogState {
             "purged entries cannot be truncated: purged {:?}, keep up to {last:?}",
             self.purged
         );
-        let end = last.map_or(0, |last| last.index + 1);
-        let removes = end.max(self.first_index()) < self.next_index();
-        if removes {
-            self.last = if end <= self.first_index() { self.purged } else { last };
+        let end_index = last.map_or(0, |last| last.index + 1);
+        let removes_entries = end_index.max(self.first_index()) < self.next_index();
+        if removes_entries {
+            self.last = if end_index <= self.first_index() { self.purged } else { last };
         }
-        removes
+        removes_entries
     }
 
     /// Returns `false` if `upto` has already been purged.
@@ -124,7 +124,10 @@ impl LogState {
 }
 
 /// Takes records while their payload fits `bytes_max`, but at least one.
-pub(crate) fn take_bytes(records: impl Iterator<Item = Record>, bytes_max: u64) -> Vec<Record> {
+pub(crate) fn take_up_to_bytes(
+    records: impl Iterator<Item = Record>,
+    bytes_max: u64,
+) -> Vec<Record> {
     let mut bytes = 0_u64;
     let mut taken = Vec::new();
     for record in records {
@@ -202,8 +205,8 @@ mod tests {
     #[test]
     fn takes_at_least_one() {
         let records = || (0..3).map(|i| record(1, i));
-        assert_eq!(take_bytes(records(), 0).len(), 1);
-        assert_eq!(take_bytes(records(), 8).len(), 2);
-        assert_eq!(take_bytes(records(), u64::MAX).len(), 3);
+        assert_eq!(take_up_to_bytes(records(), 0).len(), 1);
+        assert_eq!(take_up_to_bytes(records(), 8).len(), 2);
+        assert_eq!(take_up_to_bytes(records(), u64::MAX).len(), 3);
     }
 }

@@ -20,7 +20,7 @@ use super::{
 use crate::{error::StartError, storage::FileSystem, types::ids::LogId};
 
 /// The size of the entry cache. It is small so that simulations exercise disk reads too.
-const RECENT_BYTES: usize = 4 << 10;
+const CACHE_BYTES: usize = 4 << 10;
 
 /// The [`LogEngine::Wal`] log without its background threads, so that a simulation can drive it
 /// step by step.
@@ -52,7 +52,7 @@ impl SteppedLog {
         }
         let log_dir = LogDir::open_in(files, dir, LogEngine::Wal, None)?;
         let opened = wal::open(log_dir, file_bytes, AllocatorMode::Manual)?;
-        Ok(Self(GroupCommit::without_thread(opened, RECENT_BYTES)))
+        Ok(Self(GroupCommit::without_thread(opened, CACHE_BYTES)))
     }
 
     /// Writes all queued operations without syncing. Returns `None` if no write is waiting or
@@ -65,7 +65,7 @@ impl SteppedLog {
 
     /// Syncs a batch, and returns whether it is durable.
     pub fn sync(&self, batch: &mut Batch) -> bool {
-        if batch.result.is_ok() && batch.group.sync {
+        if batch.result.is_ok() && batch.group.needs_sync {
             // An empty write with the sync flag set performs only the fsync.
             batch.result = catch_engine_panic(|| self.0.engine.write(&[], true)).map(drop);
         }

@@ -58,7 +58,7 @@ pub(in crate::storage) struct Wal {
 
 /// Appends records to the active segment, and rotates segments.
 struct WalWriter {
-    active: Segment,
+    active_segment: Segment,
     segment_number: u64,
     /// The preallocated size of the active segment.
     segment_bytes: u64,
@@ -69,11 +69,11 @@ struct WalWriter {
     /// preallocation starts.
     requested_parts: u64,
     /// The position of the next record.
-    end: u64,
+    end_position: u64,
     /// The position up to which the buffer has been written.
-    written: u64,
+    written_position: u64,
     /// The position up to which the log has been fsynced.
-    durable: u64,
+    durable_position: u64,
     state: LogState,
     files: Arc<dyn FileSystem>,
     /// The active segment, opened for block-aligned writes.
@@ -122,12 +122,12 @@ pub(in crate::storage) fn open(
     let older = &scanned[..scanned.len().saturating_sub(1)];
     for ScannedSegment { path, start, .. } in older {
         let file = files.open(path, OpenMode::Existing).map_err(context)?;
-        index.add_segment(Segment { path: path.clone(), file, start: *start });
+        index.add_segment(Segment { path: path.clone(), file, start_position: *start });
     }
-    index.add_segment(writer.active.clone());
+    index.add_segment(writer.active_segment.clone());
     match log_dir.is_new() {
-        true => log_dir.finish_creation(writer.end)?,
-        false => log_dir.set_watermark(writer.end).map_err(context)?,
+        true => log_dir.finish_creation(writer.end_position)?,
+        false => log_dir.set_watermark(writer.end_position).map_err(context)?,
     }
     let state = writer.state;
     let engine = Wal { writer: Mutex::new(writer), index: Mutex::new(index), log_dir };
@@ -139,7 +139,7 @@ fn truncate_torn_tail(
     files: &dyn FileSystem,
     scanned: &mut Vec<ScannedSegment>,
 ) -> Result<(), StartError> {
-    let Some(ScannedSegment { path, start, end, tail: Some(tail) }) = scanned.last() else {
+    let Some(ScannedSegment { path, start, end, torn_tail: Some(tail) }) = scanned.last() else {
         return Ok(());
     };
     let offset = end - start;
@@ -151,12 +151,12 @@ fn truncate_torn_tail(
         "truncating a torn write that was never acknowledged"
     );
     metric::LOG_CUT_TAILS.add(1);
-    let zero = || {
+    let zero_tail = || {
         let file = files.open(path, OpenMode::Existing)?;
         file.write_all_at(&vec![0; usize::try_from(tail.bytes).unwrap_or(usize::MAX)], offset)?;
         file.sync()
     };
-    zero().map_err(|e| StartError::io(format!("truncate {}", path.display()), e))?;
+    zero_tail().map_err(|e| StartError::io(format!("truncate {}", path.display()), e))?;
     if start == end {
         scanned.pop();
     }
@@ -184,14 +184,14 @@ impl WalWriter {
             segment_number: segments::segment_number(path)?,
             segment_bytes: active.length()?,
             file: segment_dir.files.open(path, OpenMode::Blocks)?,
-            active: Segment { path: path.clone(), file: active, start: *start },
+            active_segment: Segment { path: path.clone(), file: active, start_position: *start },
             next_segment_bytes,
             allocator: SegmentAllocator::start(segment_dir.clone(), mode)?,
             files: segment_dir.files.clone(),
             requested_parts: 0,
-            end: *end,
-            written: *end,
-            durable: *end,
+            end_position: *end,
+            written_position: *end,
+            durable_position: *end,
             state,
             buffer,
         })
@@ -201,7 +201,7 @@ impl WalWriter {
     fn new(segment_dir: &SegmentDir, segment_bytes: u64, mode: AllocatorMode) -> io::Result<Self> {
         let AllocatedSegment { path, .. } =
             segments::allocate(segment_dir, 1, segment_bytes.min(FIRST_SEGMENT_BYTES))?;
-        let empty = ScannedSegment { path, start: 0, end: 0, tail: None };
+        let empty = ScannedSegment { path, start: 0, end: 0, torn_tail: None };
         let mut writer =
             Self::resume(&empty, LogState::default(), segment_dir, segment_bytes, mode)?;
         writer.write_checkpoint();
@@ -212,7 +212,7 @@ impl WalWriter {
 
     /// Returns the number of bytes used in the active segment.
     fn used_bytes(&self) -> u64 {
-        self.end - self.active.start
+        self.end_position - self.active_segment.start_position
     }
 
     /// Writes `ops` without syncing, and updates `index` for readers.
@@ -242,7 +242,11 @@ impl WalWriter {
     }
 
     fn encoder(&mut self) -> RecordEncoder<'_> {
-        RecordEncoder { out: self.buffer.as_mut_vec(), position: self.end, durable: self.durable }
+        RecordEncoder {
+            out: self.buffer.as_mut_vec(),
+            position: self.end_position,
+            durable_position: self.durable_position,
+        }
     }
 
     /// Updates the position, state and index after a record was buffered.
@@ -252,7 +256,7 @@ impl WalWriter {
         location: RecordLocation,
         index: &Mutex<WalIndex>,
     ) {
-        self.end = location.end();
+        self.end_position = location.end();
         record.apply_to(&mut self.state);
         index.lock().apply(record, location, &self.state);
     }
@@ -263,7 +267,7 @@ impl WalWriter {
         if self.used_bytes() + bytes > self.segment_bytes && self.used_bytes() > 0 {
             self.flush()?;
             self.rotate()?;
-            index.lock().add_segment(self.active.clone());
+            index.lock().add_segment(self.active_segment.clone());
         } else if self.buffer.len() as u64 + bytes > BUFFER_BYTES as u64 {
             self.flush()?;
         }
@@ -280,17 +284,17 @@ impl WalWriter {
 
     fn write_checkpoint(&mut self) {
         let state = self.state;
-        self.end = self.encoder().checkpoint(&state).end();
+        self.end_position = self.encoder().checkpoint(&state).end();
     }
 
     /// Writes the buffered records, without syncing.
     fn flush(&mut self) -> io::Result<()> {
-        if self.written < self.end {
+        if self.written_position < self.end_position {
             let bytes = self.buffer.len();
             let offset = self.used_bytes() - bytes as u64;
             self.file.write_all_at(self.buffer.pad_to_block(), offset)?;
             self.buffer.consume(bytes);
-            self.written = self.end;
+            self.written_position = self.end_position;
         }
         Ok(())
     }
@@ -299,7 +303,7 @@ impl WalWriter {
         let stopwatch = Stopwatch::start();
         self.file.sync()?;
         record_sync_metrics(stopwatch);
-        self.durable = self.end;
+        self.durable_position = self.end_position;
         Ok(())
     }
 
@@ -329,7 +333,7 @@ impl WalWriter {
         });
         let AllocatedSegment { path, file, bytes } = next?;
         let readable = self.files.open(&path, OpenMode::Existing)?;
-        self.active = Segment { path, file: readable, start: self.end };
+        self.active_segment = Segment { path, file: readable, start_position: self.end_position };
         (self.segment_number, self.segment_bytes, self.requested_parts) =
             (self.segment_number + 1, bytes, 0);
         self.file = file;
@@ -349,17 +353,17 @@ impl Wal {
 impl StorageEngine for Wal {
     fn write(&self, ops: &[LogOp], sync: bool) -> io::Result<u64> {
         let writer = &mut *self.writer.lock();
-        let before = writer.end;
+        let before = writer.end_position;
         writer.write(ops, &self.index)?;
         if sync {
             writer.sync()?;
-            self.log_dir.set_watermark(writer.durable)?;
+            self.log_dir.set_watermark(writer.durable_position)?;
             let obsolete = self.index.lock().take_obsolete_segments();
             if !obsolete.is_empty() {
                 writer.allocator.remove(obsolete);
             }
         }
-        Ok(writer.end - before)
+        Ok(writer.end_position - before)
     }
 
     fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>> {
@@ -378,7 +382,7 @@ fn read_span(
     records: &mut Vec<Record>,
 ) -> io::Result<()> {
     let (Some(first), Some(last)) = (locations.first(), locations.last()) else { return Ok(()) };
-    let offset = |position: u64| position - segment.start;
+    let offset = |position: u64| position - segment.start_position;
     let corrupt = |position: u64, reason: String| -> io::Error {
         Corruption { file: segment.path.clone(), offset: offset(position), reason }.into()
     };

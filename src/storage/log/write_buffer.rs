@@ -16,7 +16,7 @@ use std::{collections::VecDeque, mem, ops::Range};
 
 use super::{
     FlushCallback, LogState, Record,
-    state::{LogOp, take_bytes},
+    state::{LogOp, take_up_to_bytes},
 };
 
 /// The number of queued writes at which callers block.
@@ -24,7 +24,7 @@ pub(in crate::storage) const QUEUE_WRITES_MAX: usize = 4096;
 /// The queued payload size at which callers block.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The size of the entry cache: roughly what a follower needs if it lags by a few seconds.
-pub(in crate::storage) const RECENT_BYTES: usize = 16 << 20;
+pub(in crate::storage) const CACHE_BYTES: usize = 16 << 20;
 /// The estimated memory overhead of a cached entry.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
@@ -32,7 +32,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 struct QueuedWrite {
     /// `None` for a no-op, which is queued only to keep the callbacks in order.
     op: Option<LogOp>,
-    done: Option<FlushCallback>,
+    callback: Option<FlushCallback>,
 }
 
 /// Writes that are passed to the engine together.
@@ -40,7 +40,7 @@ pub(in crate::storage) struct WriteGroup {
     pub(in crate::storage) ops: Vec<LogOp>,
     pub(in crate::storage) callbacks: Vec<FlushCallback>,
     /// Whether an fsync is needed, because a callback is waiting for unsynced data.
-    pub(in crate::storage) sync: bool,
+    pub(in crate::storage) needs_sync: bool,
     /// The sequence number of the group's last write.
     pub(in crate::storage) last_seq: u64,
 }
@@ -52,9 +52,9 @@ pub(in crate::storage) struct WriteBuffer {
     /// The index of the log's first entry, whether in memory or on disk.
     pub(in crate::storage) first_index: u64,
     /// The newest entries, each with the sequence number of the write that appended it.
-    recent: VecDeque<(u64, Record)>,
-    pub(in crate::storage) recent_bytes: usize,
-    recent_bytes_max: usize,
+    cache: VecDeque<(u64, Record)>,
+    pub(in crate::storage) cache_bytes: usize,
+    cache_bytes_max: usize,
     queue: Vec<QueuedWrite>,
     queue_bytes: usize,
     /// The sequence number of the last queued write.
@@ -62,9 +62,9 @@ pub(in crate::storage) struct WriteBuffer {
     /// The sequence number of the last write that the engine has completed.
     written_seq: u64,
     /// Whether anything has been written since the last fsync.
-    unsynced: bool,
+    has_unsynced_writes: bool,
     /// Counts truncations, so that readers can detect that an index may have been overwritten.
-    pub(in crate::storage) truncations: u64,
+    pub(in crate::storage) truncation_count: u64,
     /// Whether a group is in flight.
     group_in_flight: bool,
 }
@@ -75,25 +75,25 @@ impl WriteBuffer {
     pub(in crate::storage) fn new(
         state: LogState,
         first_index: u64,
-        recent_bytes_max: usize,
+        cache_bytes_max: usize,
     ) -> Self {
         Self {
             state,
             first_index,
-            recent: VecDeque::new(),
-            recent_bytes: 0,
-            recent_bytes_max,
+            cache: VecDeque::new(),
+            cache_bytes: 0,
+            cache_bytes_max,
             queue: Vec::new(),
             queue_bytes: 0,
             queued_seq: 0,
             written_seq: 0,
-            unsynced: false,
-            truncations: 0,
+            has_unsynced_writes: false,
+            truncation_count: 0,
             group_in_flight: false,
         }
     }
 
-    pub(in crate::storage) fn queued(&self) -> usize {
+    pub(in crate::storage) fn queue_len(&self) -> usize {
         self.queue.len()
     }
 
@@ -102,24 +102,24 @@ impl WriteBuffer {
     }
 
     /// Applies `op` to the in-memory state, and queues it.
-    pub(in crate::storage) fn push(&mut self, op: LogOp, done: Option<FlushCallback>) {
+    pub(in crate::storage) fn push(&mut self, op: LogOp, callback: Option<FlushCallback>) {
         let op = self.apply(&op).then_some(op);
         // Replace a commit position at the end of the queue instead of queueing another.
-        if let (Some(LogOp::SaveCommitted(newer)), None) = (&op, &done)
-            && let Some(QueuedWrite { op: Some(LogOp::SaveCommitted(older)), done: None }) =
+        if let (Some(LogOp::SaveCommitted(newer)), None) = (&op, &callback)
+            && let Some(QueuedWrite { op: Some(LogOp::SaveCommitted(older)), callback: None }) =
                 self.queue.last_mut()
         {
             *older = *newer;
             return;
         }
-        self.queue.push(QueuedWrite { op, done });
+        self.queue.push(QueuedWrite { op, callback });
         self.evict();
     }
 
     /// Returns whether a group should be written now. None may be in flight, and unless `force` is
     /// set, a queued write must have a callback.
     pub(in crate::storage) fn is_group_ready(&self, force: bool) -> bool {
-        let wanted = force || self.queue.iter().any(|write| write.done.is_some());
+        let wanted = force || self.queue.iter().any(|write| write.callback.is_some());
         !self.group_in_flight && !self.queue.is_empty() && wanted
     }
 
@@ -131,19 +131,19 @@ impl WriteBuffer {
         self.group_in_flight = true;
         self.queue_bytes = 0;
         let (ops, callbacks): (Vec<_>, Vec<_>) =
-            mem::take(&mut self.queue).into_iter().map(|write| (write.op, write.done)).unzip();
+            mem::take(&mut self.queue).into_iter().map(|write| (write.op, write.callback)).unzip();
         let ops: Vec<LogOp> = ops.into_iter().flatten().collect();
         let callbacks: Vec<FlushCallback> = callbacks.into_iter().flatten().collect();
-        self.unsynced |= !ops.is_empty();
-        let sync = self.unsynced && !callbacks.is_empty();
-        self.unsynced &= !sync;
-        Some(WriteGroup { ops, callbacks, sync, last_seq: self.queued_seq })
+        self.has_unsynced_writes |= !ops.is_empty();
+        let needs_sync = self.has_unsynced_writes && !callbacks.is_empty();
+        self.has_unsynced_writes &= !needs_sync;
+        Some(WriteGroup { ops, callbacks, needs_sync, last_seq: self.queued_seq })
     }
 
     /// Discards the queued writes after a failure, and returns their callbacks.
     pub(in crate::storage) fn drain_callbacks(&mut self) -> Vec<FlushCallback> {
         self.queue_bytes = 0;
-        mem::take(&mut self.queue).into_iter().filter_map(|write| write.done).collect()
+        mem::take(&mut self.queue).into_iter().filter_map(|write| write.callback).collect()
     }
 
     /// Records that the engine has completed all writes up to sequence number `last_seq`.
@@ -170,42 +170,42 @@ impl WriteBuffer {
                     self.first_index = record.id.index;
                 }
                 for record in records {
-                    self.recent_bytes += record.payload.len() + ENTRY_OVERHEAD_BYTES;
+                    self.cache_bytes += record.payload.len() + ENTRY_OVERHEAD_BYTES;
                     self.queue_bytes += record.payload.len();
-                    self.recent.push_back((self.queued_seq, record.clone()));
+                    self.cache.push_back((self.queued_seq, record.clone()));
                 }
                 !records.is_empty()
             }
             LogOp::TruncateAfter(_) => {
-                self.truncations += 1;
+                self.truncation_count += 1;
                 let end = self.state.next_index();
-                self.drop_recent(|buffer| buffer.recent.pop_back_if(|(_, r)| r.id.index >= end));
+                self.drop_cached(|buffer| buffer.cache.pop_back_if(|(_, r)| r.id.index >= end));
                 true
             }
             LogOp::Purge(_) => {
                 self.first_index = self.state.first_index();
                 let first = self.first_index;
-                self.drop_recent(|buffer| buffer.recent.pop_front_if(|(_, r)| r.id.index < first));
+                self.drop_cached(|buffer| buffer.cache.pop_front_if(|(_, r)| r.id.index < first));
                 true
             }
             LogOp::SaveVote(_) | LogOp::SaveCommitted(_) => true,
         }
     }
 
-    /// Removes cached entries by calling `next` until it returns `None`, and updates the cache
+    /// Removes cached entries by calling `pop` until it returns `None`, and updates the cache
     /// size.
-    fn drop_recent(&mut self, mut next: impl FnMut(&mut Self) -> Option<(u64, Record)>) {
-        while let Some((_, record)) = next(self) {
-            self.recent_bytes -= record.payload.len() + ENTRY_OVERHEAD_BYTES;
+    fn drop_cached(&mut self, mut pop: impl FnMut(&mut Self) -> Option<(u64, Record)>) {
+        while let Some((_, record)) = pop(self) {
+            self.cache_bytes -= record.payload.len() + ENTRY_OVERHEAD_BYTES;
         }
     }
 
     /// Evicts the oldest written entries while the cache exceeds its limit.
     fn evict(&mut self) {
-        self.drop_recent(|buffer| {
+        self.drop_cached(|buffer| {
             let (over_limit, written) =
-                (buffer.recent_bytes > buffer.recent_bytes_max, buffer.written_seq);
-            buffer.recent.pop_front_if(|(seq, _)| over_limit && *seq <= written)
+                (buffer.cache_bytes > buffer.cache_bytes_max, buffer.written_seq);
+            buffer.cache.pop_front_if(|(seq, _)| over_limit && *seq <= written)
         });
     }
 
@@ -217,11 +217,13 @@ impl WriteBuffer {
         bytes_max: u64,
     ) -> (Range<u64>, Vec<Record>, u64) {
         let range = self.state.clamp_range(&(range.start.max(self.first_index)..range.end));
-        let base = self.recent.front().map_or(range.end, |(_, record)| record.id.index);
-        let split = base.clamp(range.start, range.end);
-        let skip = usize::try_from(split - base.min(split)).unwrap_or(usize::MAX);
-        let count = usize::try_from(range.end - split).unwrap_or(usize::MAX);
-        let records = self.recent.iter().skip(skip).take(count).map(|(_, record)| record.clone());
-        (range.start..split, take_bytes(records, bytes_max), self.truncations)
+        let first_cached_index =
+            self.cache.front().map_or(range.end, |(_, record)| record.id.index);
+        let split_index = first_cached_index.clamp(range.start, range.end);
+        let skip = usize::try_from(split_index - first_cached_index.min(split_index))
+            .unwrap_or(usize::MAX);
+        let count = usize::try_from(range.end - split_index).unwrap_or(usize::MAX);
+        let records = self.cache.iter().skip(skip).take(count).map(|(_, record)| record.clone());
+        (range.start..split_index, take_up_to_bytes(records, bytes_max), self.truncation_count)
     }
 }

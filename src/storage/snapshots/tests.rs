@@ -15,7 +15,7 @@ impl SnapshotState for Vec<u8> {
         out.write_all(self)
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
         Ok(Box::new(move |saved| {
             let mut back = Vec::new();
             saved.read_to_end(&mut back)?;
@@ -36,7 +36,7 @@ impl SnapshotState for DiskFullState {
         Err(io::Error::other("disk full"))
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
         Ok(Box::new(|_saved| Ok(())))
     }
 }
@@ -75,9 +75,9 @@ fn receiver_verifies_chunked_transfer() {
     for corrupt in [false, true] {
         let mut receiving = receiver.receive(1).unwrap();
         let mut reader = sent.reader().unwrap();
-        while receiving.bytes() < sent.bytes {
+        while receiving.received_bytes() < sent.bytes {
             let mut chunk = reader.read_chunk(64).unwrap().to_vec();
-            if corrupt && receiving.bytes() > 500 {
+            if corrupt && receiving.received_bytes() > 500 {
                 chunk[0] ^= 1;
             }
             receiving.append(&chunk).unwrap();
@@ -218,7 +218,8 @@ fn each_received_chunk_is_synced() {
     let file = SyncTrackingFile::default();
     let (snapshots, _) = SnapshotStore::open(Arc::new(MemoryDisk::default())).unwrap();
     let growing = Box::new(file.clone());
-    let mut receiving = PartialSnapshot { snapshots, name: "any".into(), file: growing, bytes: 0 };
+    let mut receiving =
+        PartialSnapshot { snapshots, name: "any".into(), file: growing, received_bytes: 0 };
     for bytes in [1, 1_000, SYNC_INTERVAL_BYTES] {
         receiving.append(&vec![7; bytes]).unwrap();
         assert_eq!(file.0.lock().0, 0, "chunk of {bytes} bytes");

@@ -25,7 +25,7 @@ use openraft::{
 
 use super::{
     Bootstrap,
-    restore::{LoadedBackup, Metered, PendingRestore, RestoredState},
+    restore::{LoadedBackup, PendingRestore, ProgressCounting, RestoredState},
 };
 use crate::{
     error::Error,
@@ -40,7 +40,7 @@ use crate::{
             state_machine::to_snapshot,
             types::{TypeConfig, log_id_to_raft},
         },
-        snapshots::index_bump::first_index_after_restore,
+        snapshots::index_bump::first_log_id_after_restore,
     },
 };
 
@@ -52,12 +52,12 @@ impl<R: Runtime> Bootstrap<R> {
 
     /// Bootstraps the cluster with these members and the state from the backup.
     ///
-    /// `all_support_tokens` is whether every member's build supports fencing tokens. If so, tokens
+    /// `all_support_fencing` is whether every member's build supports fencing tokens. If so, tokens
     /// continue from the new log index, above any that the old cluster issued.
     pub(super) async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<u64, Member>,
-        all_support_tokens: bool,
+        all_support_fencing: bool,
     ) -> Result<(), Error> {
         let stopped = || Error::Stopped("it was shut down".into());
         // Take the state, to avoid holding two copies. After a failure, the backup is read again.
@@ -75,7 +75,7 @@ impl<R: Runtime> Bootstrap<R> {
         });
         let loaded = loaded.await.and_then(|loaded| loaded.map_err(io::Error::other));
         let loaded = loaded.map_err(|e| Error::Unavailable(e.to_string()))?;
-        let LoadedBackup { mut applier, last, copy_verbatim, .. } = loaded;
+        let LoadedBackup { mut applier, last_log_id: last, copy_verbatim, .. } = loaded;
         // Only builds that support cluster time report their wall clock, so a sample from every
         // member shows that all of them can decode timestamps.
         if members
@@ -84,11 +84,11 @@ impl<R: Runtime> Bootstrap<R> {
         {
             applier.enable_time();
         }
-        let last = first_index_after_restore(last, applier.time(), wall_clock_ms::<R>());
-        if all_support_tokens {
+        let last = first_log_id_after_restore(last, applier.time(), wall_clock_ms::<R>());
+        if all_support_fencing {
             applier.raise_fencing_token(last.index);
         }
-        let failed = |e: io::Error| Error::Unavailable(e.to_string());
+        let io_error = |e: io::Error| Error::Unavailable(e.to_string());
         let voters = vec![members.keys().copied().collect::<BTreeSet<u64>>()];
         let membership = Membership::new(voters, members).map_err(Error::invalid)?;
         let membership =
@@ -99,17 +99,17 @@ impl<R: Runtime> Bootstrap<R> {
         let built = R::aside(move || {
             snapshots.build_as_received(
                 state.meta(),
-                Metered {
+                ProgressCounting {
                     inner: RestoredState { state, copy_from: copy_verbatim.then_some(path) },
                     progress,
                 },
             )
         });
-        let file = built.await.and_then(|built| built).map_err(failed)?;
+        let file = built.await.and_then(|built| built).map_err(io_error)?;
         // Install the snapshot as if a fictitious leader with ID `u64::MAX` had sent it and then
         // died. The members then elect a real leader.
         let vote = VoteOf::<TypeConfig<R>>::new_committed(last.term + 1, u64::MAX);
-        let snapshot = to_snapshot::<R>(file).map_err(failed)?;
+        let snapshot = to_snapshot::<R>(file).map_err(io_error)?;
         let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
         let installed = installed.map_err(|e| errors::stopped(&e))?;
         if installed.vote != vote {

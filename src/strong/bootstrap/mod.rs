@@ -63,15 +63,15 @@ const UNREACHABLE_WARN_AFTER: Duration = Duration::from_secs(2);
 /// What this node has learned about the other initial members.
 struct BootstrapProgress<R: Runtime> {
     /// When this node started waiting for them.
-    since: R::Instant,
+    waiting_since: R::Instant,
     /// The members whose `peers` list matches.
-    agreed: BTreeMap<u64, Member>,
+    matching_members: BTreeMap<u64, Member>,
     /// The members that have a backup to restore.
-    restoring: BTreeSet<u64>,
+    members_with_backup: BTreeSet<u64>,
     /// Whether a peer is already in a cluster. If so, this node waits to be added.
     cluster_exists: bool,
     /// Whether all members that committed to the bootstrap support fencing tokens.
-    all_support_tokens: bool,
+    all_support_fencing: bool,
 }
 
 /// Forms a new cluster with the other initial members, either empty or from a backup.
@@ -114,11 +114,11 @@ impl<R: Runtime> Bootstrap<R> {
         let since = R::Instant::now();
         let mut interval = FIRST_POLL_INTERVAL;
         let mut progress = BootstrapProgress {
-            since,
-            agreed: BTreeMap::new(),
-            restoring: BTreeSet::new(),
+            waiting_since: since,
+            matching_members: BTreeMap::new(),
+            members_with_backup: BTreeSet::new(),
             cluster_exists: false,
-            all_support_tokens: false,
+            all_support_fencing: false,
         };
         while !self.ctx.is_closed() && !self.is_initialized().await? {
             progress.cluster_exists = false;
@@ -127,20 +127,22 @@ impl<R: Runtime> Bootstrap<R> {
                 R::sleep(IDLE_POLL_INTERVAL).await;
                 continue;
             }
-            if progress.agreed.len() + 1 == peers.len() {
+            if progress.matching_members.len() + 1 == peers.len() {
                 if self.is_restoring() {
-                    progress.restoring.insert(node_id);
+                    progress.members_with_backup.insert(node_id);
                 }
                 // A member with a backup must coordinate, or the cluster would start empty.
-                if progress.restoring.first().or(peers.keys().next()) != Some(&node_id) {
+                if progress.members_with_backup.first().or(peers.keys().next()) != Some(&node_id) {
                     // Poll all peers again, because one may restart with or without a backup.
-                    (progress.agreed, progress.restoring) = Default::default();
+                    (progress.matching_members, progress.members_with_backup) = Default::default();
                     R::sleep(IDLE_POLL_INTERVAL).await;
                     continue;
                 }
-                if let Some(members) = self.collect_bootstrap_votes(&mut progress).await {
+                if let Some(members) = self.collect_commitments(&mut progress).await {
                     if self.is_restoring() {
-                        match self.bootstrap_from_backup(members, progress.all_support_tokens).await
+                        match self
+                            .bootstrap_from_backup(members, progress.all_support_fencing)
+                            .await
                         {
                             Ok(()) => break,
                             Err(error @ Error::Stopped(_)) => return Err(error),
@@ -174,13 +176,13 @@ impl<R: Runtime> Bootstrap<R> {
     /// Exchanges `peers` lists with the members that have not agreed yet.
     async fn poll_initial_members(&self, progress: &mut BootstrapProgress<R>) {
         for (node, addr) in &self.ctx.cluster_meta.peers {
-            if *node == self.ctx.identity.node || progress.agreed.contains_key(node) {
+            if *node == self.ctx.identity.node || progress.matching_members.contains_key(node) {
                 continue;
             }
             // Cluster ID 0 only exchanges lists, without asking the peer to commit to a cluster.
             match self.prober.probe_with_identity(*node, addr, 0).await {
                 // This is the cluster that this node committed to. Its log will arrive shortly.
-                Ok(NodeInfo { initialized: true, cluster, .. })
+                Ok(NodeInfo { initialized: true, cluster_id: cluster, .. })
                     if cluster != 0 && cluster == self.ctx.cluster_meta.cluster_id() =>
                 {
                     progress.cluster_exists = true;
@@ -205,7 +207,7 @@ impl<R: Runtime> Bootstrap<R> {
                              replace this node using a new ID"
                         ),
                     };
-                    self.ctx.warnings.raise_with_diagnosis(
+                    self.ctx.warnings.raise_with_cause(
                         WarningKind::PeerMismatch(*node),
                         why::Cause::NotAMember,
                         text,
@@ -215,22 +217,22 @@ impl<R: Runtime> Bootstrap<R> {
                     if self.check_peer_list(*node, &probe.peers) {
                         self.ctx.warnings.clear(WarningKind::PeerMismatch(*node));
                         if probe.has_backup {
-                            progress.restoring.insert(*node);
+                            progress.members_with_backup.insert(*node);
                         }
                         progress
-                            .agreed
-                            .insert(*node, Member { addr: addr.clone(), disk: probe.disk });
+                            .matching_members
+                            .insert(*node, Member { addr: addr.clone(), disk: probe.disk_id });
                     }
                 }
                 // The peer may still be starting.
-                Err(_) if R::Instant::now() - progress.since < UNREACHABLE_WARN_AFTER => {}
+                Err(_) if R::Instant::now() - progress.waiting_since < UNREACHABLE_WARN_AFTER => {}
                 Err(error) => {
                     let reason = failure_reason(&error);
                     let text = format!(
                         "the cluster cannot form until node {node} at {addr} responds. Start \
                          that node, or correct `peers`. Cause: {reason}"
                     );
-                    self.ctx.warnings.raise_with_diagnosis(
+                    self.ctx.warnings.raise_with_cause(
                         WarningKind::PeerMismatch(*node),
                         why::Cause::NoMajority,
                         text,
@@ -241,45 +243,45 @@ impl<R: Runtime> Bootstrap<R> {
     }
 
     /// Asks every initial member to commit to the new cluster. Returns the membership if all do.
-    async fn collect_bootstrap_votes(
+    async fn collect_commitments(
         &self,
         progress: &mut BootstrapProgress<R>,
     ) -> Option<BTreeMap<u64, Member>> {
         let node_id = self.ctx.identity.node;
         let peers = &self.ctx.cluster_meta.peers;
         // ID 0 means that this node has not committed to a cluster yet, so a new ID is non-zero.
-        let cluster = match self.ctx.cluster_meta.cluster_id() {
+        let cluster_id = match self.ctx.cluster_meta.cluster_id() {
             0 => 1 + R::random_below(u64::MAX - 1),
             committed => committed,
         };
         if let Err(error) =
-            self.ctx.cluster_meta.commit_to_bootstrap::<R>(cluster, peers.clone()).await
+            self.ctx.cluster_meta.commit_to_bootstrap::<R>(cluster_id, peers.clone()).await
         {
             self.warn_bootstrap_blocked(node_id, &failure_reason(&error));
             return None;
         }
         self.fence.record_bootstrap(self.ctx.stats.now_us());
-        progress.all_support_tokens = true;
+        progress.all_support_fencing = true;
         let mut members = BTreeMap::from([(node_id, self.local_member(peers[&node_id].clone()))]);
         for (node, addr) in peers.iter().filter(|(node, _)| **node != node_id) {
-            let reason = match self.prober.probe_with_identity(*node, addr, cluster).await {
+            let reason = match self.prober.probe_with_identity(*node, addr, cluster_id).await {
                 Ok(probe) if probe.has_backup && !self.is_restoring() => {
                     "is restoring from a backup".into()
                 }
                 // A build that predates cluster IDs (`bff0375`) reports ID 0 and no peers.
                 Ok(probe)
-                    if probe.cluster == cluster
-                        || (probe.cluster == 0 && probe.peers.is_empty()) =>
+                    if probe.cluster_id == cluster_id
+                        || (probe.cluster_id == 0 && probe.peers.is_empty()) =>
                 {
-                    members.insert(*node, Member { addr: addr.clone(), disk: probe.disk });
+                    members.insert(*node, Member { addr: addr.clone(), disk: probe.disk_id });
                     // A build that reports `moved_peers` also supports fencing tokens.
-                    progress.all_support_tokens &= probe.moved_peers.is_some();
+                    progress.all_support_fencing &= probe.moved_peers.is_some();
                     continue;
                 }
                 Ok(_) => "has already agreed to form another cluster".into(),
                 Err(error) => failure_reason(&error),
             };
-            progress.agreed.remove(node);
+            progress.matching_members.remove(node);
             self.warn_bootstrap_blocked(*node, &reason);
             return None;
         }
@@ -288,7 +290,7 @@ impl<R: Runtime> Bootstrap<R> {
 
     fn warn_bootstrap_blocked(&self, node: u64, reason: &str) {
         let text = format!("the cluster cannot form: node {node} {reason}");
-        self.ctx.warnings.raise_with_diagnosis(
+        self.ctx.warnings.raise_with_cause(
             WarningKind::PeerMismatch(node),
             why::Cause::NoMajority,
             text,
@@ -298,7 +300,8 @@ impl<R: Runtime> Bootstrap<R> {
     /// Handles a bootstrap request or address announcement. An uninitialized node that is asked to
     /// commit to a cluster returns `Ok` only once it has.
     pub(super) async fn handle_announcement(&self, request: ProbeRequest) -> Result<(), Error> {
-        let ProbeRequest { node, disk, cluster, peers, addr } = request;
+        let ProbeRequest { node_id: node, disk_id: disk, cluster_id: cluster, peers, addr } =
+            request;
         if self.is_initialized().await? {
             let is_member = self.ctx.membership().get_node(&node).is_some();
             if let Some(addr) = addr {
@@ -310,7 +313,7 @@ impl<R: Runtime> Bootstrap<R> {
                 // The cluster already exists, so correcting the caller's `peers` list would not
                 // make it a member.
                 let text = format!("{mismatch}. The other node is not a member of this cluster");
-                self.ctx.warnings.raise_with_diagnosis(
+                self.ctx.warnings.raise_with_cause(
                     WarningKind::PeerMismatch(node),
                     why::Cause::NotAMember,
                     text,
@@ -338,7 +341,7 @@ impl<R: Runtime> Bootstrap<R> {
                     e.nested_message()
                 ))
             })?;
-            if info.disk != disk {
+            if info.disk_id != disk {
                 return Err(Error::invalid(format!(
                     "has a different node {node} in its `peers` list, at {addr}"
                 )));
@@ -352,14 +355,14 @@ impl<R: Runtime> Bootstrap<R> {
     ///
     /// Only IDs are compared, because nodes may reach each other at different addresses. A node
     /// with an empty list joins any cluster that lists it.
-    fn check_peer_list(&self, node: u64, theirs: &Peers) -> bool {
-        match peer_list_mismatch(node, theirs, &self.ctx.cluster_meta.peers) {
+    fn check_peer_list(&self, node_id: u64, remote_peers: &Peers) -> bool {
+        match peer_list_mismatch(node_id, remote_peers, &self.ctx.cluster_meta.peers) {
             Some(mismatch) => {
                 let advice =
                     "To fix this, give all initial members the same list, then restart them";
                 self.ctx
                     .warnings
-                    .raise(WarningKind::PeerMismatch(node), format!("{mismatch}. {advice}"));
+                    .raise(WarningKind::PeerMismatch(node_id), format!("{mismatch}. {advice}"));
                 false
             }
             None => true,
@@ -394,14 +397,16 @@ fn failure_reason(error: &Error) -> String {
 }
 
 /// Describes the mismatch between two `peers` lists, if any.
-fn peer_list_mismatch(node: u64, theirs: &Peers, ours: &Peers) -> Option<String> {
-    let same = theirs.keys().eq(ours.keys()) || theirs.is_empty() || ours.is_empty();
-    (!same).then(|| {
+fn peer_list_mismatch(node: u64, remote_peers: &Peers, local_peers: &Peers) -> Option<String> {
+    let lists_match = remote_peers.keys().eq(local_peers.keys())
+        || remote_peers.is_empty()
+        || local_peers.is_empty();
+    (!lists_match).then(|| {
         format!(
             "node {node} has a different `peers` list than this node. Its list is {}, but the \
              local list is {}",
-            format_peers(theirs),
-            format_peers(ours)
+            format_peers(remote_peers),
+            format_peers(local_peers)
         )
     })
 }

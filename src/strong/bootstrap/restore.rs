@@ -44,7 +44,7 @@ impl PendingRestore {
     /// Reads and validates a backup. This blocks.
     pub(crate) fn open(machine: MachineVtable, path: PathBuf) -> Result<Self, StartError> {
         let loaded = LoadedBackup::load(machine, &path)?;
-        let progress = RestoreProgress::new(loaded.bytes);
+        let progress = RestoreProgress::new(loaded.state_bytes);
         Ok(Self { path, loaded: Some(loaded), progress })
     }
 
@@ -59,20 +59,20 @@ impl PendingRestore {
 pub(super) struct LoadedBackup {
     pub(super) applier: Applier,
     /// The last log entry that the backup covers.
-    pub(super) last: LogId,
+    pub(super) last_log_id: LogId,
     /// Whether the state machine's bytes can be copied without re-encoding. If so, it was decoded
     /// only for validation and then dropped.
     pub(super) copy_verbatim: bool,
     /// The size of the encoded state.
-    bytes: u64,
+    state_bytes: u64,
 }
 
 impl LoadedBackup {
     /// Verifies and decodes the backup at `path`. This blocks.
     pub(super) fn load(machine: MachineVtable, path: &Path) -> Result<Self, StartError> {
         let opened = backup::open(path)?;
-        if let Some(group) = machine.shard {
-            group
+        if let Some(shard) = machine.shard {
+            shard
                 .check_backup(&opened.info.cluster)
                 .map_err(|reason| StartError::Config(format!("restore: {reason}")))?;
         }
@@ -83,9 +83,10 @@ impl LoadedBackup {
             opened.load(|input| {
                 // Skip the IDs of the old cluster's removed members.
                 let _: BTreeSet<u64> = crate::encoding::codec::read(input)?;
-                let mut counted = Metered { inner: input, progress: RestoreProgress::new(0) };
+                let mut counted =
+                    ProgressCounting { inner: input, progress: RestoreProgress::new(0) };
                 let loaded = applier.load(&mut counted);
-                bytes = counted.progress.bytes.load(Ordering::Relaxed);
+                bytes = counted.progress.processed_bytes.load(Ordering::Relaxed);
                 loaded
             })
         };
@@ -101,7 +102,7 @@ impl LoadedBackup {
         let loaded =
             loaded.map_err(|e| applier.with_field_path(e, |read| backup::reload(path, read)));
         loaded.map_err(|e| StartError::io(context(), e))?;
-        let MachineVtable { encoding, release, .. } = machine;
+        let MachineVtable { encoding, app_version, .. } = machine;
         let copy_verbatim = applier.version().is_some_and(|version| version.encoding == encoding);
         if copy_verbatim {
             applier = applier.without_machine();
@@ -109,9 +110,9 @@ impl LoadedBackup {
             // Re-encoding needs the table rows, so load the backup again with them.
             load(backup::open(path)?, &mut applier).map_err(|e| StartError::io(context(), e))?;
         }
-        let version = ClusterVersion { encoding, release };
+        let version = ClusterVersion { encoding, app_version };
         applier.adopt_version(version).map_err(|e| StartError::io(context(), e.into()))?;
-        Ok(Self { applier, last, copy_verbatim, bytes })
+        Ok(Self { applier, last_log_id: last, copy_verbatim, state_bytes: bytes })
     }
 }
 
@@ -137,11 +138,11 @@ impl<R: Runtime> SnapshotState for RestoredState<R> {
         })
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
         match self.copy_from {
             // These bytes were validated on load, and are decoded again on install.
             Some(_) => Ok(Box::new(|saved| io::copy(saved, &mut io::sink()).map(drop))),
-            None => self.state.into_check(),
+            None => self.state.into_read_back_check(),
         }
     }
 }
@@ -150,52 +151,53 @@ impl<R: Runtime> SnapshotState for RestoredState<R> {
 #[derive(Clone, Debug)]
 pub(super) struct RestoreProgress {
     /// Twice the size of the state, because each byte is written once and read once.
-    total: u64,
-    bytes: Arc<AtomicU64>,
+    total_bytes: u64,
+    processed_bytes: Arc<AtomicU64>,
 }
 
 impl RestoreProgress {
     fn new(state_bytes: u64) -> Self {
-        Self { total: 2 * state_bytes.max(1), bytes: Arc::default() }
+        Self { total_bytes: 2 * state_bytes.max(1), processed_bytes: Arc::default() }
     }
 
     pub(super) fn reset(&self) {
-        self.bytes.store(0, Ordering::Relaxed);
+        self.processed_bytes.store(0, Ordering::Relaxed);
     }
 
     /// The progress, capped at 99 because the snapshot must still be installed.
     fn percent(&self) -> u8 {
-        let percent = self.bytes.load(Ordering::Relaxed).saturating_mul(100) / self.total;
+        let percent =
+            self.processed_bytes.load(Ordering::Relaxed).saturating_mul(100) / self.total_bytes;
         u8::try_from(percent).unwrap_or(99).min(99)
     }
 }
 
 /// Wraps a state, reader or writer to count the bytes that pass through it.
-pub(super) struct Metered<S> {
+pub(super) struct ProgressCounting<S> {
     pub(super) inner: S,
     pub(super) progress: RestoreProgress,
 }
 
-impl<S: SnapshotState> SnapshotState for Metered<S> {
+impl<S: SnapshotState> SnapshotState for ProgressCounting<S> {
     fn layout(&self) -> SnapshotLayout {
         self.inner.layout()
     }
 
     fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        self.inner.save(&mut Metered { inner: out, progress: self.progress.clone() })
+        self.inner.save(&mut ProgressCounting { inner: out, progress: self.progress.clone() })
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
-        let check = self.inner.into_check()?;
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
+        let check = self.inner.into_read_back_check()?;
         let progress = self.progress;
-        Ok(Box::new(move |saved| check(&mut Metered { inner: saved, progress })))
+        Ok(Box::new(move |saved| check(&mut ProgressCounting { inner: saved, progress })))
     }
 }
 
-impl io::Write for Metered<&mut dyn io::Write> {
+impl io::Write for ProgressCounting<&mut dyn io::Write> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
-        self.progress.bytes.fetch_add(written as u64, Ordering::Relaxed);
+        self.progress.processed_bytes.fetch_add(written as u64, Ordering::Relaxed);
         Ok(written)
     }
 
@@ -204,10 +206,10 @@ impl io::Write for Metered<&mut dyn io::Write> {
     }
 }
 
-impl io::Read for Metered<&mut dyn io::Read> {
+impl io::Read for ProgressCounting<&mut dyn io::Read> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(bytes)?;
-        self.progress.bytes.fetch_add(read as u64, Ordering::Relaxed);
+        self.progress.processed_bytes.fetch_add(read as u64, Ordering::Relaxed);
         Ok(read)
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     runtime::Runtime,
     status::strong::Member,
     strong::{leader::liveness::leader_timeout, raft::types::TypeConfig},
-    why::{LAG_THRESHOLD, warnings::WarningKind},
+    why::{LAG_THRESHOLD_ENTRIES, warnings::WarningKind},
 };
 
 /// The current leader according to openraft, which may be dead. See also `live_leader`.
@@ -75,14 +75,14 @@ impl<R: Runtime> NodeContext<R> {
         self.raft.metrics().borrow_watched().membership_config.membership().clone()
     }
 
-    pub(in crate::strong) fn is_voter(&self, node: u64) -> bool {
-        self.membership().voter_ids().any(|voter| voter == node)
+    pub(in crate::strong) fn is_voter(&self, node_id: u64) -> bool {
+        self.membership().voter_ids().any(|voter| voter == node_id)
     }
 
-    /// The address and disk ID of `node`, if it is a voter.
-    pub(in crate::strong) fn voter(&self, node: u64) -> Option<Member> {
-        let member = self.membership().get_node(&node)?.clone();
-        self.is_voter(node).then_some(member)
+    /// The address and disk ID of `node_id`, if it is a voter.
+    pub(in crate::strong) fn voter(&self, node_id: u64) -> Option<Member> {
+        let member = self.membership().get_node(&node_id)?.clone();
+        self.is_voter(node_id).then_some(member)
     }
 
     /// Whether the cluster is in joint consensus, where a quorum needs a majority of both voter
@@ -93,18 +93,18 @@ impl<R: Runtime> NodeContext<R> {
 
     /// The IDs of the current read replicas.
     pub(in crate::strong) fn read_replica_ids(&self) -> BTreeSet<u64> {
-        let marked =
+        let replica_ids =
             self.state.with_summary(|state| state.read_replicas.clone()).unwrap_or_default();
-        if marked.is_empty() {
+        if replica_ids.is_empty() {
             return BTreeSet::new();
         }
         // A node keeps its marker after a promotion or removal, so check that it is a learner.
-        self.membership().learner_ids().filter(|node| marked.contains(node)).collect()
+        self.membership().learner_ids().filter(|node| replica_ids.contains(node)).collect()
     }
 
     /// Whether a member with this ID was ever removed. Such IDs cannot be reused.
-    pub(in crate::strong) fn was_removed(&self, node: u64) -> Result<bool, Error> {
-        self.state.with_summary(|state| state.is_removed(node))
+    pub(in crate::strong) fn was_removed(&self, node_id: u64) -> Result<bool, Error> {
+        self.state.with_summary(|state| state.is_removed(node_id))
     }
 
     /// Whether this node has neither a membership nor `peers` to bootstrap with.
@@ -137,9 +137,9 @@ impl<R: Runtime> NodeContext<R> {
     pub(in crate::strong) fn is_responsive(
         &self,
         metrics: &RaftMetrics<TypeConfig<R>>,
-        node: u64,
+        node_id: u64,
     ) -> bool {
-        let acked = metrics.heartbeat.as_ref().and_then(|acks| acks.get(&node)?.as_ref());
+        let acked = metrics.heartbeat.as_ref().and_then(|acks| acks.get(&node_id)?.as_ref());
         acked.is_some_and(|acked| R::Instant::now() < **acked + leader_timeout(&self.config))
     }
 
@@ -150,10 +150,11 @@ impl<R: Runtime> NodeContext<R> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
-        let last = metrics.last_log_index.unwrap_or(0);
+        let last_index = metrics.last_log_index.unwrap_or(0);
         let matched = metrics.replication.iter().flatten();
-        let caught_up =
-            matched.filter(|(_, id)| id.as_ref().is_some_and(|id| id.index + LAG_THRESHOLD > last));
+        let caught_up = matched.filter(|(_, id)| {
+            id.as_ref().is_some_and(|id| id.index + LAG_THRESHOLD_ENTRIES > last_index)
+        });
         let is_learner = |node: &u64| {
             members.get_node(node).is_some() && members.voter_ids().all(|voter| voter != *node)
         };

@@ -66,7 +66,7 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) schemas: Arc<SchemaRegistry>,
     /// Serializes membership changes, and keeps the membership stable for code that checks it
     /// before proposing.
-    pub(super) conf_change_lock: tokio::sync::Mutex<()>,
+    pub(super) membership_change_lock: tokio::sync::Mutex<()>,
     /// The data directory. Weak, so that handles do not keep it open after shutdown.
     pub(super) disk: Weak<dyn Disk>,
     /// Weak, because the log closes when its last owner drops it, and handles can keep this struct

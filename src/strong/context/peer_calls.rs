@@ -71,7 +71,7 @@ impl<R: Runtime> NodeContext<R> {
     /// Fetches a member's status. Returns `None` if the member responds with an error.
     pub(in crate::strong) async fn fetch_status(
         &self,
-        node: u64,
+        node_id: u64,
         member: &Member,
     ) -> Result<Option<Status>, RpcError> {
         let request = Message {
@@ -79,7 +79,7 @@ impl<R: Runtime> NodeContext<R> {
             request: protocol_version::REQUEST_HEADER,
             body: Bytes::new(),
         };
-        let to = to_peer(node, member);
+        let to = to_peer(node_id, member);
         let timeout = self.config.append_timeout;
         // Cluster ID 0 does not require the peer to be in a particular cluster.
         let reply = self.transport.call_explained(0, &to, Lane::Control, request, timeout).await?;

@@ -44,12 +44,12 @@ impl<R: Runtime> HealthMonitor<R> {
         self.node_health(DISK_LIVENESS_TIMEOUT)
     }
 
-    /// Checks that the node is running and that its disk has not been stalled for `limit`.
-    fn node_health(&self, limit: Duration) -> Health {
+    /// Checks that the node is running and that its disk has not been stalled for `stall_timeout`.
+    fn node_health(&self, stall_timeout: Duration) -> Health {
         let stopped = self.ctx.ensure_running().err().map(|error| error.to_string());
         Health::default().with_check(
             "node",
-            stopped.or_else(|| disk_stall_message(self.ctx.log_stall_time(), limit)),
+            stopped.or_else(|| disk_stall_message(self.ctx.log_stall_time(), stall_timeout)),
         )
     }
 
@@ -87,7 +87,7 @@ impl<R: Runtime> HealthMonitor<R> {
     /// Exports the health checks as gauges for alerting. This also runs periodically, because an
     /// application with its own recorder never calls `metrics`.
     fn update_health_gauges(&self) {
-        let flag = |good: bool| f64::from(u8::from(good));
+        let flag = |is_ok: bool| f64::from(u8::from(is_ok));
         metric::ALIVE.set(flag(self.alive().is_ok()));
         metric::READY.set(flag(self.ready().is_ok()));
         metric::LOG_WAITS.set(self.ctx.log_stall_time().as_secs_f64());
@@ -100,12 +100,12 @@ impl<R: Runtime> HealthMonitor<R> {
     pub(in crate::strong) async fn disk_space_loop(&self) {
         while let Some(disk) = self.ctx.disk.upgrade() {
             match R::blocking(move || disk.free()).await {
-                Ok(Some(free)) => {
-                    self.ctx.stats.set_disk_free(free);
-                    metric::DISK_FREE.set(free as f64);
+                Ok(Some(free_bytes)) => {
+                    self.ctx.stats.set_disk_free(free_bytes);
+                    metric::DISK_FREE.set(free_bytes as f64);
                 }
                 // An in-memory disk has no capacity to report.
-                _ if self.ctx.stats.disk_free().is_none() => return,
+                _ if self.ctx.stats.disk_free_bytes().is_none() => return,
                 _ => {}
             }
             R::sleep(DISK_SPACE_INTERVAL).await;

@@ -47,7 +47,7 @@ type RttResult = Result<Duration, CodedError>;
 #[derive(Debug, Default)]
 pub(in crate::strong) struct OneWayLink {
     /// When the first RPC could not be sent.
-    since: Option<Duration>,
+    failing_since: Option<Duration>,
     /// The last error, once the failures have lasted for [`ONE_WAY_WARN_AFTER`].
     error: Option<RpcError>,
 }
@@ -65,7 +65,8 @@ impl OneWayLink {
     ) -> Option<&RpcError> {
         match result {
             Some(Err(error)) if is_receiving && !error.was_sent() => {
-                if now.saturating_sub(*self.since.get_or_insert(now)) >= ONE_WAY_WARN_AFTER {
+                if now.saturating_sub(*self.failing_since.get_or_insert(now)) >= ONE_WAY_WARN_AFTER
+                {
                     self.error = Some(error);
                 }
             }
@@ -94,7 +95,7 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// Probes all voters while there is no leader, and warns if a majority is unreachable.
     pub(in crate::strong) async fn diagnose_no_leader(&self) {
-        let (voters, members) = self.voters_or_peers();
+        let (voter_sets, members) = self.voters_or_peers();
         if members.is_empty() {
             // This node is waiting to be added.
             return;
@@ -113,7 +114,8 @@ impl<R: Runtime> HealthMonitor<R> {
         if self.ctx.live_leader().is_some() {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
-        let quorum_rtts: Vec<_> = voters.iter().map(|voters| quorum_rtt(voters, &rtts)).collect();
+        let quorum_rtts: Vec<_> =
+            voter_sets.iter().map(|voter_sets| quorum_rtt(voter_sets, &rtts)).collect();
         let longest = quorum_rtts.iter().flatten().max().copied();
         self.set_slow_network_warning(
             longest.filter(|rtt| *rtt > round_trip_max(&self.ctx.config)),

@@ -39,7 +39,7 @@ use crate::{
     compat::legacy_messages::DIVERGED,
     encoding::{
         codec,
-        payload::observed_schema::{SchemaSummary, difference},
+        payload::observed_schema::{SchemaSummary, first_conflict},
     },
     error::Error,
     error_code::ErrorCode,
@@ -58,11 +58,11 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A member's application version and incarnation.
-type PeerProcess = (u32, u64);
+type VersionAndIncarnation = (u32, u64);
 
 /// The members whose hash differs because they run another version, by node ID. Remembering them
 /// avoids logging the mismatch again until they restart.
-type ExpectedMismatches = BTreeMap<u64, PeerProcess>;
+type ExpectedMismatches = BTreeMap<u64, VersionAndIncarnation>;
 
 /// Compares state hashes with the peers, and stops this node if its state has diverged.
 pub(in crate::strong) struct ConsistencyChecker<R: Runtime> {
@@ -89,16 +89,17 @@ impl<R: Runtime> ConsistencyChecker<R> {
 
     /// Compares each new state hash with the peers', until the node closes.
     pub(in crate::strong) async fn consistency_check_loop(&self) {
-        let (mut compared, mut expected) = (None, ExpectedMismatches::default());
+        let (mut last_compared, mut expected_mismatches) = (None, ExpectedMismatches::default());
         while !self.ctx.is_closed() {
             let Some((index, local_hash)) =
-                self.state_hashes.newest().filter(|new| compared != Some(*new))
+                self.state_hashes.newest().filter(|new| last_compared != Some(*new))
             else {
                 self.state_hashes.changed().await;
                 continue;
             };
-            compared = Some((index, local_hash));
-            let peer_hashes = self.collect_peer_hashes(index, local_hash, &mut expected).await;
+            last_compared = Some((index, local_hash));
+            let peer_hashes =
+                self.collect_peer_hashes(index, local_hash, &mut expected_mismatches).await;
             if let Some(node) =
                 outvoted_by(local_hash, &peer_hashes, matches!(self.ctx.leader(), Leader::Local))
             {
@@ -122,13 +123,13 @@ impl<R: Runtime> ConsistencyChecker<R> {
         &self,
         index: u64,
         local_hash: u64,
-        expected: &mut ExpectedMismatches,
+        expected_mismatches: &mut ExpectedMismatches,
     ) -> BTreeMap<u64, u64> {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let (mut hashes, mut excluded) = (BTreeMap::new(), BTreeSet::new());
         loop {
             let members = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
-            let size = members.membership().nodes().count();
+            let member_count = members.membership().nodes().count();
             let pending: Vec<_> = members
                 .membership()
                 .nodes()
@@ -138,14 +139,16 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 .collect();
             let probes = pending.iter().map(async |(node, addr)| {
                 let probe = self.prober.probe_node(*node, addr).await.ok()?;
-                let hash = *probe.hashes.get(&index)?;
+                let hash = *probe.state_hashes.get(&index)?;
                 // A build that reports no application version counts as version 0.
-                let process = (probe.release.unwrap_or(0), probe.incarnation);
+                let process = (probe.app_version.unwrap_or(0), probe.incarnation);
                 let local_schema = self.ctx.schemas.fingerprints().state;
-                let is_comparable = process.0 == self.ctx.machine.release
-                    && probe.schemas.is_none_or(|types| types.state == local_schema)
+                let is_comparable = process.0 == self.ctx.machine.app_version
+                    && probe.schemas.is_none_or(|fingerprints| fingerprints.state == local_schema)
                     && (hash == local_hash
-                        || self.compare_state_schema(*node, addr, process, expected).await?);
+                        || self
+                            .compare_state_schema(*node, addr, process, expected_mismatches)
+                            .await?);
                 Some((*node, hash, process, is_comparable))
             });
             for (node, hash, process, is_comparable) in join_all(probes).await.into_iter().flatten()
@@ -155,7 +158,8 @@ impl<R: Runtime> ConsistencyChecker<R> {
                     continue;
                 }
                 excluded.insert(node);
-                if hash != local_hash && expected.insert(node, process) != Some(process) {
+                if hash != local_hash && expected_mismatches.insert(node, process) != Some(process)
+                {
                     let release = process.0;
                     tracing::info!(
                         index,
@@ -171,7 +175,8 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 .iter()
                 .all(|(node, _)| hashes.contains_key(node) || excluded.contains(node));
             let closing = self.ctx.is_closed();
-            let is_decided = all_responded || plurality_size(local_hash, &hashes) * 2 > size;
+            let is_decided =
+                all_responded || plurality_size(local_hash, &hashes) * 2 > member_count;
             if is_decided || closing || R::Instant::now() + POLL_INTERVAL >= deadline {
                 return hashes;
             }
@@ -183,21 +188,23 @@ impl<R: Runtime> ConsistencyChecker<R> {
     /// peer that rejects the request runs an older build, and counts as different.
     async fn compare_state_schema(
         &self,
-        node: u64,
+        node_id: u64,
         addr: &str,
-        process: PeerProcess,
-        expected: &ExpectedMismatches,
+        process: VersionAndIncarnation,
+        expected_mismatches: &ExpectedMismatches,
     ) -> Option<bool> {
-        if expected.get(&node) == Some(&process) {
+        if expected_mismatches.get(&node_id) == Some(&process) {
             return Some(false);
         }
         let body = codec::encode(&StatusRequest::SchemaSummary).into();
         let request = Message { kind: Kind::Status, request: 0, body };
-        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
+        let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let timeout = self.ctx.config.request_timeout;
         let reply = self.ctx.transport.call(&peer, Lane::Client, request, timeout).await.ok()?;
         match rpc::read_reply::<SchemaSummary>(&reply) {
-            Ok(theirs) => Some(difference(&self.state_schema().await.ok()?, &theirs).is_none()),
+            Ok(peer_schema) => {
+                Some(first_conflict(&self.state_schema().await.ok()?, &peer_schema).is_none())
+            }
             Err(Error::Refused(_)) => Some(false),
             Err(_) => None,
         }

@@ -90,14 +90,19 @@ impl<R: Runtime> Lifecycle<R> {
     /// Stops this node if a table read has failed, and returns whether it did. This catches
     /// failures in queries and state hashing, which do not go through Raft.
     pub(in crate::strong) fn stop_if_tables_failed(self: &Arc<Self>) -> bool {
-        self.ctx.state.checkpointer.fault().map(|reason| self.begin_fail_stop(reason)).is_some()
+        self.ctx
+            .state
+            .checkpointer
+            .fatal_error()
+            .map(|reason| self.begin_fail_stop(reason))
+            .is_some()
     }
 
     /// The code of the error that stopped this node. It is tracked separately because openraft
     /// keeps only the message.
     pub(super) fn fault_code(&self) -> ErrorCode {
-        let tables = self.ctx.state.checkpointer.fault().map(|reason| reason.fact);
-        let mut codes = [self.ctx.state.fault_code(), tables, self.ctx.stats.disk_fault()]
+        let table_fault = self.ctx.state.checkpointer.fatal_error().map(|reason| reason.fact);
+        let mut codes = [self.ctx.state.fault_code(), table_fault, self.ctx.stats.disk_fault()]
             .into_iter()
             .flatten();
         codes.find(|code| *code != ErrorCode::Unknown).unwrap_or(ErrorCode::Unknown)
@@ -152,13 +157,14 @@ impl<R: Runtime> Lifecycle<R> {
                 let addr = self.ctx.transport.resolve(*node, &member.addr);
                 // The address may now belong to an unrelated cluster that has removed the same ID.
                 let info = self.prober.probe_with_identity(*node, &addr, 0).await.ok();
-                let info = info.filter(|info| info.disk == member.disk)?;
-                Some((*node, RemovalClaim { cluster: info.cluster, removed: info.removed }))
+                let info = info.filter(|info| info.disk_id == member.disk)?;
+                Some((*node, RemovalClaim { cluster_id: info.cluster_id, removed: info.removed }))
             });
             let claims = join_all(probes).await.into_iter().flatten().collect();
             let voters = membership.get_joint_config();
-            let cluster = self.ctx.cluster_meta.cluster_id();
-            removed = match rules::removal_verdict(node_id, cluster, voters, has_leader, &claims) {
+            let cluster_id = self.ctx.cluster_meta.cluster_id();
+            removed = match rules::removal_verdict(node_id, cluster_id, voters, has_leader, &claims)
+            {
                 RemovalVerdict::NotRemoved => false,
                 RemovalVerdict::ByOwnCluster => true,
                 RemovalVerdict::ByFork => self.fence.accept_removal_claim(self.ctx.stats.now_us()),

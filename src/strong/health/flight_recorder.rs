@@ -11,13 +11,13 @@ use std::collections::VecDeque;
 use crate::runtime::sync::{Mutex, MutexGuard};
 
 /// The capacity for fast spans. It covers a few seconds at peak load, and minutes at typical load.
-const RECENT_MAX: usize = 32_768;
+const FAST_SPANS_MAX: usize = 32_768;
 
 /// The capacity for slow spans.
-const SLOW_MAX: usize = 4_096;
+const SLOW_SPANS_MAX: usize = 4_096;
 
 /// The threshold for a slow span, well above a normal fsync or round trip.
-const SLOW_US: u64 = 50_000;
+const SLOW_THRESHOLD_US: u64 = 50_000;
 
 /// A step in the life of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,10 +38,10 @@ pub(in crate::strong) enum EntryStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::strong) struct EntrySpan {
     pub(in crate::strong) step: EntryStep,
-    pub(in crate::strong) first: u64,
-    pub(in crate::strong) last: u64,
-    pub(super) from_us: u64,
-    pub(super) to_us: u64,
+    pub(in crate::strong) first_index: u64,
+    pub(in crate::strong) last_index: u64,
+    pub(super) start_us: u64,
+    pub(super) end_us: u64,
 }
 
 /// The most recent spans, in memory of bounded size.
@@ -50,21 +50,21 @@ pub(in crate::strong) struct FlightRecorder(Mutex<SpanBuffers>);
 
 #[derive(Debug, Default)]
 struct SpanBuffers {
-    recent: VecDeque<EntrySpan>,
+    fast: VecDeque<EntrySpan>,
     slow: VecDeque<EntrySpan>,
 }
 
 impl FlightRecorder {
     pub(in crate::strong) fn record(&self, span: EntrySpan) {
         let mut spans = self.lock();
-        let SpanBuffers { recent, slow } = &mut *spans;
-        let slow = span.to_us.saturating_sub(span.from_us) >= SLOW_US && {
-            push_bounded(slow, SLOW_MAX, span);
+        let SpanBuffers { fast, slow } = &mut *spans;
+        let slow = span.end_us.saturating_sub(span.start_us) >= SLOW_THRESHOLD_US && {
+            push_bounded(slow, SLOW_SPANS_MAX, span);
             true
         };
         // Each span goes into only one buffer.
         if !slow {
-            push_bounded(recent, RECENT_MAX, span);
+            push_bounded(fast, FAST_SPANS_MAX, span);
         }
     }
 
@@ -72,12 +72,12 @@ impl FlightRecorder {
     /// entry.
     pub(in crate::strong) fn spans_for(&self, index: u64) -> Vec<EntrySpan> {
         let spans = self.lock();
-        let mut found: Vec<EntrySpan> = spans.recent.iter().chain(&spans.slow).copied().collect();
+        let mut found: Vec<EntrySpan> = spans.fast.iter().chain(&spans.slow).copied().collect();
         drop(spans);
-        found.retain(|span| (span.first..=span.last).contains(&index));
-        found.sort_by_key(|span| (span.step, std::cmp::Reverse(span.to_us)));
+        found.retain(|span| (span.first_index..=span.last_index).contains(&index));
+        found.sort_by_key(|span| (span.step, std::cmp::Reverse(span.end_us)));
         found.dedup_by_key(|span| span.step);
-        found.sort_by_key(|span| span.from_us);
+        found.sort_by_key(|span| span.start_us);
         found
     }
 
@@ -99,21 +99,29 @@ mod tests {
     use super::*;
 
     fn span(step: EntryStep, (first, last): (u64, u64), (from_us, to_us): (u64, u64)) -> EntrySpan {
-        EntrySpan { step, first, last, from_us, to_us }
+        EntrySpan { step, first_index: first, last_index: last, start_us: from_us, end_us: to_us }
     }
 
     #[test]
     fn slow_span_is_not_evicted_by_fast_ones() {
         let recorder = FlightRecorder::default();
-        let slow = span(EntryStep::Logged, (3, 5), (0, SLOW_US));
+        let slow = span(EntryStep::Logged, (3, 5), (0, SLOW_THRESHOLD_US));
         recorder.record(slow);
-        recorder.record(span(EntryStep::Applied, (4, 4), (SLOW_US, SLOW_US + 9)));
+        recorder.record(span(
+            EntryStep::Applied,
+            (4, 4),
+            (SLOW_THRESHOLD_US, SLOW_THRESHOLD_US + 9),
+        ));
         assert_eq!(recorder.spans_for(4).len(), 2);
         for index in 6..40_000 {
-            recorder.record(span(EntryStep::Logged, (index, index), (SLOW_US, SLOW_US + 80)));
+            recorder.record(span(
+                EntryStep::Logged,
+                (index, index),
+                (SLOW_THRESHOLD_US, SLOW_THRESHOLD_US + 80),
+            ));
         }
         assert_eq!(recorder.spans_for(4), [slow]);
-        assert_eq!(recorder.lock().recent.len(), RECENT_MAX);
+        assert_eq!(recorder.lock().fast.len(), FAST_SPANS_MAX);
     }
 
     /// A deposed leader's entry was truncated, and its index was reused.

@@ -15,19 +15,19 @@ use crate::runtime::sync::Mutex;
 const READY_LAG_MAX: u64 = 1_000;
 
 /// How long a committed entry may stay unapplied before the node counts as stuck.
-const STUCK_US: u64 = 5_000_000;
+const STUCK_TIMEOUT_US: u64 = 5_000_000;
 
 /// Tracks whether this node has caught up with the leader.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct LagTracker {
     /// The highest commit index seen.
-    committed: AtomicU64,
+    commit_index: AtomicU64,
     /// The first commit index seen since startup, which the node must reach to be ready.
-    first_committed: OnceLock<u64>,
+    first_commit_index: OnceLock<u64>,
     /// The number of `AppendEntries` requests accepted.
     appends: AtomicU64,
     /// A committed index that was found unapplied, and the uptime in microseconds at that moment.
-    waiting_for: Mutex<Option<(u64, u64)>>,
+    unapplied_since: Mutex<Option<(u64, u64)>>,
 }
 
 /// Why a member has not caught up.
@@ -41,17 +41,17 @@ pub(super) enum NotCaughtUp {
 
 impl LagTracker {
     /// Records the commit index from an `AppendEntries` request.
-    pub(in crate::strong) fn on_append(&self, committed: u64) {
-        self.first_committed.get_or_init(|| committed);
-        self.committed.fetch_max(committed, Relaxed);
+    pub(in crate::strong) fn on_append(&self, commit_index: u64) {
+        self.first_commit_index.get_or_init(|| commit_index);
+        self.commit_index.fetch_max(commit_index, Relaxed);
         self.appends.fetch_add(1, Relaxed);
     }
 
     /// Records this node's own commit index while it is the leader.
-    pub(super) fn on_local_commit(&self, committed: u64) {
+    pub(super) fn on_local_commit(&self, commit_index: u64) {
         // A node that starts out as the leader has no initial index to catch up to.
-        self.first_committed.get_or_init(|| 0);
-        self.committed.fetch_max(committed, Relaxed);
+        self.first_commit_index.get_or_init(|| 0);
+        self.commit_index.fetch_max(commit_index, Relaxed);
     }
 
     /// The number of `AppendEntries` requests accepted, including heartbeats.
@@ -61,20 +61,21 @@ impl LagTracker {
 
     /// Returns why the node has not caught up, if it has not. Must be called regularly to detect a
     /// stuck node.
-    pub(super) fn check(&self, applied: u64, now_us: u64) -> Option<NotCaughtUp> {
-        let Some(first) = self.first_committed.get() else {
+    pub(super) fn check(&self, applied_index: u64, now_us: u64) -> Option<NotCaughtUp> {
+        let Some(first_commit_index) = self.first_commit_index.get() else {
             return Some(NotCaughtUp::NoLeaderContact);
         };
-        let committed = self.committed.load(Relaxed);
-        let lag = committed.saturating_sub(applied);
-        let mut waiting_for = self.waiting_for.lock();
-        waiting_for.take_if(|(index, _)| *index <= applied);
+        let commit_index = self.commit_index.load(Relaxed);
+        let lag = commit_index.saturating_sub(applied_index);
+        let mut unapplied_since = self.unapplied_since.lock();
+        unapplied_since.take_if(|(index, _)| *index <= applied_index);
         if lag == 0 {
             return None;
         }
-        let (_, since_us) = *waiting_for.get_or_insert((committed, now_us));
-        let is_stuck = now_us.saturating_sub(since_us) >= STUCK_US;
-        (lag > READY_LAG_MAX || applied < *first || is_stuck).then_some(NotCaughtUp::Lagging(lag))
+        let (_, since_us) = *unapplied_since.get_or_insert((commit_index, now_us));
+        let is_stuck = now_us.saturating_sub(since_us) >= STUCK_TIMEOUT_US;
+        (lag > READY_LAG_MAX || applied_index < *first_commit_index || is_stuck)
+            .then_some(NotCaughtUp::Lagging(lag))
     }
 }
 
@@ -101,8 +102,14 @@ mod tests {
             tracker.on_append(20 + 10 * second);
             assert_eq!(tracker.check(10 + 10 * second, second * 1_000_000), None);
         }
-        assert_eq!(tracker.check(200, 19_000_000 + STUCK_US), Some(NotCaughtUp::Lagging(10)));
+        assert_eq!(
+            tracker.check(200, 19_000_000 + STUCK_TIMEOUT_US),
+            Some(NotCaughtUp::Lagging(10))
+        );
         tracker.on_append(5_000);
-        assert_eq!(tracker.check(300, 19_000_000 + STUCK_US), Some(NotCaughtUp::Lagging(4_700)));
+        assert_eq!(
+            tracker.check(300, 19_000_000 + STUCK_TIMEOUT_US),
+            Some(NotCaughtUp::Lagging(4_700))
+        );
     }
 }

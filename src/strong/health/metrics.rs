@@ -17,7 +17,7 @@ use openraft::{
 use crate::{
     runtime::Runtime,
     strong::{
-        leader::liveness::{LeaderLiveness, quorum_acked},
+        leader::liveness::{LeaderLiveness, last_quorum_ack},
         raft::{errors, types::TypeConfig},
     },
     telemetry::metric,
@@ -52,7 +52,7 @@ enum RaftStop {
 
 /// Publishes the node's metrics until Raft shuts down.
 pub(crate) async fn metrics_loop<R: Runtime>(
-    node: u64,
+    node_id: u64,
     mut metrics: RaftMetricsReceiver<R>,
     liveness: Arc<LeaderLiveness<R>>,
 ) {
@@ -61,10 +61,10 @@ pub(crate) async fn metrics_loop<R: Runtime>(
         let current = {
             let metrics = metrics.borrow_watched();
             publish_lag::<R>(&metrics, &mut followers);
-            publish::<R>(&metrics, liveness.live_leader(&metrics))
+            publish_raft_gauges::<R>(&metrics, liveness.live_leader(&metrics))
         };
         if previous.as_ref() != Some(&current) {
-            log_state_change(node, previous.as_ref(), &current);
+            log_state_change(node_id, previous.as_ref(), &current);
             previous = Some(current);
         }
         if matches!(
@@ -112,7 +112,7 @@ fn log_state_change(node: u64, previous: Option<&LoggedRaftState>, current: &Log
 
 /// Updates the Raft gauges, and returns the state whose changes are logged.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
-fn publish<R: Runtime>(
+fn publish_raft_gauges<R: Runtime>(
     metrics: &RaftMetrics<TypeConfig<R>>,
     leader: Option<u64>,
 ) -> LoggedRaftState {
@@ -126,7 +126,7 @@ fn publish<R: Runtime>(
     gauge(&metric::COMMITTED_INDEX, metrics.local_committed.as_ref().map(|id| id.index));
     gauge(&metric::APPLIED_INDEX, metrics.last_applied.as_ref().map(|id| id.index));
     gauge(&metric::SNAPSHOT_INDEX, metrics.snapshot.as_ref().map(|id| id.index));
-    let age = quorum_acked(metrics).map(|acked| (R::Instant::now() - acked).as_secs_f64());
+    let age = last_quorum_ack(metrics).map(|acked| (R::Instant::now() - acked).as_secs_f64());
     metric::QUORUM_ACK_AGE.set(age.unwrap_or(-1.0));
     LoggedRaftState {
         term: metrics.current_term,
@@ -145,11 +145,14 @@ fn publish_lag<R: Runtime>(metrics: &RaftMetrics<TypeConfig<R>>, followers: &mut
     let gauge = |peer: u64, lag: f64| {
         metric::REPLICATION_LAG.set_labelled(&[("peer", &peer.to_string())], lag);
     };
-    let last = metrics.last_log_index.map_or(0, |last| last + 1);
-    let before = std::mem::take(followers);
+    let next_index = metrics.last_log_index.map_or(0, |next_index| next_index + 1);
+    let former_followers = std::mem::take(followers);
     for (peer, matched) in metrics.replication.iter().flatten() {
-        gauge(*peer, last.saturating_sub(matched.as_ref().map_or(0, |id| id.index + 1)) as f64);
+        gauge(
+            *peer,
+            next_index.saturating_sub(matched.as_ref().map_or(0, |id| id.index + 1)) as f64,
+        );
         followers.insert(*peer);
     }
-    before.difference(followers).for_each(|peer| gauge(*peer, -1.0));
+    former_followers.difference(followers).for_each(|peer| gauge(*peer, -1.0));
 }

@@ -30,7 +30,7 @@ use crate::{
     },
     transport::{
         Kind, Lane, Message, Peer, RpcError, Transport,
-        rpc::{StatusRequest, read_named_reply},
+        rpc::{StatusRequest, read_self_describing_reply},
         versioned,
     },
     why::{UnreachableMember, Why},
@@ -52,8 +52,8 @@ impl<R: Runtime> HealthMonitor<R> {
     /// Returns this node's report, including its connectivity to each peer.
     pub(in crate::strong) async fn report(&self) -> Report {
         let mut cached = self.report_cache.report.lock().await;
-        if let Some((at, report)) = cached.as_ref()
-            && R::Instant::now() - *at < CACHE_TTL
+        if let Some((cached_at, report)) = cached.as_ref()
+            && R::Instant::now() - *cached_at < CACHE_TTL
             && self.has_same_membership(report)
         {
             return Report { date_ms: wall_clock_ms::<R>(), ..report.clone() };
@@ -83,19 +83,19 @@ impl<R: Runtime> HealthMonitor<R> {
             }
             (node, rtt)
         });
-        let is_misplaced =
+        let has_stale_address =
             async { self.ctx.live_leader().is_none() && self.has_stale_address().await };
-        let (rtts, is_misplaced) = join(join_all(rtts), is_misplaced).await;
+        let (rtts, has_stale_address) = join(join_all(rtts), has_stale_address).await;
         let rtts: BTreeMap<_, _> = rtts.into_iter().collect();
-        let follows = self.detect_one_way_leader(&rtts).await;
+        let one_way_leader = self.detect_one_way_leader(&rtts).await;
         let is_leader = matches!(self.ctx.leader(), Leader::Local);
         let members = self.ctx.membership();
         // A failed snapshot transfer matters only while this node leads and the peer is a member.
-        let needed = |node| is_leader && members.get_node(&node).is_some();
+        let is_relevant = |node| is_leader && members.get_node(&node).is_some();
         let transport_warnings = self.ctx.transport.warnings_explained().into_iter();
         let transport_warnings = transport_warnings
             .map(|warning| (Cause::from_warning_code(warning.fact), warning.text));
-        let troubles =
+        let warnings =
             self.ctx.warnings.messages_with_causes().into_iter().chain(transport_warnings);
         let is_leaderless =
             self.ctx.warnings.message(crate::why::warnings::WarningKind::NoLeader).is_some();
@@ -105,21 +105,21 @@ impl<R: Runtime> HealthMonitor<R> {
             up_ms: self.ctx.stats.now_us() / 1_000,
             peers: self.ctx.cluster_meta.peers.clone(),
             moved_to: self.ctx.changed_address().cloned(),
-            follows,
-            is_misplaced,
+            follows: one_way_leader,
+            is_misplaced: has_stale_address,
             recovery: self.report_cache.suggested_recovery().filter(|_| is_leaderless),
             fault_fact: status.fault.as_ref().map(|_| self.lifecycle.fault_code()),
             heard: self.ctx.stats.recently_pinged_by(),
             seconds: self.ctx.stats.samples(),
             log_waits_us: self.ctx.stats.log_stall_us(),
-            snapshots: self.ctx.stats.failing_snapshots(needed),
+            snapshots: self.ctx.stats.failing_snapshots(is_relevant),
             copies: self.ctx.compaction.retention.transfer_progress(self.ctx.stats.now_us()),
             changing_ms: self.ctx.track_membership_change(),
-            disk_free_bytes: self.ctx.stats.disk_free(),
+            disk_free_bytes: self.ctx.stats.disk_free_bytes(),
             in_flight: self.admission.in_flight() as u64,
             in_flight_max: self.ctx.config.in_flight_max as u64,
             round_trip_max_us: micros(round_trip_max(&self.ctx.config)),
-            troubles: troubles.map(|(cause, text)| MemberWarning { cause, text }).collect(),
+            troubles: warnings.map(|(cause, text)| MemberWarning { cause, text }).collect(),
             ..Report::from_status(status)
         };
         report.with_peers(rtts, self.ctx.stats.peer_stop_reasons())
@@ -133,11 +133,11 @@ impl<R: Runtime> HealthMonitor<R> {
     ) -> Option<u64> {
         let unreachable_leader =
             || self.ctx.live_leader().filter(|leader| rtts.get(leader).is_some_and(Result::is_err));
-        let before = self.ctx.stats.lag.append_count();
+        let appends_before = self.ctx.stats.lag.append_count();
         let wait = self.ctx.config.election_timeout.start.min(LEADER_WAIT);
         unreachable_leader()?;
         R::sleep(wait).await;
-        unreachable_leader().filter(|_| self.ctx.stats.lag.append_count() > before)
+        unreachable_leader().filter(|_| self.ctx.stats.lag.append_count() > appends_before)
     }
 
     /// The other members or, before bootstrap, the other configured `peers`.
@@ -179,25 +179,25 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// Diagnoses the cluster from all members' reports. Concurrent callers share the result.
-    pub(crate) async fn why(&self) -> Why {
-        let mut cached = self.report_cache.why.lock().await;
-        if let Some((at, why)) = cached.as_ref()
-            && R::Instant::now() - *at < CACHE_TTL
-            && why
+    pub(crate) async fn diagnose_cluster(&self) -> Why {
+        let mut cached = self.report_cache.diagnosis.lock().await;
+        if let Some((cached_at, diagnosis)) = cached.as_ref()
+            && R::Instant::now() - *cached_at < CACHE_TTL
+            && diagnosis
                 .reports
                 .iter()
                 .filter(|report| report.status.id == self.ctx.identity.node)
                 .all(|local| self.has_same_membership(local))
         {
-            return why.clone();
+            return diagnosis.clone();
         }
-        let why = self.collect_reports().await;
-        *cached = Some((R::Instant::now(), why.clone()));
-        why
+        let diagnosis = self.collect_and_diagnose().await;
+        *cached = Some((R::Instant::now(), diagnosis.clone()));
+        diagnosis
     }
 
     /// Fetches every member's report, estimates its clock offset, and runs the diagnosis.
-    async fn collect_reports(&self) -> Why {
+    async fn collect_and_diagnose(&self) -> Why {
         let remote = self.peers().into_iter().map(async |(node, peer)| {
             let sent = R::wall();
             let report = self.fetch_report(&peer).await;
@@ -226,7 +226,7 @@ impl<R: Runtime> HealthMonitor<R> {
 
     async fn fetch_report(&self, to: &Peer) -> Result<Report, CodedError> {
         let reply = self.send_status_request(to, &StatusRequest::Report, REPORT_TIMEOUT).await?;
-        let report = match read_named_reply::<Report>(&reply) {
+        let report = match read_self_describing_reply::<Report>(&reply) {
             Err(Error::Refused(_)) => {
                 // Older builds only report their status.
                 let status =

@@ -18,7 +18,7 @@ pub(in crate::strong) struct ReportCache<R: Runtime> {
     /// This node's report, and when it was built.
     pub(super) report: tokio::sync::Mutex<Option<(R::Instant, Report)>>,
     /// The diagnosis of the whole cluster, and when it was made.
-    pub(super) why: tokio::sync::Mutex<Option<(R::Instant, Why)>>,
+    pub(super) diagnosis: tokio::sync::Mutex<Option<(R::Instant, Why)>>,
     /// Allows one log search for a request trace at a time.
     pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,
     /// The forced recovery that the quorum-loss warning suggests, if any.
@@ -29,7 +29,7 @@ impl<R: Runtime> Default for ReportCache<R> {
     fn default() -> Self {
         Self {
             report: tokio::sync::Mutex::default(),
-            why: tokio::sync::Mutex::default(),
+            diagnosis: tokio::sync::Mutex::default(),
             search_lock: Arc::default(),
             recovery: Mutex::default(),
         }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The duration from which a call is reported, since it delays other requests.
-pub(in crate::strong) const THRESHOLD: Duration = Duration::from_millis(200);
+pub(in crate::strong) const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// The maximum number of command names to list for a slow batch.
 const NAMES_MAX: usize = 3;
@@ -34,15 +34,15 @@ pub(in crate::strong) fn check_apply<R: Runtime>(
     batch: &ProposalBatch,
     timing: ApplyTiming,
 ) {
-    if timing.tick.max(timing.apply) < THRESHOLD {
+    if timing.tick.max(timing.apply) < SLOW_CALL_THRESHOLD {
         return;
     }
     if timing.tick > timing.apply {
-        return report(warnings, "tick", "", timing.tick);
+        return report_slow_call(warnings, "tick", "", timing.tick);
     }
     let names = batch.proposals().map(|proposal| variant_name(proposal.command()).to_owned());
     let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX).collect();
-    report(warnings, "apply", &names.join("` or `"), timing.apply);
+    report_slow_call(warnings, "apply", &names.join("` or `"), timing.apply);
 }
 
 /// Reports a slow query.
@@ -51,11 +51,16 @@ pub(in crate::strong) fn report_query<R: Runtime>(
     query: &[u8],
     elapsed: Duration,
 ) {
-    report(warnings, "query", variant_name(query), elapsed);
+    report_slow_call(warnings, "query", variant_name(query), elapsed);
 }
 
 /// Counts and warns of a slow call to `method`. `name` is the command or query, or empty.
-fn report<R: Runtime>(warnings: &Warnings<R>, method: &'static str, name: &str, elapsed: Duration) {
+fn report_slow_call<R: Runtime>(
+    warnings: &Warnings<R>,
+    method: &'static str,
+    name: &str,
+    elapsed: Duration,
+) {
     metric::SLOW_CODE.add_labelled(&[("op", method)], 1);
     let subject = if name.is_empty() { String::new() } else { format!(" for `{name}`") };
     let text = format!(

@@ -44,7 +44,7 @@ pub(in crate::strong) const SAMPLE_POLL_INTERVAL: Duration = Duration::from_mill
 const SAMPLES_MAX: usize = 120;
 
 /// Free disk space has not been measured yet.
-const UNKNOWN: u64 = u64::MAX;
+const DISK_FREE_UNKNOWN: u64 = u64::MAX;
 
 /// How long a peer's ping counts as recent.
 const PING_TTL_US: u64 = 4_000_000;
@@ -56,11 +56,11 @@ pub(crate) struct NodeStats<R: Runtime> {
     commit_latency: LatencyHistogram,
     fsync_latency: LatencyHistogram,
     /// The commands applied since the last sample.
-    commands: AtomicU64,
+    applied_commands: AtomicU64,
     /// The duplicates caused by the library's own retries since the last sample.
-    resent: AtomicU64,
+    retried_commands: AtomicU64,
     /// The commands with an unknown outcome since the last sample.
-    failed: AtomicU64,
+    unknown_outcomes: AtomicU64,
     /// The code of the first fatal disk error.
     disk_fault: OnceLock<ErrorCode>,
     /// The number of log writes that are not durable yet.
@@ -72,13 +72,13 @@ pub(crate) struct NodeStats<R: Runtime> {
     /// The stop reasons that peers have reported.
     peer_stop_reasons: Mutex<BTreeMap<u64, CodedError>>,
     /// When each peer last pinged this node, in microseconds of uptime.
-    pings: Mutex<BTreeMap<u64, u64>>,
+    last_ping_us: Mutex<BTreeMap<u64, u64>>,
     /// The term that the last leadership transfer was expected to start, or 0 if there is none.
     transfer_term: AtomicU64,
     /// When the incomplete membership change was first noticed, or 0 if none is in progress.
-    change_started_us: AtomicU64,
-    /// The free disk space in bytes, or [`UNKNOWN`].
-    disk_free: AtomicU64,
+    membership_change_started_us: AtomicU64,
+    /// The free disk space in bytes, or [`DISK_FREE_UNKNOWN`].
+    disk_free_bytes: AtomicU64,
     pub(in crate::strong) flight_recorder: FlightRecorder,
     pub(in crate::strong) lag: LagTracker,
 }
@@ -87,7 +87,7 @@ pub(crate) struct NodeStats<R: Runtime> {
 #[derive(Debug)]
 struct SampleWindow<R: Runtime> {
     /// When the next sample is due.
-    next: R::Instant,
+    next_sample_at: R::Instant,
     /// The cumulative counts at the last sample, from which the next one computes its deltas.
     duplicates: u64,
     rejected: u64,
@@ -119,24 +119,24 @@ impl<R: Runtime> NodeStats<R> {
             started,
             commit_latency: LatencyHistogram::default(),
             fsync_latency: LatencyHistogram::default(),
-            commands: AtomicU64::new(0),
-            resent: AtomicU64::new(0),
-            failed: AtomicU64::new(0),
+            applied_commands: AtomicU64::new(0),
+            retried_commands: AtomicU64::new(0),
+            unknown_outcomes: AtomicU64::new(0),
             disk_fault: OnceLock::new(),
             pending_log_writes: AtomicU64::new(0),
             log_progress_us: AtomicU64::new(0),
             samples: Mutex::new(SampleWindow {
-                next: started + SECOND,
+                next_sample_at: started + SECOND,
                 duplicates: 0,
                 rejected: 0,
                 history: VecDeque::new(),
             }),
             snapshot_failures: Mutex::default(),
             peer_stop_reasons: Mutex::default(),
-            pings: Mutex::default(),
+            last_ping_us: Mutex::default(),
             transfer_term: AtomicU64::new(0),
-            change_started_us: AtomicU64::new(0),
-            disk_free: AtomicU64::new(UNKNOWN),
+            membership_change_started_us: AtomicU64::new(0),
+            disk_free_bytes: AtomicU64::new(DISK_FREE_UNKNOWN),
             flight_recorder: FlightRecorder::default(),
             lag: LagTracker::default(),
         }
@@ -151,15 +151,15 @@ impl<R: Runtime> NodeStats<R> {
         micros(at.saturating_duration_since(self.started))
     }
 
-    /// Records that `entries` were applied, starting at `from_us`.
+    /// Records that `entries` were applied, starting at `start_us`.
     pub(in crate::strong) fn record_applied(
         &self,
         commands: u64,
         entries: RangeInclusive<u64>,
-        from_us: u64,
+        start_us: u64,
     ) {
-        self.commands.fetch_add(commands, Relaxed);
-        self.record_span(EntryStep::Applied, entries, from_us, self.now_us());
+        self.applied_commands.fetch_add(commands, Relaxed);
+        self.record_span(EntryStep::Applied, entries, start_us, self.now_us());
     }
 
     /// Records the start of a log write, and returns the time. Pair it with
@@ -175,19 +175,19 @@ impl<R: Runtime> NodeStats<R> {
         now
     }
 
-    /// Records that `entries` are durable. `from_us` is the time that `start_log_write` returned.
-    pub(in crate::strong) fn finish_log_append(&self, entries: RangeInclusive<u64>, from_us: u64) {
-        let now = self.finish_log_write(from_us);
-        self.record_span(EntryStep::Logged, entries, from_us, now);
+    /// Records that `entries` are durable. `start_us` is the time that `start_log_write` returned.
+    pub(in crate::strong) fn finish_log_append(&self, entries: RangeInclusive<u64>, start_us: u64) {
+        let now = self.finish_log_write(start_us);
+        self.record_span(EntryStep::Logged, entries, start_us, now);
     }
 
     /// Records the end of a log write, and returns the time. Called directly for writes without
     /// entries, such as votes.
-    pub(in crate::strong) fn finish_log_write(&self, from_us: u64) -> u64 {
+    pub(in crate::strong) fn finish_log_write(&self, start_us: u64) -> u64 {
         let now = self.now_us();
         self.pending_log_writes.fetch_sub(1, Relaxed);
         self.log_progress_us.store(now, Relaxed);
-        self.fsync_latency.record(now.saturating_sub(from_us));
+        self.fsync_latency.record(now.saturating_sub(start_us));
         now
     }
 
@@ -206,7 +206,7 @@ impl<R: Runtime> NodeStats<R> {
 
     /// Counts duplicates that were caused by the library's own retries.
     pub(in crate::strong) fn record_retries(&self, commands: u64) {
-        self.resent.fetch_add(commands, Relaxed);
+        self.retried_commands.fetch_add(commands, Relaxed);
     }
 
     /// Records an error's code, which openraft would discard, and returns the error.
@@ -227,7 +227,7 @@ impl<R: Runtime> NodeStats<R> {
 
     /// Counts a command whose outcome is unknown.
     pub(in crate::strong) fn record_unknown_outcome(&self) {
-        self.failed.fetch_add(1, Relaxed);
+        self.unknown_outcomes.fetch_add(1, Relaxed);
     }
 
     /// Records one step of `entries` in the flight recorder.
@@ -235,16 +235,22 @@ impl<R: Runtime> NodeStats<R> {
         &self,
         step: EntryStep,
         entries: RangeInclusive<u64>,
-        from_us: u64,
-        to_us: u64,
+        start_us: u64,
+        end_us: u64,
     ) {
         let (first, last) = entries.into_inner();
-        self.flight_recorder.record(EntrySpan { step, first, last, from_us, to_us });
+        self.flight_recorder.record(EntrySpan {
+            step,
+            first_index: first,
+            last_index: last,
+            start_us,
+            end_us,
+        });
     }
 
     /// Records a ping from a peer.
-    pub(in crate::strong) fn record_ping(&self, node: u64) {
-        self.lock_pings().insert(node, self.now_us());
+    pub(in crate::strong) fn record_ping(&self, node_id: u64) {
+        self.lock_pings().insert(node_id, self.now_us());
     }
 
     /// The peers that pinged this node recently.
@@ -256,13 +262,13 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records why a peer has stopped.
-    pub(in crate::strong) fn record_peer_stopped(&self, node: u64, reason: CodedError) {
-        self.lock_stop_reasons().insert(node, reason);
+    pub(in crate::strong) fn record_peer_stopped(&self, node_id: u64, reason: CodedError) {
+        self.lock_stop_reasons().insert(node_id, reason);
     }
 
     /// Clears the stop reason of a peer that has restarted.
-    pub(in crate::strong) fn record_peer_started(&self, node: u64) {
-        self.lock_stop_reasons().remove(&node);
+    pub(in crate::strong) fn record_peer_started(&self, node_id: u64) {
+        self.lock_stop_reasons().remove(&node_id);
     }
 
     /// The stop reasons of the peers that have not restarted.
@@ -271,24 +277,24 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records a failed snapshot transfer.
-    pub(in crate::strong) fn record_snapshot_failure(&self, node: u64, reason: CodedError) {
+    pub(in crate::strong) fn record_snapshot_failure(&self, node_id: u64, reason: CodedError) {
         let now = self.now_us();
         let mut by_peer = self.lock_snapshot_failures();
         let (since_us, failures) =
-            by_peer.get(&node).map_or((now, 0), |last| (last.since_us, last.failures));
-        by_peer.insert(node, SnapshotFailures { since_us, failures: failures + 1, reason });
+            by_peer.get(&node_id).map_or((now, 0), |last| (last.since_us, last.failures));
+        by_peer.insert(node_id, SnapshotFailures { since_us, failures: failures + 1, reason });
     }
 
-    /// Whether the last snapshot transfer to `node` failed because its disk was full.
-    pub(in crate::strong) fn peer_disk_was_full(&self, node: u64) -> bool {
+    /// Whether the last snapshot transfer to `node_id` failed because its disk was full.
+    pub(in crate::strong) fn peer_disk_was_full(&self, node_id: u64) -> bool {
         self.lock_snapshot_failures()
-            .get(&node)
+            .get(&node_id)
             .is_some_and(|last| last.reason.fact == ErrorCode::DiskFull)
     }
 
     /// Clears a peer's failures after a successful snapshot transfer.
-    pub(in crate::strong) fn record_snapshot_sent(&self, node: u64) {
-        self.lock_snapshot_failures().remove(&node);
+    pub(in crate::strong) fn record_snapshot_sent(&self, node_id: u64) {
+        self.lock_snapshot_failures().remove(&node_id);
     }
 
     /// Returns the failing snapshot transfers, after dropping those that are no longer `needed`.
@@ -301,9 +307,12 @@ impl<R: Runtime> NodeStats<R> {
         by_peer.retain(|node, _| needed(*node));
         let reports = by_peer.iter().map(|(node, failing)| {
             let SnapshotFailures { since_us, failures, reason } = failing;
-            let for_ms = now.saturating_sub(*since_us) / 1_000;
-            let (reason, fact) = (reason.text.clone(), Some(reason.fact));
-            (*node, SnapshotSendFailure { for_ms, failures: *failures, reason, fact })
+            let elapsed_ms = now.saturating_sub(*since_us) / 1_000;
+            let (reason, code) = (reason.text.clone(), Some(reason.fact));
+            (
+                *node,
+                SnapshotSendFailure { for_ms: elapsed_ms, failures: *failures, reason, fact: code },
+            )
         });
         reports.collect()
     }
@@ -312,51 +321,52 @@ impl<R: Runtime> NodeStats<R> {
     /// has been.
     pub(in crate::strong) fn track_membership_change(&self, is_changing: bool) -> Option<u64> {
         if !is_changing {
-            self.change_started_us.store(0, Relaxed);
+            self.membership_change_started_us.store(0, Relaxed);
             return None;
         }
         let now = self.now_us().max(1);
-        let since = match self.change_started_us.compare_exchange(0, now, Relaxed, Relaxed) {
-            Ok(_) => now,
-            Err(since) => since.min(now),
-        };
+        let since =
+            match self.membership_change_started_us.compare_exchange(0, now, Relaxed, Relaxed) {
+                Ok(_) => now,
+                Err(since) => since.min(now),
+            };
         Some((now - since) / 1_000)
     }
 
     /// Records the free disk space.
     pub(super) fn set_disk_free(&self, bytes: u64) {
-        self.disk_free.store(bytes, Relaxed);
+        self.disk_free_bytes.store(bytes, Relaxed);
     }
 
     /// The last measured free disk space, in bytes.
-    pub(in crate::strong) fn disk_free(&self) -> Option<u64> {
-        Some(self.disk_free.load(Relaxed)).filter(|bytes| *bytes != UNKNOWN)
+    pub(in crate::strong) fn disk_free_bytes(&self) -> Option<u64> {
+        Some(self.disk_free_bytes.load(Relaxed)).filter(|bytes| *bytes != DISK_FREE_UNKNOWN)
     }
 
     /// Takes a sample if a second has passed since the last one.
     pub(in crate::strong) fn maybe_sample(&self, inputs: impl FnOnce() -> SampleInputs) {
         let now = R::Instant::now();
-        if now < self.lock_samples().next {
+        if now < self.lock_samples().next_sample_at {
             return;
         }
         let SampleInputs { term, leader, duplicates, rejected } = inputs();
         let commits = self.commit_latency.take();
-        let syncs = self.fsync_latency.take();
+        let fsyncs = self.fsync_latency.take();
         let mut window = self.lock_samples();
         let sample = StatsSample {
             term,
             leader,
             is_handed_over: term > 0 && term == self.transfer_term.load(Relaxed),
-            commands: self.commands.swap(0, Relaxed),
+            commands: self.applied_commands.swap(0, Relaxed),
             repeated: duplicates.saturating_sub(window.duplicates),
             refused: rejected.saturating_sub(window.rejected),
-            resent: self.resent.swap(0, Relaxed),
-            failed: self.failed.swap(0, Relaxed),
+            resent: self.retried_commands.swap(0, Relaxed),
+            failed: self.unknown_outcomes.swap(0, Relaxed),
             commit_p50_us: quantile(&commits, 0.5),
             commit_p99_us: quantile(&commits, 0.99),
-            sync_p99_us: quantile(&syncs, 0.99),
+            sync_p99_us: quantile(&fsyncs, 0.99),
         };
-        window.next = now + SECOND;
+        window.next_sample_at = now + SECOND;
         (window.duplicates, window.rejected) = (duplicates, rejected);
         if window.history.len() == SAMPLES_MAX {
             window.history.pop_front();
@@ -381,7 +391,7 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     fn lock_pings(&self) -> MutexGuard<'_, BTreeMap<u64, u64>> {
-        self.pings.lock()
+        self.last_ping_us.lock()
     }
 }
 
@@ -423,7 +433,7 @@ fn bucket_index(us: u64) -> usize {
 }
 
 /// Returns the largest duration in a bucket.
-fn bucket_max(bucket: usize) -> u64 {
+fn bucket_max_us(bucket: usize) -> u64 {
     let (exponent, quarter) = (bucket / 4, bucket % 4);
     // The bucket starts at `(4 + quarter) << exponent`, and ends just before the next one.
     ((quarter as u64 + 5) << exponent) - 1
@@ -443,7 +453,7 @@ fn quantile(counts: &[u32; BUCKETS], fraction: f64) -> Option<u64> {
         cumulative += u64::from(*count);
         cumulative >= rank && cumulative > 0
     });
-    bucket.map(bucket_max)
+    bucket.map(bucket_max_us)
 }
 
 #[cfg(test)]
@@ -453,7 +463,7 @@ mod tests {
     #[test]
     fn buckets_are_accurate_to_a_quarter() {
         for us in [0, 4, 5, 7, 8, 90, 1_000, 4_095, 4_096, 1_000_000, 20_000_000] {
-            let largest = bucket_max(bucket_index(us));
+            let largest = bucket_max_us(bucket_index(us));
             assert!(
                 us <= largest && largest <= us.max(4) * 5 / 4,
                 "{us} is in a bucket up to {largest}"

@@ -22,7 +22,7 @@ use crate::{
     runtime::Runtime,
     status::strong::{Role, Status},
     strong::{
-        leader::liveness::quorum_acked,
+        leader::liveness::last_quorum_ack,
         raft::{
             errors,
             types::{TypeConfig, log_id_from_raft},
@@ -34,12 +34,13 @@ use crate::{
 impl<R: Runtime> HealthMonitor<R> {
     /// Returns this node's status.
     pub(crate) fn status(&self) -> Status {
-        let summary =
-            self.ctx.state.with_summary(|state| (state.applied(), state.sessions, state.keys));
+        let summary = self.ctx.state.with_summary(|state| {
+            (state.applied(), state.session_count, state.idempotency_key_count)
+        });
         let warnings =
             self.ctx.warnings.messages().into_iter().chain(self.ctx.transport.warnings());
         let warnings = warnings.collect();
-        let readers = self.ctx.read_replica_ids();
+        let read_replicas = self.ctx.read_replica_ids();
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -54,7 +55,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let lag = |matched: u64| last.map_or(0, |last| last.saturating_sub(matched));
         let replication = metrics.replication.iter().flatten();
         let poisoned = summary.as_ref().err().map(ToString::to_string);
-        let (applied, sessions, keys) = summary.unwrap_or_default();
+        let (applied, sessions, idempotency_keys) = summary.unwrap_or_default();
         let stopped = metrics.running_state.as_ref().err().map(errors::describe_fatal);
         let fault = self.ctx.state.fault().or(stopped).or(poisoned);
         Status {
@@ -70,25 +71,25 @@ impl<R: Runtime> HealthMonitor<R> {
             purged: log_id(&metrics.purged),
             voters,
             learners,
-            readers,
+            readers: read_replicas,
             lag: replication
                 .filter(|(node, _)| **node != self.ctx.identity.node)
                 // The lag is unknown until a member has responded to this leader.
                 .filter_map(|(node, id)| Some((*node, lag(id.as_ref()?.index))))
                 .collect(),
-            quorum_ack_age_ms: quorum_acked(&metrics).map(age_ms::<R>),
+            quorum_ack_age_ms: last_quorum_ack(&metrics).map(age_ms::<R>),
             sessions: sessions as u64,
-            idempotency_keys: keys as u64,
+            idempotency_keys: idempotency_keys as u64,
             duplicates: self.ctx.state.duplicates(),
-            agreed: self.state_hashes.last_matched(),
+            agreed: self.state_hashes.last_matched_index(),
             fault,
             warnings,
             encoding: self.ctx.state.version().map(|version| version.encoding),
-            release: self.ctx.state.version().map_or(0, |version| version.release),
+            release: self.ctx.state.version().map_or(0, |version| version.app_version),
             time: self
                 .ctx
                 .state
-                .time()
+                .cluster_time()
                 .map(|last| last.max(self.ctx.clock.peek(self.ctx.stats.now_us()))),
             restoring: self.bootstrap.restore_percent(),
         }

@@ -33,9 +33,9 @@ pub(crate) struct ClusterClock(Mutex<ClusterClockInner>);
 #[derive(Debug, Default)]
 struct ClusterClockInner {
     /// The last timestamp assigned or observed, in microseconds since the Unix epoch.
-    last_us: u64,
+    last_time_us: u64,
     /// The uptime at that moment.
-    at_us: u64,
+    last_uptime_us: u64,
     /// The offset of each member's wall clock from this node's uptime.
     offsets: BTreeMap<u64, ClockOffset>,
     /// The members that missed the last poll. Their clocks may have been reset since.
@@ -58,8 +58,9 @@ impl ClusterClock {
     /// Assigns the timestamp for the next entry.
     pub(in crate::strong) fn next_timestamp(&self, now_us: u64) -> Time {
         let mut inner = self.lock();
-        (inner.last_us, inner.at_us) = (inner.time_us(now_us), now_us.max(inner.at_us));
-        Time::from_millis(inner.last_us / 1_000)
+        (inner.last_time_us, inner.last_uptime_us) =
+            (inner.time_us(now_us), now_us.max(inner.last_uptime_us));
+        Time::from_millis(inner.last_time_us / 1_000)
     }
 
     /// Returns the current cluster time without assigning it.
@@ -79,15 +80,15 @@ impl ClusterClock {
     /// Advances the clock to the timestamp of an applied entry.
     pub(in crate::strong) fn observe(&self, time: Time, now_us: u64) {
         let (mut inner, time_us) = (self.lock(), time.as_millis() * 1_000);
-        if time_us > inner.last_us + now_us.saturating_sub(inner.at_us) {
-            (inner.last_us, inner.at_us) = (time_us, now_us);
+        if time_us > inner.last_time_us + now_us.saturating_sub(inner.last_uptime_us) {
+            (inner.last_time_us, inner.last_uptime_us) = (time_us, now_us);
         }
     }
 
     /// Records a member's wall clock, which was read between the two given uptimes.
     pub(in crate::strong) fn record_sample(
         &self,
-        node: u64,
+        node_id: u64,
         wall_ms: u64,
         sent_us: u64,
         received_us: u64,
@@ -95,15 +96,15 @@ impl ClusterClock {
         let measured = ClockOffset::from_round_trip(wall_ms, sent_us / 1_000, received_us / 1_000);
         if let Some(new) = measured {
             let mut inner = self.lock();
-            inner.unreachable.remove(&node);
-            let old = inner.offsets.get(&node).copied();
-            inner.offsets.insert(node, old.map_or(new, |old| old.merge(new)));
+            inner.unreachable.remove(&node_id);
+            let old = inner.offsets.get(&node_id).copied();
+            inner.offsets.insert(node_id, old.map_or(new, |old| old.merge(new)));
         }
     }
 
     /// Excludes a member's clock until it is sampled again.
-    pub(super) fn mark_unreachable(&self, node: u64) {
-        self.lock().unreachable.insert(node);
+    pub(super) fn mark_unreachable(&self, node_id: u64) {
+        self.lock().unreachable.insert(node_id);
     }
 
     /// Recomputes the majority bounds. Returns whether a majority has ever been sampled.
@@ -112,8 +113,8 @@ impl ClusterClock {
         // If the clock has been running slow, store its current value. Otherwise wider bounds would
         // recompute that period at full speed, and time would jump.
         let time_us = inner.time_us(now_us);
-        if time_us < inner.last_us + now_us.saturating_sub(inner.at_us) {
-            (inner.last_us, inner.at_us) = (time_us, now_us);
+        if time_us < inner.last_time_us + now_us.saturating_sub(inner.last_uptime_us) {
+            (inner.last_time_us, inner.last_uptime_us) = (time_us, now_us);
         }
         let reachable = voters.iter().filter(|node| !inner.unreachable.contains(node));
         let offsets =
@@ -137,8 +138,8 @@ impl ClusterClock {
     }
 
     /// Whether a member's clock has been sampled since startup.
-    pub(in crate::strong) fn has_sample(&self, member: u64) -> bool {
-        self.lock().offsets.contains_key(&member)
+    pub(in crate::strong) fn has_sample(&self, member_id: u64) -> bool {
+        self.lock().offsets.contains_key(&member_id)
     }
 
     /// Whether a majority of wall clocks has been sampled since startup.
@@ -155,10 +156,10 @@ impl ClusterClockInner {
     /// Computes cluster time at uptime `now_us`. It advances at full speed up to the upper bound
     /// and at no less than half speed beyond it, and jumps forward to the lower bound.
     fn time_us(&self, now_us: u64) -> u64 {
-        let elapsed_us = now_us.saturating_sub(self.at_us);
-        let full_speed_us = self.last_us + elapsed_us;
+        let elapsed_us = now_us.saturating_sub(self.last_uptime_us);
+        let full_speed_us = self.last_time_us + elapsed_us;
         let Some(bounds) = self.bounds else { return full_speed_us };
-        let half_speed_us = self.last_us + elapsed_us / 2;
+        let half_speed_us = self.last_time_us + elapsed_us / 2;
         full_speed_us.min(now_us + bounds.upper_us).max(half_speed_us).max(now_us + bounds.lower_us)
     }
 }

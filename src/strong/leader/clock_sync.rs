@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// How far cluster time may be ahead of the wall clocks without a warning.
-const AHEAD_MAX: Duration = Duration::from_secs(5);
+const AHEAD_WARN_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// For how many consecutive ticks the wall clocks must gain on cluster time before we warn that it
 /// is ahead. Cluster time runs at half speed while it is ahead, so a real lead shrinks on every
@@ -43,7 +43,7 @@ impl SkewTrend {
         let shrinking_ticks =
             if ahead < self.ahead { self.shrinking_ticks.saturating_add(1) } else { 0 };
         *self = Self { ahead, shrinking_ticks };
-        ahead > AHEAD_MAX && shrinking_ticks >= WARN_AFTER_TICKS
+        ahead > AHEAD_WARN_THRESHOLD && shrinking_ticks >= WARN_AFTER_TICKS
     }
 }
 
@@ -65,14 +65,14 @@ impl<R: Runtime> ClockSync<R> {
 
     /// Assigns the next entry's timestamp if that is possible without polling the members.
     pub(in crate::strong) fn try_next_timestamp(&self) -> Option<Time> {
-        let is_synced = self.ctx.state.time().is_some() && self.ctx.clock.is_synced();
+        let is_synced = self.ctx.state.cluster_time().is_some() && self.ctx.clock.is_synced();
         is_synced.then(|| self.ctx.clock.next_timestamp(self.ctx.stats.now_us()))
     }
 
     /// Assigns the next entry's timestamp, polling the members first if necessary. Returns `None`
     /// if cluster time is not enabled, unless `force` is set.
     pub(in crate::strong) async fn next_timestamp(&self, force: bool) -> Option<Time> {
-        if !force && self.ctx.state.time().is_none() {
+        if !force && self.ctx.state.cluster_time().is_none() {
             return None;
         }
         // Without this, time would jump just after the first entry that follows a full outage.
@@ -133,13 +133,13 @@ impl<R: Runtime> ClockSync<R> {
     /// Commits the first timestamp once every member supports cluster time. Runs on the leader.
     pub(super) async fn enable_cluster_time(&self, all_support_time: bool) {
         if !all_support_time
-            || self.ctx.state.time().is_some()
+            || self.ctx.state.cluster_time().is_some()
             || self.ctx.state.version().is_none()
         {
             return;
         }
         // Hold the lock so that no member with an older build is added after the check.
-        let _guard = self.ctx.conf_change_lock.lock().await;
+        let _guard = self.ctx.membership_change_lock.lock().await;
         if !self.sync_clocks(false).await {
             return;
         }

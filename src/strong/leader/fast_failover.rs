@@ -18,19 +18,19 @@ use crate::{
 
 impl<R: Runtime> LeaderService<R> {
     /// If the leader's port is closed, starts an election as soon as its lease expires.
-    pub(super) async fn campaign_after_lease(&self, leader: u64, last_contact: R::Instant) {
+    pub(super) async fn campaign_after_lease(&self, leader_id: u64, last_contact: R::Instant) {
         let now = R::Instant::now();
         // Do not suspect the leader until it has missed two heartbeats.
         let earliest = last_contact + self.ctx.config.heartbeat * 2;
         // After this, leave elections to openraft. Without a majority, every attempt would be
         // futile.
         let latest = last_contact + self.ctx.config.election_timeout.end * 4;
-        let Some(member) = self.ctx.membership().get_node(&leader).cloned() else { return };
+        let Some(member) = self.ctx.membership().get_node(&leader_id).cloned() else { return };
         if now < earliest || now > latest {
             return;
         }
         // This blocks the heartbeat loop, and a powered-off host never responds, so use a timeout.
-        let leader_peer = to_peer(leader, &member);
+        let leader_peer = to_peer(leader_id, &member);
         if !matches!(
             R::timeout(self.ctx.config.heartbeat, self.is_port_closed(&leader_peer)).await,
             Ok(true)
@@ -40,7 +40,8 @@ impl<R: Runtime> LeaderService<R> {
         R::sleep_until(last_contact + self.ctx.config.election_timeout.end).await;
         // openraft refreshes the vote's timestamp on each message from the leader.
         let contact = self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await;
-        let same_leader = self.ctx.raft.metrics().borrow_watched().current_leader == Some(leader);
+        let same_leader =
+            self.ctx.raft.metrics().borrow_watched().current_leader == Some(leader_id);
         if same_leader && contact.is_ok_and(|contact| contact == Some(last_contact)) {
             // If the lease has not expired on the other voters yet, the next tick retries.
             drop(self.ctx.raft.trigger().elect(true).await);

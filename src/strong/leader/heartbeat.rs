@@ -19,7 +19,7 @@ use openraft::{
     async_runtime::{Instant, watch::WatchReceiver},
 };
 
-use super::{LeaderService, liveness::quorum_acked};
+use super::{LeaderService, liveness::last_quorum_ack};
 use crate::runtime::Runtime;
 
 impl<R: Runtime> LeaderService<R> {
@@ -43,7 +43,7 @@ impl<R: Runtime> LeaderService<R> {
         let Some(leader) = leader else { return };
         if leader == self.ctx.identity.node {
             let round_trip = self.broadcast_heartbeat().await;
-            let acked = quorum_acked(&self.ctx.raft.metrics().borrow_watched());
+            let acked = last_quorum_ack(&self.ctx.raft.metrics().borrow_watched());
             self.ctx.liveness.observe(leader, term, acked, round_trip);
         } else {
             // openraft refreshes the vote's timestamp on each message from the leader.

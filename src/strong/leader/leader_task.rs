@@ -1,7 +1,7 @@
 //! Leader tasks: application work that must run on one member at a time.
 //!
 //! `Node::while_leading` runs the task. This module decides when it starts and ends, and rejects
-//! its writes once it has ended. Each run of a task is a [`LeaderEpoch`]: a term and a *fencing
+//! its writes once it has ended. Each run of a task is a [`LeaderTaskRun`]: a term and a *fencing
 //! token*, an increasing number with which other systems can reject a stale task.
 //!
 //! # Invariants
@@ -21,15 +21,15 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::{LeaderService, liveness::quorum_acked, transfer::PendingLeaderTransfer};
+use super::{LeaderService, liveness::last_quorum_ack, transfer::PendingLeaderTransfer};
 use crate::{
     command::{
         applier::Outcome,
         fencing::FENCING_TOKEN_PROTOCOL,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     error::Error,
-    handle::leadership::{LeaderEpoch, Leadership},
+    handle::leadership::{LeaderTaskRun, Leadership},
     runtime::Runtime,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::random_request_id,
@@ -41,7 +41,7 @@ const PEER_CONNECT_GRACE: Duration = Duration::from_secs(3);
 impl<R: Runtime> LeaderService<R> {
     /// Waits until this node is the leader, and starts a leader task. Returns `None` once the node
     /// has stopped.
-    pub(in crate::strong) async fn wait_for_leadership(&self) -> Option<LeaderEpoch> {
+    pub(in crate::strong) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
         self.leader_transfer.has_leader_tasks.store(true, Ordering::Relaxed);
         let mut metrics = self.ctx.raft.server_metrics();
         // When this node became the leader.
@@ -49,16 +49,16 @@ impl<R: Runtime> LeaderService<R> {
         while self.ctx.ensure_running().is_ok() {
             let now = R::Instant::now();
             let deadline = now + self.ctx.config.request_timeout;
-            leader_since = self.leased_term().map(|_| leader_since.unwrap_or(now));
+            leader_since = self.term_with_valid_lease().map(|_| leader_since.unwrap_or(now));
             let wait_for_peers =
                 leader_since.is_some_and(|leader_since| now < leader_since + PEER_CONNECT_GRACE);
-            if let Some(term) = self.leased_term()
+            if let Some(term) = self.term_with_valid_lease()
                 && self.barrier.read_barrier(random_request_id::<R>(), deadline).await.is_ok()
             {
                 let epoch =
                     R::timeout_at(deadline, self.start_leader_task(term, wait_for_peers, deadline))
                         .await;
-                if self.leased_term() == Some(term)
+                if self.term_with_valid_lease() == Some(term)
                     && let Ok(Ok(epoch)) = epoch
                 {
                     return Some(epoch);
@@ -80,11 +80,11 @@ impl<R: Runtime> LeaderService<R> {
         term: u64,
         wait_for_peers: bool,
         deadline: R::Instant,
-    ) -> Result<LeaderEpoch, Error> {
-        let mut epoch = LeaderEpoch::new(term);
+    ) -> Result<LeaderTaskRun, Error> {
+        let mut epoch = LeaderTaskRun::new(term);
         self.version_gate.prepare_to_propose(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
-        let _guard = self.ctx.conf_change_lock.lock().await;
+        let _guard = self.ctx.membership_change_lock.lock().await;
         let tokens_enabled = self.ctx.state.with_summary(|state| state.fencing_token)? > 0;
         let all_support = self.ctx.peers_support(FENCING_TOKEN_PROTOCOL);
         if !tokens_enabled && all_support.is_none() && wait_for_peers {
@@ -96,7 +96,7 @@ impl<R: Runtime> LeaderService<R> {
             return Ok(epoch);
         }
         let proposal =
-            Proposal::new(random_request_id::<R>(), Origin::StartLeaderTask { term }, &[]);
+            Proposal::new(random_request_id::<R>(), ProposalKind::StartLeaderTask { term }, &[]);
         let result = self.proposals.submit_leader_task_start(
             proposal,
             &epoch.term_guard(),
@@ -105,7 +105,7 @@ impl<R: Runtime> LeaderService<R> {
         // The start entry has one outcome, which carries the new token.
         match self.ctx.result_or_stopped(result.await)?.1.pop() {
             Some(Outcome::Opened(token)) => {
-                epoch.token = token;
+                epoch.fencing_token = token;
                 Ok(epoch)
             }
             other => Err(Error::Unknown(format!(
@@ -121,7 +121,7 @@ impl<R: Runtime> LeaderService<R> {
         let term = self.ctx.raft.metrics().borrow_watched().current_term;
         let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
         // Term 0 blocks no tasks.
-        let transfer = self.leader_transfer.prepare(if is_leader { term } else { 0 });
+        let transfer = self.leader_transfer.block_leader_tasks(if is_leader { term } else { 0 });
         if self.leader_transfer.has_leader_tasks.load(Ordering::Relaxed) {
             // Tasks poll every half heartbeat, so each gets two chances to notice.
             R::sleep(self.ctx.config.heartbeat).await;
@@ -130,7 +130,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// The current term, if this node is the leader and its lease is valid.
-    pub(in crate::strong) fn leased_term(&self) -> Option<u64> {
+    pub(in crate::strong) fn term_with_valid_lease(&self) -> Option<u64> {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         // Followers wait at least the maximum election timeout before electing a new leader.
@@ -139,13 +139,13 @@ impl<R: Runtime> LeaderService<R> {
         let cutoff = R::Instant::now() - lease;
         let has_lease = metrics.current_leader == Some(self.ctx.identity.node)
             && self.leader_transfer.allows_leader_task(metrics.current_term)
-            && quorum_acked(&metrics).is_some_and(|acked| acked > cutoff);
+            && last_quorum_ack(&metrics).is_some_and(|acked| acked > cutoff);
         has_lease.then_some(metrics.current_term)
     }
 
     /// Waits until the leader or term differs from `last`. Returns `None` once the node has
     /// stopped.
-    pub(in crate::strong) async fn leadership_after(
+    pub(in crate::strong) async fn wait_for_leadership_change(
         &self,
         last: Option<Leadership>,
     ) -> Option<Leadership> {

@@ -39,9 +39,9 @@ struct LeaderObservation<R: Runtime> {
     /// Whether a remote leader last reported that it has a quorum.
     has_quorum: bool,
     /// On the leader, the last round-trip time to a majority that exceeded the limit.
-    round_trip: Duration,
+    slow_rtt: Duration,
     /// When the round-trip time last did not exceed the limit.
-    last_fast: R::Instant,
+    last_fast_rtt_at: R::Instant,
 }
 
 impl<R: Runtime> LeaderLiveness<R> {
@@ -65,8 +65,9 @@ impl<R: Runtime> LeaderLiveness<R> {
         })?;
         let observed = self.lock();
         // A newly elected leader has not been observed yet, and counts as alive.
-        let observed =
-            observed.as_ref().filter(|f| (f.leader, f.term) == (leader, metrics.current_term));
+        let observed = observed.as_ref().filter(|observation| {
+            (observation.leader, observation.term) == (leader, metrics.current_term)
+        });
         observed
             .is_none_or(|observed| {
                 observed.has_quorum && R::Instant::now() < observed.last_contact + self.timeout
@@ -75,10 +76,16 @@ impl<R: Runtime> LeaderLiveness<R> {
     }
 
     /// Records whether the leader of `term` reported having a quorum.
-    pub(in crate::strong) fn record_quorum_report(&self, leader: u64, term: u64, has_quorum: bool) {
+    pub(in crate::strong) fn record_quorum_report(
+        &self,
+        leader_id: u64,
+        term: u64,
+        has_quorum: bool,
+    ) {
         let mut observed = self.lock();
-        if let Some(observed) =
-            observed.as_mut().filter(|observed| (observed.leader, observed.term) == (leader, term))
+        if let Some(observed) = observed
+            .as_mut()
+            .filter(|observed| (observed.leader, observed.term) == (leader_id, term))
         {
             observed.has_quorum = has_quorum;
         }
@@ -87,9 +94,10 @@ impl<R: Runtime> LeaderLiveness<R> {
     /// The round-trip time to a majority, if it has exceeded the limit for the whole given period.
     pub(in crate::strong) fn sustained_slow_rtt(&self, period: Duration) -> Option<Duration> {
         let observed = self.lock();
-        let observed =
-            observed.as_ref().filter(|observed| R::Instant::now() - observed.last_fast > period);
-        observed.map(|observed| observed.round_trip)
+        let observed = observed
+            .as_ref()
+            .filter(|observed| R::Instant::now() - observed.last_fast_rtt_at > period);
+        observed.map(|observed| observed.slow_rtt)
     }
 
     /// Stops the heartbeat loop and the other loops that share its task.
@@ -100,29 +108,30 @@ impl<R: Runtime> LeaderLiveness<R> {
     /// Records the last contact with the leader and, on the leader, the heartbeat round-trip time.
     pub(super) fn observe(
         &self,
-        leader: u64,
+        leader_id: u64,
         term: u64,
         last_contact: Option<R::Instant>,
         round_trip: Option<Duration>,
     ) {
         let now = R::Instant::now();
         let mut observed = self.lock();
-        let same =
-            observed.take().filter(|observed| (observed.leader, observed.term) == (leader, term));
-        let fresh = || LeaderObservation {
-            leader,
+        let existing = observed
+            .take()
+            .filter(|observed| (observed.leader, observed.term) == (leader_id, term));
+        let new_observation = || LeaderObservation {
+            leader: leader_id,
             term,
             last_contact: now,
             has_quorum: true,
-            round_trip: Duration::ZERO,
-            last_fast: now,
+            slow_rtt: Duration::ZERO,
+            last_fast_rtt_at: now,
         };
-        let mut next = same.unwrap_or_else(fresh);
+        let mut next = existing.unwrap_or_else(new_observation);
         next.last_contact = last_contact
             .map_or(next.last_contact, |last_contact| last_contact.max(next.last_contact));
         match round_trip {
-            Some(long) if long > self.round_trip_max => next.round_trip = long,
-            Some(_) | None => next.last_fast = now,
+            Some(slow_rtt) if slow_rtt > self.round_trip_max => next.slow_rtt = slow_rtt,
+            Some(_) | None => next.last_fast_rtt_at = now,
         }
         *observed = Some(next);
     }
@@ -144,7 +153,7 @@ pub(in crate::strong) fn round_trip_max(config: &Config) -> Duration {
 }
 
 /// When a majority last acknowledged this node as leader. For a sole voter, that is now.
-pub(in crate::strong) fn quorum_acked<R: Runtime>(
+pub(in crate::strong) fn last_quorum_ack<R: Runtime>(
     metrics: &RaftMetrics<TypeConfig<R>>,
 ) -> Option<R::Instant> {
     let mut voters = metrics.membership_config.membership().voter_ids();

@@ -18,21 +18,21 @@ const STABLE_PERIOD_MAX: Duration = Duration::from_secs(640);
 /// The status that the preferred leader reported.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TransferTarget {
-    pub(super) node: u64,
+    pub(super) node_id: u64,
     pub(super) incarnation: u64,
     /// Whether the target passes its readiness check.
     pub(super) is_ready: bool,
     /// The preferred leader in the target's own configuration.
-    pub(super) prefers: Option<u64>,
+    pub(super) preferred_leader: Option<u64>,
 }
 
 /// Describes a misconfiguration that keeps the preferred leader from ever taking over.
-pub(super) fn misconfiguration(
+pub(super) fn describe_misconfiguration(
     node: u64,
     is_voter: bool,
     target: Option<TransferTarget>,
 ) -> Option<String> {
-    let problem = match target.and_then(|target| target.prefers) {
+    let problem = match target.and_then(|target| target.preferred_leader) {
         _ if !is_voter => "is not a voter".to_owned(),
         Some(other) if other != node => format!("prefers node {other}"),
         _ => return None,
@@ -63,27 +63,31 @@ impl LeaderPreference {
         target: Option<TransferTarget>,
     ) -> bool {
         let is_eligible = |target: &TransferTarget| {
-            target.is_ready && target.prefers.is_none_or(|node| node == target.node)
+            target.is_ready && target.preferred_leader.is_none_or(|node| node == target.node_id)
         };
-        let Some(epoch) = target.filter(is_eligible).map(|target| (term, target.incarnation))
+        let Some(term_and_incarnation) =
+            target.filter(is_eligible).map(|target| (term, target.incarnation))
         else {
             self.stable_since = None;
             return false;
         };
         // A new term or a restart of the target starts a new stable period.
-        let (since, _) = *self
-            .stable_since
-            .insert(self.stable_since.filter(|stable| stable.1 == epoch).unwrap_or((now, epoch)));
+        let (since, _) = *self.stable_since.insert(
+            self.stable_since
+                .filter(|stable| stable.1 == term_and_incarnation)
+                .unwrap_or((now, term_and_incarnation)),
+        );
         // The backoff resets if the last transfer was long ago.
-        let recent =
+        let recent_transfer =
             self.last_transfer.filter(|(at, _)| since.saturating_sub(*at) < STABLE_PERIOD_MAX);
-        let wait = recent.map_or(STABLE_PERIOD_MIN, |(_, wait)| wait);
-        let is_due = now.saturating_sub(since) >= wait;
-        if is_due {
+        let required_period =
+            recent_transfer.map_or(STABLE_PERIOD_MIN, |(_, required_period)| required_period);
+        let should_transfer = now.saturating_sub(since) >= required_period;
+        if should_transfer {
             (self.stable_since, self.last_transfer) =
-                (None, Some((now, STABLE_PERIOD_MAX.min(2 * wait))));
+                (None, Some((now, STABLE_PERIOD_MAX.min(2 * required_period))));
         }
-        is_due
+        should_transfer
     }
 }
 
@@ -92,7 +96,7 @@ mod tests {
     use super::*;
 
     const ELIGIBLE: TransferTarget =
-        TransferTarget { node: 2, incarnation: 1, is_ready: true, prefers: Some(2) };
+        TransferTarget { node_id: 2, incarnation: 1, is_ready: true, preferred_leader: Some(2) };
 
     /// Returns the seconds within one minute at which a transfer starts, assuming that none lasts.
     fn transfer_times(target: impl Fn(u64) -> Option<TransferTarget>) -> Vec<u64> {
@@ -104,7 +108,7 @@ mod tests {
     fn repeated_transfers_back_off() {
         assert_eq!(transfer_times(|_| Some(ELIGIBLE)), [5, 16, 37]);
         assert_eq!(
-            transfer_times(|_| Some(TransferTarget { prefers: None, ..ELIGIBLE })),
+            transfer_times(|_| Some(TransferTarget { preferred_leader: None, ..ELIGIBLE })),
             [5, 16, 37]
         );
     }
@@ -112,7 +116,8 @@ mod tests {
     #[test]
     fn no_transfer_to_target_that_prefers_another_node() {
         assert!(
-            transfer_times(|_| Some(TransferTarget { prefers: Some(1), ..ELIGIBLE })).is_empty()
+            transfer_times(|_| Some(TransferTarget { preferred_leader: Some(1), ..ELIGIBLE }))
+                .is_empty()
         );
     }
 

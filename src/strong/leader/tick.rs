@@ -12,12 +12,12 @@ use openraft::async_runtime::{Instant, watch::WatchReceiver};
 use super::{
     LeaderService,
     liveness::leader_timeout,
-    preference::{LeaderPreference, TransferTarget, misconfiguration},
+    preference::{LeaderPreference, TransferTarget, describe_misconfiguration},
 };
 use crate::{
     runtime::Runtime,
     transport::rpc::NodeInfo,
-    why::{STALLED_CHANGE_MS, warnings::WarningKind},
+    why::{STALLED_MEMBERSHIP_CHANGE_MS, warnings::WarningKind},
 };
 
 impl<R: Runtime> LeaderService<R> {
@@ -32,7 +32,7 @@ impl<R: Runtime> LeaderService<R> {
         self.update_member_warnings(time_as_leader);
         self.addresses.commit_address_changes().await;
         self.clock_sync.enable_cluster_time(all_support_time).await;
-        self.version_gate.advance_cluster_release().await;
+        self.version_gate.advance_cluster_app_version().await;
         self.maybe_transfer_to_preferred(preference).await;
     }
 
@@ -55,15 +55,14 @@ impl<R: Runtime> LeaderService<R> {
         let admin_guard = self.admin_op_lock.try_write();
         let is_stable = admin_guard.is_ok() && !self.ctx.in_joint_consensus();
         let probe = probe.and_then(Result::ok).filter(|_| is_stable);
-        let target =
-            probe.map(|NodeInfo { incarnation, is_ready, preferred_leader: prefers, .. }| {
-                TransferTarget { node, incarnation, is_ready, prefers }
-            });
+        let target = probe.map(|NodeInfo { incarnation, is_ready, preferred_leader, .. }| {
+            TransferTarget { node_id: node, incarnation, is_ready, preferred_leader }
+        });
         // Leave the warning unchanged while the target is unreachable or an admin operation runs.
         if is_stable && (target.is_some() || !self.ctx.is_voter(node)) {
             self.ctx.warnings.set(
                 WarningKind::PreferredLeader,
-                misconfiguration(node, self.ctx.is_voter(node), target),
+                describe_misconfiguration(node, self.ctx.is_voter(node), target),
             );
         }
         let term = self.ctx.raft.metrics().borrow_watched().current_term;
@@ -103,7 +102,7 @@ impl<R: Runtime> LeaderService<R> {
             peers.map(|(node, at)| (*node, at.as_ref().map(|at| age(at)))).collect()
         };
         let change_is_stuck =
-            self.ctx.track_membership_change().is_some_and(|ms| ms >= STALLED_CHANGE_MS);
+            self.ctx.track_membership_change().is_some_and(|ms| ms >= STALLED_MEMBERSHIP_CHANGE_MS);
         let unpromoted = if change_is_stuck { self.ctx.unpromoted_learners() } else { Vec::new() };
         for (node, age) in ack_ages {
             // A member that has never responded to this leader may have responded to the previous
@@ -138,8 +137,8 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Sets the preferred leader at startup. Later calls have no effect.
-    pub(crate) fn set_preferred_leader(&self, node: u64) {
-        let _ = self.preferred_leader.set(node);
+    pub(crate) fn set_preferred_leader(&self, node_id: u64) {
+        let _ = self.preferred_leader.set(node_id);
     }
 
     /// Prevents a transfer to the preferred leader until the guard is dropped.

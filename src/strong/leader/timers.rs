@@ -24,7 +24,7 @@ impl<R: Runtime> LeaderService<R> {
     pub(in crate::strong) async fn timer_loop(&self) {
         while self.ctx.ensure_running().is_ok() {
             let changed = self.ctx.state.next_timer_changed();
-            let Some(due) = self.ctx.state.next_timer() else {
+            let Some(fires_at) = self.ctx.state.next_timer() else {
                 changed.await;
                 continue;
             };
@@ -33,13 +33,13 @@ impl<R: Runtime> LeaderService<R> {
                 // Without this, the duration of a full outage would not count towards the timer.
                 self.clock_sync.sync_clocks(true).await;
             }
-            let remaining = due - self.ctx.clock.peek(self.ctx.stats.now_us());
+            let remaining = fires_at - self.ctx.clock.peek(self.ctx.stats.now_us());
             if !remaining.is_zero() {
                 drop(R::timeout(remaining.min(SLEEP_MAX), changed).await);
             } else if !is_leader {
                 // The leader will normally have fired the timer by then.
                 drop(R::timeout(self.ctx.config.heartbeat, changed).await);
-            } else if self.ctx.state.time().is_none() {
+            } else if self.ctx.state.cluster_time().is_none() {
                 // Cluster time is enabled soon after the first proposal, if all members support it.
                 let deadline = R::Instant::now() + self.ctx.config.request_timeout;
                 drop(self.version_gate.prepare_to_propose(deadline).await);

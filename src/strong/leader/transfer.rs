@@ -32,19 +32,19 @@ pub(in crate::strong) struct LeaderTransfer {
     /// Whether the application uses leader tasks.
     pub(super) has_leader_tasks: AtomicBool,
     /// The last term in which this node transferred leadership, or 0 if no term is blocked.
-    term: AtomicU64,
+    blocked_term: AtomicU64,
 }
 
 impl LeaderTransfer {
     /// Blocks leader tasks in `term`, ahead of a transfer.
-    pub(super) fn prepare(&self, term: u64) -> PendingLeaderTransfer<'_> {
-        self.term.store(term, Relaxed);
+    pub(super) fn block_leader_tasks(&self, term: u64) -> PendingLeaderTransfer<'_> {
+        self.blocked_term.store(term, Relaxed);
         PendingLeaderTransfer(Some(self))
     }
 
     /// Whether a leader task may run in `term`.
     pub(super) fn allows_leader_task(&self, term: u64) -> bool {
-        term > self.term.load(Relaxed)
+        term > self.blocked_term.load(Relaxed)
     }
 }
 
@@ -60,7 +60,7 @@ impl PendingLeaderTransfer<'_> {
 
 impl Drop for PendingLeaderTransfer<'_> {
     fn drop(&mut self) {
-        self.0.inspect(|transfer| transfer.term.store(0, Relaxed));
+        self.0.inspect(|transfer| transfer.blocked_term.store(0, Relaxed));
     }
 }
 
@@ -114,14 +114,14 @@ impl<R: Runtime> LeaderService<R> {
         }
     }
 
-    /// Polls `node` until it reports that it is the leader. The local metrics show a new leader
+    /// Polls `node_id` until it reports that it is the leader. The local metrics show a new leader
     /// only after this node has persisted its vote, and its disk may be stalled.
-    async fn poll_until_leader(&self, node: u64) {
+    async fn poll_until_leader(&self, node_id: u64) {
         loop {
             R::sleep(self.ctx.config.heartbeat).await;
-            let Some(member) = self.ctx.membership().get_node(&node).cloned() else { continue };
-            if let Ok(Some(status)) = self.ctx.fetch_status(node, &member).await
-                && status.leader == Some(node)
+            let Some(member) = self.ctx.membership().get_node(&node_id).cloned() else { continue };
+            if let Ok(Some(status)) = self.ctx.fetch_status(node_id, &member).await
+                && status.leader == Some(node_id)
             {
                 return;
             }
@@ -148,7 +148,7 @@ impl<R: Runtime> LeaderService<R> {
         let mut metrics = self.ctx.raft.metrics();
         let committed = metrics.borrow_watched().local_committed;
         loop {
-            let (matched, last) = {
+            let (matched, last_index) = {
                 let metrics = metrics.borrow_watched();
                 let matched = metrics.replication.as_ref().and_then(|all| all.get(&node).copied());
                 (matched.flatten(), metrics.last_log_index)
@@ -157,8 +157,9 @@ impl<R: Runtime> LeaderService<R> {
                 return Ok(());
             }
             if !matches!(R::timeout_at(deadline, metrics.changed()).await, Ok(Ok(()))) {
-                let next = |index: Option<u64>| index.map_or(0, |index| index + 1);
-                let lag = next(last).saturating_sub(next(matched.map(|id| id.index)));
+                let next_index = |index: Option<u64>| index.map_or(0, |index| index + 1);
+                let lag =
+                    next_index(last_index).saturating_sub(next_index(matched.map(|id| id.index)));
                 return Err(Error::refused(
                     ErrorCode::NotNow,
                     match matched {

@@ -90,8 +90,8 @@ impl<R: Runtime> AddressTracker<R> {
         if membership.get_node(&node_id).is_none() {
             return false;
         }
-        let moved = self.ctx.changed_address();
-        if let Some(new_addr) = moved {
+        let changed_addr = self.ctx.changed_address();
+        if let Some(new_addr) = changed_addr {
             notified.clear();
             // The leader itself may have moved.
             self.verify_and_redirect(node_id, self.ctx.identity.disk, new_addr).await;
@@ -99,7 +99,7 @@ impl<R: Runtime> AddressTracker<R> {
         let peers =
             membership.nodes().filter(|(node, _)| **node != node_id && !notified.contains(*node));
         let calls = peers.map(|(node, member)| async {
-            let moves = self
+            let known_moves = self
                 .announce_address_to(
                     *node,
                     member,
@@ -112,7 +112,7 @@ impl<R: Runtime> AddressTracker<R> {
                 .cluster_meta
                 .peers
                 .get(node)
-                .filter(|_| moves.is_none() && moved.is_some())
+                .filter(|_| known_moves.is_none() && changed_addr.is_some())
             {
                 Some(addr) => {
                     // Verify the address before announcing. The announcement can confirm the peer's
@@ -120,15 +120,16 @@ impl<R: Runtime> AddressTracker<R> {
                     self.verify_and_redirect(*node, member.disk, addr).await;
                     (*node, self.announce_address_to(*node, member, addr).await)
                 }
-                None => (*node, moves),
+                None => (*node, known_moves),
             }
         });
         let responses = join_all(calls).await;
         let responder = |response: &(u64, Option<Peers>)| response.1.as_ref().map(|_| response.0);
         notified.extend(responses.iter().filter_map(responder));
-        let all_responded = responses.iter().all(|(_, moves)| moves.is_some());
+        let all_responded = responses.iter().all(|(_, known_moves)| known_moves.is_some());
         // Two members that moved at the same time find each other through a third.
-        let reported_moves = responses.into_iter().filter_map(|(_, moves)| moves).flatten();
+        let reported_moves =
+            responses.into_iter().filter_map(|(_, known_moves)| known_moves).flatten();
         // Injected bug `MoversApart`: ignore the address changes that peers report.
         for (node, addr) in
             reported_moves.filter(|(node, _)| *node != node_id && !bug_injected(Bug::MoversApart))
@@ -137,7 +138,7 @@ impl<R: Runtime> AddressTracker<R> {
                 self.verify_and_redirect(node, member.disk, &addr).await;
             }
         }
-        moved.is_none() && all_responded
+        changed_addr.is_none() && all_responded
     }
 
     /// Announces this node's address to the member at `addr`. If the member responds, returns the
@@ -153,7 +154,7 @@ impl<R: Runtime> AddressTracker<R> {
             ..self.prober.probe_request(0)
         };
         match self.prober.send_probe(node, addr, codec::encode(&request)).await {
-            Ok(info) if info.disk == member.disk => {
+            Ok(info) if info.disk_id == member.disk => {
                 // Confirm only the address in use. A new one must be verified first.
                 if self.ctx.transport.resolve(node, &member.addr) == addr {
                     self.ctx.transport.confirm_address(node, info.incarnation);
@@ -174,33 +175,34 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// Verifies that a member has moved to `addr`, and if so redirects its RPCs there.
-    pub(in crate::strong) async fn verify_and_redirect(&self, node: u64, disk: u64, addr: &str) {
+    pub(in crate::strong) async fn verify_and_redirect(&self, node: u64, disk_id: u64, addr: &str) {
         let Some(member) = self.ctx.membership().get_node(&node).cloned() else { return };
         let old_addr = self.ctx.transport.resolve(node, &member.addr);
         // Injected bug `MoveIgnored`: keep using the old address.
-        if member.disk != disk || old_addr == addr || bug_injected(Bug::MoveIgnored) {
+        if member.disk != disk_id || old_addr == addr || bug_injected(Bug::MoveIgnored) {
             return;
         }
-        let same_disk = |probe: &NodeInfo| probe.disk == disk;
-        let Some(at_new) = self.prober.probe_node(node, addr).await.ok().filter(same_disk) else {
+        let same_disk = |probe: &NodeInfo| probe.disk_id == disk_id;
+        let Some(new_addr_info) = self.prober.probe_node(node, addr).await.ok().filter(same_disk)
+        else {
             return;
         };
         match self.prober.probe_node(node, &old_addr).await.ok().filter(same_disk) {
             // One process is reachable at both addresses.
-            Some(at_old) if at_old.incarnation == at_new.incarnation => {
-                self.ctx.transport.confirm_address(node, at_old.incarnation);
+            Some(old_addr_info) if old_addr_info.incarnation == new_addr_info.incarnation => {
+                self.ctx.transport.confirm_address(node, old_addr_info.incarnation);
             }
             // Two processes run with the same disk ID, so the one at the new address is a clone.
             Some(_) => {
-                self.ctx.transport.record_clone(node, at_new.incarnation);
+                self.ctx.transport.record_clone(node, new_addr_info.incarnation);
                 drop(
                     self.warn_of_clone(node, &format!("is running at both {old_addr} and {addr}")),
                 );
             }
-            None if self.ctx.transport.can_redirect(node, at_new.incarnation) => {
+            None if self.ctx.transport.can_redirect(node, new_addr_info.incarnation) => {
                 tracing::info!(node, from = old_addr, to = addr, "member address changed");
                 self.ctx.transport.record_move(node, &old_addr, addr);
-                self.ctx.transport.confirm_address(node, at_new.incarnation);
+                self.ctx.transport.confirm_address(node, new_addr_info.incarnation);
             }
             None => {
                 tracing::warn!(
@@ -243,7 +245,7 @@ impl<R: Runtime> AddressTracker<R> {
         // known address.
         let addr = self.ctx.transport.resolve(node, &member.addr);
         if let Ok(info) = self.prober.probe_node(node, &addr).await
-            && info.disk == member.disk
+            && info.disk_id == member.disk
             && ![0, incarnation].contains(&info.incarnation)
         {
             self.ctx.transport.record_clone(node, incarnation);
@@ -267,18 +269,18 @@ impl<R: Runtime> AddressTracker<R> {
     pub(in crate::strong) async fn commit_address_changes(&self) {
         for (node, addr) in self.ctx.transport.moved_members() {
             // Without this lock, a member that is being removed could become a member again.
-            let _guard = self.ctx.conf_change_lock.lock().await;
+            let _guard = self.ctx.membership_change_lock.lock().await;
             let member = self.ctx.membership().get_node(&node).cloned();
             let Some(Member { disk, addr: old_addr }) = member.filter(|member| member.addr != addr)
             else {
                 continue;
             };
-            let is_at = async |addr: &str| {
-                self.prober.probe_node(node, addr).await.is_ok_and(|info| info.disk == disk)
+            let responds_at = async |addr: &str| {
+                self.prober.probe_node(node, addr).await.is_ok_and(|info| info.disk_id == disk)
             };
-            if !is_at(&addr).await {
+            if !responds_at(&addr).await {
                 // The member may have moved back and announced that to a different node.
-                if is_at(&old_addr).await {
+                if responds_at(&old_addr).await {
                     self.ctx.transport.record_move(node, &addr, &old_addr);
                 }
                 continue;

@@ -90,9 +90,9 @@ impl<R: Runtime> MembershipService<R> {
         }
     }
 
-    /// Waits until `leader` has lost leadership and has had time to send its response.
-    async fn wait_for_leader_loss(&self, leader: u64) {
-        while self.ctx.live_leader() == Some(leader) {
+    /// Waits until `leader_id` has lost leadership and has had time to send its response.
+    async fn wait_for_leader_loss(&self, leader_id: u64) {
+        while self.ctx.live_leader() == Some(leader_id) {
             R::sleep(POLL_INTERVAL).await;
         }
         R::sleep(leader_timeout(&self.ctx.config)).await;
@@ -108,14 +108,15 @@ impl<R: Runtime> MembershipService<R> {
         if !matches!(self.ctx.leader(), Leader::Local) {
             return Err(Error::NotLeader { leader: None });
         }
-        let short_deadline = self.ctx.request_deadline(deadline);
+        let step_deadline = self.ctx.request_deadline(deadline);
         // A new leader may not have applied the latest removals, and a deposed leader may not know
         // that it was replaced.
-        self.barrier.read_barrier(random_request_id::<R>(), short_deadline).await?;
+        self.barrier.read_barrier(random_request_id::<R>(), step_deadline).await?;
         tracing::info!(?order, "executing admin operation");
         let (precondition, order) = MembershipPrecondition::split(order);
-        let stored = |node| self.ctx.membership().get_node(&node).map(|member| member.addr.clone());
-        let order = order.with_valid_address(&*self.ctx.transport, stored)?;
+        let registered_addr =
+            |node| self.ctx.membership().get_node(&node).map(|member| member.addr.clone());
+        let order = order.with_valid_address(&*self.ctx.transport, registered_addr)?;
         let precondition = &precondition;
         precondition.check(self.ctx.membership().nodes().map(|(node, _)| *node))?;
         match order {
@@ -148,7 +149,7 @@ impl<R: Runtime> MembershipService<R> {
                             ChangeMembers::RemoveVoters([node].into()),
                             false,
                             precondition,
-                            short_deadline,
+                            step_deadline,
                         )
                         .await
                     }
@@ -157,7 +158,7 @@ impl<R: Runtime> MembershipService<R> {
                             ChangeMembers::RemoveNodes([node].into()),
                             false,
                             precondition,
-                            short_deadline,
+                            step_deadline,
                         )
                         .await
                     }
@@ -207,7 +208,7 @@ impl<R: Runtime> MembershipService<R> {
                 .map_err(|e| precondition.promotion_error(e, node))
             }
             AdminRequest::TransferLeadership { to } => {
-                self.leadership.transfer_leader(to, short_deadline).await
+                self.leadership.transfer_leader(to, step_deadline).await
             }
             AdminRequest::Recover { .. } => Err(Error::refused(
                 ErrorCode::Misconfigured,
@@ -273,20 +274,20 @@ impl<R: Runtime> MembershipService<R> {
         }
     }
 
-    /// Counts the responsive voters other than `node`, including this leader, and lists the
+    /// Counts the responsive voters other than `node_id`, including this leader, and lists the
     /// unresponsive ones.
-    fn remaining_voters(&self, node: u64) -> (usize, Vec<u64>) {
+    fn remaining_voters(&self, node_id: u64) -> (usize, Vec<u64>) {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         let is_responsive = |voter: &u64| {
             *voter == self.ctx.identity.node || self.ctx.is_responsive(&metrics, *voter)
         };
-        let remaining = metrics.membership_config.voter_ids().filter(|voter| *voter != node);
+        let remaining = metrics.membership_config.voter_ids().filter(|voter| *voter != node_id);
         let (responsive, missing): (Vec<u64>, Vec<u64>) = remaining.partition(is_responsive);
         (responsive.len(), missing)
     }
 
-    /// Commits a membership change, through joint consensus if the voters change. If `retain` is
+    /// Commits a membership change, through joint consensus if the voters change. If `retain_as_learner` is
     /// set, a voter that the change removes stays in the cluster as a learner.
     ///
     /// openraft's errors do not show which step failed, so after one, the change may be partly or
@@ -294,7 +295,7 @@ impl<R: Runtime> MembershipService<R> {
     pub(super) async fn change_membership(
         &self,
         change: ChangeMembers<u64, Member>,
-        retain: bool,
+        retain_as_learner: bool,
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
     ) -> Result<(), Error> {
@@ -305,7 +306,7 @@ impl<R: Runtime> MembershipService<R> {
         }
         loop {
             let attempt = async {
-                let _guard = self.ctx.conf_change_lock.lock().await;
+                let _guard = self.ctx.membership_change_lock.lock().await;
                 self.barrier.wait_for_commit_in_term(deadline).await?;
                 let current = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
                 // Injected bug `ExpectedOnce`: do not recheck the precondition at each step.
@@ -318,7 +319,10 @@ impl<R: Runtime> MembershipService<R> {
                     Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
                 let unchanged = (!precondition.is_unconditional()).then_some(unchanged);
                 Ok::<_, Error>(
-                    self.ctx.raft.change_membership_if(change.clone(), retain, unchanged).await,
+                    self.ctx
+                        .raft
+                        .change_membership_if(change.clone(), retain_as_learner, unchanged)
+                        .await,
                 )
             };
             let result = match R::timeout_at(deadline, attempt).await {

@@ -48,7 +48,7 @@ impl<R: Runtime> MembershipService<R> {
         let probe = self.prober.probe_node(node, addr).await?;
         self.check_joiner_version(node, role, &probe)?;
         self.schema_checker.check_joiner_schema(node, addr, &probe).await?;
-        let member = Member { addr: addr.to_owned(), disk: probe.disk };
+        let member = Member { addr: addr.to_owned(), disk: probe.disk_id };
         match self.ctx.membership().get_node(&node) {
             Some(existing) if *existing != member => {
                 return Err(Error::invalid(format!(
@@ -106,23 +106,25 @@ impl<R: Runtime> MembershipService<R> {
         role: JoinRole,
         probe: &NodeInfo,
     ) -> Result<(), Error> {
-        let has_version = self.ctx.state.with_summary(|state| state.versioned)?;
-        let has_tokens = self
+        let has_version = self.ctx.state.with_summary(|state| state.has_cluster_version)?;
+        let has_tokens_or_key_retention = self
             .ctx
             .state
             .with_summary(|state| state.fencing_token > 0 || state.has_key_retention)?;
         let has_read_replicas = role == JoinRole::ReadReplica
             || self.ctx.state.with_summary(|state| !state.read_replicas.is_empty())?;
-        let cluster_release = self.ctx.state.version().map_or(0, |version| version.release);
+        let cluster_release = self.ctx.state.version().map_or(0, |version| version.app_version);
         // Infer the build's features from the fields that it reports: the application version
         // implies versioned entries, the wall clock implies timestamps, and `moved_peers` implies
         // fencing tokens and the expiry of idempotency keys.
-        let outdated = match probe.release {
+        let outdated = match probe.app_version {
             None if has_version => "an older sixbells build".into(),
-            _ if probe.wall_time_ms.is_none() && self.ctx.state.time().is_some() => {
+            _ if probe.wall_time_ms.is_none() && self.ctx.state.cluster_time().is_some() => {
                 "an older sixbells build".into()
             }
-            _ if probe.moved_peers.is_none() && has_tokens => "an older sixbells build".into(),
+            _ if probe.moved_peers.is_none() && has_tokens_or_key_retention => {
+                "an older sixbells build".into()
+            }
             _ if probe.protocol_version < READ_REPLICA_PROTOCOL && has_read_replicas => {
                 "an older sixbells build".into()
             }
@@ -156,12 +158,12 @@ impl<R: Runtime> MembershipService<R> {
                 .contains_key(&node)
         };
         let mut round_start = R::Instant::now();
-        let mut target = applied()?;
+        let mut target_log_id = applied()?;
         let mut response_deadline = self.ctx.request_deadline(deadline);
         let mut is_first_probe = true;
         let reason = loop {
             match self.prober.probe_node(node, addr).await {
-                Ok(probe) if probe.applied >= target => {
+                Ok(probe) if probe.applied >= target_log_id => {
                     // Success on the first probe of a round always counts: on a slow network, the
                     // probe alone can exceed the election timeout.
                     if is_first_probe
@@ -169,7 +171,8 @@ impl<R: Runtime> MembershipService<R> {
                     {
                         return Ok(());
                     }
-                    (round_start, target, is_first_probe) = (R::Instant::now(), applied()?, true);
+                    (round_start, target_log_id, is_first_probe) =
+                        (R::Instant::now(), applied()?, true);
                     if round_start < deadline {
                         continue;
                     }

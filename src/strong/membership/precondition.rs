@@ -31,9 +31,9 @@ impl MembershipPrecondition {
             AdminRequest::Replace { lost, node, .. } => (Some(node), Some(lost)),
             _ => (None, None),
         };
-        let between: BTreeSet<u64> = members.iter().copied().chain(added).collect();
-        let after = between.iter().copied().filter(|node| Some(*node) != removed).collect();
-        (Self(Some([members, between, after])), *op)
+        let after_add: BTreeSet<u64> = members.iter().copied().chain(added).collect();
+        let after = after_add.iter().copied().filter(|node| Some(*node) != removed).collect();
+        (Self(Some([members, after_add, after])), *op)
     }
 
     pub(super) fn is_unconditional(&self) -> bool {

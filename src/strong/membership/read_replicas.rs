@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 
 use super::MembershipService;
 use crate::{
-    command::proposal::{Origin, Proposal},
+    command::proposal::{Proposal, ProposalKind},
     error::Error,
     error_code::ErrorCode,
     runtime::Runtime,
@@ -26,27 +26,28 @@ use crate::{
 pub(super) const READ_REPLICA_PROTOCOL: u16 = 11;
 
 impl<R: Runtime> MembershipService<R> {
-    /// Commits the entry that marks `node` as a read replica.
+    /// Commits the entry that marks `node_id` as a read replica.
     pub(super) async fn mark_read_replica(
         &self,
-        node: u64,
+        node_id: u64,
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let deadline = self.ctx.request_deadline(deadline);
         // The cluster version must be the first proposal in the log.
         self.version_gate.prepare_to_propose(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
-        let _guard = self.ctx.conf_change_lock.lock().await;
-        let marked = self.ctx.state.with_summary(|state| state.read_replicas.clone())?;
+        let _guard = self.ctx.membership_change_lock.lock().await;
+        let replica_ids = self.ctx.state.with_summary(|state| state.read_replicas.clone())?;
         // Injected bug `ReaderUnnoted`: do not log the marker.
-        if marked.contains(&node) || bug_injected(Bug::ReaderUnnoted) {
+        if replica_ids.contains(&node_id) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());
         }
         // An earlier marker already proves that all members can decode one.
-        if marked.is_empty() {
+        if replica_ids.is_empty() {
             self.check_read_replica_support().await?;
         }
-        let marker = Proposal::new(random_request_id::<R>(), Origin::MarkLearner { node }, &[]);
+        let marker =
+            Proposal::new(random_request_id::<R>(), ProposalKind::MarkLearner { node_id }, &[]);
         match R::timeout_at(deadline, self.proposals.submit(vec![marker], self.ctx.stats.now_us()))
             .await
         {

@@ -60,48 +60,48 @@ impl RedirectingTransport {
     }
 
     /// The member's latest known incarnation, or 0 if none is known.
-    pub(super) fn latest_incarnation(&self, node: u64) -> u64 {
-        self.members().get(&node).map_or(0, |member| member.incarnation)
+    pub(super) fn latest_incarnation(&self, node_id: u64) -> u64 {
+        self.members().get(&node_id).map_or(0, |member| member.incarnation)
     }
 
     /// Records an incarnation of a member.
-    pub(super) fn record_incarnation(&self, node: u64, incarnation: u64) {
+    pub(super) fn record_incarnation(&self, node_id: u64, incarnation: u64) {
         let mut members = self.members();
-        let member = members.entry(node).or_default();
+        let member = members.entry(node_id).or_default();
         member.incarnation = member.incarnation.max(incarnation);
     }
 
     /// Records that this incarnation responded at the member's known address.
-    pub(in crate::strong) fn confirm_address(&self, node: u64, incarnation: u64) {
-        self.record_incarnation(node, incarnation);
-        self.members().entry(node).or_default().confirmed_incarnation = incarnation;
+    pub(in crate::strong) fn confirm_address(&self, node_id: u64, incarnation: u64) {
+        self.record_incarnation(node_id, incarnation);
+        self.members().entry(node_id).or_default().confirmed_incarnation = incarnation;
     }
 
     /// Records that this incarnation runs on a copy of the member's data directory.
-    pub(in crate::strong) fn record_clone(&self, node: u64, incarnation: u64) {
-        self.members().entry(node).or_default().clones.insert(incarnation);
+    pub(in crate::strong) fn record_clone(&self, node_id: u64, incarnation: u64) {
+        self.members().entry(node_id).or_default().clones.insert(incarnation);
     }
 
-    pub(super) fn is_clone(&self, node: u64, incarnation: u64) -> bool {
-        self.members().get(&node).is_some_and(|member| member.clones.contains(&incarnation))
+    pub(super) fn is_clone(&self, node_id: u64, incarnation: u64) -> bool {
+        self.members().get(&node_id).is_some_and(|member| member.clones.contains(&incarnation))
     }
 
     /// Whether this incarnation, found at a new address, can be the member itself. Incarnation 0
     /// means unknown and is accepted.
-    pub(super) fn can_redirect(&self, node: u64, incarnation: u64) -> bool {
+    pub(super) fn can_redirect(&self, node_id: u64, incarnation: u64) -> bool {
         let members = self.members();
         let is_newer = |member: &MemberLocation| {
             incarnation >= member.incarnation
                 && incarnation > member.confirmed_incarnation
                 && !member.clones.contains(&incarnation)
         };
-        incarnation == 0 || members.get(&node).is_none_or(is_newer)
+        incarnation == 0 || members.get(&node_id).is_none_or(is_newer)
     }
 
     /// Redirects a member's RPCs to a new address.
-    pub(super) fn record_move(&self, node: u64, from: &str, to: &str) {
+    pub(super) fn record_move(&self, node_id: u64, from: &str, to: &str) {
         let mut members = self.members();
-        let member = members.entry(node).or_default();
+        let member = members.entry(node_id).or_default();
         member.old_addrs.retain(|old| old != to);
         member.old_addrs.push(from.to_owned());
         member.new_addr = Some(to.to_owned());
@@ -109,11 +109,14 @@ impl RedirectingTransport {
     }
 
     /// Maps a member's address in the current or an older membership to its actual address.
-    pub(in crate::strong) fn resolve(&self, node: u64, expected: &str) -> String {
+    pub(in crate::strong) fn resolve(&self, node_id: u64, registered_addr: &str) -> String {
         let members = self.members();
-        let member =
-            members.get(&node).filter(|member| member.old_addrs.iter().any(|old| old == expected));
-        member.and_then(|member| member.new_addr.clone()).unwrap_or_else(|| expected.to_owned())
+        let member = members
+            .get(&node_id)
+            .filter(|member| member.old_addrs.iter().any(|old| old == registered_addr));
+        member
+            .and_then(|member| member.new_addr.clone())
+            .unwrap_or_else(|| registered_addr.to_owned())
     }
 
     /// The members that have moved, with their new addresses.
@@ -160,7 +163,7 @@ impl Transport for RedirectingTransport {
 
     fn call_explained<'a>(
         &'a self,
-        cluster: u64,
+        cluster_id: u64,
         to: &'a Peer,
         lane: Lane,
         request: Message,
@@ -168,9 +171,9 @@ impl Transport for RedirectingTransport {
     ) -> BoxFuture<'a, Result<Message, RpcError>> {
         match self.redirect(to) {
             Some(to) => Box::pin(async move {
-                self.inner.call_explained(cluster, &to, lane, request, timeout).await
+                self.inner.call_explained(cluster_id, &to, lane, request, timeout).await
             }),
-            None => self.inner.call_explained(cluster, to, lane, request, timeout),
+            None => self.inner.call_explained(cluster_id, to, lane, request, timeout),
         }
     }
 

@@ -23,7 +23,7 @@ pub(in crate::strong) struct HeartbeatFastPath(Mutex<Option<FlushProgress>>);
 /// This follower's progress under one leader.
 #[derive(Debug)]
 struct FlushProgress {
-    leader: Vote,
+    leader_vote: Vote,
     /// The last entry received, which may not be durable yet.
     received: Option<LogId>,
     /// The last entry that was acknowledged as durable.
@@ -31,34 +31,42 @@ struct FlushProgress {
 }
 
 impl HeartbeatFastPath {
-    /// Records a request whose entries follow `prev` and end at `last`. Returns whether it is a
+    /// Records a request whose entries follow `prev_log_id` and end at `last_log_id`. Returns whether it is a
     /// heartbeat that would needlessly wait for the disk.
     pub(in crate::strong) fn on_append(
         &self,
-        leader: Vote,
-        prev: Option<LogId>,
-        last: Option<LogId>,
+        leader_vote: Vote,
+        prev_log_id: Option<LogId>,
+        last_log_id: Option<LogId>,
     ) -> bool {
         let mut progress = self.lock();
-        let Some(progress) = progress.as_mut().filter(|progress| progress.leader == leader) else {
+        let Some(progress) =
+            progress.as_mut().filter(|progress| progress.leader_vote == leader_vote)
+        else {
             return false;
         };
-        progress.received = progress.received.max(last);
+        progress.received = progress.received.max(last_log_id);
         // The request has no entries, refers only to durable ones, and a later entry is being
         // flushed.
-        last.is_none() && prev <= progress.acknowledged && progress.acknowledged < progress.received
+        last_log_id.is_none()
+            && prev_log_id <= progress.acknowledged
+            && progress.acknowledged < progress.received
     }
 
-    /// Records that the log was acknowledged to `leader` as durable up to `last`.
-    pub(in crate::strong) fn record_ack(&self, leader: Vote, last: Option<LogId>) {
+    /// Records that the log was acknowledged to `leader_vote` as durable up to `last_log_id`.
+    pub(in crate::strong) fn record_ack(&self, leader_vote: Vote, last_log_id: Option<LogId>) {
         match &mut *self.lock() {
-            Some(progress) if progress.leader == leader => {
-                progress.acknowledged = progress.acknowledged.max(last);
+            Some(progress) if progress.leader_vote == leader_vote => {
+                progress.acknowledged = progress.acknowledged.max(last_log_id);
             }
             // Ignore a late acknowledgement to an earlier leader.
-            Some(progress) if progress.leader > leader => {}
+            Some(progress) if progress.leader_vote > leader_vote => {}
             progress => {
-                *progress = Some(FlushProgress { leader, received: last, acknowledged: last });
+                *progress = Some(FlushProgress {
+                    leader_vote,
+                    received: last_log_id,
+                    acknowledged: last_log_id,
+                });
             }
         }
     }

@@ -249,7 +249,7 @@ mod tests {
     use crate::{
         command::{
             batch::ProposalBatch,
-            proposal::{Origin, Proposal},
+            proposal::{Proposal, ProposalKind},
         },
         runtime::TokioRuntime,
         storage::{LogEngine, open_log},
@@ -263,7 +263,7 @@ mod tests {
         const BYTES: usize = 24 << 10;
         let dir = tempfile::tempdir().unwrap();
         let store = open_log(LogEngine::Wal, dir.path()).unwrap();
-        let origin = || Origin::Session { session: 1, sequence: 1, floor: 0 };
+        let origin = || ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 0 };
         let records = (0..1_000).map(|index| {
             let batch = ProposalBatch::new(&[&Proposal::new(1, origin(), &vec![0; BYTES])], None);
             let log_id = log_id_to_raft::<TokioRuntime>(LogId { term: 1, index });

@@ -47,26 +47,26 @@ impl<R: Runtime> MatchIndexGuard<R> {
     /// Returns the request's `prev_log_id` if the follower has acknowledged it to this leader.
     pub(in crate::strong) fn acked_prev(
         &self,
-        member: u64,
+        member_id: u64,
         request: &AppendRequest<R>,
     ) -> Option<LogId> {
         let prev = request.prev_log_id.as_ref()?;
         let acked = self.acked.lock();
-        let (vote, last) = acked.get(&member)?;
+        let (vote, last) = acked.get(&member_id)?;
         (*vote == request.vote && prev <= last).then(|| log_id_from_raft::<R>(prev))
     }
 
     /// Records that the follower has acknowledged all entries up to `last`.
     pub(in crate::strong) fn record_ack(
         &self,
-        member: u64,
+        member_id: u64,
         vote: &VoteOf<TypeConfig<R>>,
         last: LogIdOf<TypeConfig<R>>,
     ) {
         let mut recorded = self.acked.lock();
-        match recorded.get_mut(&member) {
+        match recorded.get_mut(&member_id) {
             Some((recorded, matched)) if recorded == vote => *matched = last.max(*matched),
-            _ => drop(recorded.insert(member, (*vote, last))),
+            _ => drop(recorded.insert(member_id, (*vote, last))),
         }
     }
 
@@ -74,7 +74,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     /// follower reports a conflict at an entry that it had acknowledged.
     pub(in crate::strong) fn on_reply(
         &self,
-        member: u64,
+        member_id: u64,
         request: &AppendRequest<R>,
         acked_prev: Option<LogId>,
         reply: &AppendResponse<R>,
@@ -82,16 +82,16 @@ impl<R: Runtime> MatchIndexGuard<R> {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let matched = match (reply, acked_prev) {
             (AppendEntriesResponse::Conflict, Some(entry)) => {
-                let lost = LogRegression { member, entry };
-                self.warnings.raise(WarningKind::LostEntries(member), lost.to_string());
-                return Err(lost);
+                let regression = LogRegression { member: member_id, entry };
+                self.warnings.raise(WarningKind::LostEntries(member_id), regression.to_string());
+                return Err(regression);
             }
             (AppendEntriesResponse::Success, _) => last,
             (AppendEntriesResponse::PartialSuccess(last), _) => *last,
             _ => None,
         };
         if let Some(last) = matched {
-            self.record_ack(member, &request.vote, last);
+            self.record_ack(member_id, &request.vote, last);
         }
         Ok(matched.as_ref().map(log_id_from_raft::<R>))
     }

@@ -49,7 +49,7 @@ pub(crate) struct RaftClientFactory<R: Runtime>(Arc<RaftNetworkContext<R>>);
 
 impl<R: Runtime> RaftClientFactory<R> {
     pub(crate) fn new(
-        id: u64,
+        node_id: u64,
         transport: Arc<dyn Transport>,
         config: Arc<Config>,
         cluster_meta: Arc<ClusterMeta>,
@@ -59,7 +59,7 @@ impl<R: Runtime> RaftClientFactory<R> {
         let (compaction, pre_vote_guard) = (store.compaction.clone(), store.pre_vote_guard.clone());
         let stats = store.stats.clone();
         Self(Arc::new(RaftNetworkContext {
-            id,
+            node_id,
             transport,
             config,
             cluster_meta,
@@ -77,7 +77,7 @@ impl<R: Runtime> RaftClientFactory<R> {
 
     fn client(&self, target: u64, member: &Member, append_lane: Lane) -> RaftPeerClient<R> {
         RaftPeerClient {
-            target,
+            target_id: target,
             peer: to_peer(target, member),
             append_lane,
             shared: self.0.clone(),
@@ -165,27 +165,29 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig<R>>, StreamingError<TypeConfig<R>>> {
         let shared = &self.shared;
-        let from = snapshot_sender::SnapshotSenderInfo {
-            node: shared.id,
+        let sender_info = snapshot_sender::SnapshotSenderInfo {
+            node_id: shared.node_id,
             vote: codec::encode(&vote).into(),
-            cluster: shared.cluster_meta.cluster_id(),
+            cluster_id: shared.cluster_meta.cluster_id(),
         };
         let (transport, file) = (&*shared.transport, snapshot.snapshot);
         let index = |file: &SnapshotFile| file.meta.last.map_or(0, |last| last.index);
         // Pin the log, so that the entries after the snapshot are not purged during the transfer.
         // Dropping this future releases the pin, even if openraft cancels the transfer.
         let log_pin =
-            shared.compaction.retention.start_transfer(self.target, shared.stats.now_us());
+            shared.compaction.retention.start_transfer(self.target_id, shared.stats.now_us());
         let sent = async {
             let transfer =
                 SnapshotTransfer::<R>::start(transport, &self.peer, &shared.config).await?;
-            let transfer = transfer.after_rejection(shared.stats.peer_disk_was_full(self.target));
+            let transfer =
+                transfer.after_rejection(shared.stats.peer_disk_was_full(self.target_id));
             log_pin.pin_after(index(&file));
             let file = shared.store.materialize_snapshot(file).await;
             let file =
                 file.map_err(|e| overloaded("disk", format!("cannot write a snapshot: {e}")))?;
-            let total = file.bytes;
-            let sent = transfer.send(from, file, |bytes| log_pin.record_progress(bytes, total));
+            let total_bytes = file.bytes;
+            let sent = transfer
+                .send(sender_info, file, |bytes| log_pin.record_progress(bytes, total_bytes));
             sent.await.map_err(|failure| match failure {
                 SnapshotSendError::Failed(error) => error,
                 SnapshotSendError::Corrupt(corruption) => {
@@ -199,7 +201,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
             Select2::First(_) => {}
             Select2::Second(Ok(_)) => {
                 log_pin.mark_delivered();
-                shared.stats.record_snapshot_sent(self.target);
+                shared.stats.record_snapshot_sent(self.target_id);
             }
             Select2::Second(Err(error)) => {
                 // Local corruption has its own warning. Corruption on the receiver arrives as
@@ -211,7 +213,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                     && error.code() != ErrorCode::Repairing
                 {
                     shared.stats.record_snapshot_failure(
-                        self.target,
+                        self.target_id,
                         error.code().because(error.nested_message()),
                     );
                 }
@@ -225,7 +227,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 if let Some(last) = snapshot.meta.last_log_id
                     && peer_vote == vote
                 {
-                    shared.match_guard.record_ack(self.target, &vote, last);
+                    shared.match_guard.record_ack(self.target_id, &vote, last);
                 }
                 Ok(SnapshotResponse::new(peer_vote))
             }

@@ -38,7 +38,7 @@ use crate::{
 
 /// The state shared by the Raft clients of all peers.
 pub(super) struct RaftNetworkContext<R: Runtime> {
-    pub(super) id: u64,
+    pub(super) node_id: u64,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) config: Arc<Config>,
     pub(super) cluster_meta: Arc<ClusterMeta>,
@@ -51,7 +51,7 @@ pub(super) struct RaftNetworkContext<R: Runtime> {
 
 /// A Raft RPC client for one peer. Replication and heartbeats use separate clients.
 pub(crate) struct RaftPeerClient<R: Runtime> {
-    pub(super) target: u64,
+    pub(super) target_id: u64,
     pub(super) peer: Peer,
     /// `Lane::Log` for replication, or `Lane::Control` for heartbeats.
     pub(super) append_lane: Lane,
@@ -71,7 +71,7 @@ impl<R: Runtime> RaftPeerClient<R> {
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let RaftNetworkContext { config, match_guard, stats, .. } = &*self.shared;
         let timeout = config.append_timeout;
-        let acked_prev = match_guard.acked_prev(self.target, request);
+        let acked_prev = match_guard.acked_prev(self.target_id, request);
         let (first, last) = (request.entries.first(), request.entries.last());
         let sent = first
             .zip(last)
@@ -86,7 +86,7 @@ impl<R: Runtime> RaftPeerClient<R> {
             )
             .await
         {
-            Ok(reply) => match match_guard.on_reply(self.target, request, acked_prev, &reply) {
+            Ok(reply) => match match_guard.on_reply(self.target_id, request, acked_prev, &reply) {
                 Ok(Some(last)) if self.record_progress(last) => {
                     let compacted = AnyError::error(
                         "the follower needs a snapshot: the entries it is missing are being \
@@ -98,7 +98,7 @@ impl<R: Runtime> RaftPeerClient<R> {
                     if let Some((entries, start_us)) = sent {
                         let end_us = stats.now_us();
                         stats.record_span(
-                            EntryStep::Replicated(self.target),
+                            EntryStep::Replicated(self.target_id),
                             entries,
                             start_us,
                             end_us,
@@ -123,7 +123,7 @@ impl<R: Runtime> RaftPeerClient<R> {
     /// Always `false` for heartbeats, which must continue.
     fn record_progress(&self, last: LogId) -> bool {
         self.append_lane == Lane::Log
-            && self.shared.compaction.retention.record_match_index(self.target, last.index)
+            && self.shared.compaction.retention.record_match_index(self.target_id, last.index)
     }
 
     /// Sends a Raft RPC and decodes its response.
@@ -147,14 +147,14 @@ impl<R: Runtime> RaftPeerClient<R> {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig<R>>> {
-        let header = RaftHeader { cluster: self.shared.cluster_meta.cluster_id(), prev_acked };
+        let header = RaftHeader { cluster_id: self.shared.cluster_meta.cluster_id(), prev_acked };
         let request = Message { kind, request: header.into(), body: codec::encode(request).into() };
         // In simulation, sometimes time out early.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => rpc::read_reply(&reply).map_err(|error| {
                 if matches!(error, Error::Stopped(_)) {
-                    self.shared.stats.record_peer_stopped(self.target, error.to_coded());
+                    self.shared.stats.record_peer_stopped(self.target_id, error.to_coded());
                 }
                 unreachable(&error)
             }),

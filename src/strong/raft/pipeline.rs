@@ -53,8 +53,8 @@ type AppendOutcome<R> = Result<StreamAppendResult<TypeConfig<R>>, RPCError<TypeC
 
 /// A reply, with the log range and size of its request.
 struct CompletedAppend<R: Runtime> {
-    prev: Option<LogIdOf<TypeConfig<R>>>,
-    last: Option<LogIdOf<TypeConfig<R>>>,
+    prev_log_id: Option<LogIdOf<TypeConfig<R>>>,
+    last_log_id: Option<LogIdOf<TypeConfig<R>>>,
     bytes: u64,
     reply: Reply<R>,
 }
@@ -67,7 +67,7 @@ struct DeferredAppend<R: Runtime> {
 
 /// A sleep, and the instant at which it ends.
 struct Timer<R: Runtime> {
-    at: R::Instant,
+    deadline: R::Instant,
     sleep: Pin<Box<R::Sleep>>,
 }
 
@@ -144,12 +144,12 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         });
         let bytes = bytes.sum();
         self.bytes_in_flight += bytes;
-        let prev = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+        let prev_log_id = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev_log_id);
         self.in_flight_meta.push_back((last, false));
         self.in_flight.push_back(Box::pin(async move {
             let reply = client.append(&request).await;
-            CompletedAppend { prev, last, bytes, reply }
+            CompletedAppend { prev_log_id, last_log_id: last, bytes, reply }
         }));
     }
 
@@ -163,10 +163,10 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
     /// Waits for the deadline, re-arming the timer if it was set for an earlier one.
     fn poll_deadline(&mut self, deadline: R::Instant, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            let new_timer = || Timer { at: deadline, sleep: Box::pin(R::sleep_until(deadline)) };
+            let new_timer = || Timer { deadline, sleep: Box::pin(R::sleep_until(deadline)) };
             let timer = self.timer.get_or_insert_with(new_timer);
             ready!(timer.sleep.poll_unpin(cx));
-            let reached = timer.at >= deadline;
+            let reached = timer.deadline >= deadline;
             self.timer = None;
             if reached {
                 return Poll::Ready(());
@@ -183,12 +183,12 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
 
     /// Converts a reply to a result for openraft, or returns `None` to suppress it.
     fn on_reply(&mut self, completed: CompletedAppend<R>) -> Option<AppendOutcome<R>> {
-        let CompletedAppend { prev, last, bytes, reply } = completed;
+        let CompletedAppend { prev_log_id, last_log_id: last, bytes, reply } = completed;
         self.bytes_in_flight -= bytes;
         let next_is_empty = self.in_flight_meta.pop_front().is_some_and(|(_, is_empty)| is_empty);
         // Injected bug `ReplyPassesForFresh`: let an old reply confirm a newer request.
         let suppress = next_is_empty && !bug_injected(Bug::ReplyPassesForFresh);
-        let result = reply.map(|reply| reply.into_stream_result(prev, last));
+        let result = reply.map(|reply| reply.into_stream_result(prev_log_id, last));
         if matches!(&result, Ok(Ok(matching)) if *matching == last) {
             return (!suppress).then_some(result);
         }

@@ -44,7 +44,7 @@ use crate::{
 pub(crate) struct PreVoteGuard<R: Runtime> {
     candidacy: Mutex<Option<Candidacy<R>>>,
     /// The expiry of a lease that this node may have granted before it restarted.
-    lease_ends: OnceLock<R::Instant>,
+    startup_lease_expiry: OnceLock<R::Instant>,
     /// The end of the period in which pre-votes are suppressed for a slow election.
     suppressed_until: Mutex<Option<R::Instant>>,
     /// Whether a vote request has timed out since this node last knew a leader.
@@ -64,14 +64,14 @@ struct Candidacy<R: Runtime> {
 struct CandidateRank {
     last_log_id: Option<LogId>,
     term: u64,
-    node: u64,
+    node_id: u64,
 }
 
 impl CandidateRank {
     fn from_request<R: Runtime>(request: &VoteRequest<TypeConfig<R>>) -> Self {
         let leader = request.vote.leader_id();
         let last_log_id = request.last_log_id.as_ref().map(log_id_from_raft::<R>);
-        Self { last_log_id, term: leader.term, node: leader.voted_for }
+        Self { last_log_id, term: leader.term, node_id: leader.voted_for }
     }
 }
 
@@ -79,7 +79,7 @@ impl<R: Runtime> Default for PreVoteGuard<R> {
     fn default() -> Self {
         Self {
             candidacy: Mutex::default(),
-            lease_ends: OnceLock::new(),
+            startup_lease_expiry: OnceLock::new(),
             suppressed_until: Mutex::default(),
             vote_timed_out: AtomicBool::new(false),
         }
@@ -102,21 +102,21 @@ impl Drop for PendingVote<'_> {
 }
 
 /// Whether the persisted vote shows that the node was a follower, and so may have granted a lease.
-fn was_follower(node: u64, vote: Option<Vote>) -> bool {
-    vote.is_some_and(|vote| vote.committed && vote.voted_for != node)
+fn was_follower(node_id: u64, vote: Option<Vote>) -> bool {
+    vote.is_some_and(|vote| vote.committed && vote.voted_for != node_id)
 }
 
 impl<R: Runtime> PreVoteGuard<R> {
     /// Starts the post-restart lease if the persisted `vote` requires one.
-    pub(crate) fn on_startup(&self, node: u64, vote: Option<Vote>, lease: Duration) {
-        if was_follower(node, vote) {
-            self.lease_ends.get_or_init(|| R::Instant::now() + lease);
+    pub(crate) fn on_startup(&self, node_id: u64, vote: Option<Vote>, lease: Duration) {
+        if was_follower(node_id, vote) {
+            self.startup_lease_expiry.get_or_init(|| R::Instant::now() + lease);
         }
     }
 
     /// Whether a leader may still rely on a lease that this node granted before it restarted.
     pub(in crate::strong) fn in_startup_lease(&self) -> bool {
-        self.lease_ends.get().is_some_and(|ends| R::Instant::now() < *ends)
+        self.startup_lease_expiry.get().is_some_and(|ends| R::Instant::now() < *ends)
     }
 
     /// Keeps this node from requesting or granting pre-votes for the given duration.

@@ -58,7 +58,7 @@ impl SlowVotePlan {
     /// Makes the plan from the duration of the vote's fsync, and from whether a vote request has
     /// timed out since this node last knew a leader.
     fn new(
-        node: u64,
+        node_id: u64,
         vote: Vote,
         fsync_time: Duration,
         vote_timed_out: bool,
@@ -67,15 +67,15 @@ impl SlowVotePlan {
         let is_slow = fsync_time > config.election_timeout.start / 2;
         let capped_fsync = fsync_time.min(config.append_timeout);
         let request_early =
-            vote.voted_for == node && !vote.committed && (is_slow || vote_timed_out);
+            vote.voted_for == node_id && !vote.committed && (is_slow || vote_timed_out);
         // An undecided election needs three more fsyncs in sequence: the voters persist their
         // votes, then the leader persists the result, and then the followers do. Once the vote is
         // committed, only the last one remains.
-        let fsyncs = if vote.committed { 1 } else { 3 };
+        let remaining_fsyncs = if vote.committed { 1 } else { 3 };
         Self {
             early_request_timeout: request_early
                 .then(|| config.append_timeout.max(2 * capped_fsync)),
-            suppress_for: if is_slow { fsyncs * capped_fsync } else { Duration::ZERO },
+            suppress_for: if is_slow { remaining_fsyncs * capped_fsync } else { Duration::ZERO },
         }
     }
 }
@@ -99,7 +99,7 @@ impl<R: Runtime> SlowDiskElection<R> {
         vote: &VoteOf<TypeConfig<R>>,
         fsync_time: Duration,
     ) {
-        let RaftNetworkContext { id, config, pre_vote_guard, .. } = &*self.shared;
+        let RaftNetworkContext { node_id: id, config, pre_vote_guard, .. } = &*self.shared;
         let vote_timed_out = pre_vote_guard.poll_vote_timeout(vote.committed);
         let plan =
             SlowVotePlan::new(*id, vote_from_raft::<R>(vote), fsync_time, vote_timed_out, config);
@@ -119,26 +119,27 @@ impl<R: Runtime> SlowDiskElection<R> {
     async fn request_votes(&self, vote: &VoteOf<TypeConfig<R>>, timeout: Duration) -> bool {
         let Some(metrics) = self.metrics.get() else { return false };
         let members = metrics.borrow_watched().membership_config.membership().clone();
-        let last = self.shared.store.log.state().last.map(log_id_to_raft::<R>);
-        let request = &VoteRequest::<TypeConfig<R>>::new(*vote, last);
-        let peers = members.voter_ids().filter(|voter| *voter != self.shared.id);
+        let last_log_id = self.shared.store.log.state().last.map(log_id_to_raft::<R>);
+        let request = &VoteRequest::<TypeConfig<R>>::new(*vote, last_log_id);
+        let peers = members.voter_ids().filter(|voter| *voter != self.shared.node_id);
         let peers =
             peers.filter_map(|voter| Some((voter, to_peer(voter, members.get_node(&voter)?))));
         let mut responses: FuturesUnordered<_> = peers
             .map(async |(target, peer)| {
                 let append_lane = Lane::Control;
                 let shared = self.shared.clone();
-                let voter = RaftPeerClient { target, peer, append_lane, shared };
+                let voter = RaftPeerClient { target_id: target, peer, append_lane, shared };
                 let response = voter.call(Lane::Control, Kind::Vote, request, timeout).await;
                 response
                     .is_ok_and(|response: VoteResponse<TypeConfig<R>>| response.vote_granted)
                     .then_some(target)
             })
             .collect();
-        let mut granted = vec![self.shared.id];
+        let mut granted = vec![self.shared.node_id];
         loop {
-            let mut sets = members.get_joint_config().iter();
-            if sets.all(|set| granted.iter().filter(|id| set.contains(id)).count() * 2 > set.len())
+            let mut voter_sets = members.get_joint_config().iter();
+            if voter_sets
+                .all(|set| granted.iter().filter(|id| set.contains(id)).count() * 2 > set.len())
             {
                 return true;
             }

@@ -86,7 +86,7 @@ pub(crate) struct ReplicatedState<R: Runtime> {
     applied: Option<LogId>,
     membership: StoredMembershipOf<TypeConfig<R>>,
     /// The IDs of all members that were ever removed.
-    removed: BTreeSet<u64>,
+    removed_node_ids: BTreeSet<u64>,
     /// The staging file that holds this state's tables until it replaces the node's table file, and
     /// whether the state came from a peer.
     staged_tables: Option<(Arc<TableStore>, bool)>,
@@ -99,11 +99,11 @@ pub(crate) struct ReplicatedState<R: Runtime> {
 pub(crate) struct StateSummary<R: Runtime> {
     applied: Option<LogId>,
     membership: Arc<StoredMembershipOf<TypeConfig<R>>>,
-    removed: Arc<BTreeSet<u64>>,
+    removed_node_ids: Arc<BTreeSet<u64>>,
     /// The number of open client sessions.
-    pub(in crate::strong) sessions: usize,
+    pub(in crate::strong) session_count: usize,
     /// The number of stored idempotency keys.
-    pub(in crate::strong) keys: usize,
+    pub(in crate::strong) idempotency_key_count: usize,
     /// The last fencing token issued to a leader task, or 0 if none has been issued.
     pub(in crate::strong) fencing_token: u64,
     /// Whether time-based retention of idempotency keys is enabled.
@@ -113,7 +113,7 @@ pub(crate) struct StateSummary<R: Runtime> {
     /// Every node that was ever marked as a read replica.
     pub(in crate::strong) read_replicas: Arc<BTreeSet<u64>>,
     /// Whether the cluster has a [`ClusterVersion`].
-    pub(in crate::strong) versioned: bool,
+    pub(in crate::strong) has_cluster_version: bool,
 }
 
 impl<R: Runtime> StateSummary<R> {
@@ -126,8 +126,8 @@ impl<R: Runtime> StateSummary<R> {
     }
 
     /// Whether a member with this ID was ever removed.
-    pub(in crate::strong) fn is_removed(&self, node: u64) -> bool {
-        self.removed.contains(&node)
+    pub(in crate::strong) fn is_removed(&self, node_id: u64) -> bool {
+        self.removed_node_ids.contains(&node_id)
     }
 
     /// Updates the summary. The sets only grow, so their lengths show whether they changed.
@@ -136,11 +136,11 @@ impl<R: Runtime> StateSummary<R> {
         if self.membership.log_id() != state.membership.log_id() {
             self.membership = Arc::new(state.membership.clone());
         }
-        if self.removed.len() != state.removed.len() {
-            self.removed = Arc::new(state.removed.clone());
+        if self.removed_node_ids.len() != state.removed_node_ids.len() {
+            self.removed_node_ids = Arc::new(state.removed_node_ids.clone());
         }
         let sessions = state.applier.sessions();
-        (self.sessions, self.keys) = (sessions.len(), sessions.key_count());
+        (self.session_count, self.idempotency_key_count) = (sessions.len(), sessions.key_count());
         self.fencing_token = state.applier.fencing_token();
         self.has_key_retention = state.applier.has_key_retention();
         if self.read_replicas.len() != state.applier.learners().len() {
@@ -148,7 +148,7 @@ impl<R: Runtime> StateSummary<R> {
         }
         self.keys_full_until = state.applier.keys_full_until();
         // Only a versioned cluster uses the compressed snapshot layout.
-        self.versioned = state.applier.layout() == SnapshotLayout::Compressed;
+        self.has_cluster_version = state.applier.layout() == SnapshotLayout::Compressed;
     }
 }
 
@@ -176,20 +176,20 @@ pub(crate) struct SharedState<R: Runtime> {
     /// The number of deduplicated retries, cached likewise.
     duplicates: AtomicU64,
     /// The timestamp of the last entry, or [`UNSET`] if no entry has had a timestamp yet.
-    time: AtomicU64,
+    cluster_time_ms: AtomicU64,
     /// When the state machine's next timer is due, or [`UNSET`] if no timer is pending.
-    next_timer: AtomicU64,
+    next_timer_ms: AtomicU64,
     next_timer_changed: Notify,
     /// The last index of a peer's snapshot that is ahead of openraft's applied index. It is
     /// normally 0, and [`UNSET`] while such a snapshot is being fetched.
-    skip_through: AtomicU64,
+    skip_through_index: AtomicU64,
     /// The decoded state of a received snapshot that openraft has yet to install.
-    staged: Mutex<Option<ReplicatedState<R>>>,
+    staged_state: Mutex<Option<ReplicatedState<R>>>,
     pub(crate) checkpointer: Arc<Checkpointer>,
     /// Whether any command has written to a table, even if there is no checkpoint yet.
     uses_tables: AtomicBool,
     /// How long the last clone of the state took.
-    clone_us: AtomicU64,
+    clone_duration_us: AtomicU64,
 }
 
 /// Queries run on a clone of the state only if cloning takes at most this long.
@@ -199,11 +199,11 @@ const CLONE_US_MAX: u64 = 100;
 const UNSET: u64 = u64::MAX;
 
 /// Encodes an optional time for storage in an atomic.
-fn to_bits(time: Option<Time>) -> u64 {
+fn time_to_bits(time: Option<Time>) -> u64 {
     time.map_or(UNSET, Time::as_millis)
 }
 
-fn from_bits(bits: u64) -> Option<Time> {
+fn time_from_bits(bits: u64) -> Option<Time> {
     (bits != UNSET).then_some(Time::from_millis(bits))
 }
 
@@ -260,18 +260,19 @@ impl<R: Runtime> SharedState<R> {
 
     fn new(checkpointer: Arc<Checkpointer>, state: ReplicatedState<R>) -> io::Result<Self> {
         let version = AtomicU64::new(state.applier.version().map_or(0, ClusterVersion::to_bits));
-        let (time, due) = (to_bits(state.applier.time()), to_bits(state.applier.due()));
+        let (time, next_timer_ms) =
+            (time_to_bits(state.applier.time()), time_to_bits(state.applier.next_timer_at()));
         let mut summary = StateSummary {
             applied: None,
             membership: Arc::default(),
-            removed: Arc::default(),
-            sessions: 0,
-            keys: 0,
+            removed_node_ids: Arc::default(),
+            session_count: 0,
+            idempotency_key_count: 0,
             fencing_token: 0,
             has_key_retention: false,
             keys_full_until: None,
             read_replicas: Arc::default(),
-            versioned: false,
+            has_cluster_version: false,
         };
         summary.refresh(&state);
         Ok(Self {
@@ -282,25 +283,25 @@ impl<R: Runtime> SharedState<R> {
             panic: PanicMessage::default(),
             version,
             duplicates: AtomicU64::new(0),
-            time: AtomicU64::new(time),
-            next_timer: AtomicU64::new(due),
+            cluster_time_ms: AtomicU64::new(time),
+            next_timer_ms: AtomicU64::new(next_timer_ms),
             next_timer_changed: Notify::new(),
-            skip_through: AtomicU64::new(0),
-            staged: Mutex::default(),
+            skip_through_index: AtomicU64::new(0),
+            staged_state: Mutex::default(),
             checkpointer,
             uses_tables: AtomicBool::new(false),
-            clone_us: AtomicU64::new(0),
+            clone_duration_us: AtomicU64::new(0),
         })
     }
 
     /// The timestamp of the last entry, or `None` if cluster time is not enabled yet.
-    pub(in crate::strong) fn time(&self) -> Option<Time> {
-        from_bits(self.time.load(Ordering::Relaxed))
+    pub(in crate::strong) fn cluster_time(&self) -> Option<Time> {
+        time_from_bits(self.cluster_time_ms.load(Ordering::Relaxed))
     }
 
     /// When the state machine's next timer is due.
     pub(in crate::strong) fn next_timer(&self) -> Option<Time> {
-        from_bits(self.next_timer.load(Ordering::Relaxed))
+        time_from_bits(self.next_timer_ms.load(Ordering::Relaxed))
     }
 
     /// Completes when the next timer's due time changes. Supports only one waiter.
@@ -333,10 +334,10 @@ impl<R: Runtime> SharedState<R> {
         }
         self.fail(ErrorCode::Unknown.because("it was shut down, and its tables are closed"));
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        let fresh = ReplicatedState::new(state.applier.fresh());
+        let fresh = ReplicatedState::new(state.applier.to_initial_state());
         let old = mem::replace(&mut *state, fresh);
         drop(state);
-        drop((old, self.staged().take()));
+        drop((old, self.lock_staged_state().take()));
         self.checkpointer.close();
     }
 
@@ -359,7 +360,7 @@ impl<R: Runtime> SharedState<R> {
     ) -> Result<T, Error> {
         let summary = self.summary.lock();
         match self.fault() {
-            _ if self.state.is_poisoned() => Err(panicked()),
+            _ if self.state.is_poisoned() => Err(state_panicked_error()),
             Some(reason) => Err(Error::Stopped(reason)),
             None => Ok(f(&summary)),
         }
@@ -388,7 +389,7 @@ impl<R: Runtime> SharedState<R> {
         f: impl FnOnce(&ReplicatedState<R>) -> T,
     ) -> Result<T, Error> {
         run_user_code(|| {
-            let state = self.state.read().map_err(|_poisoned| panicked())?;
+            let state = self.state.read().map_err(|_poisoned| state_panicked_error())?;
             // Check under the lock, or a mutation could fail halfway between the check and the
             // read.
             match self.fault() {
@@ -404,15 +405,16 @@ impl<R: Runtime> SharedState<R> {
     /// exception is a state that is slow to clone, since cloning would itself block commands.
     fn with_applier<T>(&self, f: impl FnOnce(Option<LogId>, &Applier) -> T) -> Result<T, Error> {
         let has_tables = self.checkpointer.has_tables() || self.uses_tables.load(Ordering::Relaxed);
-        let use_clone = has_tables && self.clone_us.load(Ordering::Relaxed) <= CLONE_US_MAX;
+        let use_clone =
+            has_tables && self.clone_duration_us.load(Ordering::Relaxed) <= CLONE_US_MAX;
         if !use_clone {
             return self.with_state(|state| f(state.applied, &state.applier));
         }
-        let (applied, reader) =
+        let (applied, applier_clone) =
             self.with_state(|state| (state.applied, state.applier.capture_for_query()))?;
         // Drop the clone inside the closure too: it may hold the last reference to a large file,
         // which is slow to delete.
-        Ok(run_user_code(move || f(applied, &reader)))
+        Ok(run_user_code(move || f(applied, &applier_clone)))
     }
 
     /// Like [`with_applier`](Self::with_applier), but turns the panic from a failed table read into
@@ -425,7 +427,7 @@ impl<R: Runtime> SharedState<R> {
             return self.with_applier(f);
         }
         let result = panic::catch_unwind(AssertUnwindSafe(|| self.with_applier(f)));
-        result.unwrap_or_else(|panic| match self.checkpointer.fault() {
+        result.unwrap_or_else(|panic| match self.checkpointer.fatal_error() {
             None => panic::resume_unwind(panic),
             Some(reason) => {
                 self.fail(reason.clone());
@@ -442,17 +444,17 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Evaluates a watched query. Returns its cursor, which is the log position and the hash of the
-    /// result. Also returns the encoded result if `wanted` accepts that cursor.
+    /// result. Also returns the encoded result if `needs_result` accepts that cursor.
     pub(in crate::strong) fn query_for_watch(
         &self,
         query: &[u8],
-        wanted: &dyn Fn(WatchCursor) -> bool,
+        needs_result: &dyn Fn(WatchCursor) -> bool,
     ) -> Result<(WatchCursor, Option<Bytes>), Error> {
         let evaluate = |applied: Option<LogId>, applier: &Applier| {
             let position = applied.map_or(0, |last| end_position(last.index));
-            let cursor = |digest| WatchCursor { position, digest };
-            let result = applier.poll_watch(query, &|digest| wanted(cursor(digest)));
-            result.map(|(digest, answer)| (cursor(digest), answer))
+            let cursor = |digest| WatchCursor { position, result_hash: digest };
+            let result = applier.poll_watch(query, &|digest| needs_result(cursor(digest)));
+            result.map(|(digest, query_result)| (cursor(digest), query_result))
         };
         // A panicking query must not affect the watchers of other queries.
         let result = catch_panic(|| self.try_with_applier(evaluate));
@@ -466,7 +468,8 @@ impl<R: Runtime> SharedState<R> {
             let started = R::Instant::now();
             let captured = state.capture();
             let elapsed_us = (R::Instant::now() - started).as_micros();
-            self.clone_us.store(u64::try_from(elapsed_us).unwrap_or(u64::MAX), Ordering::Relaxed);
+            self.clone_duration_us
+                .store(u64::try_from(elapsed_us).unwrap_or(u64::MAX), Ordering::Relaxed);
             captured
         };
         self.catch_panic(|| self.with_state(timed).map_err(io::Error::other))
@@ -483,7 +486,7 @@ impl<R: Runtime> SharedState<R> {
             let is_timed = self.capture().is_ok();
             if !is_timed
                 || !(CLONE_US_MAX..100 * CLONE_US_MAX)
-                    .contains(&self.clone_us.load(Ordering::Relaxed))
+                    .contains(&self.clone_duration_us.load(Ordering::Relaxed))
             {
                 break;
             }
@@ -495,7 +498,7 @@ impl<R: Runtime> SharedState<R> {
     /// applied index.
     pub(super) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
         let captured = self.capture()?;
-        Ok((self.skip_through.load(Ordering::Relaxed) == 0).then_some(captured))
+        Ok((self.skip_through_index.load(Ordering::Relaxed) == 0).then_some(captured))
     }
 
     /// Like [`capture_for_snapshot`](Self::capture_for_snapshot), but also freezes the tables for a
@@ -503,8 +506,8 @@ impl<R: Runtime> SharedState<R> {
     pub(super) fn capture_for_checkpoint(
         &self,
     ) -> io::Result<Option<(ReplicatedState<R>, FrozenTables)>> {
-        let (captured, sealed) = self.checkpointer.freeze(|| self.capture_for_snapshot());
-        Ok(captured?.map(|captured| (captured, sealed)))
+        let (captured, frozen_tables) = self.checkpointer.freeze(|| self.capture_for_snapshot());
+        Ok(captured?.map(|captured| (captured, frozen_tables)))
     }
 
     /// Applies an entry, then runs `after_apply` on the applier under the same lock.
@@ -531,7 +534,7 @@ impl<R: Runtime> SharedState<R> {
                 if !is_undecodable {
                     return Err(error);
                 }
-                self.skip_through.store(UNSET, Ordering::Relaxed);
+                self.skip_through_index.store(UNSET, Ordering::Relaxed);
                 Ok(Err(UndecodableEntry(error)))
             }
         })
@@ -540,35 +543,36 @@ impl<R: Runtime> SharedState<R> {
     /// Returns whether to skip an entry because a peer's snapshot already covers it. Must be called
     /// for each entry in order, since it also ends the skipping.
     pub(super) fn skip_if_covered(&self, id: LogId) -> bool {
-        let skip_through = self.skip_through.load(Ordering::Relaxed);
-        if skip_through == 0 {
+        let skip_through_index = self.skip_through_index.load(Ordering::Relaxed);
+        if skip_through_index == 0 {
             return false;
         }
-        if id.index >= skip_through {
-            self.skip_through.store(0, Ordering::Relaxed);
+        if id.index >= skip_through_index {
+            self.skip_through_index.store(0, Ordering::Relaxed);
         }
-        id.index <= skip_through
+        id.index <= skip_through_index
     }
 
     /// Replaces the state. Returns the old one, which may be large, so that the caller can drop it
     /// without blocking reads or applies.
     ///
-    /// `skip_through` is the new state's last index if that is ahead of openraft, and otherwise 0.
+    /// `skip_through_index` is the new state's last index if that is ahead of openraft, and otherwise 0.
     pub(super) fn replace(
         &self,
-        next: ReplicatedState<R>,
-        skip_through: u64,
+        new_state: ReplicatedState<R>,
+        skip_through_index: u64,
     ) -> io::Result<ReplicatedState<R>> {
         self.mutate(|state| {
-            self.skip_through.store(skip_through, Ordering::Relaxed);
-            Ok(mem::replace(state, next))
+            self.skip_through_index.store(skip_through_index, Ordering::Relaxed);
+            Ok(mem::replace(state, new_state))
         })
     }
 
     /// Decodes a snapshot into a new state.
     pub(super) fn decode_snapshot(&self, file: &SnapshotFile) -> io::Result<ReplicatedState<R>> {
         // Start from an empty applier. A clone would put three states in memory.
-        let fresh = self.with_state(|state| state.applier.fresh()).map_err(io::Error::other)?;
+        let fresh =
+            self.with_state(|state| state.applier.to_initial_state()).map_err(io::Error::other)?;
         ReplicatedState::from_snapshot(fresh, file, ReadPacing::Cooperative, &self.checkpointer)
     }
 
@@ -576,15 +580,17 @@ impl<R: Runtime> SharedState<R> {
     /// as fatal.
     pub(in crate::strong) fn stage_snapshot(&self, file: &SnapshotFile) -> io::Result<()> {
         if self.with_summary(StateSummary::applied).map_err(io::Error::other)? < file.meta.last {
-            *self.staged() = Some(self.decode_snapshot(file)?);
+            *self.lock_staged_state() = Some(self.decode_snapshot(file)?);
         }
         Ok(())
     }
 
     /// Locks the staged state. The caller must clear it after the install, whether or not that
     /// succeeded.
-    pub(in crate::strong) fn staged(&self) -> MutexGuard<'_, Option<ReplicatedState<R>>> {
-        self.staged.lock()
+    pub(in crate::strong) fn lock_staged_state(
+        &self,
+    ) -> MutexGuard<'_, Option<ReplicatedState<R>>> {
+        self.staged_state.lock()
     }
 
     /// Mutates the state and refreshes the cached values. After an error or a panic, the state may
@@ -605,10 +611,10 @@ impl<R: Runtime> SharedState<R> {
                 self.summary.lock().refresh(&state);
                 let version = state.applier.version().map_or(0, ClusterVersion::to_bits);
                 self.version.store(version, Ordering::Relaxed);
-                self.duplicates.store(state.applier.duplicates(), Ordering::Relaxed);
-                self.time.store(to_bits(state.applier.time()), Ordering::Relaxed);
-                let due = to_bits(state.applier.due());
-                if self.next_timer.swap(due, Ordering::Relaxed) != due {
+                self.duplicates.store(state.applier.duplicate_count(), Ordering::Relaxed);
+                self.cluster_time_ms.store(time_to_bits(state.applier.time()), Ordering::Relaxed);
+                let next_timer_ms = time_to_bits(state.applier.next_timer_at());
+                if self.next_timer_ms.swap(next_timer_ms, Ordering::Relaxed) != next_timer_ms {
                     self.next_timer_changed.notify_one();
                 }
                 result
@@ -625,7 +631,7 @@ impl<R: Runtime> SharedState<R> {
             // A table also panics if its file is unreadable. Operators need to see that cause.
             Err(self
                 .checkpointer
-                .fault()
+                .fatal_error()
                 .map_or_else(|| io::Error::other(PANICKED), io::Error::other))
         })
     }
@@ -640,7 +646,7 @@ impl Drop for NotifyOnDrop<'_> {
     }
 }
 
-fn panicked() -> Error {
+fn state_panicked_error() -> Error {
     Error::Stopped("the state machine panicked, so its state can no longer be used".into())
 }
 
@@ -651,7 +657,7 @@ impl<R: Runtime> ReplicatedState<R> {
             applier,
             applied: None,
             membership,
-            removed: BTreeSet::new(),
+            removed_node_ids: BTreeSet::new(),
             staged_tables: None,
             timing: ApplyTiming::default(),
         }
@@ -667,7 +673,7 @@ impl<R: Runtime> ReplicatedState<R> {
     }
 
     /// Whether this idempotency key is in the key table.
-    pub(in crate::strong) fn contains_key(&self, key: &[u8]) -> bool {
+    pub(in crate::strong) fn has_idempotency_key(&self, key: &[u8]) -> bool {
         self.applier.sessions().contains_key(key)
     }
 
@@ -689,15 +695,15 @@ impl<R: Runtime> ReplicatedState<R> {
         others: impl Iterator<Item = u64>,
     ) -> Self {
         self.applier.raise_fencing_token(last.index);
-        let removed = self.removed.into_iter().chain(others).collect();
-        Self { applied: Some(last), membership, removed, ..self }
+        let removed = self.removed_node_ids.into_iter().chain(others).collect();
+        Self { applied: Some(last), membership, removed_node_ids: removed, ..self }
     }
 
     pub(in crate::strong) fn membership(&self) -> &Membership<u64, Member> {
         self.membership.membership()
     }
 
-    pub(in crate::strong) fn time(&self) -> Option<Time> {
+    pub(in crate::strong) fn cluster_time(&self) -> Option<Time> {
         self.applier.time()
     }
 
@@ -719,7 +725,7 @@ impl<R: Runtime> ReplicatedState<R> {
             EntryPayload::Membership(membership) => {
                 let removed = self.membership.nodes().map(|(node, _)| *node);
                 let removed = removed.filter(|node| membership.get_node(node).is_none());
-                self.removed.extend(removed.collect::<Vec<_>>());
+                self.removed_node_ids.extend(removed.collect::<Vec<_>>());
                 self.membership = StoredMembershipOf::<TypeConfig<R>>::new(
                     Some(log_id_to_raft::<R>(id)),
                     membership,
@@ -740,14 +746,15 @@ impl<R: Runtime> ReplicatedState<R> {
         let started = R::Instant::now();
         let advance = |time| self.applier.advance_time(position(id.index, 0), time);
         let has_ticked = batch.time().map(entry_time).is_some_and(advance);
-        let ticked = if has_ticked { R::Instant::now() } else { started };
+        let tick_ended = if has_ticked { R::Instant::now() } else { started };
         let results = batch.proposals().enumerate().map(|(nth, proposal)| {
-            let request = proposal.request();
+            let request = proposal.request_id();
             tracing::trace!(request = format_args!("{request:032x}"), %id, nth, "apply");
             Ok(self.applier.apply(position(id.index, nth), &proposal)?)
         });
         let outcomes = results.collect();
-        self.timing = ApplyTiming { tick: ticked - started, apply: R::Instant::now() - ticked };
+        self.timing =
+            ApplyTiming { tick: tick_ended - started, apply: R::Instant::now() - tick_ended };
         outcomes
     }
 
@@ -757,7 +764,7 @@ impl<R: Runtime> ReplicatedState<R> {
             applier: self.applier.capture(),
             applied: self.applied,
             membership: self.membership.clone(),
-            removed: self.removed.clone(),
+            removed_node_ids: self.removed_node_ids.clone(),
             staged_tables: None,
             timing: ApplyTiming::default(),
         }
@@ -768,27 +775,27 @@ impl<R: Runtime> ReplicatedState<R> {
     fn from_snapshot(
         applier: Applier,
         file: &SnapshotFile,
-        mode: ReadPacing,
+        pacing: ReadPacing,
         checkpointer: &Arc<Checkpointer>,
     ) -> io::Result<Self> {
-        let mut next = Self::new(applier);
-        let ((), store) = checkpointer.import(|| next.load_snapshot(file, mode))?;
+        let mut new_state = Self::new(applier);
+        let ((), store) = checkpointer.import(|| new_state.load_snapshot(file, pacing))?;
         if let Some(store) = store {
-            let (captured, sealed) = checkpointer.freeze(|| next.capture());
-            let received = file.origin == SnapshotOrigin::Received;
-            let head = CheckpointHeader { meta: file.meta.clone(), received };
-            checkpointer.finish_import(&store, &sealed, &head, captured)?;
-            next.staged_tables = Some((store, received));
+            let (captured, frozen_tables) = checkpointer.freeze(|| new_state.capture());
+            let is_from_peer = file.origin == SnapshotOrigin::Received;
+            let header = CheckpointHeader { meta: file.meta.clone(), is_received: is_from_peer };
+            checkpointer.finish_import(&store, &frozen_tables, &header, captured)?;
+            new_state.staged_tables = Some((store, is_from_peer));
         }
-        Ok(next)
+        Ok(new_state)
     }
 
     /// Replaces the node's table file with the staged one. Returns `false` if none is staged.
     pub(super) fn install_tables(&mut self, checkpointer: &Checkpointer) -> io::Result<bool> {
         match self.staged_tables.take() {
             None => Ok(false),
-            Some((store, received)) => {
-                checkpointer.install(store, self.applied, received).map(|_| true)
+            Some((store, is_from_peer)) => {
+                checkpointer.install(store, self.applied, is_from_peer).map(|_| true)
             }
         }
     }
@@ -797,13 +804,13 @@ impl<R: Runtime> ReplicatedState<R> {
     fn load_from(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
         let removed = codec::read(input)?;
         self.applier.load(input)?;
-        self.removed = removed;
+        self.removed_node_ids = removed;
         Ok(())
     }
 
-    fn load_snapshot(&mut self, file: &SnapshotFile, mode: ReadPacing) -> io::Result<()> {
+    fn load_snapshot(&mut self, file: &SnapshotFile, pacing: ReadPacing) -> io::Result<()> {
         let membership = decode_membership::<R>(&file.meta.membership)?;
-        let loaded = file.load(mode, |input| self.load_from(input));
+        let loaded = file.load(pacing, |input| self.load_from(input));
         loaded.map_err(|error| {
             self.applier.with_field_path(error, |read| file.load(ReadPacing::Cooperative, read))
         })?;
@@ -826,7 +833,7 @@ impl<R: Runtime> ReplicatedState<R> {
 impl<R: Runtime> ReplicatedState<R> {
     /// Writes everything except the user's state machine.
     pub(in crate::strong) fn save_header(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        codec::write(&self.removed, out)?;
+        codec::write(&self.removed_node_ids, out)?;
         self.applier.save_header(out)
     }
 }
@@ -837,12 +844,12 @@ impl<R: Runtime> SnapshotState for ReplicatedState<R> {
     }
 
     fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        codec::write(&self.removed, out)?;
+        codec::write(&self.removed_node_ids, out)?;
         self.applier.save(out)
     }
 
-    fn into_check(self) -> io::Result<ReadBackCheck> {
-        let check = self.applier.into_check()?;
+    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
+        let check = self.applier.into_read_back_check()?;
         Ok(Box::new(move |saved| {
             // Skip the IDs of the removed members.
             let _: BTreeSet<u64> = codec::read(saved)?;

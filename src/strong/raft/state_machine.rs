@@ -40,7 +40,7 @@ use crate::{
     command::{
         applier::Outcome,
         batch::{ProposalBatch, position},
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         state_hash::StateHashes,
     },
     config::Config,
@@ -75,7 +75,7 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     pub(crate) state: Arc<SharedState<R>>,
     pub(in crate::strong) snapshots: SnapshotStore,
     /// The latest snapshot, if there is one.
-    current: Arc<Mutex<Option<SnapshotFile>>>,
+    current_snapshot: Arc<Mutex<Option<SnapshotFile>>>,
     pub(in crate::strong) log: Arc<dyn LogStore>,
     /// Recent hashes of the state, which members compare to detect divergence.
     pub(in crate::strong) state_hashes: Arc<StateHashes>,
@@ -143,7 +143,7 @@ impl<R: Runtime> Clone for StateMachineStore<R> {
         Self {
             state: self.state.clone(),
             snapshots: self.snapshots.clone(),
-            current: self.current.clone(),
+            current_snapshot: self.current_snapshot.clone(),
             log: self.log.clone(),
             state_hashes: self.state_hashes.clone(),
             compaction: self.compaction.clone(),
@@ -182,7 +182,7 @@ impl<R: Runtime> StateMachineStore<R> {
         Self {
             state,
             snapshots,
-            current,
+            current_snapshot: current,
             log,
             state_hashes,
             compaction,
@@ -204,18 +204,18 @@ impl<R: Runtime> StateMachineStore<R> {
         Self { fetcher: Some(Arc::new(fetcher)), ..self }
     }
 
-    fn current(&self) -> Option<SnapshotFile> {
-        self.current.lock().clone()
+    fn current_snapshot(&self) -> Option<SnapshotFile> {
+        self.current_snapshot.lock().clone()
     }
 
     /// Warns that a snapshot failed, and returns an empty one, which openraft ignores. Nothing is
     /// lost, because the log keeps the entries.
     fn defer_snapshot(
         &self,
-        cause: WarningKind,
+        kind: WarningKind,
         error: &io::Error,
     ) -> SnapshotOf<TypeConfig<R>, SnapshotFile> {
-        let text = match cause {
+        let text = match kind {
             WarningKind::DiskFull => {
                 format!(
                     "not enough disk space for a snapshot. As a result, the log will grow until \
@@ -227,7 +227,7 @@ impl<R: Runtime> StateMachineStore<R> {
                  succeeds. Cause: {error}"
             ),
         };
-        self.warnings.raise(cause, text);
+        self.warnings.raise(kind, text);
         self.compaction.on_snapshot_failed(error.to_string());
         SnapshotOf::<TypeConfig<R>, _> {
             meta: Default::default(),
@@ -244,8 +244,8 @@ impl<R: Runtime> StateMachineStore<R> {
         let Some(fetcher) = &self.fetcher else { return Err(error) };
         let members = self.state.with_summary(|state| state.membership().clone());
         let members = members.map_err(io::Error::other)?;
-        let cluster_release = self.state.version().map_or(0, |version| version.release);
-        let writer = fetcher.infer_writer(&members, cluster_release).await;
+        let cluster_app_version = self.state.version().map_or(0, |version| version.app_version);
+        let writer = fetcher.infer_writer_version(&members, cluster_app_version).await;
         let text = format!(
             "{error}. {writer}. To skip the entry, this node is requesting a snapshot from the \
              other members"
@@ -265,27 +265,27 @@ impl<R: Runtime> StateMachineStore<R> {
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
         let read = R::blocking(move || {
-            let mut next = state.decode_snapshot(&file)?;
+            let mut new_state = state.decode_snapshot(&file)?;
             let file = snapshots.publish(file)?;
-            next.install_tables(&state.checkpointer)?;
-            io::Result::Ok((file, next))
+            new_state.install_tables(&state.checkpointer)?;
+            io::Result::Ok((file, new_state))
         });
-        let (file, next) = read.await?.map_err(|error| match error.kind() {
+        let (file, new_state) = read.await?.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData if ErrorCode::from_io(&error) != ErrorCode::Damaged => {
                 stop("another member's snapshot cannot be read either", error.to_string())
             }
             _ => self.stats.record_disk_error(error),
         })?;
-        let last = next.applied().map_or(id.index, |last| last.index);
+        let last = new_state.applied().map_or(id.index, |last| last.index);
         tracing::info!(last, "skipped an undecodable entry by installing a peer's snapshot");
         let stored = self.state.with_state(|state| state.stored_membership().clone());
         let membership = stored.map_err(io::Error::other)?;
         // openraft considers this entry applied once this returns, so only later ones need
         // skipping. Index 0 means that there are none.
-        let skip_through = if last > id.index { last } else { 0 };
-        self.replace_state(&file, next, skip_through)?;
-        match skip_through {
-            0 => self.set_current(&file),
+        let skip_through_index = if last > id.index { last } else { 0 };
+        self.replace_state(&file, new_state, skip_through_index)?;
+        match skip_through_index {
+            0 => self.on_new_snapshot(&file),
             _ => {
                 *self.pending_peer_snapshot() =
                     Some(PendingPeerSnapshot { file, last_delivered: id, membership });
@@ -306,7 +306,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let _guard = self.materialize_lock.lock().await;
         let is_usable =
             |current: &SnapshotFile| current.has_file() && current.meta.last >= file.meta.last;
-        if let Some(current) = self.current().filter(is_usable) {
+        if let Some(current) = self.current_snapshot().filter(is_usable) {
             return Ok(current);
         }
         let captured = self.state.capture_for_snapshot()?;
@@ -316,8 +316,8 @@ impl<R: Runtime> StateMachineStore<R> {
         let written = R::aside(move || snapshots.export(captured.meta(), WithTableRows(captured)));
         let file = written.await.and_then(|written| written)?;
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot written for transfer");
-        self.replace_current(&file);
-        let current = Arc::downgrade(&self.current);
+        self.replace_current_snapshot(&file);
+        let current = Arc::downgrade(&self.current_snapshot);
         let last = file.meta.last;
         // The next checkpoint would release the file, but an idle node takes none.
         spawn::<R>(async move {
@@ -348,7 +348,7 @@ impl<R: Runtime> StateMachineStore<R> {
         if let Some(PendingPeerSnapshot { file, .. }) =
             pending.take_if(|snapshot| snapshot.file.meta.last <= Some(id))
         {
-            self.set_current(&file);
+            self.on_new_snapshot(&file);
         }
     }
 
@@ -357,10 +357,10 @@ impl<R: Runtime> StateMachineStore<R> {
     fn replace_state(
         &self,
         file: &SnapshotFile,
-        next: ReplicatedState<R>,
-        skip_through: u64,
+        new_state: ReplicatedState<R>,
+        skip_through_index: u64,
     ) -> io::Result<()> {
-        let old = self.state.replace(next, skip_through)?;
+        let old = self.state.replace(new_state, skip_through_index)?;
         self.change_buffer.reset(file.meta.last.map(|last| last.index));
         spawn::<R>(async move { drop(R::aside(move || drop(old)).await) });
         self.warnings.clear(WarningKind::Undecodable);
@@ -370,16 +370,16 @@ impl<R: Runtime> StateMachineStore<R> {
 
     /// Records a new snapshot. It becomes the current one unless a newer one was installed
     /// meanwhile.
-    fn set_current(&self, file: &SnapshotFile) {
+    fn on_new_snapshot(&self, file: &SnapshotFile) {
         self.compaction.on_snapshot(file.bytes);
         self.warnings.clear(WarningKind::DiskFull);
         self.warnings.clear(WarningKind::StateRoundTrip);
-        self.replace_current(file);
+        self.replace_current_snapshot(file);
     }
 
     /// Makes `file` the current snapshot, unless the current one is newer.
-    fn replace_current(&self, file: &SnapshotFile) {
-        let mut current = self.current.lock();
+    fn replace_current_snapshot(&self, file: &SnapshotFile) {
+        let mut current = self.current_snapshot.lock();
         if current.as_ref().is_none_or(|current| current.meta.last <= file.meta.last) {
             *current = Some(file.clone());
         }
@@ -416,13 +416,13 @@ impl<R: Runtime> RaftSnapshotBuilder<TypeConfig<R>> for StateMachineStore<R> {
 impl<R: Runtime> StateMachineStore<R> {
     /// Takes a checkpoint if too much table data is unflushed. During catch-up or startup,
     /// openraft's snapshot command may be queued behind more entries than fit in memory.
-    async fn checkpoint_if_full(&self) -> io::Result<()> {
-        if !self.compaction.throttle.is_full() {
+    async fn checkpoint_if_over_dirty_limit(&self) -> io::Result<()> {
+        if !self.compaction.throttle.is_at_dirty_limit() {
             return Ok(());
         }
         // Wait for any checkpoint in progress, which may free enough memory.
         let _guard = self.snapshot_lock.lock().await;
-        if self.compaction.throttle.is_full() {
+        if self.compaction.throttle.is_at_dirty_limit() {
             self.take_snapshot().await.map(drop)
         } else {
             Ok(())
@@ -451,7 +451,7 @@ impl<R: Runtime> StateMachineStore<R> {
         // Use a separate task, because the caller may be cancelled.
         spawn::<R>(async move {
             let repair = async {
-                let Some(file) = self.current().filter(SnapshotFile::has_file) else {
+                let Some(file) = self.current_snapshot().filter(SnapshotFile::has_file) else {
                     return Ok(());
                 };
                 match R::aside(move || file.reader()?.verify_and_rewind().map(drop)).await? {
@@ -472,7 +472,7 @@ impl<R: Runtime> StateMachineStore<R> {
 
     /// Takes a new snapshot, and deletes the corrupt one that it supersedes.
     async fn rebuild_snapshot(&self) -> io::Result<()> {
-        let corrupt = self.current();
+        let corrupt = self.current_snapshot();
         let built = self.take_snapshot().await?.snapshot;
         if built.meta.last.is_none() {
             return Err(io::Error::other(
@@ -493,14 +493,14 @@ impl<R: Runtime> StateMachineStore<R> {
             let snapshot = self.snapshots.placeholder();
             Ok(SnapshotOf::<TypeConfig<R>, _> { meta: Default::default(), snapshot })
         };
-        let Some((captured, sealed)) = self.state.capture_for_checkpoint()? else {
+        let Some((captured, frozen_tables)) = self.state.capture_for_checkpoint()? else {
             return empty_snapshot();
         };
         let mut checkpoint = CheckpointGuard::begin(self);
         // Flush the log first: a leader can apply entries that only its followers have fsynced. If
         // a built snapshot could be ahead of the log, startup could not detect a truncated log.
         // Injected bug `SaveAheadOfLog`: checkpoint the tables without flushing the log.
-        if sealed.tables == 0 || !bug_injected(Bug::SaveAheadOfLog) {
+        if frozen_tables.table_count == 0 || !bug_injected(Bug::SaveAheadOfLog) {
             let synced = wait_durable(|done| self.log.append(Vec::new(), done)).await;
             synced.map_err(|error| self.stats.record_disk_error(error))?;
         }
@@ -513,12 +513,12 @@ impl<R: Runtime> StateMachineStore<R> {
         };
         let snapshots = self.snapshots.clone();
         let checkpointer = self.state.checkpointer.clone();
-        let has_tables = sealed.tables > 0;
+        let has_tables = frozen_tables.table_count > 0;
         // `Ok(Err(None))` means that the checkpoint is outdated, and `Ok(Err(Some(_)))` is a fatal
         // disk error. After an outer `Err`, the snapshot is retried later.
         let work = move || {
-            let head = CheckpointHeader { meta: meta.clone(), received: false };
-            match checkpointer.checkpoint(&sealed, head, captured)? {
+            let header = CheckpointHeader { meta: meta.clone(), is_received: false };
+            match checkpointer.checkpoint(&frozen_tables, header, captured)? {
                 CheckpointOutcome::Saved(received) => {
                     snapshots.publish_checkpoint(meta, received).map(Ok)
                 }
@@ -542,12 +542,12 @@ impl<R: Runtime> StateMachineStore<R> {
             // This is not fatal: the state is intact, and recoverable from the last snapshot and
             // the log.
             Err(error) => {
-                let cause = if is_disk_full(&error) {
+                let kind = if is_disk_full(&error) {
                     WarningKind::DiskFull
                 } else {
                     WarningKind::StateRoundTrip
                 };
-                return Ok(self.defer_snapshot(cause, &error));
+                return Ok(self.defer_snapshot(kind, &error));
             }
             Ok(file) => file,
         };
@@ -555,7 +555,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let elapsed = R::Instant::now() - started;
         checkpoint.is_durable = true;
         metric::SNAPSHOT.record(elapsed.as_secs_f64());
-        self.set_current(&file);
+        self.on_new_snapshot(&file);
         self.snapshots.spawn_gc::<R>();
         to_snapshot::<R>(file)
     }
@@ -610,7 +610,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             if buggify(BuggifyPoint::ApplyWaits) {
                 buggify::random_delay::<R>().await;
             }
-            self.checkpoint_if_full().await?;
+            self.checkpoint_if_over_dirty_limit().await?;
             let applied = self.state.apply(id, entry.payload, |applier, timing| {
                 let state_to_hash =
                     self.state_hashes.try_claim(id.index).then(|| applier.capture());
@@ -652,7 +652,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                     dirty_bytes,
                     self.stats.now_us(),
                 );
-                let time = self.state.time().unwrap_or_default();
+                let time = self.state.cluster_time().unwrap_or_default();
                 self.change_buffer.push(id.index, time, batch, outcomes, duplicates);
                 if R::Instant::now() - slice_start >= TIME_SLICE {
                     yield_now().await;
@@ -662,7 +662,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         }
         if let Some((first, last)) = first {
             self.stats.record_applied(commands, first..=last, start_us);
-            if let Some(time) = self.state.time() {
+            if let Some(time) = self.state.cluster_time() {
                 self.clock.observe(time, start_us);
             }
         }
@@ -684,35 +684,38 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             // Decode the snapshot before publishing it, so that the old one survives if it is
             // unreadable. Publish it durably before returning, because openraft purges the log
             // next.
-            let staged = state.staged().take().filter(|next| next.applied() == file.meta.last);
+            let staged = state
+                .lock_staged_state()
+                .take()
+                .filter(|new_state| new_state.applied() == file.meta.last);
             // A snapshot fetched from a peer may already have taken the state further.
             let is_stale = state
                 .with_summary(StateSummary::applied)
                 .is_ok_and(|applied| applied >= file.meta.last);
-            let mut next = match staged {
+            let mut new_state = match staged {
                 _ if is_stale => None,
                 None => Some(state.decode_snapshot(&file)?),
                 staged => staged,
             };
             let file = snapshots.publish(file)?;
-            if let Some(next) = &mut next {
-                next.install_tables(&state.checkpointer)?;
+            if let Some(new_state) = &mut new_state {
+                new_state.install_tables(&state.checkpointer)?;
             }
-            io::Result::Ok((file, next))
+            io::Result::Ok((file, new_state))
         });
-        let (file, next) = read.await?.map_err(|error| self.stats.record_disk_error(error))?;
+        let (file, new_state) = read.await?.map_err(|error| self.stats.record_disk_error(error))?;
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot installed");
-        if let Some(next) = next {
-            self.replace_state(&file, next, 0)?;
+        if let Some(new_state) = new_state {
+            self.replace_state(&file, new_state, 0)?;
         }
-        self.set_current(&file);
+        self.on_new_snapshot(&file);
         Ok(())
     }
 
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<TypeConfig<R>, SnapshotFile>>, io::Error> {
-        self.current().map(to_snapshot::<R>).transpose()
+        self.current_snapshot().map(to_snapshot::<R>).transpose()
     }
 }
 
@@ -720,7 +723,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
 /// are excluded, because callers are expected to resend those.
 fn count_session_retries(id: LogId, batch: &ProposalBatch, duplicates: &[u64]) -> u64 {
     let is_retry = |(nth, proposal): &(usize, Proposal)| {
-        matches!(proposal.origin(), Origin::Session { .. })
+        matches!(proposal.kind(), ProposalKind::Session { .. })
             && duplicates.binary_search(&position(id.index, *nth)).is_ok()
     };
     batch.proposals().enumerate().filter(is_retry).count() as u64
@@ -734,7 +737,7 @@ fn respond_unknown<R: Runtime>(
 ) {
     if let Some(responder) = responder {
         let count = batch.map_or(0, |batch| batch.proposals().count());
-        responder.send(vec![Outcome::Nothing; count]);
+        responder.send(vec![Outcome::NoResult; count]);
     }
 }
 

@@ -17,7 +17,7 @@ use openraft::{
 
 use crate::{
     command::{applier::Outcome, batch::ProposalBatch, entry_content::Content, proposal::Proposal},
-    encoding::codec::{self, CodecError, FORMAT},
+    encoding::codec::{self, CodecError, FORMAT_VERSION},
     runtime::Runtime,
     status::strong::Member,
     storage::{Record, Vote},
@@ -120,16 +120,16 @@ pub(super) fn vote_to_raft<R: Runtime>(vote: Vote) -> VoteOf<TypeConfig<R>> {
 
 /// The tags of records without proposals. A tag is the record's second byte, after the format
 /// version. Proposal batches use lower values.
-const BLANK: u8 = 16;
-const MEMBERSHIP: u8 = 17;
+const BLANK_TAG: u8 = 16;
+const MEMBERSHIP_TAG: u8 = 17;
 
 /// Encodes an entry as a log record. A batch's bytes are shared, not copied.
 pub(in crate::strong) fn to_record<R: Runtime>(entry: EntryOf<TypeConfig<R>>) -> Record {
     let payload = match entry.payload {
         EntryPayload::Normal(batch) => batch.bytes().clone(),
-        EntryPayload::Blank => Bytes::from_static(&[FORMAT, BLANK]),
+        EntryPayload::Blank => Bytes::from_static(&[FORMAT_VERSION, BLANK_TAG]),
         EntryPayload::Membership(membership) => {
-            let mut bytes = vec![FORMAT, MEMBERSHIP];
+            let mut bytes = vec![FORMAT_VERSION, MEMBERSHIP_TAG];
             codec::encode_into(&membership, &mut bytes);
             bytes.into()
         }
@@ -143,8 +143,10 @@ pub(in crate::strong) fn to_entry<R: Runtime>(
 ) -> io::Result<EntryOf<TypeConfig<R>>> {
     let Record { id, payload } = record;
     let payload = match payload.get(..2) {
-        Some([FORMAT, BLANK]) => EntryPayload::Blank,
-        Some([FORMAT, MEMBERSHIP]) => EntryPayload::Membership(codec::decode(&payload[2..])?),
+        Some([FORMAT_VERSION, BLANK_TAG]) => EntryPayload::Blank,
+        Some([FORMAT_VERSION, MEMBERSHIP_TAG]) => {
+            EntryPayload::Membership(codec::decode(&payload[2..])?)
+        }
         _ => {
             EntryPayload::Normal(ProposalBatch::from_bytes(payload).map_err(|e: CodecError| {
                 io::Error::new(
@@ -162,7 +164,7 @@ pub(in crate::strong) fn membership_in_payload(
     payload: &[u8],
 ) -> Option<openraft::Membership<u64, Member>> {
     match payload {
-        [FORMAT, MEMBERSHIP, members @ ..] => codec::decode(members).ok(),
+        [FORMAT_VERSION, MEMBERSHIP_TAG, members @ ..] => codec::decode(members).ok(),
         _ => None,
     }
 }
@@ -199,10 +201,10 @@ pub(in crate::strong) fn decode_membership<R: Runtime>(
 }
 
 /// The transport destination for a member. The disk ID excludes a node that has lost its disk.
-pub(in crate::strong) fn to_peer(node: u64, member: &Member) -> Peer {
+pub(in crate::strong) fn to_peer(node_id: u64, member: &Member) -> Peer {
     // Injected bug `WipedVotes`: let a node that lost its disk vote again.
     let disk = if !bug_injected(Bug::WipedVotes) { Some(member.disk) } else { None };
-    Peer { addr: member.addr.clone(), node: Some(node), disk }
+    Peer { addr: member.addr.clone(), node: Some(node_id), disk }
 }
 
 #[cfg(test)]
@@ -211,7 +213,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        command::proposal::{Origin, Proposal},
+        command::proposal::{Proposal, ProposalKind},
         runtime::TokioRuntime,
     };
 
@@ -228,11 +230,11 @@ mod tests {
     fn record_content_matches_entry() {
         assert_eq!(round_trip(Payload::Blank), Content::Blank);
 
-        let open = Proposal::new(8, Origin::OpenSession { sessions_max: 1 }, b"");
+        let open = Proposal::new(8, ProposalKind::OpenSession { sessions_max: 1 }, b"");
         let one = |proposal| Payload::Normal(ProposalBatch::new(&[&proposal], None));
         assert_eq!(round_trip(one(open.clone())), Content::Open);
-        let session = Origin::Session { session: 1, sequence: 2, floor: 0 };
-        for origin in [session, Origin::Keyed { key: b"k", keys_max: 1 }] {
+        let session = ProposalKind::Session { session_id: 1, sequence: 2, retry_floor: 0 };
+        for origin in [session, ProposalKind::Keyed { key: b"k", keys_max: 1 }] {
             let command = Proposal::new(9, origin, b"command");
             assert_eq!(round_trip(one(command.clone())), Content::Command { request: 9 });
             let both = ProposalBatch::new(&[&open, &command], None);
@@ -250,7 +252,12 @@ mod tests {
     /// A tool that treated an unknown record as blank would miss the write in it.
     #[test]
     fn malformed_record_is_an_error() {
-        for bytes in [&b""[..], &[FORMAT, 99], &[FORMAT, MEMBERSHIP, 1], &[FORMAT + 1, BLANK]] {
+        for bytes in [
+            &b""[..],
+            &[FORMAT_VERSION, 99],
+            &[FORMAT_VERSION, MEMBERSHIP_TAG, 1],
+            &[FORMAT_VERSION + 1, BLANK_TAG],
+        ] {
             let record = Record { id: LogId::default(), payload: Bytes::copy_from_slice(bytes) };
             assert!(crate::inspect::content(&record).is_err(), "{bytes:?}");
         }

@@ -18,7 +18,7 @@ use crate::{
     error::Error,
     handle::{
         backend::{Aged, Backend, TimedBatch, timed},
-        leadership::{LeaderEpoch, Leadership, LeadershipBackend, TermGuard},
+        leadership::{LeaderTaskRun, Leadership, LeadershipBackend, TermGuard},
     },
     runtime::{BoxFuture, Runtime},
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
@@ -37,21 +37,21 @@ impl<R: Runtime> Strong<R> {
 }
 
 impl<R: Runtime> LeadershipBackend for Strong<R> {
-    fn wait_for_leadership(&self) -> BoxFuture<'_, Option<LeaderEpoch>> {
+    fn wait_for_leadership(&self) -> BoxFuture<'_, Option<LeaderTaskRun>> {
         Box::pin(self.leadership.wait_for_leadership())
     }
 
     fn check_leadership(&self, term_guard: &TermGuard) -> bool {
         // Injected bug `DutyGoesOn`: let a leader task outlive its leadership.
-        let is_leader =
-            self.leadership.leased_term() == Some(term_guard.term) || bug_injected(Bug::DutyGoesOn);
+        let is_leader = self.leadership.term_with_valid_lease() == Some(term_guard.term)
+            || bug_injected(Bug::DutyGoesOn);
         if !is_leader || self.ctx.ensure_running().is_err() {
             term_guard.end();
         }
         !term_guard.has_ended()
     }
 
-    fn wait_for_epoch_end<'a>(&'a self, term_guard: &'a TermGuard) -> BoxFuture<'a, ()> {
+    fn wait_for_run_end<'a>(&'a self, term_guard: &'a TermGuard) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut metrics = self.ctx.raft.server_metrics();
             while self.check_leadership(term_guard) {
@@ -65,7 +65,7 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
     }
 
     fn next_leadership(&self, last: Option<Leadership>) -> BoxFuture<'_, Option<Leadership>> {
-        Box::pin(self.leadership.leadership_after(last))
+        Box::pin(self.leadership.wait_for_leadership_change(last))
     }
 
     fn write_as_leader<'a>(
@@ -115,11 +115,11 @@ impl<R: Runtime> Backend for Strong<R> {
 
     fn read_within<'a>(
         &'a self,
-        age: Duration,
+        max_age: Duration,
         query: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
         let request = new_request_id::<R>();
-        let read = self.reads.bounded_staleness_read(request, age, query);
+        let read = self.reads.bounded_staleness_read(request, max_age, query);
         Box::pin(read.instrument(self.request_span("read within", request)))
     }
 
@@ -135,8 +135,8 @@ impl<R: Runtime> Backend for Strong<R> {
         Box::pin(watch.instrument(self.request_span("watch", request)))
     }
 
-    fn changes(&self, from: u64) -> BoxFuture<'_, Result<Vec<AppliedCommand>, Error>> {
-        Box::pin(self.change_feed.wait_for_changes(new_request_id::<R>(), from))
+    fn changes(&self, after_position: u64) -> BoxFuture<'_, Result<Vec<AppliedCommand>, Error>> {
+        Box::pin(self.change_feed.wait_for_changes(new_request_id::<R>(), after_position))
     }
 
     fn annotate_error(&self, error: Error) -> Error {

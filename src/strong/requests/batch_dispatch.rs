@@ -48,10 +48,12 @@ impl<R: Runtime> Strong<R> {
                 || Proposal::has_reject_reuse_flag(&message.body)
         };
         let mut requests = requests;
-        for Request { message, remaining, answer } in requests.extract_if(.., is_unbatchable) {
+        for Request { message, remaining, answer: respond } in
+            requests.extract_if(.., is_unbatchable)
+        {
             let Some(node) = self.weak_self.upgrade() else { continue };
             let deadline = R::Instant::now() + remaining;
-            spawn::<R>(async move { answer(node.dispatch(message, deadline).await) });
+            spawn::<R>(async move { respond(node.dispatch(message, deadline).await) });
         }
         requests
     }

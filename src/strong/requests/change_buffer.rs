@@ -54,7 +54,7 @@ struct ChangeBufferInner {
     entries: VecDeque<BufferedEntry>,
     bytes: usize,
     /// The buffer has every command after this position.
-    start_after: u64,
+    start_after_position: u64,
 }
 
 /// An applied log entry, with the outcome of each of its proposals.
@@ -65,7 +65,7 @@ struct BufferedEntry {
     batch: ProposalBatch,
     outcomes: Vec<Outcome>,
     /// The positions of the commands that were deduplicated.
-    duplicates: Vec<u64>,
+    duplicate_positions: Vec<u64>,
 }
 
 /// Returns the highest change-feed position within the log entry at `index`.
@@ -76,7 +76,8 @@ pub(crate) fn end_position(index: u64) -> u64 {
 impl BufferedEntry {
     /// The estimated memory use of this entry.
     fn bytes(&self) -> usize {
-        let responses = self.outcomes.iter().map(|outcome| size_of::<Outcome>() + outcome.len());
+        let responses =
+            self.outcomes.iter().map(|outcome| size_of::<Outcome>() + outcome.response_len());
         ENTRY_OVERHEAD_BYTES + self.batch.bytes().len() + responses.sum::<usize>()
     }
 
@@ -87,7 +88,7 @@ impl BufferedEntry {
             let position = position(self.index, nth);
             let Outcome::Response(response) = outcome else { return None };
             let command = || Bytes::copy_from_slice(proposal.command());
-            let is_original = !self.duplicates.contains(&position);
+            let is_original = !self.duplicate_positions.contains(&position);
             is_original.then(|| AppliedCommand {
                 position,
                 time: self.time,
@@ -124,12 +125,12 @@ fn take_page(commands: impl Iterator<Item = AppliedCommand>) -> (Vec<AppliedComm
 }
 
 impl ChangeBuffer {
-    /// Clears the buffer, which will continue with the entry that follows index `after`.
-    pub(in crate::strong) fn reset(&self, after: Option<u64>) {
+    /// Clears the buffer, which will continue with the entry that follows index `after_index`.
+    pub(in crate::strong) fn reset(&self, after_index: Option<u64>) {
         // Injected bug `ChangesMissed`: hide the gap from consumers.
-        let after = if !bug_injected(Bug::ChangesMissed) { after } else { None };
+        let after_index = if !bug_injected(Bug::ChangesMissed) { after_index } else { None };
         *self.lock() = ChangeBufferInner {
-            start_after: after.map_or(0, end_position),
+            start_after_position: after_index.map_or(0, end_position),
             ..ChangeBufferInner::default()
         };
         self.needs_backfill.notify_one();
@@ -144,7 +145,7 @@ impl ChangeBuffer {
         outcomes: Vec<Outcome>,
         duplicates: Vec<u64>,
     ) {
-        let entry = BufferedEntry { index, time, batch, outcomes, duplicates };
+        let entry = BufferedEntry { index, time, batch, outcomes, duplicate_positions: duplicates };
         let mut inner = self.lock();
         inner.bytes += entry.bytes();
         inner.entries.push_back(entry);
@@ -152,62 +153,72 @@ impl ChangeBuffer {
             && let Some(old) = inner.backfilled.pop_front()
         {
             inner.bytes -= size_bytes(&old);
-            inner.start_after = old.position;
+            inner.start_after_position = old.position;
         }
         while inner.bytes > CAPACITY_BYTES && inner.entries.len() > 1 {
             let Some(old) = inner.entries.pop_front() else { return };
             inner.bytes -= old.bytes();
-            inner.start_after = end_position(old.index);
+            inner.start_after_position = end_position(old.index);
         }
     }
 
-    /// Returns the page of commands after position `from`.
+    /// Returns the page of commands after position `after_position`.
     ///
     /// # Errors
     /// The oldest available position, if the commands have been evicted.
-    pub(in crate::strong) fn page_after(&self, from: u64) -> Result<Vec<AppliedCommand>, u64> {
+    pub(in crate::strong) fn page_after(
+        &self,
+        after_position: u64,
+    ) -> Result<Vec<AppliedCommand>, u64> {
         let inner = self.lock();
-        if from < inner.start_after {
-            return Err(inner.start_after);
+        if after_position < inner.start_after_position {
+            return Err(inner.start_after_position);
         }
-        let first = inner.entries.partition_point(|entry| end_position(entry.index) <= from);
+        let first =
+            inner.entries.partition_point(|entry| end_position(entry.index) <= after_position);
         let next = inner.entries.range(first..).flat_map(BufferedEntry::commands);
         let backfilled = inner
             .backfilled
-            .range(inner.backfilled.partition_point(|old| old.position <= from)..)
+            .range(inner.backfilled.partition_point(|old| old.position <= after_position)..)
             .cloned();
-        Ok(take_page(backfilled.chain(next).filter(|applied| applied.position > from)).0)
+        Ok(take_page(backfilled.chain(next).filter(|applied| applied.position > after_position)).0)
     }
 
-    /// Returns the page of commands that ends at `upto`, or `None` if they have been evicted. This
-    /// node must have applied `upto`.
-    pub(super) fn page_before(&self, upto: u64) -> Option<ChangeBackfill> {
+    /// Returns the page of commands that ends at `last_position`, or `None` if they have been evicted. This
+    /// node must have applied `last_position`.
+    pub(super) fn page_before(&self, last_position: u64) -> Option<ChangeBackfill> {
         let inner = self.lock();
-        let entries = inner
-            .entries
-            .range(..inner.entries.partition_point(|entry| position(entry.index, 0) <= upto));
+        let entries = inner.entries.range(
+            ..inner.entries.partition_point(|entry| position(entry.index, 0) <= last_position),
+        );
         let newer = entries.rev().flat_map(|entry| entry.commands().into_iter().rev());
-        let older =
-            inner.backfilled.range(..inner.backfilled.partition_point(|old| old.position <= upto));
-        let all = newer.chain(older.rev().cloned()).filter(|applied| applied.position <= upto);
+        let older = inner
+            .backfilled
+            .range(..inner.backfilled.partition_point(|old| old.position <= last_position));
+        let all =
+            newer.chain(older.rev().cloned()).filter(|applied| applied.position <= last_position);
         let (mut commands, next) = take_page(all);
         commands.reverse();
-        (inner.start_after < upto)
-            .then(|| ChangeBackfill { after: next.unwrap_or(inner.start_after), commands })
+        (inner.start_after_position < last_position)
+            .then(|| ChangeBackfill { after: next.unwrap_or(inner.start_after_position), commands })
     }
 
     /// Returns the position up to which commands are missing, if another page would fit.
     pub(super) fn backfill_position(&self) -> Option<u64> {
         let inner = self.lock();
-        (inner.start_after > 0 && inner.bytes + PAGE_BYTES <= CAPACITY_BYTES)
-            .then_some(inner.start_after)
+        (inner.start_after_position > 0 && inner.bytes + PAGE_BYTES <= CAPACITY_BYTES)
+            .then_some(inner.start_after_position)
     }
 
-    /// Prepends a backfilled page that ends at `upto`, unless the buffer no longer starts there.
-    pub(super) fn prepend(&self, upto: u64, ChangeBackfill { after, commands }: ChangeBackfill) {
+    /// Prepends a backfilled page that ends at `last_position`, unless the buffer no longer starts there.
+    pub(super) fn prepend(
+        &self,
+        last_position: u64,
+        ChangeBackfill { after, commands }: ChangeBackfill,
+    ) {
         let mut inner = self.lock();
-        if inner.start_after == upto && after < upto {
-            inner.start_after = after;
+        if inner.start_after_position == last_position && after < last_position {
+            inner.start_after_position = after;
             for applied in commands.into_iter().rev() {
                 inner.bytes += size_bytes(&applied);
                 inner.backfilled.push_front(applied);
@@ -223,10 +234,10 @@ impl ChangeBuffer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::proposal::{Origin, Proposal};
+    use crate::command::proposal::{Proposal, ProposalKind};
 
     fn push_entry(buffer: &ChangeBuffer, index: u64, commands: &[&[u8]], duplicates: Vec<u64>) {
-        let origin = |sequence| Origin::Session { session: 1, sequence, floor: 0 };
+        let origin = |sequence| ProposalKind::Session { session_id: 1, sequence, retry_floor: 0 };
         let proposals: Vec<_> =
             (0..).zip(commands).map(|(n, command)| Proposal::new(7, origin(n), command)).collect();
         let batch =
@@ -261,8 +272,8 @@ mod tests {
         (1..=5).for_each(|index| push_entry(&peer, index, &[b"a", &long], Vec::new()));
         restarted.reset(Some(4));
         push_entry(&restarted, 5, &[b"a", &long], Vec::new());
-        while let Some(upto) = restarted.backfill_position() {
-            restarted.prepend(upto, peer.page_before(upto).unwrap());
+        while let Some(last_position) = restarted.backfill_position() {
+            restarted.prepend(last_position, peer.page_before(last_position).unwrap());
         }
         for from in [0, position(1, 0), end_position(2), position(4, 0), end_position(4)] {
             assert_eq!(read_page(&restarted, from), read_page(&peer, from), "{from}");

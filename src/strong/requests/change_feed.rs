@@ -73,7 +73,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     /// Waits for the next changes after position `from`, for a consumer in this process.
     pub(super) async fn wait_for_changes(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         from: u64,
     ) -> Result<Vec<AppliedCommand>, Error> {
         let new_deadline = || R::Instant::now() + self.ctx.config.request_timeout;
@@ -82,7 +82,7 @@ impl<R: Runtime> ChangeFeedService<R> {
         loop {
             let changes = self
                 .watch_service
-                .poll_until_event(request, from, || self.wait_for_buffered_changes(from))
+                .poll_until_event(request_id, from, || self.wait_for_buffered_changes(from))
                 .await;
             // `NotYet` means that the local buffer lacks these changes, although a peer may have
             // them.
@@ -91,7 +91,7 @@ impl<R: Runtime> ChangeFeedService<R> {
             // Use the applied membership: right after startup, openraft's metrics may still be
             // empty.
             let members = self.ctx.state.with_summary(|state| state.membership().clone())?;
-            match self.fetch_changes_from_peers(&members, request, from, new_deadline()).await {
+            match self.fetch_changes_from_peers(&members, request_id, from, new_deadline()).await {
                 Ok(Some(changes)) => return Ok(changes),
                 Ok(None) => retry_deadline = None,
                 Err(unreachable) if unreachable.is_empty() => {
@@ -115,14 +115,14 @@ impl<R: Runtime> ChangeFeedService<R> {
     /// `NotYet` if this node has evicted the changes. The client then tries the other members.
     pub(super) async fn handle_changes(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         from: u64,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
         let _permit = self.watches.acquire_permit()?;
         let changes = self
             .watch_service
-            .long_poll(request, from, self.wait_for_buffered_changes(from), deadline)
+            .long_poll(request_id, from, self.wait_for_buffered_changes(from), deadline)
             .await;
         changes.map_err(rpc::stopped_as_not_leader)
     }
@@ -130,7 +130,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     /// Fetches changes from the peers on behalf of a client that cannot reach them.
     pub(super) async fn handle_changes_from_peers(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         from: u64,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
@@ -139,7 +139,7 @@ impl<R: Runtime> ChangeFeedService<R> {
         let members = self.ctx.state.with_summary(|state| state.membership().clone())?;
         // Use half of the time, so that the client gets a response even if a peer hangs.
         let deadline = now + deadline.saturating_duration_since(now) / 2;
-        let changes = self.fetch_changes_from_peers(&members, request, from, deadline).await;
+        let changes = self.fetch_changes_from_peers(&members, request_id, from, deadline).await;
         let message = format!(
             "changes from position {from} are no longer kept. To continue, read the current \
              state again"
@@ -171,8 +171,8 @@ impl<R: Runtime> ChangeFeedService<R> {
         }
     }
 
-    /// Returns the latest buffered changes up to position `upto`, for a peer's backfill.
-    pub(super) fn handle_backfill(&self, upto: u64) -> Option<ChangeBackfill> {
+    /// Returns the latest buffered changes up to position `last_position`, for a peer's backfill.
+    pub(super) fn handle_backfill(&self, last_position: u64) -> Option<ChangeBackfill> {
         // Use openraft's applied index, which only advances once the entry is in the buffer.
         let applied = self
             .ctx
@@ -182,7 +182,7 @@ impl<R: Runtime> ChangeFeedService<R> {
             .last_applied
             .as_ref()
             .map(|id| end_position(id.index));
-        self.change_buffer.page_before(upto).filter(|_| applied >= Some(upto))
+        self.change_buffer.page_before(last_position).filter(|_| applied >= Some(last_position))
     }
 
     /// Backfills the change buffer from the peers each time it is reset.
@@ -206,8 +206,9 @@ impl<R: Runtime> ChangeFeedService<R> {
         };
         let mut all_responded = true;
         for (node, member) in members.nodes().filter(|(node, _)| **node != self.ctx.identity.node) {
-            while let Some(upto) = self.change_buffer.backfill_position() {
-                let body = codec::encode(&StatusRequest::ChangeBackfill { upto }).into();
+            while let Some(last_position) = self.change_buffer.backfill_position() {
+                let body =
+                    codec::encode(&StatusRequest::ChangeBackfill { upto: last_position }).into();
                 let request = Message { kind: Kind::Status, request: 0, body };
                 let deadline = R::Instant::now() + self.ctx.config.append_timeout;
                 match self
@@ -215,8 +216,8 @@ impl<R: Runtime> ChangeFeedService<R> {
                     .call_member::<Option<ChangeBackfill>>(*node, member, request, deadline)
                     .await
                 {
-                    Ok(Some(backfill)) if backfill.after < upto => {
-                        self.change_buffer.prepend(upto, backfill);
+                    Ok(Some(backfill)) if backfill.after < last_position => {
+                        self.change_buffer.prepend(last_position, backfill);
                     }
                     // Older builds reject this request.
                     Ok(_) | Err(Error::Refused(_)) => break,
@@ -235,7 +236,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     async fn fetch_changes_from_peers(
         &self,
         members: &Membership<u64, Member>,
-        request: RequestId,
+        request_id: RequestId,
         from: u64,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Vec<u64>> {
@@ -245,7 +246,8 @@ impl<R: Runtime> ChangeFeedService<R> {
         let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);
         let mut responses: FuturesUnordered<_> = peers
             .map(async |(node, member)| {
-                let message = Message { kind: Kind::Status, request, body: body.clone() };
+                let message =
+                    Message { kind: Kind::Status, request: request_id, body: body.clone() };
                 (*node, self.ctx.call_member(*node, member, message, deadline).await)
             })
             .collect();

@@ -34,7 +34,7 @@ use crate::{
     strong::{Strong, leader::clock::wall_clock_ms, repair},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service,
-        rpc::{self, NodeInfo, ProbeRequest, named_reply},
+        rpc::{self, NodeInfo, ProbeRequest, self_describing_reply},
         versioned,
     },
     types::ids::RequestId,
@@ -87,7 +87,7 @@ impl<R: Runtime> Service for StrongService<R> {
 
     /// Attaches the client's authenticated name to the proposals in `request`.
     fn sign(&self, request: Message, client: Option<&str>) -> Message {
-        incoming::attach_identity(request, client)
+        incoming::attach_client_name(request, client)
     }
 
     /// Whether requests of this kind can be handled as a batch.
@@ -189,12 +189,12 @@ impl<R: Runtime> Strong<R> {
         deadline: R::Instant,
     ) -> Message {
         match request {
-            QueryRpc::Watch { query, seen } => {
-                rpc::reply(id, &self.watch_service.handle_watch(id, query, seen, deadline).await)
+            QueryRpc::Watch { query, cursor } => {
+                rpc::reply(id, &self.watch_service.handle_watch(id, query, cursor, deadline).await)
             }
-            QueryRpc::ReadWithin { query, age } => {
+            QueryRpc::ReadWithin { query, max_age } => {
                 let read =
-                    self.reads.handle_bounded_staleness_read(id, age, &query, deadline).await;
+                    self.reads.handle_bounded_staleness_read(id, max_age, &query, deadline).await;
                 rpc::reply(id, &read.map_err(rpc::stopped_as_not_leader))
             }
             QueryRpc::ReadWithAge { query } => {
@@ -216,12 +216,16 @@ impl<R: Runtime> Strong<R> {
     async fn dispatch_diagnostic(&self, header: u128, request: DiagnosticRpc) -> Message {
         match request {
             DiagnosticRpc::Status => versioned::reply(header, &Ok(self.health.status())),
-            DiagnosticRpc::Report => named_reply(header, &self.health.report().await),
-            DiagnosticRpc::Why => named_reply(header, &self.health.why().await),
-            DiagnosticRpc::Trace(id, entry) => {
-                named_reply(header, &self.health.local_trace(id, entry).await)
+            DiagnosticRpc::Report => self_describing_reply(header, &self.health.report().await),
+            DiagnosticRpc::Diagnosis => {
+                self_describing_reply(header, &self.health.diagnose_cluster().await)
             }
-            DiagnosticRpc::TraceAll(id) => named_reply(header, &self.health.trace(id).await),
+            DiagnosticRpc::Trace(id, entry) => {
+                self_describing_reply(header, &self.health.local_trace(id, entry).await)
+            }
+            DiagnosticRpc::TraceAll(id) => {
+                self_describing_reply(header, &self.health.trace(id).await)
+            }
         }
     }
 
@@ -232,8 +236,8 @@ impl<R: Runtime> Strong<R> {
         deadline: R::Instant,
     ) -> Message {
         match request {
-            OperatorRpc::Backup { id: download, offset } => {
-                rpc::reply(id, &self.snapshots.backup_chunk(download, offset, None).await)
+            OperatorRpc::Backup { download_id, offset } => {
+                rpc::reply(id, &self.snapshots.backup_chunk(download_id, offset, None).await)
             }
             OperatorRpc::Snapshot => {
                 rpc::reply(id, &self.snapshots.snapshot().await.map_err(rpc::stopped_as_unknown))
@@ -254,19 +258,21 @@ impl<R: Runtime> Strong<R> {
             }
             PeerRpc::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
             PeerRpc::SchemaSummary => rpc::reply(id, &self.consistency.state_schema().await),
-            PeerRpc::ChangeBackfill { upto } => {
+            PeerRpc::ChangeBackfill { last_position: upto } => {
                 rpc::reply(id, &Ok(self.change_feed.handle_backfill(upto)))
             }
-            PeerRpc::FetchEntries { cluster, range } => {
+            PeerRpc::FetchEntries { cluster_id: cluster, range } => {
                 rpc::reply(id, &repair::handle_fetch_entries(&self.ctx, cluster, range).await)
             }
-            PeerRpc::FetchSnapshot { id: download, offset, entry } => {
-                rpc::reply(id, &self.snapshots.backup_chunk(download, offset, Some(entry)).await)
+            PeerRpc::FetchSnapshot { download_id, offset, must_cover: entry } => {
+                rpc::reply(id, &self.snapshots.backup_chunk(download_id, offset, Some(entry)).await)
             }
-            PeerRpc::SplitBrain { cluster, member, disk } => rpc::reply(
-                id,
-                &Ok(self.split_brain_guard.handle_split_brain_notice(cluster, member, disk)),
-            ),
+            PeerRpc::SplitBrain { cluster_id: cluster, member_id: member, disk_id: disk } => {
+                rpc::reply(
+                    id,
+                    &Ok(self.split_brain_guard.handle_split_brain_notice(cluster, member, disk)),
+                )
+            }
         }
     }
 
@@ -276,23 +282,23 @@ impl<R: Runtime> Strong<R> {
         let mut removed = false;
         if !request.is_empty() {
             let request: ProbeRequest = decode(request)?;
-            self.ctx.stats.record_peer_started(request.node);
-            removed = self.ctx.was_removed(request.node)?;
+            self.ctx.stats.record_peer_started(request.node_id);
+            removed = self.ctx.was_removed(request.node_id)?;
             if !removed {
                 self.bootstrap.handle_announcement(request).await?;
             }
         }
         let is_ready = self.health.ready().is_ok();
         Ok(NodeInfo {
-            disk: self.ctx.identity.disk,
+            disk_id: self.ctx.identity.disk,
             initialized: self.bootstrap.is_initialized().await?,
             applied: self.ctx.state.with_summary(|state| state.applied())?,
-            hashes: self.state_hashes.recent(),
-            cluster: self.ctx.cluster_meta.cluster_id(),
+            state_hashes: self.state_hashes.recent(),
+            cluster_id: self.ctx.cluster_meta.cluster_id(),
             peers: self.ctx.cluster_meta.peers.clone(),
             incarnation: self.ctx.cluster_meta.incarnation(),
             removed,
-            release: Some(self.ctx.machine.release),
+            app_version: Some(self.ctx.machine.app_version),
             has_backup: self.bootstrap.is_restoring(),
             wall_time_ms: Some(wall_clock_ms::<R>()),
             recovered_from: self.ctx.cluster_meta.previous_cluster(),
@@ -310,19 +316,19 @@ impl<R: Runtime> Strong<R> {
     /// the first caller that addresses it as a member.
     async fn admit_connection(&self, caller: Caller) -> Result<(), CodedError> {
         let reject = |error: &Error| ErrorCode::Refused.because(error.nested_message());
-        let caller_cluster = caller.passport.cluster;
+        let caller_cluster_id = caller.passport.cluster;
         // A caller that knows this node's disk ID has it in its membership. Cluster ID 0 means that
         // the caller has no cluster ID.
         if caller.knows_disk
-            && caller_cluster != 0
-            && caller_cluster != self.ctx.cluster_meta.cluster_id()
+            && caller_cluster_id != 0
+            && caller_cluster_id != self.ctx.cluster_meta.cluster_id()
         {
             let initialized = self.bootstrap.is_initialized().await.map_err(|e| reject(&e))?;
             if !initialized {
                 return self
                     .ctx
                     .cluster_meta
-                    .join::<R>(caller_cluster)
+                    .join::<R>(caller_cluster_id)
                     .await
                     .map_err(|e| reject(&e));
             }

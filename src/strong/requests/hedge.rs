@@ -25,8 +25,8 @@ pub(super) async fn hedged<R: Runtime, T, F: Future<Output = Result<T, Error>> +
     deadline: R::Instant,
     send: impl Fn(R::Instant) -> F,
 ) -> Result<T, Error> {
-    let mut first = pin!(send(deadline));
-    if let Ok(response) = R::timeout(timeout, &mut first).await {
+    let mut original = pin!(send(deadline));
+    if let Ok(response) = R::timeout(timeout, &mut original).await {
         return response;
     }
     let hedges = Box::pin(async move {
@@ -40,7 +40,7 @@ pub(super) async fn hedged<R: Runtime, T, F: Future<Output = Result<T, Error>> +
             }
         }
     });
-    match select(first, hedges).await {
+    match select(original, hedges).await {
         // The transport closed the first attempt's connection. The hedges use a new one.
         Either::Left((Err(_), hedges)) if R::Instant::now() < deadline => hedges.await,
         Either::Left((response, _)) | Either::Right((response, _)) => response,

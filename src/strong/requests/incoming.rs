@@ -52,8 +52,8 @@ pub(super) enum WriteRpc {
 /// A watch, a read with a staleness bound, or a change feed request. [`StatusRequest`] documents
 /// the fields.
 pub(super) enum QueryRpc {
-    Watch { query: Bytes, seen: Option<WatchCursor> },
-    ReadWithin { query: Bytes, age: Duration },
+    Watch { query: Bytes, cursor: Option<WatchCursor> },
+    ReadWithin { query: Bytes, max_age: Duration },
     ReadWithAge { query: Bytes },
     Changes { from: u64 },
     ChangesFromPeers { from: u64 },
@@ -65,7 +65,7 @@ pub(super) enum DiagnosticRpc {
     /// This node's diagnostic report.
     Report,
     /// A diagnosis of the whole cluster.
-    Why,
+    Diagnosis,
     /// This node's timings for a request, with the request's log entry if that is known.
     Trace(RequestId, Option<LogId>),
     /// All members' timings for a request.
@@ -76,7 +76,7 @@ pub(super) enum DiagnosticRpc {
 pub(super) enum OperatorRpc {
     /// The chunk at byte `offset` of the backup download `id`.
     Backup {
-        id: u128,
+        download_id: u128,
         offset: u64,
     },
     Snapshot,
@@ -90,10 +90,10 @@ pub(super) enum PeerRpc {
     Ping { from: u64 },
     Schemas,
     SchemaSummary,
-    ChangeBackfill { upto: u64 },
-    FetchEntries { cluster: u64, range: Range<u64> },
-    FetchSnapshot { id: u128, offset: u64, entry: LogId },
-    SplitBrain { cluster: u64, member: u64, disk: u64 },
+    ChangeBackfill { last_position: u64 },
+    FetchEntries { cluster_id: u64, range: Range<u64> },
+    FetchSnapshot { download_id: u128, offset: u64, must_cover: LogId },
+    SplitBrain { cluster_id: u64, member_id: u64, disk_id: u64 },
 }
 
 impl StrongRequest {
@@ -132,9 +132,11 @@ impl StrongRequest {
             }
             Wire::Reencode { command, local } => Self::Write(WriteRpc::Reencode { command, local }),
             Wire::FetchSnapshot { id, offset, entry } => {
-                Self::Peer(PeerRpc::FetchSnapshot { id, offset, entry })
+                Self::Peer(PeerRpc::FetchSnapshot { download_id: id, offset, must_cover: entry })
             }
-            Wire::Backup { id, offset } => Self::Operator(OperatorRpc::Backup { id, offset }),
+            Wire::Backup { id, offset } => {
+                Self::Operator(OperatorRpc::Backup { download_id: id, offset })
+            }
             Wire::Snapshot => Self::Operator(OperatorRpc::Snapshot),
             Wire::Add { .. }
             | Wire::AddLearner { .. }
@@ -149,26 +151,32 @@ impl StrongRequest {
     fn from_status(request: StatusRequest) -> Self {
         use StatusRequest as Wire;
         match request {
-            Wire::Watch { query, seen } => Self::Query(QueryRpc::Watch { query, seen }),
-            Wire::ReadWithin { query, age } => Self::Query(QueryRpc::ReadWithin { query, age }),
+            Wire::Watch { query, seen } => Self::Query(QueryRpc::Watch { query, cursor: seen }),
+            Wire::ReadWithin { query, age } => {
+                Self::Query(QueryRpc::ReadWithin { query, max_age: age })
+            }
             Wire::ReadWithAge { query } => Self::Query(QueryRpc::ReadWithAge { query }),
             Wire::Changes { from } => Self::Query(QueryRpc::Changes { from }),
             Wire::ChangesFromPeers { from } => Self::Query(QueryRpc::ChangesFromPeers { from }),
             Wire::Status | Wire::EventualStatus => Self::Diagnostic(DiagnosticRpc::Status),
             Wire::Report => Self::Diagnostic(DiagnosticRpc::Report),
-            Wire::Why => Self::Diagnostic(DiagnosticRpc::Why),
+            Wire::Diagnose => Self::Diagnostic(DiagnosticRpc::Diagnosis),
             Wire::Trace(id, entry) => Self::Diagnostic(DiagnosticRpc::Trace(id, entry)),
             Wire::TraceAll(id) => Self::Diagnostic(DiagnosticRpc::TraceAll(id)),
             Wire::Ping(from) => Self::Peer(PeerRpc::Ping { from }),
             Wire::Schemas => Self::Peer(PeerRpc::Schemas),
             Wire::SchemaSummary => Self::Peer(PeerRpc::SchemaSummary),
-            Wire::ChangeBackfill { upto } => Self::Peer(PeerRpc::ChangeBackfill { upto }),
+            Wire::ChangeBackfill { upto } => {
+                Self::Peer(PeerRpc::ChangeBackfill { last_position: upto })
+            }
             Wire::Entries { cluster, range } => {
-                Self::Peer(PeerRpc::FetchEntries { cluster, range })
+                Self::Peer(PeerRpc::FetchEntries { cluster_id: cluster, range })
             }
-            Wire::SplitBrain { cluster, member, disk } => {
-                Self::Peer(PeerRpc::SplitBrain { cluster, member, disk })
-            }
+            Wire::SplitBrain { cluster, member, disk } => Self::Peer(PeerRpc::SplitBrain {
+                cluster_id: cluster,
+                member_id: member,
+                disk_id: disk,
+            }),
         }
     }
 
@@ -195,7 +203,7 @@ pub(super) fn required_access(message: &Message) -> RequiredAccess {
 
 /// Stamps the proposals in `message` with the client's authenticated name, replacing any name that
 /// the client supplied.
-pub(super) fn attach_identity(mut message: Message, client: Option<&str>) -> Message {
+pub(super) fn attach_client_name(mut message: Message, client: Option<&str>) -> Message {
     if !message.kind.may_carry_command() {
         return message;
     }

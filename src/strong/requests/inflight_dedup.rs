@@ -39,23 +39,23 @@ pub(crate) struct InflightDedup {
 
 impl InflightDedup {
     /// Starts tracking a request whose caller has timed out.
-    pub(super) fn track(&self, request: RequestId) {
-        self.lock().entry(request).or_default();
+    pub(super) fn track(&self, request_id: RequestId) {
+        self.lock().entry(request_id).or_default();
         self.has_requests.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn contains(&self, request: RequestId) -> bool {
-        self.has_requests.load(Ordering::Relaxed) && self.lock().contains_key(&request)
+    pub(super) fn contains(&self, request_id: RequestId) -> bool {
+        self.has_requests.load(Ordering::Relaxed) && self.lock().contains_key(&request_id)
     }
 
-    /// Subscribes to the result of `request`, if it is tracked. The channel closes without a value
+    /// Subscribes to the result of `request_id`, if it is tracked. The channel closes without a value
     /// if the request was never proposed.
-    pub(super) fn join(&self, request: RequestId) -> Option<oneshot::Receiver<RetryResult>> {
+    pub(super) fn join(&self, request_id: RequestId) -> Option<oneshot::Receiver<RetryResult>> {
         if !self.has_requests.load(Ordering::Relaxed) {
             return None;
         }
         let mut requests = self.lock();
-        let waiters = requests.get_mut(&request)?;
+        let waiters = requests.get_mut(&request_id)?;
         let (sender, receiver) = oneshot::channel();
         waiters.push(sender);
         Some(receiver)
@@ -67,11 +67,11 @@ impl InflightDedup {
     /// submission was never proposed.
     pub(super) fn complete(&self, timed_out: &[(usize, RequestId)], result: Option<&WriteResult>) {
         let mut requests = self.lock();
-        for (nth, request) in timed_out {
+        for (index, request) in timed_out {
             let waiters = requests.remove(request).unwrap_or_default();
             let outcome = match result {
                 Some(Ok((_, outcomes))) => {
-                    Ok(outcomes.get(*nth).cloned().unwrap_or(Outcome::Nothing))
+                    Ok(outcomes.get(*index).cloned().unwrap_or(Outcome::NoResult))
                 }
                 Some(Err(error)) => Err(error.clone()),
                 None => continue,
@@ -111,7 +111,7 @@ mod tests {
         assert!(dedup.join(7).is_none() && !dedup.contains(7));
         [7, 8, 9].into_iter().for_each(|request| dedup.track(request));
         let (mut seventh, mut ninth) = (dedup.join(7).unwrap(), dedup.join(9).unwrap());
-        let outcomes = vec![Outcome::Opened(5), Outcome::Nothing];
+        let outcomes = vec![Outcome::Opened(5), Outcome::NoResult];
         dedup.complete(&[(0, 7), (1, 8)], Some(&Ok((LogId { term: 1, index: 3 }, outcomes))));
         assert_eq!(seventh.try_recv().unwrap(), Ok(Outcome::Opened(5)));
         assert!(!dedup.contains(7) && !dedup.contains(8) && dedup.contains(9));

@@ -53,14 +53,14 @@ pub(crate) struct ProposalQueue {
 struct ProposalQueueInner {
     waiting: VecDeque<Submission>,
     /// The total size of the waiting proposals.
-    bytes: usize,
+    waiting_bytes: usize,
     /// The total number of submissions so far.
-    submitted: u64,
+    submission_count: u64,
     /// Whether the last batch ended only because the next submission requires a different term. The
     /// next batch then does not wait.
     split_by_term: bool,
     /// The number of batches that were proposed and have no result yet.
-    in_flight: usize,
+    batches_in_flight: usize,
     closed: bool,
 }
 
@@ -72,7 +72,7 @@ struct Submission {
     /// Whether the batch gets a timestamp even if cluster time is not enabled yet.
     force_timestamp: bool,
     /// If set, the proposals are appended only if this node is the leader in this term.
-    term: Option<u64>,
+    required_term: Option<u64>,
     /// The arrival time, in microseconds of uptime.
     arrived_us: u64,
     responder: oneshot::Sender<WriteResult>,
@@ -135,37 +135,41 @@ impl ProposalQueue {
             // Submissions are numbered from 1, so number 0 is never in the queue.
             return (0, receiver);
         }
-        queue.submitted += 1;
-        let number = queue.submitted;
+        queue.submission_count += 1;
+        let submission_number = queue.submission_count;
         // If the queue is closed, the sender is dropped, which the caller sees as a shutdown.
         if !queue.closed {
-            queue.bytes += bytes;
+            queue.waiting_bytes += bytes;
             queue.waiting.push_back(Submission {
                 proposals,
                 bytes,
                 force_timestamp,
-                term: term_guard.map(|term_guard| term_guard.term),
+                required_term: term_guard.map(|term_guard| term_guard.term),
                 arrived_us,
                 responder,
             });
             drop(queue);
             self.changed.notify_one();
         }
-        (number, receiver)
+        (submission_number, receiver)
     }
 
     /// Whether a submission has left the queue.
     pub(super) fn was_dequeued(&self, submission: u64) -> bool {
         let queue = self.lock();
         // The queue is FIFO, so the waiting submissions have the highest numbers.
-        submission + queue.waiting.len() as u64 <= queue.submitted
+        submission + queue.waiting.len() as u64 <= queue.submission_count
     }
 
     /// Dequeues the next batch if it is ready. With `flush`, it does not wait for in-flight
     /// batches.
     pub(super) fn next_batch(self: &Arc<Self>, flush: bool) -> Option<InflightBatch> {
         let mut queue = self.lock();
-        if queue.in_flight > 0 && queue.bytes < BATCH_BYTES && !flush && !queue.split_by_term {
+        if queue.batches_in_flight > 0
+            && queue.waiting_bytes < BATCH_BYTES
+            && !flush
+            && !queue.split_by_term
+        {
             return None;
         }
         queue.split_by_term = false;
@@ -173,13 +177,13 @@ impl ProposalQueue {
         while let Some(next) = queue.waiting.front() {
             if let Some(first) = submissions.first() {
                 let first: &Submission = first;
-                let term_differs = next.term != first.term;
+                let term_differs = next.required_term != first.required_term;
                 if term_differs || bytes + next.bytes > BATCH_BYTES {
                     queue.split_by_term = term_differs;
                     break;
                 }
             }
-            queue.bytes -= next.bytes;
+            queue.waiting_bytes -= next.bytes;
             let next = queue.waiting.pop_front().expect("invariant: the queue is non-empty");
             // A caller that timed out was told that the outcome is unknown, so it is safe to drop
             // its proposals.
@@ -191,7 +195,7 @@ impl ProposalQueue {
         if submissions.is_empty() {
             return None;
         }
-        queue.in_flight += 1;
+        queue.batches_in_flight += 1;
         Some(InflightBatch { queue: self.clone(), submissions })
     }
 
@@ -200,7 +204,7 @@ impl ProposalQueue {
         let mut queue = self.lock();
         queue.closed = true;
         let waiting = mem::take(&mut queue.waiting);
-        queue.bytes = 0;
+        queue.waiting_bytes = 0;
         drop(queue);
         drop(waiting);
         self.changed.notify_one();
@@ -224,8 +228,8 @@ impl InflightBatch {
     }
 
     /// The term that the batch is restricted to, if any. All its submissions share it.
-    pub(super) fn term(&self) -> Option<u64> {
-        self.submissions.first().and_then(|submission| submission.term)
+    pub(super) fn required_term(&self) -> Option<u64> {
+        self.submissions.first().and_then(|submission| submission.required_term)
     }
 
     pub(super) fn forces_timestamp(&self) -> bool {
@@ -254,7 +258,7 @@ impl InflightBatch {
 
 impl Drop for InflightBatch {
     fn drop(&mut self) {
-        self.queue.lock().in_flight -= 1;
+        self.queue.lock().batches_in_flight -= 1;
         self.queue.changed.notify_one();
     }
 }

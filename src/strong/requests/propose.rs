@@ -17,7 +17,7 @@
 //!
 //! # Terms
 //!
-//! - A *proposal* is an encoded command or internal operation. Its `Origin` gives its type and, for
+//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type and, for
 //!   a command, the session or idempotency key that deduplicates retries.
 //! - *Admission* limits the requests in flight. An admitted request holds a permit until it
 //!   completes.
@@ -56,7 +56,7 @@ use crate::{
         applier::Outcome,
         batch::PROPOSALS_MAX,
         key_expiry::{KEY_RETENTION_PROTOCOL, KeyRetention},
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
     config::Config,
@@ -130,13 +130,13 @@ impl<R: Runtime> Proposer<R> {
                     time => time,
                 };
                 let batch = inflight.encode(time);
-                let term = inflight.term();
+                let term = inflight.required_term();
                 let stats = self.ctx.stats.clone();
                 let arrived_us = inflight.arrived_us();
                 let proposed_us = self.ctx.stats.now_us();
                 let on_complete = move |result| {
-                    let written = to_write_result::<R>(result);
-                    if let Ok((LogId { index, .. }, _)) = &written {
+                    let write_result = to_write_result::<R>(result);
+                    if let Ok((LogId { index, .. }, _)) = &write_result {
                         stats.record_span(
                             EntryStep::Queued,
                             *index..=*index,
@@ -150,7 +150,7 @@ impl<R: Runtime> Proposer<R> {
                             stats.now_us(),
                         );
                     }
-                    inflight.complete(written);
+                    inflight.complete(write_result);
                 };
                 let callback = types::WriteCallback(Box::new(on_complete));
                 // In simulation, delay the batch to expose races.
@@ -194,10 +194,10 @@ impl<R: Runtime> Proposer<R> {
     ) -> Result<Outcome, Error> {
         // Whether the caller wants an error if its idempotency key was reused. Read the flag now,
         // because admission clears it.
-        let is_checked = proposal.rejects_reuse();
+        let rejects_key_reuse = proposal.rejects_reuse();
         let version = self.version_gate.prepare_to_propose(deadline).await?;
         let (proposal, _permit) = self.admit_proposal(proposal, version)?;
-        let request = proposal.request();
+        let request = proposal.request_id();
         if self.schema_checker.has_mixed_versions() && !proposal.command().is_empty() {
             let command = Bytes::copy_from_slice(proposal.command());
             // Boxed, because this only runs during a rolling upgrade.
@@ -210,18 +210,18 @@ impl<R: Runtime> Proposer<R> {
         // If an earlier attempt of this request is still in flight, wait for that one.
         if let Some(earlier_result) = self.inflight_dedup.join(request) {
             match R::timeout_at(deadline, earlier_result).await {
-                Ok(Ok(earlier_result)) => return earlier_result?.for_caller(is_checked),
+                Ok(Ok(earlier_result)) => return earlier_result?.for_caller(rejects_key_reuse),
                 // The earlier attempt was never proposed, so propose this one if there is time
                 // left.
                 Ok(Err(_closed)) if R::Instant::now() >= deadline => {
                     return Err(timeout_not_proposed());
                 }
                 Ok(Err(_closed)) => {}
-                Err(_elapsed) => return Err(timeout_unknown()),
+                Err(_elapsed) => return Err(timeout_outcome_unknown()),
             }
         }
         let mut result = None;
-        let caller = AdmittedRequest { id: request, deadline, responder: (), _permit };
+        let caller = AdmittedRequest { request_id: request, deadline, responder: (), _permit };
         self.submit_and_wait(
             term_guard,
             &mut [Some(caller)],
@@ -232,7 +232,7 @@ impl<R: Runtime> Proposer<R> {
             },
         )
         .await;
-        result.unwrap_or_else(|| Err(timeout_unknown()))?.for_caller(is_checked)
+        result.unwrap_or_else(|| Err(timeout_outcome_unknown()))?.for_caller(rejects_key_reuse)
     }
 
     /// Queues proposals as one submission, and responds to each caller with its outcome or, at its
@@ -253,11 +253,11 @@ impl<R: Runtime> Proposer<R> {
             self.ctx.stats.to_uptime_us(started),
         );
         let mut timed_out = Vec::new();
-        let on_timeout = |nth, caller: AdmittedRequest<'a, _, A>| {
-            self.record_failed_proposal(&timeout_unknown());
-            self.inflight_dedup.track(caller.id);
-            timed_out.push((nth, caller.id));
-            respond(caller, Err(timeout_unknown()));
+        let on_timeout = |caller_index, caller: AdmittedRequest<'a, _, A>| {
+            self.record_failed_proposal(&timeout_outcome_unknown());
+            self.inflight_dedup.track(caller.request_id);
+            timed_out.push((caller_index, caller.request_id));
+            respond(caller, Err(timeout_outcome_unknown()));
         };
         let received =
             pending::wait_with_deadlines::<R, _, A>(callers, &mut receiver, on_timeout).await;
@@ -276,7 +276,7 @@ impl<R: Runtime> Proposer<R> {
             Ok((LogId { term, index }, outcomes)) => {
                 for (caller, outcome) in callers.iter_mut().zip(outcomes) {
                     let Some(caller) = caller.take() else { continue };
-                    tracing::debug!(node = self.ctx.identity.node, request = %format_args!("{:032x}", caller.id), term, index, "committed");
+                    tracing::debug!(node = self.ctx.identity.node, request = %format_args!("{:032x}", caller.request_id), term, index, "committed");
                     respond(caller, Ok(outcome));
                 }
             }
@@ -306,7 +306,7 @@ impl<R: Runtime> Proposer<R> {
         metric::COMMIT_DURATION.record(elapsed.as_secs_f64());
         self.ctx.stats.record_commit_latency(elapsed);
         let result = result.map_or_else(
-            |_elapsed| Err(timeout_unknown()),
+            |_elapsed| Err(timeout_outcome_unknown()),
             |result| self.ctx.result_or_stopped(result),
         );
         result.map(|(_, outcomes)| outcomes).inspect_err(|error| self.record_failed_proposal(error))
@@ -331,8 +331,8 @@ impl<R: Runtime> Proposer<R> {
     /// # Errors
     /// `Overloaded` if the key is new and the key table is full.
     fn with_key_retention(&self, proposal: Proposal) -> Result<Proposal, Error> {
-        let key = match proposal.origin() {
-            Origin::Keyed { key, .. } if self.ctx.state.time().is_some() => key,
+        let key = match proposal.kind() {
+            ProposalKind::Keyed { key, .. } if self.ctx.state.cluster_time().is_some() => key,
             _ => return Ok(proposal),
         };
         let (retention_enabled, full_until) = self
@@ -342,7 +342,7 @@ impl<R: Runtime> Proposer<R> {
         let is_full =
             full_until.is_some_and(|until| self.ctx.clock.peek(self.ctx.stats.now_us()) < until);
         // A retry with a known key uses no additional space.
-        if is_full && !self.ctx.state.with_state(|state| state.contains_key(key))? {
+        if is_full && !self.ctx.state.with_state(|state| state.has_idempotency_key(key))? {
             let bytes = self.ctx.config.keys_bytes_max;
             let time = self.ctx.config.keys_time;
             return Err(overloaded(
@@ -391,8 +391,8 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Whether an earlier attempt of this request has timed out but may still commit.
-    pub(super) fn is_retry_of_inflight(&self, request: RequestId) -> bool {
-        self.inflight_dedup.contains(request)
+    pub(super) fn is_retry_of_inflight(&self, request_id: RequestId) -> bool {
+        self.inflight_dedup.contains(request_id)
     }
 
     /// Handles one proposal from a client or a forwarding member.
@@ -474,12 +474,12 @@ impl<R: Runtime> Proposer<R> {
             .await?
             .into_iter()
             .map(|outcome| outcome.for_caller(false));
-        Ok((outcomes.next().unwrap_or(Ok(Outcome::Nothing))?, outcomes.collect::<Result<_, _>>()?))
+        Ok((outcomes.next().unwrap_or(Ok(Outcome::NoResult))?, outcomes.collect::<Result<_, _>>()?))
     }
 }
 
 /// The error for a caller whose deadline passed after its proposal was submitted.
-fn timeout_unknown() -> Error {
+fn timeout_outcome_unknown() -> Error {
     Error::Unknown("timed out waiting for a majority to acknowledge the write".into())
 }
 

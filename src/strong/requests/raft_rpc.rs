@@ -76,7 +76,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         header: RaftHeader,
         body: &[u8],
     ) -> Message {
-        let RaftHeader { cluster, prev_acked } = header;
+        let RaftHeader { cluster_id: cluster, prev_acked } = header;
         if let Err(error) =
             self.lifecycle.ensure_not_failed().and_then(|()| self.check_cluster_id(cluster))
         {
@@ -105,10 +105,10 @@ impl<R: Runtime> RaftRpcHandler<R> {
 
     /// Rejects a message from another cluster. The handshake is not enough, because the connection
     /// may predate this node's joining its cluster.
-    fn check_cluster_id(&self, cluster: u64) -> Result<(), Error> {
+    fn check_cluster_id(&self, cluster_id: u64) -> Result<(), Error> {
         match self.ctx.cluster_meta.cluster_id() {
             // ID 0 means that a node has no cluster ID, so there is nothing to compare.
-            local if local == cluster || local == 0 || cluster == 0 => Ok(()),
+            local if local == cluster_id || local == 0 || cluster_id == 0 => Ok(()),
             _ => {
                 Err(Error::refused(ErrorCode::OtherCluster, "this node belongs to another cluster"))
             }
@@ -154,12 +154,13 @@ impl<R: Runtime> RaftRpcHandler<R> {
         prev_acked: bool,
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, Error> {
         let request: AppendEntriesRequest<TypeConfig<R>> = decode(body)?;
-        let prev = request.prev_log_id.as_ref().map(log_id_from_raft::<R>);
-        let last = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
-        let committed = request.leader_commit.as_ref().map_or(0, |id| id.index);
-        let (vote, leader) = (request.vote, vote_from_raft::<R>(&request.vote));
-        let can_ack_early = self.heartbeat_fast_path.on_append(leader, prev, last)
-            && self.ctx.log_stall_time() < DISK_STALL_TIMEOUT;
+        let prev_log_id = request.prev_log_id.as_ref().map(log_id_from_raft::<R>);
+        let last_log_id = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
+        let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);
+        let (vote, leader_vote) = (request.vote, vote_from_raft::<R>(&request.vote));
+        let can_ack_early =
+            self.heartbeat_fast_path.on_append(leader_vote, prev_log_id, last_log_id)
+                && self.ctx.log_stall_time() < DISK_STALL_TIMEOUT;
         let appended = pin!(self.ctx.raft.append_entries(request));
         let reply = if can_ack_early {
             // Acknowledge as soon as openraft has renewed the leader's lease, ahead of the fsync.
@@ -173,17 +174,17 @@ impl<R: Runtime> RaftRpcHandler<R> {
         };
         let reply = reply.map_err(|e| self.lifecycle.raft_stopped(e))?;
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.ctx.stats.lag.on_append(committed);
+            self.ctx.stats.lag.on_append(commit_index);
         }
-        match (&reply, prev.filter(|_| prev_acked)) {
+        match (&reply, prev_log_id.filter(|_| prev_acked)) {
             (AppendEntriesResponse::Success, _) => {
-                self.heartbeat_fast_path.record_ack(leader, last.or(prev));
+                self.heartbeat_fast_path.record_ack(leader_vote, last_log_id.or(prev_log_id));
             }
             (AppendEntriesResponse::Conflict, Some(entry)) => {
                 // This node has lost an entry that it acknowledged, so it must not count towards a
                 // quorum again.
-                let lost = LogRegression { member: self.ctx.identity.node, entry };
-                self.lifecycle.fail_stop(ErrorCode::EntriesLost.because(lost.to_string()));
+                let regression = LogRegression { member: self.ctx.identity.node, entry };
+                self.lifecycle.fail_stop(ErrorCode::EntriesLost.because(regression.to_string()));
             }
             _ => {}
         }

@@ -80,26 +80,26 @@ impl<R: Runtime> ReadService<R> {
     /// Performs a linearizable read for this process.
     pub(super) async fn linearizable_read(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         query: &dyn Payload,
     ) -> Result<Bytes, Error> {
         let query = self.prepare_query(query)?;
         self.admission.check_size("query", &query)?;
-        self.read_with_retry(request, query.len(), || self.run_query(&query)).await
+        self.read_with_retry(request_id, query.len(), || self.run_query(&query)).await
     }
 
     /// Admits a query of `bytes` bytes and runs it after a read barrier. Retries the barrier while
     /// there is no leader.
     pub(super) async fn read_with_retry<T>(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         bytes: usize,
         run_query: impl Fn() -> Result<T, Error> + Send + Sync,
     ) -> Result<T, Error> {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let _permit = self.admission.admit(bytes)?;
         loop {
-            match self.acquire_read(request, deadline).await {
+            match self.wait_until_readable(request_id, deadline).await {
                 Ok(_query_permit) => return run_query(),
                 Err(Error::NotLeader { .. } | Error::Unknown(_))
                     if self.ctx.back_off(deadline).await => {}
@@ -112,7 +112,7 @@ impl<R: Runtime> ReadService<R> {
     /// performs a linearizable read.
     pub(super) async fn bounded_staleness_read(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         max_age: Duration,
         query: &dyn Payload,
     ) -> Result<Bytes, Error> {
@@ -122,7 +122,8 @@ impl<R: Runtime> ReadService<R> {
             return Ok(result);
         }
         let started = self.read_clocks();
-        let result = self.read_with_retry(request, query.len(), || self.run_query(&query)).await?;
+        let result =
+            self.read_with_retry(request_id, query.len(), || self.run_query(&query)).await?;
         self.staleness.mark_fresh(started);
         Ok(result)
     }
@@ -131,7 +132,7 @@ impl<R: Runtime> ReadService<R> {
     /// [`bounded_staleness_read`](Self::bounded_staleness_read).
     pub(super) async fn handle_bounded_staleness_read(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         max_age: Duration,
         query: &[u8],
         deadline: R::Instant,
@@ -142,7 +143,7 @@ impl<R: Runtime> ReadService<R> {
         }
         let _permit = self.admission.admit(query.len())?;
         let started = self.read_clocks();
-        let result = self.query_after_barrier(request, query, deadline).await?;
+        let result = self.query_after_barrier(request_id, query, deadline).await?;
         self.staleness.mark_fresh(started);
         Ok(result)
     }
@@ -163,8 +164,11 @@ impl<R: Runtime> ReadService<R> {
         // Read the bound first: a barrier that completes during the query says nothing about the
         // state that the query saw.
         let fresh_at = self.staleness.fresh_at();
-        let answer = self.stale_read(query)?;
-        Ok(Aged { answer, age: fresh_at.map(|then| self.read_clocks().since(then)) })
+        let query_result = self.stale_read(query)?;
+        Ok(Aged {
+            answer: query_result,
+            age: fresh_at.map(|confirmed_at| self.read_clocks().since(confirmed_at)),
+        })
     }
 
     /// Handles a client's request for [`stale_read_with_age`](Self::stale_read_with_age).
@@ -207,13 +211,13 @@ impl<R: Runtime> ReadService<R> {
     /// Runs a read barrier unless the state is already within the staleness bound.
     pub(super) async fn ensure_fresh(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         max_age: Duration,
         deadline: R::Instant,
     ) -> Result<(), Error> {
         if !self.staleness.is_within(max_age, self.read_clocks()) {
             let started = self.read_clocks();
-            drop(self.acquire_read(request, deadline).await?);
+            drop(self.wait_until_readable(request_id, deadline).await?);
             self.staleness.mark_fresh(started);
         }
         Ok(())
@@ -222,23 +226,23 @@ impl<R: Runtime> ReadService<R> {
     /// Runs a query after a read barrier, without retrying.
     async fn query_after_barrier(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         query: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
-        let _permit = self.acquire_read(request, deadline).await?;
+        let _permit = self.wait_until_readable(request_id, deadline).await?;
         self.run_query(query)
     }
 
     /// Waits for a read barrier, and then for a permit to run a query.
-    pub(super) async fn acquire_read(
+    pub(super) async fn wait_until_readable(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<SlowQueryPermit, Error> {
         // Injected bug `LocalRead`: skip the read barrier.
         if !bug_injected(Bug::LocalRead) {
-            self.barrier.read_barrier(request, deadline).await?;
+            self.barrier.read_barrier(request_id, deadline).await?;
         }
         let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
         permit.map_err(|_elapsed| Error::NotLeader { leader: None })
@@ -262,7 +266,7 @@ impl<R: Runtime> ReadService<R> {
         let result = self.ctx.state.query(query);
         let ended = R::Instant::now();
         let elapsed = ended - started;
-        if elapsed >= slow_code::THRESHOLD {
+        if elapsed >= slow_code::SLOW_CALL_THRESHOLD {
             slow_code::report_query(&self.ctx.warnings, query, elapsed);
         }
         (result, ended)
@@ -277,13 +281,13 @@ impl<R: Runtime> ReadService<R> {
     /// Handles a client's linearizable read. The client does any retrying.
     pub(super) async fn handle_read(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         query: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         self.admission.validate_query(query, self.ctx.state.version())?;
         let _permit = self.admission.admit(query.len())?;
-        self.query_after_barrier(request, query, deadline).await
+        self.query_after_barrier(request_id, query, deadline).await
     }
 
     /// Handles a client's read of the local state, which may be stale.
@@ -310,18 +314,19 @@ impl<R: Runtime> ReadService<R> {
             let permit = self.admission.admit(query.len())?;
             Ok((query, permit))
         });
-        let first_id = callers.iter().flatten().map(|caller| caller.id).next().unwrap_or_default();
-        let ready = self.acquire_read(first_id, started + longest_timeout);
+        let first_id =
+            callers.iter().flatten().map(|caller| caller.request_id).next().unwrap_or_default();
+        let barrier_result = self.wait_until_readable(first_id, started + longest_timeout);
         // As for a single read, a timeout means that no leader was confirmed. Retrying is safe.
         let on_timeout = |_, caller: AdmittedRequest<'_, _>| {
             caller.reply::<Bytes>(&Err(Error::NotLeader { leader: None }));
         };
-        let Some(ready) =
-            pending::wait_with_deadlines::<R, _, _>(&mut callers, ready, on_timeout).await
+        let Some(barrier_result) =
+            pending::wait_with_deadlines::<R, _, _>(&mut callers, barrier_result, on_timeout).await
         else {
             return;
         };
-        let (_query_permit, ready) = match ready {
+        let (_query_permit, barrier_result) = match barrier_result {
             Ok(query_permit) => (query_permit, Ok(())),
             Err(error) => (None, Err(error)),
         };
@@ -331,12 +336,15 @@ impl<R: Runtime> ReadService<R> {
         for (caller, query) in callers.into_iter().zip(queries) {
             let Some(caller) = caller else { continue };
             // Slow queries get their own tasks, so that they do not delay each other.
-            if is_slow && ready.is_ok() {
+            if is_slow && barrier_result.is_ok() {
                 self.spawn_query(caller, query);
                 continue;
             }
-            let can_run =
-                if now < caller.deadline { ready.clone() } else { Err(timeout_not_proposed()) };
+            let can_run = if now < caller.deadline {
+                barrier_result.clone()
+            } else {
+                Err(timeout_not_proposed())
+            };
             let result;
             (result, now) = match can_run {
                 Ok(()) => self.run_query_timed(&query),
@@ -359,7 +367,10 @@ impl<R: Runtime> ReadService<R> {
     /// Runs a query in its own task. The caller must already have passed the read barrier.
     fn spawn_query(
         &self,
-        AdmittedRequest { id, deadline, responder: answer, .. }: AdmittedRequest<'_, R::Instant>,
+        AdmittedRequest { request_id: id, deadline, responder: respond, .. }: AdmittedRequest<
+            '_,
+            R::Instant,
+        >,
         query: Bytes,
     ) {
         let Some(reads) = self.weak_self.upgrade() else { return };
@@ -371,7 +382,7 @@ impl<R: Runtime> ReadService<R> {
                     .map_err(|_elapsed| timeout_not_proposed())?;
                 reads.run_query(&query)
             };
-            answer(rpc::reply(id, &result.await));
+            respond(rpc::reply(id, &result.await));
         });
     }
 }

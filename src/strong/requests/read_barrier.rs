@@ -55,14 +55,14 @@ impl<R: Runtime> ReadBarrier<R> {
     /// Waits until this node has applied everything that was committed when the call started.
     pub(in crate::strong) async fn read_barrier(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<(), Error> {
         self.ctx.ensure_running()?;
         let read_index = match self.ctx.leader() {
             Leader::Local => self.read_index(deadline).await?,
-            Leader::Remote(id, member) => {
-                self.request_read_index(id, &member, request, deadline).await?
+            Leader::Remote(leader_id, member) => {
+                self.request_read_index(leader_id, &member, request_id, deadline).await?
             }
             Leader::Unknown => return Err(Error::NotLeader { leader: None }),
         };
@@ -109,14 +109,15 @@ impl<R: Runtime> ReadBarrier<R> {
     /// Requests the read index from the leader. The RPC has no side effects, so it is hedged.
     async fn request_read_index(
         &self,
-        leader: u64,
+        leader_id: u64,
         member: &Member,
-        request: RequestId,
+        request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<LogId, Error> {
         let send = |attempt_deadline| {
-            let message = Message { kind: Kind::ReadIndex, request, body: Bytes::new() };
-            self.ctx.call_leader(leader, member, message, attempt_deadline)
+            let message =
+                Message { kind: Kind::ReadIndex, request: request_id, body: Bytes::new() };
+            self.ctx.call_leader(leader_id, member, message, attempt_deadline)
         };
         hedged::<R, _, _>(self.ctx.config.election_timeout.end, deadline, send).await
     }

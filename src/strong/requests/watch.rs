@@ -79,7 +79,7 @@ impl<R: Runtime> WatchService<R> {
     /// cursor, returns the current result.
     pub(super) async fn watch_query(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         query: Bytes,
         cursor: Option<WatchCursor>,
     ) -> Result<WatchEvent, Error> {
@@ -87,13 +87,13 @@ impl<R: Runtime> WatchService<R> {
         match cursor {
             None => {
                 let next_event = || self.ctx.state.query_for_watch(&query, &|_| true);
-                let (cursor, answer) =
-                    self.reads.read_with_retry(request, query.len(), next_event).await?;
-                Ok(WatchEvent { seen: cursor, answer: answer.unwrap_or_default() })
+                let (cursor, query_result) =
+                    self.reads.read_with_retry(request_id, query.len(), next_event).await?;
+                Ok(WatchEvent { cursor, query_result: query_result.unwrap_or_default() })
             }
             Some(cursor) => {
                 let next_event = || self.next_watch_event(query.clone(), cursor);
-                self.poll_until_event(request, cursor.position, next_event).await
+                self.poll_until_event(request_id, cursor.position, next_event).await
             }
         }
     }
@@ -102,14 +102,14 @@ impl<R: Runtime> WatchService<R> {
     /// majority.
     pub(super) async fn poll_until_event<T, N: Future<Output = Result<T, Error>> + Send>(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         position: u64,
         next_event: impl Fn() -> N + Send + Sync,
     ) -> Result<T, Error> {
         let new_deadline = || R::Instant::now() + self.ctx.config.request_timeout;
         let mut poll_deadline = new_deadline();
         loop {
-            match self.long_poll(request, position, next_event(), poll_deadline).await {
+            match self.long_poll(request_id, position, next_event(), poll_deadline).await {
                 Ok(Some(event)) => return Ok(event),
                 Ok(None) => poll_deadline = new_deadline(),
                 Err(Error::NotLeader { .. } | Error::Unknown(_))
@@ -135,7 +135,7 @@ impl<R: Runtime> WatchService<R> {
     /// time.
     pub(super) async fn handle_watch(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         query: Bytes,
         cursor: Option<WatchCursor>,
         deadline: R::Instant,
@@ -143,17 +143,17 @@ impl<R: Runtime> WatchService<R> {
         self.admission.validate_query(&query, self.ctx.state.version())?;
         let Some(cursor) = cursor else {
             let _permit = self.admission.admit(query.len())?;
-            let _slot = self.reads.acquire_read(request, deadline).await?;
-            let (cursor, answer) = self.ctx.state.query_for_watch(&query, &|_| true)?;
-            return Ok(answer.map(|answer| WatchEvent { seen: cursor, answer }));
+            let _watch_permit = self.reads.wait_until_readable(request_id, deadline).await?;
+            let (cursor, query_result) = self.ctx.state.query_for_watch(&query, &|_| true)?;
+            return Ok(query_result.map(|query_result| WatchEvent { cursor, query_result }));
         };
         // Injected bug `WatchGoesBack`: allow a result from an older state than the watcher has
         // seen.
         let position = if !bug_injected(Bug::WatchGoesBack) { cursor.position } else { 0 };
-        let _slot = self.watches.acquire_permit()?;
+        let _watch_permit = self.watches.acquire_permit()?;
         let cursor = WatchCursor { position, ..cursor };
         let event = self.next_watch_event(query, cursor);
-        let event = self.long_poll(request, cursor.position, event, deadline).await;
+        let event = self.long_poll(request_id, cursor.position, event, deadline).await;
         event.map_err(rpc::stopped_as_not_leader)
     }
 
@@ -163,12 +163,12 @@ impl<R: Runtime> WatchService<R> {
     /// would keep reporting that nothing has changed.
     pub(super) async fn long_poll<T>(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         position: u64,
         event: impl Future<Output = Result<T, Error>> + Send,
         deadline: R::Instant,
     ) -> Result<Option<T>, Error> {
-        self.check_position(request, position, deadline).await?;
+        self.check_position(request_id, position, deadline).await?;
         // Reserve the last fifth of the time for the freshness check.
         let wait = deadline.saturating_duration_since(R::Instant::now()) * 4 / 5;
         match R::timeout(wait, event).await {
@@ -178,7 +178,7 @@ impl<R: Runtime> WatchService<R> {
                 // from now, and let one watcher run the barrier for all.
                 let deadline = R::Instant::now() + wait / 4;
                 let _guard = self.watches.barrier_lock.lock().await;
-                self.reads.ensure_fresh(request, wait, deadline).await?;
+                self.reads.ensure_fresh(request_id, wait, deadline).await?;
                 Ok(None)
             }
         }
@@ -188,7 +188,7 @@ impl<R: Runtime> WatchService<R> {
     /// until the log grows that far.
     async fn check_position(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         position: u64,
         deadline: R::Instant,
     ) -> Result<(), Error> {
@@ -196,7 +196,7 @@ impl<R: Runtime> WatchService<R> {
             |state: &StateSummary<R>| state.applied().map_or(0, |last| end_position(last.index));
         if position > self.ctx.state.with_summary(applied_position)? {
             // This node may only be lagging, so catch up before rejecting the position.
-            drop(self.reads.acquire_read(request, deadline).await?);
+            drop(self.reads.wait_until_readable(request_id, deadline).await?);
             if position > self.ctx.state.with_summary(applied_position)? {
                 let message = format!(
                     "position {position} is beyond the log's end, so it must come from another cluster"
@@ -210,16 +210,16 @@ impl<R: Runtime> WatchService<R> {
     /// Evaluates watched queries when the state changes or a watcher registers, until Raft stops.
     pub(in crate::strong) async fn watch_loop(&self) {
         let mut applied = self.ctx.raft.watch_apply_progress();
-        let mut changed = true;
+        let mut state_changed = true;
         loop {
-            self.evaluate_watches(changed).await;
+            self.evaluate_watches(state_changed).await;
             let registered = self.watches.registered.notified();
             if self.watches.is_idle() {
                 registered.await;
-                changed = true;
+                state_changed = true;
                 continue;
             }
-            changed = match R::select2(pin!(applied.changed()), pin!(registered)).await {
+            state_changed = match R::select2(pin!(applied.changed()), pin!(registered)).await {
                 Select2::First(Ok(())) => true,
                 Select2::First(Err(_ended)) => return self.watches.close(),
                 Select2::Second(()) => false,
@@ -228,8 +228,8 @@ impl<R: Runtime> WatchService<R> {
     }
 
     /// Evaluates the new watchers' queries, or all watched queries if the state has changed.
-    async fn evaluate_watches(&self, changed: bool) {
-        let mut groups = self.watches.take(changed);
+    async fn evaluate_watches(&self, state_changed: bool) {
+        let mut groups = self.watches.take_for_evaluation(state_changed);
         while !groups.is_empty() {
             let started = R::Instant::now();
             while R::Instant::now() < started + TIME_SLICE
@@ -251,7 +251,7 @@ impl<R: Runtime> WatchService<R> {
         }
         let any_outdated =
             |current| watchers.iter().any(|watcher| watcher.cursor.is_superseded_by(current));
-        let (current, answer) = match self.ctx.state.query_for_watch(&query, &any_outdated) {
+        let (current, query_result) = match self.ctx.state.query_for_watch(&query, &any_outdated) {
             Ok(found) => found,
             Err(error) => {
                 // The watcher may have been cancelled.
@@ -259,11 +259,16 @@ impl<R: Runtime> WatchService<R> {
                 return;
             }
         };
-        if let Some(answer) = answer {
+        if let Some(query_result) = query_result {
             for watcher in
                 watchers.extract_if(.., |watcher| watcher.cursor.is_superseded_by(current))
             {
-                drop(watcher.sender.send(Ok(WatchEvent { seen: current, answer: answer.clone() })));
+                drop(
+                    watcher.sender.send(Ok(WatchEvent {
+                        cursor: current,
+                        query_result: query_result.clone(),
+                    })),
+                );
             }
         }
         if !watchers.is_empty() {

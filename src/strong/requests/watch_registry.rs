@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The limit on concurrent client watchers, which is half the limit on all client requests.
-const CLIENTS_MAX: usize = 1 << 15;
+const CLIENT_WATCHERS_MAX: usize = 1 << 15;
 
 /// The watchers that are waiting for their query result to change.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(super) type WatcherGroups = BTreeMap<Bytes, WatcherGroup>;
 pub(super) struct WatcherGroup {
     pub(super) watchers: Vec<Watcher>,
     /// The cursor from the last evaluation.
-    latest: Option<WatchCursor>,
+    latest_cursor: Option<WatchCursor>,
 }
 
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Default for WatchRegistry {
         Self {
             queries: Mutex::default(),
             registered: Notify::new(),
-            client_limit: ConcurrencyLimit::new(CLIENTS_MAX),
+            client_limit: ConcurrencyLimit::new(CLIENT_WATCHERS_MAX),
             barrier_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -83,11 +83,11 @@ impl WatchRegistry {
         }
     }
 
-    /// Takes the newly registered watchers, or all watchers if the state has `changed`.
-    pub(super) fn take(&self, changed: bool) -> WatcherGroups {
+    /// Takes the newly registered watchers, or all watchers if the state has `state_changed`.
+    pub(super) fn take_for_evaluation(&self, state_changed: bool) -> WatcherGroups {
         let mut queries = self.queries();
         let pending = mem::take(&mut queries.pending);
-        if !changed {
+        if !state_changed {
             return pending;
         }
         // Merge into the parked map, which is usually the larger one.
@@ -103,7 +103,7 @@ impl WatchRegistry {
         let mut queries = self.queries();
         if !queries.closed {
             let group = queries.parked.entry(query).or_default();
-            group.latest = Some(latest);
+            group.latest_cursor = Some(latest);
             group.add(watchers);
         }
     }
@@ -117,7 +117,7 @@ impl WatchRegistry {
     ) -> Vec<Watcher> {
         let mut queries = self.queries();
         let Some(group) = queries.parked.get_mut(query) else { return watchers };
-        let Some(latest) = group.latest else { return watchers };
+        let Some(latest) = group.latest_cursor else { return watchers };
         let outdated =
             watchers.extract_if(.., |watcher| watcher.cursor.is_superseded_by(latest)).collect();
         group.add(watchers);
@@ -134,7 +134,7 @@ impl WatchRegistry {
         let limit_error = || {
             overloaded(
                 "watches",
-                format!("this node has reached its limit of {CLIENTS_MAX} watchers"),
+                format!("this node has reached its limit of {CLIENT_WATCHERS_MAX} watchers"),
             )
         };
         self.client_limit.try_acquire(1).ok_or_else(limit_error)
@@ -164,14 +164,14 @@ mod tests {
     #[test]
     fn closed_watchers_are_pruned_without_writes() {
         let (watches, query) = (WatchRegistry::default(), Bytes::from("q"));
-        let cursor = WatchCursor { position: 1, digest: 1 };
+        let cursor = WatchCursor { position: 1, result_hash: 1 };
         let (sender, open) = oneshot::channel();
         watches.park(query.clone(), cursor, vec![Watcher { cursor, sender }]);
         for _ in 0..1_000 {
             let (sender, _closed) = oneshot::channel();
             assert!(watches.park_up_to_date(&query, vec![Watcher { cursor, sender }]).is_empty());
         }
-        let group = watches.take(true).remove(&query).unwrap();
+        let group = watches.take_for_evaluation(true).remove(&query).unwrap();
         assert!(group.watchers.len() < 10, "{} are left", group.watchers.len());
         assert!(group.watchers.iter().any(|watcher| !watcher.sender.is_closed()));
         drop(open);

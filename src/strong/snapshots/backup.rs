@@ -30,21 +30,21 @@ impl<R: Runtime> SnapshotService<R> {
         path: PathBuf,
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
-        let id = random_request_id::<R>();
+        let download_id = random_request_id::<R>();
         let read_chunk =
-            |offset| -> BoxFuture<'_, _> { Box::pin(self.backup_chunk(id, offset, None)) };
+            |offset| -> BoxFuture<'_, _> { Box::pin(self.backup_chunk(download_id, offset, None)) };
         let info = save::<R>(&path, progress, &read_chunk).await?;
         tracing::info!(path = %path.display(), backup = %info, "backup written");
         Ok(info)
     }
 
-    /// Returns the chunk at byte `offset` of the download that the caller identifies by `id`.
+    /// Returns the chunk at byte `offset` of the download that the caller identifies by `download_id`.
     ///
     /// A peer that only needs a snapshot passes the entry that it must cover. That skips the read
     /// barrier, so it works without a leader.
     pub(in crate::strong) async fn backup_chunk(
         &self,
-        id: u128,
+        download_id: u128,
         offset: u64,
         must_cover: Option<LogId>,
     ) -> Result<BackupChunk, Error> {
@@ -66,7 +66,7 @@ impl<R: Runtime> SnapshotService<R> {
                 Err(stalled())
             }
         };
-        let chunk = self.backup_streams.read_chunk::<R>(id, offset, open).await;
+        let chunk = self.backup_streams.read_chunk::<R>(download_id, offset, open).await;
         if let Err(error) = &chunk
             && error.code() == ErrorCode::Damaged
         {

@@ -46,10 +46,10 @@ pub(crate) struct Compaction {
 #[derive(Debug)]
 struct CompactionCounters {
     /// The lower limit for the threshold, from `Config::snapshot_bytes`.
-    threshold_min: u64,
+    threshold_bytes_min: u64,
     /// The log bytes applied since the last snapshot, and the threshold for the next.
     applied_bytes: u64,
-    threshold: u64,
+    threshold_bytes: u64,
     last_snapshot_bytes: u64,
     /// The time spent in user code since the last snapshot.
     replay_time: Duration,
@@ -59,18 +59,18 @@ struct CompactionCounters {
 }
 
 impl Compaction {
-    /// Creates the policy for a state that was loaded from a snapshot at index `snapshot`.
-    pub(crate) fn new(config: &Config, snapshot: u64) -> Arc<Self> {
+    /// Creates the policy for a state that was loaded from a snapshot at index `snapshot_index`.
+    pub(crate) fn new(config: &Config, snapshot_index: u64) -> Arc<Self> {
         let counters = CompactionCounters {
-            threshold_min: config.snapshot_bytes,
+            threshold_bytes_min: config.snapshot_bytes,
             applied_bytes: 0,
-            threshold: config.snapshot_bytes,
+            threshold_bytes: config.snapshot_bytes,
             last_snapshot_bytes: 0,
             replay_time: Duration::ZERO,
             snapshot_is_due: false,
             failure: None,
         };
-        let retention = LogRetention::new(config, snapshot);
+        let retention = LogRetention::new(config, snapshot_index);
         Arc::new(Self {
             retention,
             throttle: WriteThrottle::default(),
@@ -111,7 +111,7 @@ impl Compaction {
     /// Records a new snapshot of this size, whatever triggered it.
     pub(in crate::strong) fn on_snapshot(&self, bytes: u64) {
         let mut counters = self.lock();
-        counters.threshold = bytes.max(counters.threshold_min);
+        counters.threshold_bytes = bytes.max(counters.threshold_bytes_min);
         (counters.applied_bytes, counters.last_snapshot_bytes, counters.replay_time) =
             (0, bytes, Duration::ZERO);
     }
@@ -150,9 +150,9 @@ impl Compaction {
 impl CompactionCounters {
     /// Adds applied bytes, and returns whether they crossed the threshold.
     fn add(&mut self, bytes: u64) -> bool {
-        let was_due = self.applied_bytes >= self.threshold;
+        let was_due = self.applied_bytes >= self.threshold_bytes;
         self.applied_bytes += bytes;
-        let is_due = self.applied_bytes >= self.threshold && !was_due;
+        let is_due = self.applied_bytes >= self.threshold_bytes && !was_due;
         self.snapshot_is_due |= is_due;
         is_due
     }

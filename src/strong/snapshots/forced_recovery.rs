@@ -26,7 +26,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::{Membership, alias::StoredMembershipOf};
 
-use super::index_bump::{INDEX_BUMP, first_index_after_restore};
+use super::index_bump::{INDEX_BUMP, first_log_id_after_restore};
 use crate::{
     compat::protocol_version,
     error::{Error, StartError},
@@ -53,7 +53,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_ATTEMPTS: u32 = 3;
 
 /// How much of the log to read at a time.
-const READ_BYTES: u64 = 1 << 20;
+const LOG_READ_BYTES: u64 = 1 << 20;
 
 /// The parts of the surviving node that a recovery uses.
 pub(crate) struct Survivor<'a, R: Runtime> {
@@ -79,7 +79,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     let io_error = |e| StartError::io("recover without the lost members", e);
     let captured = state.capture().map_err(io_error)?;
     let log_reader = log.clone();
-    let replayed = R::blocking(move || apply_all::<R>(captured, &*log_reader))
+    let replayed = R::blocking(move || apply_remaining_log::<R>(captured, &*log_reader))
         .await
         .map_err(io_error)?
         .map_err(io_error)?;
@@ -130,7 +130,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     let local = members.get(&identity.node).cloned().unwrap_or_default();
     let local = Member { disk: identity.disk, ..local };
     let ended = replayed.applied().unwrap_or_default();
-    let last = first_index_after_restore(ended, replayed.time(), wall_clock_ms::<R>());
+    let last = first_log_id_after_restore(ended, replayed.cluster_time(), wall_clock_ms::<R>());
     let membership = vec![BTreeSet::from([identity.node])];
     let membership = Membership::new(membership, BTreeMap::from([(identity.node, local)]));
     let membership = membership.map_err(|_| {
@@ -185,13 +185,13 @@ pub(crate) async fn finish_recovery<R: Runtime>(
 /// Probes a member that the operator has declared lost.
 async fn probe_lost_member<R: Runtime>(
     transport: &dyn Transport,
-    node: u64,
+    node_id: u64,
     addr: &str,
 ) -> LostMemberProbe {
-    let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
+    let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
     let mut code = ErrorCode::Unknown;
     for _ in 0..PROBE_ATTEMPTS {
-        let next = R::Instant::now() + PROBE_TIMEOUT;
+        let next_attempt_at = R::Instant::now() + PROBE_TIMEOUT;
         let probe = Message {
             kind: Kind::Probe,
             request: protocol_version::REQUEST_HEADER,
@@ -199,7 +199,9 @@ async fn probe_lost_member<R: Runtime>(
         };
         match transport.call_explained(0, &peer, Lane::Control, probe, PROBE_TIMEOUT).await {
             Ok(reply) => match versioned::read_reply::<NodeInfo>(&reply) {
-                Ok(NodeInfo { disk, .. }) => return LostMemberProbe::Responded { disk },
+                Ok(NodeInfo { disk_id: disk, .. }) => {
+                    return LostMemberProbe::Responded { disk_id: disk };
+                }
                 Err(_) => return LostMemberProbe::Failed(ErrorCode::Refused),
             },
             Err(error) => code = error.fact,
@@ -209,7 +211,7 @@ async fn probe_lost_member<R: Runtime>(
             break;
         }
         // Wait out the transport's reconnect backoff, during which calls fail without an attempt.
-        R::sleep_until(next).await;
+        R::sleep_until(next_attempt_at).await;
     }
     LostMemberProbe::Failed(code)
 }
@@ -222,7 +224,7 @@ pub(crate) fn is_already_recovered(old_last: Option<LogId>, last: Option<LogId>)
 }
 
 /// Applies the rest of the log, committed or not.
-fn apply_all<R: Runtime>(
+fn apply_remaining_log<R: Runtime>(
     mut state: ReplicatedState<R>,
     log: &dyn LogStore,
 ) -> std::io::Result<ReplicatedState<R>> {
@@ -230,9 +232,9 @@ fn apply_all<R: Runtime>(
     if bug_injected(Bug::SurvivorForgets) {
         return Ok(state);
     }
-    let next = |state: &ReplicatedState<R>| state.applied().map_or(0, |last| last.index + 1);
+    let next_index = |state: &ReplicatedState<R>| state.applied().map_or(0, |last| last.index + 1);
     loop {
-        let entries = log.read(next(&state)..u64::MAX, READ_BYTES)?;
+        let entries = log.read(next_index(&state)..u64::MAX, LOG_READ_BYTES)?;
         if entries.is_empty() {
             return Ok(state);
         }

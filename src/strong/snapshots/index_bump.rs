@@ -31,19 +31,19 @@ const INDEX_MAX: u64 = WALL_MAX_MS * INDEXES_PER_MS + 1_000 * INDEX_BUMP;
 
 /// Returns the new cluster's first log ID, given the old state's last entry and cluster time, and
 /// the current wall clock.
-pub(in crate::strong) fn first_index_after_restore(
+pub(in crate::strong) fn first_log_id_after_restore(
     last: LogId,
-    time: Option<Time>,
+    cluster_time: Option<Time>,
     wall_ms: u64,
 ) -> LogId {
     let wall_ms = wall_ms.min(WALL_MAX_MS);
     // Ignore a cluster time that is still at the epoch, or is in the future.
-    let state_ms =
-        time.map(Time::as_millis).filter(|ms| (1..wall_ms).contains(ms)).unwrap_or(wall_ms);
+    let state_time_ms =
+        cluster_time.map(Time::as_millis).filter(|ms| (1..wall_ms).contains(ms)).unwrap_or(wall_ms);
     // If the old cluster was itself restored recently, its index is higher than its time implies.
     // Carry that excess over, rounded up to whole jumps so that all its backups give the same
     // result.
-    let bumps = last.index.saturating_sub(state_ms * INDEXES_PER_MS).div_ceil(INDEX_BUMP) + 1;
+    let bumps = last.index.saturating_sub(state_time_ms * INDEXES_PER_MS).div_ceil(INDEX_BUMP) + 1;
     // Injected bug `SameIndex`: every restore of a backup starts at the same index.
     let index = if !bug_injected(Bug::SameIndex) {
         wall_ms * INDEXES_PER_MS + bumps * INDEX_BUMP
@@ -60,7 +60,7 @@ mod tests {
     const NOW_MS: u64 = 1_800_000_000_000;
 
     fn index(last: u64, time_ms: u64, wall_ms: u64) -> u64 {
-        first_index_after_restore(
+        first_log_id_after_restore(
             LogId { term: 3, index: last },
             Some(Time::from_millis(time_ms)),
             wall_ms,

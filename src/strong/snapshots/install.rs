@@ -50,7 +50,7 @@ impl<R: Runtime> SnapshotService<R> {
         let mut last_install = self.last_install.lock().await;
         if let Some((last, vote)) = last_install.take()
             && last == chunk
-            && !self.snapshot_inbox.is_receiving_from(chunk.from).await
+            && !self.snapshot_receiver.is_receiving_from(chunk.from).await
         {
             *last_install = Some((last, vote));
             return Ok(SnapshotReply::Done(vote));
@@ -68,7 +68,7 @@ impl<R: Runtime> SnapshotService<R> {
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply<VoteOf<TypeConfig<R>>>, Error> {
         let (vote, from) = (decode(&chunk.vote)?, chunk.from);
-        let received = self.snapshot_inbox.receive_chunk::<R>(chunk).await;
+        let received = self.snapshot_receiver.receive_chunk::<R>(chunk).await;
         let reject = |error: io::Error| {
             if is_disk_full(&error) {
                 let text = format!(
@@ -95,7 +95,7 @@ impl<R: Runtime> SnapshotService<R> {
                 let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
                 // If openraft ignored the snapshot or its sender as stale, the staged state would
                 // leak.
-                drop(self.ctx.state.staged().take());
+                drop(self.ctx.state.lock_staged_state().take());
                 let discarded = R::blocking(move || file.discard()).await;
                 discarded.and_then(|discarded| discarded).map_err(stopped)?;
                 installed
@@ -137,7 +137,7 @@ impl<R: Runtime> SnapshotService<R> {
         if bug_injected(Bug::CutBeforeKept) {
             return Ok(file);
         }
-        let snapshots = self.snapshot_inbox.snapshots().await;
+        let snapshots = self.snapshot_receiver.snapshots().await;
         let persisted = R::blocking(move || {
             let local = log.read(last.index..last.index.saturating_add(1), u64::MAX)?;
             match (local.first().is_some_and(|local| local.id != last), snapshots) {

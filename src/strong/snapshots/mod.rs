@@ -28,7 +28,7 @@ const PARTIAL_SNAPSHOT_TTL: Duration = Duration::from_secs(600);
 pub(crate) struct SnapshotService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     barrier: Arc<ReadBarrier<R>>,
-    snapshot_inbox: SnapshotReceiver,
+    snapshot_receiver: SnapshotReceiver,
     last_install: LastInstall<R>,
     backup_streams: BackupStreams,
 }
@@ -42,7 +42,7 @@ impl<R: Runtime> SnapshotService<R> {
         Arc::new(Self {
             ctx: ctx.clone(),
             barrier: barrier.clone(),
-            snapshot_inbox: SnapshotReceiver::new(snapshots),
+            snapshot_receiver: SnapshotReceiver::new(snapshots),
             last_install: tokio::sync::Mutex::default(),
             backup_streams: BackupStreams::default(),
         })
@@ -50,20 +50,20 @@ impl<R: Runtime> SnapshotService<R> {
 
     /// The snapshot files on disk, or `None` after shutdown.
     pub(super) async fn storage(&self) -> Option<SnapshotStore> {
-        self.snapshot_inbox.snapshots().await
+        self.snapshot_receiver.snapshots().await
     }
 
     /// Discards abandoned backup streams and partially received snapshots.
     pub(super) async fn expire_transfers(&self) {
         self.backup_streams.expire_idle().await;
-        self.snapshot_inbox
+        self.snapshot_receiver
             .clean_up::<R>(self.ctx.config.snapshot_timeout.max(PARTIAL_SNAPSHOT_TTL))
             .await;
     }
 
     /// Ends all snapshot and backup transfers, which releases their hold on the data directory.
     pub(super) async fn close_transfers(&self) {
-        self.snapshot_inbox.close().await;
+        self.snapshot_receiver.close().await;
         self.backup_streams.close().await;
     }
 }

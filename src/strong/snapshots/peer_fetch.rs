@@ -50,9 +50,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Downloads snapshots from peers.
 pub(crate) struct SnapshotFetcher {
-    pub(crate) node: u64,
+    pub(crate) node_id: u64,
     /// This node's application version.
-    pub(crate) release: u32,
+    pub(crate) app_version: u32,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) config: Arc<Config>,
 }
@@ -71,10 +71,14 @@ pub(in crate::strong) enum WriterVersion {
 impl WriterVersion {
     /// Compares this node's version with the cluster's at the entry, and with those of the peers
     /// that responded.
-    fn infer(local: u32, cluster_release: u32, peers: impl Iterator<Item = (u64, u32)>) -> Self {
+    fn infer(
+        local: u32,
+        cluster_app_version: u32,
+        peers: impl Iterator<Item = (u64, u32)>,
+    ) -> Self {
         match peers.max_by_key(|(_, release)| *release) {
             Some((node, release)) if release > local => Self::Newer { node, release, local },
-            _ if local > cluster_release => Self::Older,
+            _ if local > cluster_app_version => Self::Older,
             _ => Self::Unknown,
         }
     }
@@ -116,12 +120,12 @@ impl fmt::Display for WriterVersion {
 
 impl SnapshotFetcher {
     /// Polls the peers' application versions to guess which version wrote an entry.
-    pub(in crate::strong) async fn infer_writer(
+    pub(in crate::strong) async fn infer_writer_version(
         &self,
         members: &Membership<u64, Member>,
-        cluster_release: u32,
+        cluster_app_version: u32,
     ) -> WriterVersion {
-        let peers = members.nodes().filter(|(node, _)| **node != self.node);
+        let peers = members.nodes().filter(|(node, _)| **node != self.node_id);
         let probes = peers.map(async |(node, member)| {
             let probe = Message {
                 kind: Kind::Probe,
@@ -131,16 +135,16 @@ impl SnapshotFetcher {
             let to = to_peer(*node, member);
             let timeout = self.config.election_timeout.start;
             let reply = self.transport.call(&to, Lane::Control, probe, timeout).await.ok()?;
-            Some((*node, versioned::read_reply::<NodeInfo>(&reply).ok()?.release?))
+            Some((*node, versioned::read_reply::<NodeInfo>(&reply).ok()?.app_version?))
         });
         WriterVersion::infer(
-            self.release,
-            cluster_release,
+            self.app_version,
+            cluster_app_version,
             join_all(probes).await.into_iter().flatten(),
         )
     }
 
-    /// Fetches a snapshot from any peer that has applied `entry`.
+    /// Fetches a snapshot from any peer that has applied `must_cover`.
     ///
     /// # Errors
     /// The last peer's error, after the timeout.
@@ -148,17 +152,17 @@ impl SnapshotFetcher {
         &self,
         snapshots: &SnapshotStore,
         members: &Membership<u64, Member>,
-        entry: LogId,
+        must_cover: LogId,
     ) -> Result<SnapshotFile, String> {
-        if members.nodes().all(|(node, _)| *node == self.node) {
+        if members.nodes().all(|(node, _)| *node == self.node_id) {
             return Err("there is no other member".to_owned());
         }
         let deadline = R::Instant::now() + RETRY_TIMEOUT;
         loop {
             let mut reason = String::new();
-            for (node, member) in members.nodes().filter(|(node, _)| **node != self.node) {
+            for (node, member) in members.nodes().filter(|(node, _)| **node != self.node_id) {
                 // Cluster ID 0 does not require the peer to be in a particular cluster.
-                match self.fetch::<R>(snapshots, (0, &to_peer(*node, member)), entry).await {
+                match self.fetch::<R>(snapshots, (0, &to_peer(*node, member)), must_cover).await {
                     Ok(file) => return Ok(file),
                     Err(error) => reason = format!("node {node}: {}", error.nested_message()),
                 }
@@ -170,30 +174,32 @@ impl SnapshotFetcher {
         }
     }
 
-    /// Fetches a snapshot from one peer, which must belong to `cluster` unless that is 0.
+    /// Fetches a snapshot from one peer, which must belong to `cluster_id` unless that is 0.
     pub(in crate::strong) async fn fetch<R: Runtime>(
         &self,
         snapshots: &SnapshotStore,
-        (cluster, peer): (u64, &Peer),
-        entry: LogId,
+        (cluster_id, peer): (u64, &Peer),
+        must_cover: LogId,
     ) -> Result<SnapshotFile, Error> {
         let write_error = |e: std::io::Error| {
             Error::Unavailable(format!("cannot write the received snapshot: {e}"))
         };
-        let id = random_request_id::<R>();
+        let download_id = random_request_id::<R>();
         let (mut receiver, mut supports_fetch) = (None, true);
         loop {
-            let offset = receiver.as_ref().map_or(0, crate::storage::PartialSnapshot::bytes);
+            let offset =
+                receiver.as_ref().map_or(0, crate::storage::PartialSnapshot::received_bytes);
             let op = if supports_fetch {
-                AdminRequest::FetchSnapshot { id, offset, entry }
+                AdminRequest::FetchSnapshot { id: download_id, offset, entry: must_cover }
             } else {
-                AdminRequest::Backup { id, offset }
+                AdminRequest::Backup { id: download_id, offset }
             };
             let (kind, body) = (Kind::Admin, codec::encode(&op).into());
             let timeout =
                 if offset == 0 { FIRST_CHUNK_TIMEOUT } else { self.config.request_timeout };
             let request = Message { kind, request: 0, body };
-            let call = self.transport.call_explained(cluster, peer, Lane::Client, request, timeout);
+            let call =
+                self.transport.call_explained(cluster_id, peer, Lane::Client, request, timeout);
             let reply = call
                 .await
                 .map_err(|e| Error::from_coded(Error::Unavailable, e.to_coded_error()))?;
@@ -207,14 +213,14 @@ impl SnapshotFetcher {
                 chunk => chunk?,
             };
             let snapshots = snapshots.clone();
-            let node_id = self.node;
+            let node_id = self.node_id;
             let step = R::blocking(move || {
                 let mut receiver = receiver.map_or_else(|| snapshots.receive(node_id), Ok)?;
                 receiver.append(&bytes)?;
                 Ok(receiver)
             });
             let received = step.await.and_then(|step| step).map_err(write_error)?;
-            if received.bytes() >= info.bytes {
+            if received.received_bytes() >= info.bytes {
                 let file = R::blocking(move || received.finish()).await.and_then(|file| file);
                 return file.map_err(write_error);
             }
@@ -233,7 +239,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn single_node_does_not_wait_for_peers() {
         let transport = MemoryNetwork::default().client::<TokioRuntime>("n1", "test");
-        let peers = SnapshotFetcher { node: 1, release: 0, transport, config: Arc::default() };
+        let peers =
+            SnapshotFetcher { node_id: 1, app_version: 0, transport, config: Arc::default() };
         let (snapshots, _) = SnapshotStore::open(Arc::new(MemoryDisk::default())).unwrap();
         let nodes = BTreeMap::from([(1, Member { addr: "n1".into(), disk: 1 })]);
         let members = Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
@@ -246,8 +253,8 @@ mod tests {
     /// An old node that cannot decode an upgraded leader's command must not blame an older version.
     #[test]
     fn writer_is_inferred_from_versions() {
-        let writer = |local, cluster_release, peers: &[(u64, u32)]| {
-            WriterVersion::infer(local, cluster_release, peers.iter().copied())
+        let writer = |local, cluster_app_version, peers: &[(u64, u32)]| {
+            WriterVersion::infer(local, cluster_app_version, peers.iter().copied())
         };
         assert_eq!(
             writer(1, 1, &[(2, 1), (3, 2)]),

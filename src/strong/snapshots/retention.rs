@@ -35,8 +35,8 @@ const STALL_TIMEOUT_US: u64 = 60_000_000;
 const SPARE_BYTES: u64 = 1 << 30;
 
 /// Whether there is enough free disk space to pin the log without limit.
-pub(super) fn has_spare_space(free: Option<u64>, snapshot_bytes: u64) -> bool {
-    free.is_some_and(|free| free > SPARE_BYTES + 2 * snapshot_bytes)
+pub(super) fn has_spare_space(free_bytes: Option<u64>, snapshot_bytes: u64) -> bool {
+    free_bytes.is_some_and(|free_bytes| free_bytes > SPARE_BYTES + 2 * snapshot_bytes)
 }
 
 /// The log retention policy.
@@ -48,13 +48,13 @@ struct LogRetentionInner {
     keep_entries: u64,
     keep_bytes: u64,
     /// The last applied entry.
-    last: RetentionMark,
+    last_applied: RetentionMark,
     /// A sample of earlier entries, oldest first.
     marks: VecDeque<RetentionMark>,
     /// Entries up to this index are outside the normal retention.
-    soft_limit: u64,
+    normal_cutoff_index: u64,
     /// Entries up to this index are outside the extended retention for lagging followers.
-    hard_limit: u64,
+    extended_cutoff_index: u64,
     /// The last purge index returned.
     purge_index: u64,
     /// The followers that are receiving a snapshot or catching up after one.
@@ -67,9 +67,9 @@ struct PinnedTransfer {
     /// When the transfer started.
     started_us: u64,
     /// The follower needs the entries after this index. `None` until it has responded.
-    pinned_after: Option<u64>,
+    pinned_after_index: Option<u64>,
     /// The bytes sent and the total. `None` while the file is being written.
-    bytes: Option<(u64, u64)>,
+    sent_and_total_bytes: Option<(u64, u64)>,
     /// Whether the follower has received the whole snapshot.
     is_delivered: bool,
     /// Since when the follower has made no progress after receiving the snapshot.
@@ -79,7 +79,7 @@ struct PinnedTransfer {
 /// Pins the log during a snapshot transfer. Dropping it before delivery releases the pin.
 pub(in crate::strong) struct LogPin<'a> {
     retention: &'a LogRetention,
-    member: u64,
+    member_id: u64,
     started_us: u64,
 }
 
@@ -89,18 +89,18 @@ impl LogPin<'_> {
         let mut inner = self.retention.lock();
         inner
             .transfers
-            .get_mut(&self.member)
+            .get_mut(&self.member_id)
             .filter(|transfer| transfer.started_us == self.started_us)
             .map(f);
     }
 
     /// Pins the entries after `index`, which the snapshot covers.
     pub(in crate::strong) fn pin_after(&self, index: u64) {
-        self.update(|transfer| transfer.pinned_after = Some(index));
+        self.update(|transfer| transfer.pinned_after_index = Some(index));
     }
 
     pub(in crate::strong) fn record_progress(&self, bytes: u64, total: u64) {
-        self.update(|transfer| transfer.bytes = Some((bytes, total)));
+        self.update(|transfer| transfer.sent_and_total_bytes = Some((bytes, total)));
     }
 
     /// Whether the follower has responded at all.
@@ -108,8 +108,8 @@ impl LogPin<'_> {
         self.retention
             .lock()
             .transfers
-            .get(&self.member)
-            .is_some_and(|transfer| transfer.pinned_after.is_some())
+            .get(&self.member_id)
+            .is_some_and(|transfer| transfer.pinned_after_index.is_some())
     }
 
     pub(in crate::strong) fn mark_delivered(&self) {
@@ -120,7 +120,7 @@ impl LogPin<'_> {
 impl Drop for LogPin<'_> {
     fn drop(&mut self) {
         let is_this = |member: &u64, transfer: &PinnedTransfer| {
-            *member == self.member && transfer.started_us == self.started_us
+            *member == self.member_id && transfer.started_us == self.started_us
         };
         self.retention
             .lock()
@@ -146,25 +146,26 @@ struct RetentionMark {
 }
 
 impl LogRetention {
-    /// Creates the policy for a log whose snapshot is at index `snapshot`.
-    pub(in crate::strong) fn new(config: &Config, snapshot: u64) -> Self {
-        let first = RetentionMark { index: snapshot, total_bytes: 0 };
+    /// Creates the policy for a log whose snapshot is at index `snapshot_index`.
+    pub(in crate::strong) fn new(config: &Config, snapshot_index: u64) -> Self {
+        let first = RetentionMark { index: snapshot_index, total_bytes: 0 };
         // The size of the log before the snapshot is unknown, so assume that it fills most of the
         // retention. Otherwise the log of a frequently restarted node would grow forever.
         let bytes = config.log_keep_bytes;
         let last = RetentionMark {
-            total_bytes: if snapshot == 0 { 0 } else { bytes - bytes / 4 },
+            total_bytes: if snapshot_index == 0 { 0 } else { bytes - bytes / 4 },
             ..first
         };
-        let before =
-            |times: u64| snapshot.saturating_sub(config.log_keep_entries.saturating_mul(times));
+        let cutoff_index = |windows: u64| {
+            snapshot_index.saturating_sub(config.log_keep_entries.saturating_mul(windows))
+        };
         Self(Mutex::new(LogRetentionInner {
             keep_entries: config.log_keep_entries,
             keep_bytes: config.log_keep_bytes,
-            last,
+            last_applied: last,
             marks: [first].into(),
-            soft_limit: before(1),
-            hard_limit: before(LAGGING_FACTOR),
+            normal_cutoff_index: cutoff_index(1),
+            extended_cutoff_index: cutoff_index(LAGGING_FACTOR),
             purge_index: 0,
             transfers: BTreeMap::new(),
         }))
@@ -173,25 +174,31 @@ impl LogRetention {
     /// Records an applied entry. Returns whether more of the log may now be purged.
     pub(in crate::strong) fn on_applied(&self, index: u64, bytes: u64) -> bool {
         let mut inner = self.lock();
-        inner.last = RetentionMark { index, total_bytes: inner.last.total_bytes + bytes };
+        inner.last_applied =
+            RetentionMark { index, total_bytes: inner.last_applied.total_bytes + bytes };
         let last_mark = inner.marks.back().copied();
         if last_mark.is_some_and(|mark| !inner.is_older_than(mark, 1, MARKS_PER_WINDOW)) {
             return false;
         }
-        let (last, before) = (inner.last, inner.soft_limit);
+        let (last, previous_cutoff) = (inner.last_applied, inner.normal_cutoff_index);
         inner.marks.push_back(last);
         // Keep only one mark beyond the extended retention.
         while inner.marks.get(1).is_some_and(|mark| inner.is_older_than(*mark, LAGGING_FACTOR, 1)) {
             inner.marks.pop_front();
         }
-        inner.soft_limit = inner.last_index_outside(1).max(inner.soft_limit);
-        inner.hard_limit = inner.last_index_outside(LAGGING_FACTOR).max(inner.hard_limit);
-        inner.soft_limit > before
+        inner.normal_cutoff_index = inner.last_index_outside(1).max(inner.normal_cutoff_index);
+        inner.extended_cutoff_index =
+            inner.last_index_outside(LAGGING_FACTOR).max(inner.extended_cutoff_index);
+        inner.normal_cutoff_index > previous_cutoff
     }
 
-    /// Advances the purge index, up to the index of the last `snapshot`. Also returns whether
+    /// Advances the purge index, up to the index of the last `snapshot_index`. Also returns whether
     /// further entries are waiting for a snapshot or a pin.
-    pub(super) fn advance_purge_index(&self, snapshot: u64, context: PurgeContext) -> (u64, bool) {
+    pub(super) fn advance_purge_index(
+        &self,
+        snapshot_index: u64,
+        context: PurgeContext,
+    ) -> (u64, bool) {
         let mut inner = self.lock();
         inner.transfers.retain(|_, transfer| {
             let is_stalled = transfer.is_delivered
@@ -202,24 +209,26 @@ impl LogRetention {
             context.is_leader && !is_stalled
         });
         // If disk space is low, a pin cannot keep entries outside the extended retention.
-        let floor = if context.has_spare_space { 0 } else { inner.hard_limit };
-        let pinned = inner.transfers.values().filter_map(|transfer| transfer.pinned_after).min();
-        let pinned = pinned.map_or(u64::MAX, |after| after.max(floor));
-        inner.purge_index = inner.soft_limit.min(snapshot).min(pinned).max(inner.purge_index);
-        (inner.purge_index, inner.soft_limit > inner.purge_index)
+        let pin_index_min = if context.has_spare_space { 0 } else { inner.extended_cutoff_index };
+        let pinned =
+            inner.transfers.values().filter_map(|transfer| transfer.pinned_after_index).min();
+        let pinned = pinned.map_or(u64::MAX, |after| after.max(pin_index_min));
+        inner.purge_index =
+            inner.normal_cutoff_index.min(snapshot_index).min(pinned).max(inner.purge_index);
+        (inner.purge_index, inner.normal_cutoff_index > inner.purge_index)
     }
 
-    /// Registers a snapshot transfer to `member`.
-    pub(in crate::strong) fn start_transfer(&self, member: u64, started_us: u64) -> LogPin<'_> {
+    /// Registers a snapshot transfer to `member_id`.
+    pub(in crate::strong) fn start_transfer(&self, member_id: u64, started_us: u64) -> LogPin<'_> {
         let transfer = PinnedTransfer {
             started_us,
-            pinned_after: None,
-            bytes: None,
+            pinned_after_index: None,
+            sent_and_total_bytes: None,
             is_delivered: false,
             stalled_since_us: None,
         };
-        self.lock().transfers.insert(member, transfer);
-        LogPin { retention: self, member, started_us }
+        self.lock().transfers.insert(member_id, transfer);
+        LogPin { retention: self, member_id, started_us }
     }
 
     /// The progress of each running snapshot transfer.
@@ -231,30 +240,30 @@ impl LogRetention {
         let running = inner
             .transfers
             .iter()
-            .filter(|(_, sent)| sent.pinned_after.is_some() && !sent.is_delivered);
+            .filter(|(_, sent)| sent.pinned_after_index.is_some() && !sent.is_delivered);
         let progress = |sent: &PinnedTransfer| SnapshotProgress {
             for_ms: now_us.saturating_sub(sent.started_us) / 1_000,
-            sent_bytes: sent.bytes.map_or(0, |(sent, _)| sent),
-            bytes: sent.bytes.map(|(_, total)| total),
-            is_log_kept: sent.pinned_after >= Some(inner.purge_index),
+            sent_bytes: sent.sent_and_total_bytes.map_or(0, |(sent, _)| sent),
+            bytes: sent.sent_and_total_bytes.map(|(_, total)| total),
+            is_log_kept: sent.pinned_after_index >= Some(inner.purge_index),
         };
         running.map(|(member, sent)| (*member, progress(sent))).collect()
     }
 
     /// Records a follower's match index. Returns whether it needs a snapshot, because the entries
     /// that it is missing are being purged.
-    pub(in crate::strong) fn record_match_index(&self, member: u64, index: u64) -> bool {
+    pub(in crate::strong) fn record_match_index(&self, member_id: u64, index: u64) -> bool {
         let mut inner = self.lock();
-        let soft_limit = inner.soft_limit;
-        match inner.transfers.get_mut(&member).filter(|transfer| transfer.is_delivered) {
+        let normal_cutoff_index = inner.normal_cutoff_index;
+        match inner.transfers.get_mut(&member_id).filter(|transfer| transfer.is_delivered) {
             // The follower is back within the normal retention, so it needs no pin.
-            Some(_) if index >= soft_limit => drop(inner.transfers.remove(&member)),
-            Some(transfer) if transfer.pinned_after < Some(index) => {
-                (transfer.pinned_after, transfer.stalled_since_us) = (Some(index), None);
+            Some(_) if index >= normal_cutoff_index => drop(inner.transfers.remove(&member_id)),
+            Some(transfer) if transfer.pinned_after_index < Some(index) => {
+                (transfer.pinned_after_index, transfer.stalled_since_us) = (Some(index), None);
             }
             _ => {}
         }
-        index < inner.hard_limit.min(inner.purge_index)
+        index < inner.extended_cutoff_index.min(inner.purge_index)
     }
 
     fn lock(&self) -> MutexGuard<'_, LogRetentionInner> {
@@ -264,10 +273,10 @@ impl LogRetention {
 
 impl LogRetentionInner {
     /// Whether `mark` is more than `times / parts` retention windows old.
-    fn is_older_than(&self, mark: RetentionMark, times: u64, parts: u64) -> bool {
-        let limit = |window: u64| window.saturating_mul(times) / parts;
-        self.last.index.saturating_sub(mark.index) > limit(self.keep_entries)
-            || self.last.total_bytes - mark.total_bytes > limit(self.keep_bytes)
+    fn is_older_than(&self, mark: RetentionMark, numerator: u64, denominator: u64) -> bool {
+        let limit = |window: u64| window.saturating_mul(numerator) / denominator;
+        self.last_applied.index.saturating_sub(mark.index) > limit(self.keep_entries)
+            || self.last_applied.total_bytes - mark.total_bytes > limit(self.keep_bytes)
     }
 
     /// The index of the newest mark that is more than `windows` windows old, or 0 if there is none.
@@ -298,18 +307,22 @@ mod tests {
 
     #[test]
     fn entries_outside_retention_are_purged() {
-        for kept in [retention_with(u64::MAX, 160), retention_with(8, u64::MAX)] {
-            assert_eq!(purge_index_after(&kept, 1..=9), 0);
-            assert_eq!(purge_index_after(&kept, 10..=10), 1);
-            assert_eq!(purge_index_after(&kept, 11..=100), 91);
+        for retention in [retention_with(u64::MAX, 160), retention_with(8, u64::MAX)] {
+            assert_eq!(purge_index_after(&retention, 1..=9), 0);
+            assert_eq!(purge_index_after(&retention, 10..=10), 1);
+            assert_eq!(purge_index_after(&retention, 11..=100), 91);
             assert!(
-                kept.lock().marks.len()
+                retention.lock().marks.len()
                     <= usize::try_from(LAGGING_FACTOR * MARKS_PER_WINDOW).unwrap() + 2
             );
         }
-        let kept = retention_with(8, u64::MAX);
-        purge_index_after(&kept, 1..=100);
-        assert_eq!(kept.advance_purge_index(50, LOW_SPACE), (91, false), "never less than before");
+        let retention = retention_with(8, u64::MAX);
+        purge_index_after(&retention, 1..=100);
+        assert_eq!(
+            retention.advance_purge_index(50, LOW_SPACE),
+            (91, false),
+            "never less than before"
+        );
     }
 
     /// The log must not grow until the disk is full on a node that restarts every night.
@@ -348,10 +361,10 @@ mod tests {
     /// catches up.
     #[test]
     fn log_is_pinned_until_follower_catches_up() {
-        let kept = retention_with(8, u64::MAX);
-        let pin = slow_transfer(&kept);
+        let retention = retention_with(8, u64::MAX);
+        let pin = slow_transfer(&retention);
         assert_eq!(
-            kept.advance_purge_index(
+            retention.advance_purge_index(
                 1_000,
                 PurgeContext { now_us: 10 * STALL_TIMEOUT_US, ..SPARE_SPACE }
             ),
@@ -361,13 +374,13 @@ mod tests {
         drop(pin);
         for index in [15, 500] {
             assert!(
-                !kept.record_match_index(3, index),
+                !retention.record_match_index(3, index),
                 "the following entries are still in the log"
             );
-            assert_eq!(kept.advance_purge_index(1_000, SPARE_SPACE).0, index);
+            assert_eq!(retention.advance_purge_index(1_000, SPARE_SPACE).0, index);
         }
-        assert!(!kept.record_match_index(3, 995));
-        assert_eq!(kept.advance_purge_index(1_000, SPARE_SPACE), (991, false));
+        assert!(!retention.record_match_index(3, 995));
+        assert_eq!(retention.advance_purge_index(1_000, SPARE_SPACE), (991, false));
     }
 
     #[test]
@@ -392,14 +405,14 @@ mod tests {
 
     #[test]
     fn pin_is_limited_when_disk_space_is_low() {
-        let kept = retention_with(8, u64::MAX);
-        let _pin = slow_transfer(&kept);
-        assert!(kept.transfer_progress(0)[&3].is_log_kept);
-        assert_eq!(kept.advance_purge_index(1_000, LOW_SPACE).0, 967);
+        let retention = retention_with(8, u64::MAX);
+        let _pin = slow_transfer(&retention);
+        assert!(retention.transfer_progress(0)[&3].is_log_kept);
+        assert_eq!(retention.advance_purge_index(1_000, LOW_SPACE).0, 967);
         assert!(
-            kept.record_match_index(3, 966)
-                && !kept.record_match_index(3, 967)
-                && !kept.transfer_progress(0)[&3].is_log_kept
+            retention.record_match_index(3, 966)
+                && !retention.record_match_index(3, 967)
+                && !retention.transfer_progress(0)[&3].is_log_kept
         );
         assert!(
             has_spare_space(Some(3 << 30), 1 << 20) && !has_spare_space(Some(3 << 30), 1 << 30)

@@ -26,12 +26,15 @@ impl<R: Runtime> SnapshotService<R> {
     pub(in crate::strong) async fn scrub_loop(&self) {
         loop {
             let pass_start = R::Instant::now();
-            let mut next = self.ctx.state.checkpointer.has_tables().then(ScrubCursor::default);
-            while let Some(from) = next {
+            let mut next_cursor =
+                self.ctx.state.checkpointer.has_tables().then(ScrubCursor::default);
+            while let Some(cursor) = next_cursor {
                 let checkpointer = self.ctx.state.checkpointer.clone();
                 let step_start = R::Instant::now();
-                next =
-                    R::blocking(move || checkpointer.scrub(from, STEP_BYTES)).await.ok().flatten();
+                next_cursor = R::blocking(move || checkpointer.scrub(cursor, STEP_BYTES))
+                    .await
+                    .ok()
+                    .flatten();
                 // Sleeping 19 times as long as the step limits scrubbing to 5% of the time.
                 R::sleep(STEP_SLEEP_MIN.max((R::Instant::now() - step_start) * 19)).await;
             }

@@ -30,7 +30,7 @@ use crate::{
 
 /// The first protocol version in which a state with tables may be nested more deeply than a
 /// command.
-const READS_DEEP_STATE: u16 = 12;
+const DEEP_STATE_PROTOCOL: u16 = 12;
 
 impl<R: Runtime> SnapshotService<R> {
     /// Allows a deeply nested state with tables while every member is known to accept one.
@@ -46,7 +46,7 @@ impl<R: Runtime> SnapshotService<R> {
             .map(|(node, _)| node)
             .filter(|node| **node != self.ctx.identity.node);
         self.ctx.state.checkpointer.allow_deep_state(
-            self.ctx.peer_versions.all_support(others, READS_DEEP_STATE) == Some(true),
+            self.ctx.peer_versions.all_support(others, DEEP_STATE_PROTOCOL) == Some(true),
         );
     }
 
@@ -117,28 +117,32 @@ impl<R: Runtime> SnapshotService<R> {
         // openraft ignores triggers for a moment after a checkpoint ends, so check again soon after
         // sending one.
         let checkpoint_in = self.ctx.compaction.throttle.checkpoint_due_in(self.ctx.stats.now_us());
-        let checkpoint_now = checkpoint_in.is_some_and(|due| due.is_zero());
+        let checkpoint_now = checkpoint_in.is_some_and(|delay| delay.is_zero());
         if self.ctx.compaction.take_snapshot_due() || checkpoint_now {
             self.ctx.raft.trigger().snapshot().await?;
         }
-        let (snapshot, purged, is_leader) = {
+        let (snapshot_index, purged_index, is_leader) = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();
             let index = |id: &Option<LogIdOf<TypeConfig<R>>>| id.as_ref().map_or(0, |id| id.index);
             (index(&metrics.snapshot), index(&metrics.purged), metrics.state.is_leader())
         };
-        let has_spare_room =
-            has_spare_space(self.ctx.stats.disk_free(), self.ctx.compaction.last_snapshot_bytes());
+        let is_space_ample = has_spare_space(
+            self.ctx.stats.disk_free_bytes(),
+            self.ctx.compaction.last_snapshot_bytes(),
+        );
         let context = PurgeContext {
             now_us: self.ctx.stats.now_us(),
             is_leader,
-            has_spare_space: has_spare_room,
+            has_spare_space: is_space_ample,
         };
-        let (upto, more) = self.ctx.compaction.retention.advance_purge_index(snapshot, context);
-        if upto > purged {
-            self.ctx.raft.trigger().purge_log(upto).await?;
+        let (purge_index, is_purge_pending) =
+            self.ctx.compaction.retention.advance_purge_index(snapshot_index, context);
+        if purge_index > purged_index {
+            self.ctx.raft.trigger().purge_log(purge_index).await?;
         }
-        let recheck_in = more.then_some(PURGE_POLL_INTERVAL).into_iter().chain(checkpoint_in).min();
+        let recheck_in =
+            is_purge_pending.then_some(PURGE_POLL_INTERVAL).into_iter().chain(checkpoint_in).min();
         Ok(if checkpoint_now { Some(CHECKPOINT_POLL_INTERVAL) } else { recheck_in })
     }
 }

@@ -40,7 +40,7 @@ const DIRTY_TARGET_BYTES: u64 = 16 << 20;
 const DIRTY_BYTES_MAX: u64 = 80 << 20;
 
 /// The assumed checkpoint throughput in bytes per second, until it has been measured.
-const INITIAL_RATE: u64 = 16 << 20;
+const INITIAL_BYTES_PER_SEC: u64 = 16 << 20;
 
 /// Shorter delays are skipped, because a sleep would overshoot them.
 const DELAY_MIN: Duration = Duration::from_millis(2);
@@ -55,15 +55,15 @@ pub(crate) struct WriteThrottle(Mutex<WriteThrottleInner>);
 #[derive(Clone, Copy, Debug, Default)]
 struct WriteThrottleInner {
     /// The bytes dirtied since the last checkpoint started.
-    dirty: u64,
+    dirty_bytes: u64,
     /// The bytes that the running checkpoint is writing.
-    flushing: u64,
+    flushing_bytes: u64,
     /// The start, end and duration of the last checkpoint.
     started_us: u64,
     ended_us: u64,
     duration_us: u64,
     /// The last measured checkpoint throughput in bytes per second, or 0 if not measured yet.
-    rate: u64,
+    bytes_per_sec: u64,
     /// The earliest time for the next batch at the allowed rate.
     next_batch_us: u64,
 }
@@ -75,22 +75,23 @@ impl WriteThrottle {
             return false;
         }
         let mut inner = self.lock();
-        let before = inner.dirty;
-        inner.dirty += bytes;
-        if inner.flushing > 0 {
+        let before = inner.dirty_bytes;
+        inner.dirty_bytes += bytes;
+        if inner.flushing_bytes > 0 {
             let cost_us = bytes.saturating_mul(1_000_000) / inner.allowed_rate(now_us);
             inner.next_batch_us =
                 (inner.next_batch_us.max(now_us) + cost_us).min(now_us + DELAY_MAX_US);
         }
-        let crossed = |threshold| before < threshold && inner.dirty >= threshold;
-        inner.flushing == 0 && (crossed(SMALL_CHECKPOINT_BYTES) || crossed(CHECKPOINT_BYTES))
+        let crossed = |threshold| before < threshold && inner.dirty_bytes >= threshold;
+        inner.flushing_bytes == 0 && (crossed(SMALL_CHECKPOINT_BYTES) || crossed(CHECKPOINT_BYTES))
     }
 
     /// The time until a checkpoint is due, or `None` if too little is dirty or one is running.
     pub(in crate::strong) fn checkpoint_due_in(&self, now_us: u64) -> Option<Duration> {
-        let WriteThrottleInner { dirty, flushing, ended_us, duration_us, .. } = *self.lock();
-        match dirty {
-            _ if flushing > 0 => None,
+        let WriteThrottleInner { dirty_bytes, flushing_bytes, ended_us, duration_us, .. } =
+            *self.lock();
+        match dirty_bytes {
+            _ if flushing_bytes > 0 => None,
             CHECKPOINT_BYTES.. => Some(Duration::ZERO),
             SMALL_CHECKPOINT_BYTES.. => {
                 let due_us = ended_us + SMALL_INTERVAL_US.max(SMALL_INTERVAL_FACTOR * duration_us);
@@ -102,20 +103,20 @@ impl WriteThrottle {
 
     /// Whether a checkpoint would noticeably speed up the next startup.
     pub(in crate::strong) fn is_worth_checkpointing(&self) -> bool {
-        let WriteThrottleInner { dirty, flushing, .. } = *self.lock();
-        dirty + flushing >= SMALL_CHECKPOINT_BYTES
+        let WriteThrottleInner { dirty_bytes, flushing_bytes, .. } = *self.lock();
+        dirty_bytes + flushing_bytes >= SMALL_CHECKPOINT_BYTES
     }
 
     /// Whether applying must wait for a checkpoint.
-    pub(in crate::strong) fn is_full(&self) -> bool {
-        let WriteThrottleInner { dirty, flushing, .. } = *self.lock();
-        dirty + flushing >= DIRTY_BYTES_MAX
+    pub(in crate::strong) fn is_at_dirty_limit(&self) -> bool {
+        let WriteThrottleInner { dirty_bytes, flushing_bytes, .. } = *self.lock();
+        dirty_bytes + flushing_bytes >= DIRTY_BYTES_MAX
     }
 
     /// Records the start of a checkpoint, which covers all dirty bytes.
     pub(in crate::strong) fn on_checkpoint_start(&self, now_us: u64) {
         let mut inner = self.lock();
-        inner.flushing += std::mem::take(&mut inner.dirty);
+        inner.flushing_bytes += std::mem::take(&mut inner.dirty_bytes);
         (inner.started_us, inner.next_batch_us) = (now_us, now_us);
     }
 
@@ -123,18 +124,18 @@ impl WriteThrottle {
     pub(in crate::strong) fn on_checkpoint_end(&self, now_us: u64, is_durable: bool) {
         let mut inner = self.lock();
         // The fsync dominates a small checkpoint, so it says little about throughput.
-        if is_durable && inner.flushing >= CHECKPOINT_BYTES / 8 {
-            inner.rate = inner.rate_if_finished(now_us);
+        if is_durable && inner.flushing_bytes >= CHECKPOINT_BYTES / 8 {
+            inner.bytes_per_sec = inner.rate_if_finished(now_us);
         }
         inner.duration_us = now_us.saturating_sub(inner.started_us);
-        (inner.flushing, inner.ended_us) = (0, now_us);
+        (inner.flushing_bytes, inner.ended_us) = (0, now_us);
     }
 
     /// How long the leader should wait before proposing the next batch.
     pub(in crate::strong) fn batch_delay(&self, now_us: u64) -> Duration {
-        let WriteThrottleInner { flushing, next_batch_us, .. } = *self.lock();
+        let WriteThrottleInner { flushing_bytes, next_batch_us, .. } = *self.lock();
         match Duration::from_micros(next_batch_us.saturating_sub(now_us)) {
-            delay if flushing == 0 || delay < DELAY_MIN => Duration::ZERO,
+            delay if flushing_bytes == 0 || delay < DELAY_MIN => Duration::ZERO,
             delay => delay,
         }
     }
@@ -148,21 +149,21 @@ impl WriteThrottleInner {
     /// The running checkpoint's throughput if it finished now. Small checkpoints are rounded up,
     /// because they would underestimate it.
     fn rate_if_finished(&self, now_us: u64) -> u64 {
-        let bytes = self.flushing.max(CHECKPOINT_BYTES);
+        let bytes = self.flushing_bytes.max(CHECKPOINT_BYTES);
         bytes.saturating_mul(1_000_000) / now_us.saturating_sub(self.started_us).max(1)
     }
 
     /// The allowed write rate in bytes per second. It starts at 130% of the checkpoint throughput,
     /// and falls as dirty bytes accumulate.
     fn allowed_rate(&self, now_us: u64) -> u64 {
-        let rate = if self.rate == 0 { INITIAL_RATE } else { self.rate };
+        let rate = if self.bytes_per_sec == 0 { INITIAL_BYTES_PER_SEC } else { self.bytes_per_sec };
         // This checkpoint may be slower than the last.
         let rate = rate.min(self.rate_if_finished(now_us));
         // Fall linearly from 130% to 70% as the dirty bytes approach the target, and in inverse
         // proportion to them beyond it.
-        let percent = match 100 * self.dirty / DIRTY_TARGET_BYTES {
-            filled @ 0..100 => 130 - 60 * filled / 100,
-            filled => 70 * 100 / filled,
+        let percent = match 100 * self.dirty_bytes / DIRTY_TARGET_BYTES {
+            percent_of_target @ 0..100 => 130 - 60 * percent_of_target / 100,
+            percent_of_target => 70 * 100 / percent_of_target,
         };
         (rate / 100 * percent).max(1)
     }
@@ -227,10 +228,10 @@ mod tests {
         let mut now = 0;
         for round in 0..20 {
             let rate = if round < 10 { 20 } else { 5 };
-            let duration_us = throttle.lock().dirty / rate;
+            let duration_us = throttle.lock().dirty_bytes / rate;
             let (written, longest) = write_during_checkpoint(&throttle, now, duration_us);
             now += duration_us;
-            assert!(!throttle.is_full());
+            assert!(!throttle.is_at_dirty_limit());
             if !matches!(round, 0 | 10..13) {
                 assert!(
                     (DIRTY_TARGET_BYTES / 2..2 * DIRTY_TARGET_BYTES).contains(&written),
@@ -244,13 +245,13 @@ mod tests {
 
     #[test]
     fn light_load_is_not_throttled() {
-        for dirty in [CHECKPOINT_BYTES, 10_000] {
+        for dirty_bytes in [CHECKPOINT_BYTES, 10_000] {
             let throttle = WriteThrottle::default();
-            throttle.add_dirty(dirty, 0);
+            throttle.add_dirty(dirty_bytes, 0);
             throttle.on_checkpoint_start(0);
             for now in (0..SECOND).step_by(10_000) {
                 throttle.add_dirty(BATCH_BYTES / 10, now);
-                assert_eq!(throttle.batch_delay(now), Duration::ZERO, "{dirty}, {now}");
+                assert_eq!(throttle.batch_delay(now), Duration::ZERO, "{dirty_bytes}, {now}");
             }
         }
     }
@@ -261,9 +262,9 @@ mod tests {
         throttle.add_dirty(DIRTY_BYTES_MAX, 0);
         assert_eq!(throttle.batch_delay(0), Duration::ZERO);
         throttle.on_checkpoint_start(0);
-        assert!(throttle.is_full());
+        assert!(throttle.is_at_dirty_limit());
         throttle.on_checkpoint_end(SECOND, false);
-        assert!(!throttle.is_full(), "a failed checkpoint does not block applying");
-        assert_eq!((throttle.batch_delay(0), throttle.lock().rate), (Duration::ZERO, 0));
+        assert!(!throttle.is_at_dirty_limit(), "a failed checkpoint does not block applying");
+        assert_eq!((throttle.batch_delay(0), throttle.lock().bytes_per_sec), (Duration::ZERO, 0));
     }
 }

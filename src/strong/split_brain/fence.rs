@@ -36,7 +36,7 @@ const RESTART_GRACE_US: u64 = 15_000_000;
 
 /// How long a cluster counts as new, even if clients have written to it. A member that has the real
 /// data makes contact sooner.
-const NEW_CLUSTER_US: u64 = 10_000_000;
+const NEW_CLUSTER_PERIOD_US: u64 = 10_000_000;
 
 /// A connection from a member of another cluster that expected a different disk ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ const FORK_TTL_US: u64 = 3_600_000_000;
 #[derive(Clone, Debug)]
 pub(super) struct KnownFork {
     /// The disk ID of the recovered member.
-    pub(super) disk: u64,
-    pub(super) cluster: u64,
+    pub(super) disk_id: u64,
+    pub(super) cluster_id: u64,
     pub(super) voters: BTreeMap<u64, Member>,
     pub(super) last_seen_us: u64,
 }
@@ -93,7 +93,7 @@ pub(crate) struct SplitBrainFence {
     /// Why writes are fenced, and when that was last confirmed.
     write_fence: Mutex<Option<(String, u64)>>,
     /// Why all requests are fenced.
-    full_fence: Mutex<Option<String>>,
+    read_write_fence: Mutex<Option<String>>,
     /// The members that now belong to a fork.
     forked_members: Mutex<BTreeSet<u64>>,
     /// When a fork first claimed that this node was removed.
@@ -104,12 +104,12 @@ pub(crate) struct SplitBrainFence {
 }
 
 impl SplitBrainFence {
-    /// Creates the fence. A `recovered` node starts with writes fenced, because the original
+    /// Creates the fence. A `is_recovered` node starts with writes fenced, because the original
     /// cluster may still exist.
-    pub(in crate::strong) fn new(recovered: bool) -> Self {
+    pub(in crate::strong) fn new(is_recovered: bool) -> Self {
         Self {
-            is_active: AtomicBool::new(recovered),
-            first_check_pending: AtomicBool::new(recovered),
+            is_active: AtomicBool::new(is_recovered),
+            first_check_pending: AtomicBool::new(is_recovered),
             ..Self::default()
         }
     }
@@ -132,7 +132,10 @@ impl SplitBrainFence {
         if !self.is_active.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.full_fence.lock().clone().map_or(Ok(()), |reason| Err(Error::Unavailable(reason)))
+        self.read_write_fence
+            .lock()
+            .clone()
+            .map_or(Ok(()), |reason| Err(Error::Unavailable(reason)))
     }
 
     /// Like [`check_read`](Self::check_read), but also fails if only writes are fenced.
@@ -166,12 +169,12 @@ impl SplitBrainFence {
     }
 
     /// Records that a member responded as part of this cluster.
-    pub(super) fn record_member_seen(&self, member: u64) {
-        self.evidence.lock().members_seen.insert(member);
+    pub(super) fn record_member_seen(&self, member_id: u64) {
+        self.evidence.lock().members_seen.insert(member_id);
     }
 
-    pub(super) fn record_fork(&self, member: u64, fork: KnownFork) {
-        self.evidence.lock().forks.insert(member, fork);
+    pub(super) fn record_fork(&self, member_id: u64, fork: KnownFork) {
+        self.evidence.lock().forks.insert(member_id, fork);
     }
 
     /// Drops the forks that have not responded for a long time, and returns the rest.
@@ -181,22 +184,27 @@ impl SplitBrainFence {
         evidence.forks.clone()
     }
 
-    /// Records that the leader of `member`'s fork has fenced its writes.
-    pub(super) fn record_fork_fenced(&self, member: u64, now_us: u64) {
-        self.evidence.lock().fork_fenced_us.insert(member, now_us);
+    /// Records that the leader of `member_id`'s fork has fenced its writes.
+    pub(super) fn record_fork_fenced(&self, member_id: u64, now_us: u64) {
+        self.evidence.lock().fork_fenced_us.insert(member_id, now_us);
     }
 
-    /// Summarizes the evidence about the fork that was recovered from `member`. `has_grown` is
+    /// Summarizes the evidence about the fork that was recovered from `member_id`. `has_grown` is
     /// whether the fork has a leader and more than one voter.
-    pub(super) fn assess_fork(&self, member: u64, has_grown: bool, now_us: u64) -> ForkedCluster {
+    pub(super) fn assess_fork(
+        &self,
+        member_id: u64,
+        has_grown: bool,
+        now_us: u64,
+    ) -> ForkedCluster {
         let evidence = self.evidence.lock();
         // This works like a lease: the fork stays fenced for twice as long as this node relies on
         // it.
         let is_fenced = evidence
             .fork_fenced_us
-            .get(&member)
-            .is_some_and(|us| now_us.saturating_sub(*us) < RESTART_GRACE_US / 2);
-        let original_kept_leader = evidence.members_seen.contains(&member)
+            .get(&member_id)
+            .is_some_and(|at_us| now_us.saturating_sub(*at_us) < RESTART_GRACE_US / 2);
+        let original_kept_leader = evidence.members_seen.contains(&member_id)
             && now_us.saturating_sub(evidence.leader_seen_us) < RESTART_GRACE_US;
         ForkedCluster { has_grown, is_fenced, original_kept_leader }
     }
@@ -212,7 +220,7 @@ impl SplitBrainFence {
         self.evidence
             .lock()
             .original_seen_us
-            .is_some_and(|us| now_us.saturating_sub(us) < RESTART_GRACE_US / 3)
+            .is_some_and(|at_us| now_us.saturating_sub(at_us) < RESTART_GRACE_US / 3)
     }
 
     /// Records that this node is taking part in a bootstrap.
@@ -222,11 +230,11 @@ impl SplitBrainFence {
 
     /// Whether the cluster was bootstrapped moments ago, or has been fenced ever since.
     pub(super) fn is_new_cluster(&self, now_us: u64) -> bool {
-        let is_fenced = self.full_fence.lock().is_some();
+        let is_fenced = self.read_write_fence.lock().is_some();
         self.evidence
             .lock()
             .bootstrap_us
-            .is_some_and(|us| is_fenced || now_us.saturating_sub(us) < NEW_CLUSTER_US)
+            .is_some_and(|at_us| is_fenced || now_us.saturating_sub(at_us) < NEW_CLUSTER_PERIOD_US)
     }
 
     /// Records a contact from an older cluster, either direct or reported by a peer.
@@ -266,10 +274,10 @@ impl SplitBrainFence {
     }
 
     /// Fences all requests with the given reason, or lifts that fence.
-    pub(super) fn set_full_fence(&self, reason: Option<String>) {
-        let mut full_fence = self.full_fence.lock();
+    pub(super) fn set_read_write_fence(&self, reason: Option<String>) {
+        let mut read_write_fence = self.read_write_fence.lock();
         self.is_active.fetch_or(reason.is_some(), Ordering::Relaxed);
-        *full_fence = reason;
+        *read_write_fence = reason;
     }
 
     /// Raises or renews the write fence.
@@ -282,12 +290,13 @@ impl SplitBrainFence {
     /// Lifts the write fence unless it was recently confirmed, and returns whether it is down. The
     /// delay covers the case where the other cluster is only between leaders.
     pub(super) fn try_unfence_writes(&self, now_us: u64) -> bool {
-        let full_fence = self.full_fence.lock();
+        let read_write_fence = self.read_write_fence.lock();
         let mut write_fence = self.write_fence.lock();
         write_fence
             .take_if(|(_, confirmed_us)| now_us.saturating_sub(*confirmed_us) >= RESTART_GRACE_US);
         self.first_check_pending.store(false, Ordering::Relaxed);
-        self.is_active.store(full_fence.is_some() || write_fence.is_some(), Ordering::Relaxed);
+        self.is_active
+            .store(read_write_fence.is_some() || write_fence.is_some(), Ordering::Relaxed);
         write_fence.is_none()
     }
 }

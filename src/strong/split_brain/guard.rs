@@ -73,7 +73,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let contact =
             self.fence.recent_contact(now_us).filter(|_| membership.get_node(&node_id).is_some());
         let Some(ForeignContact { from, to, .. }) = contact else {
-            self.fence.set_full_fence(None);
+            self.fence.set_read_write_fence(None);
             return false;
         };
         let bootstrap = AccidentalBootstrap {
@@ -116,27 +116,28 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 )
             }
         };
-        self.fence.set_full_fence(bootstrap.must_fence().then(|| text.clone()));
+        self.fence.set_read_write_fence(bootstrap.must_fence().then(|| text.clone()));
         self.ctx.warnings.raise(WarningKind::SplitBrain, text);
         true
     }
 
-    /// Handles a notice that `cluster` is serving, and has `member` with this disk ID. If this
+    /// Handles a notice that `cluster_id` is serving, and has `member` with this disk ID. If this
     /// node's cluster is a fork of it, fences writes and returns `true`.
     pub(in crate::strong) fn handle_split_brain_notice(
         &self,
-        cluster: u64,
+        cluster_id: u64,
         member: u64,
-        disk: u64,
+        disk_id: u64,
     ) -> bool {
         let has_member =
-            self.ctx.membership().get_node(&member).is_some_and(|known| known.disk == disk);
+            self.ctx.membership().get_node(&member).is_some_and(|known| known.disk == disk_id);
         let is_original = self
             .ctx
             .cluster_meta
             .previous_cluster()
-            .is_some_and(|original| original.cluster == cluster);
-        let is_fork = (has_member || is_original) && cluster != self.ctx.cluster_meta.cluster_id();
+            .is_some_and(|original| original.cluster == cluster_id);
+        let is_fork =
+            (has_member || is_original) && cluster_id != self.ctx.cluster_meta.cluster_id();
         if is_fork {
             self.fence.record_original_serving(self.ctx.stats.now_us());
             self.fence_writes_and_warn(&format!(
@@ -162,7 +163,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         // Members that joined after the recovery learn about the original cluster here.
         if let Some(original) = &probe.recovered_from
-            && probe.cluster == cluster_id
+            && probe.cluster_id == cluster_id
             && self.ctx.cluster_meta.previous_cluster().is_none()
             && let Err(error) =
                 self.ctx.cluster_meta.set_previous_cluster::<R>(original.clone()).await
@@ -176,7 +177,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         // evidence.
         if let Some(from) = probe.disk_mismatch_from
             && cluster_id != 0
-            && probe.cluster == cluster_id
+            && probe.cluster_id == cluster_id
         {
             self.fence.record_contact(
                 ForeignContact { from, to: node, at_us: self.ctx.stats.now_us() },
@@ -186,20 +187,24 @@ impl<R: Runtime> SplitBrainGuard<R> {
         }
         // Trust a peer's report: the leader may be the one member that cannot reach the original.
         // Injected bug `RivalKeptQuiet`: ignore the peer's report.
-        if probe.split_brain && probe.cluster == cluster_id && !bug_injected(Bug::RivalKeptQuiet) {
+        if probe.split_brain && probe.cluster_id == cluster_id && !bug_injected(Bug::RivalKeptQuiet)
+        {
             self.fence_writes_and_warn(&format!(
                 "this cluster was force-recovered, but node {node} reports that the original \
                  cluster is still serving"
             ));
         }
-        let is_member =
-            self.ctx.membership().get_node(&node).is_some_and(|member| member.disk == probe.disk);
-        if is_member && probe.cluster == cluster_id {
+        let is_member = self
+            .ctx
+            .membership()
+            .get_node(&node)
+            .is_some_and(|member| member.disk == probe.disk_id);
+        if is_member && probe.cluster_id == cluster_id {
             self.fence.record_member_seen(node);
         }
         // Do not compare the previous cluster's ID: the member may have been recovered several
         // times.
-        if is_member && probe.cluster != cluster_id && probe.recovered_from.is_some() {
+        if is_member && probe.cluster_id != cluster_id && probe.recovered_from.is_some() {
             self.fence.forked_members().insert(node)
         } else {
             self.fence.forked_members().remove(&node)

@@ -179,16 +179,16 @@ impl<R: Runtime> SplitBrainDetector<R> {
             forked.iter().filter_map(|node| Some((*node, members.get_node(node)?.clone())));
         let polled = self.poll_foreign_nodes(&members.collect()).await.into_iter();
         let polled = polled
-            .filter(|(_, polled)| polled.report.cluster != self.ctx.cluster_meta.cluster_id());
+            .filter(|(_, polled)| polled.report.cluster_id != self.ctx.cluster_meta.cluster_id());
         let mut forks: BTreeMap<_, _> =
-            polled.map(|(node, polled)| (node, (polled.report.disk, polled))).collect();
+            polled.map(|(node, polled)| (node, (polled.report.disk_id, polled))).collect();
         for (member, fork) in self.fence.recent_forks(self.ctx.stats.now_us()) {
             if !forks.contains_key(&member) {
                 let mut voters = self.poll_foreign_nodes(&fork.voters).await.into_values();
                 forks.extend(
                     voters
-                        .find(|polled| polled.report.cluster == fork.cluster)
-                        .map(|polled| (member, (fork.disk, polled))),
+                        .find(|polled| polled.report.cluster_id == fork.cluster_id)
+                        .map(|polled| (member, (fork.disk_id, polled))),
                 );
             }
         }
@@ -197,7 +197,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
             let last_seen_us = self.ctx.stats.now_us();
             self.fence.record_fork(
                 *member,
-                KnownFork { disk: *disk, cluster: report.cluster, voters, last_seen_us },
+                KnownFork { disk_id: *disk, cluster_id: report.cluster_id, voters, last_seen_us },
             );
         }
         forks
@@ -205,9 +205,9 @@ impl<R: Runtime> SplitBrainDetector<R> {
 
     /// Notifies a fork that this cluster is serving, and fences this node's writes unless it is
     /// safe to continue. Returns whether the split brain is ongoing.
-    async fn handle_fork(&self, node: u64, disk: u64, fork_node: ForeignNode) -> bool {
+    async fn handle_fork(&self, node: u64, disk_id: u64, fork_node: ForeignNode) -> bool {
         let sent_us = self.ctx.stats.now_us();
-        if self.notify_fork(node, disk, &fork_node).await {
+        if self.notify_fork(node, disk_id, &fork_node).await {
             self.fence.record_fork_fenced(node, sent_us);
         }
         let voters = fork_node.status.voters.len();
@@ -243,8 +243,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// whether the fork's leader fenced its writes.
     async fn notify_fork(
         &self,
-        member: u64,
-        disk: u64,
+        member_id: u64,
+        disk_id: u64,
         ForeignNode { addr, status, .. }: &ForeignNode,
     ) -> bool {
         let timeout = self.ctx.config.append_timeout;
@@ -255,8 +255,11 @@ impl<R: Runtime> SplitBrainDetector<R> {
         if self.barrier.read_barrier(0, R::Instant::now() + timeout).await.is_err() {
             return false;
         }
-        let notice =
-            StatusRequest::SplitBrain { cluster: self.ctx.cluster_meta.cluster_id(), member, disk };
+        let notice = StatusRequest::SplitBrain {
+            cluster: self.ctx.cluster_meta.cluster_id(),
+            member: member_id,
+            disk: disk_id,
+        };
         let calls = status.voters.iter().map(async |(node, voter)| {
             let addr = if *node == status.id { addr } else { &voter.addr };
             let fenced = self
@@ -279,7 +282,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
             let configured =
                 self.ctx.cluster_meta.peers.get(node).filter(|configured| **configured != addr);
             for addr in [Some(&addr), configured].into_iter().flatten() {
-                let Ok(NodeInfo { disk, cluster, recovered_from, .. }) =
+                let Ok(NodeInfo { disk_id: disk, cluster_id: cluster, recovered_from, .. }) =
                     self.prober.probe_node(*node, addr).await
                 else {
                     continue;
@@ -300,7 +303,12 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 return Some((
                     *node,
                     ForeignNode {
-                        report: ClusterReport { disk, cluster, recovered_from, has_leader },
+                        report: ClusterReport {
+                            disk_id: disk,
+                            cluster_id: cluster,
+                            recovered_from,
+                            has_leader,
+                        },
                         addr: addr.clone(),
                         status,
                     },
@@ -311,31 +319,31 @@ impl<R: Runtime> SplitBrainDetector<R> {
         join_all(calls).await.into_iter().flatten().collect()
     }
 
-    /// Whether `node` leads `cluster` with a quorum. The cluster ID is checked because the node may
+    /// Whether `node_id` leads `cluster_id` with a quorum. The cluster ID is checked because the node may
     /// have been recovered since, and may even be this node.
-    async fn verify_foreign_leader(&self, cluster: u64, node: u64, addr: &str) -> bool {
-        let info = self.prober.probe_node(node, addr).await;
-        info.is_ok_and(|info| info.cluster == cluster)
+    async fn verify_foreign_leader(&self, cluster_id: u64, node_id: u64, addr: &str) -> bool {
+        let info = self.prober.probe_node(node_id, addr).await;
+        info.is_ok_and(|info| info.cluster_id == cluster_id)
             && self
-                .fetch_foreign_status(node, addr)
+                .fetch_foreign_status(node_id, addr)
                 .await
                 .is_some_and(|s| s.leads_a_quorum(QUORUM_ACK_TIMEOUT))
     }
 
     /// Fetches the status of a node in any cluster.
-    async fn fetch_foreign_status(&self, node: u64, addr: &str) -> Option<Status> {
-        versioned::read_reply(&self.call_foreign_node(node, addr, &StatusRequest::Status).await?)
+    async fn fetch_foreign_status(&self, node_id: u64, addr: &str) -> Option<Status> {
+        versioned::read_reply(&self.call_foreign_node(node_id, addr, &StatusRequest::Status).await?)
             .ok()
     }
 
     /// Sends a request without a disk ID, so that a node in another cluster accepts it.
     async fn call_foreign_node(
         &self,
-        node: u64,
+        node_id: u64,
         addr: &str,
         status_request: &StatusRequest,
     ) -> Option<Message> {
-        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
+        let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let body = codec::encode(status_request).into();
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };

@@ -34,8 +34,8 @@ use crate::{
 /// What a node reported about its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterReport {
-    pub(crate) disk: u64,
-    pub(crate) cluster: u64,
+    pub(crate) disk_id: u64,
+    pub(crate) cluster_id: u64,
     /// The ID of the cluster that its cluster was recovered from, if any.
     pub(crate) recovered_from: Option<u64>,
     /// Whether its cluster's leader itself reports having a quorum.
@@ -60,19 +60,19 @@ impl PreviousCluster {
         &self,
         fork_id: u64,
         reported: &BTreeMap<u64, ClusterReport>,
-        voters: usize,
+        voter_count: usize,
     ) -> SplitBrainAction {
         let serving = reported.iter().filter(|(node, reported)| {
             let disk = self.members.get(node).map(|member| member.disk);
-            disk == Some(reported.disk) && reported.has_leader
+            disk == Some(reported.disk_id) && reported.has_leader
         });
         let serving: Vec<&ClusterReport> = serving.map(|(_, reported)| reported).collect();
-        let original_serves = serving.iter().any(|reported| reported.cluster == self.cluster);
+        let original_serves = serving.iter().any(|reported| reported.cluster_id == self.cluster);
         // Another fork of the same original. Neither fork has priority.
         let sibling_serves = serving.iter().any(|reported| {
-            reported.cluster != fork_id && reported.recovered_from == Some(self.cluster)
+            reported.cluster_id != fork_id && reported.recovered_from == Some(self.cluster)
         });
-        match voters {
+        match voter_count {
             ..=1 if original_serves => SplitBrainAction::Stop,
             _ if original_serves || sibling_serves => SplitBrainAction::FenceWrites,
             _ => SplitBrainAction::Continue,
@@ -127,25 +127,27 @@ impl AccidentalBootstrap {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LostMemberProbe {
     /// A node responded with this disk ID.
-    Responded { disk: u64 },
+    Responded { disk_id: u64 },
     /// The probe failed with this error code.
     Failed(ErrorCode),
 }
 
 /// Returns the evidence that a member is still alive, if any, as a clause for an error message.
 ///
-/// `overruled` means that the operator knows that the node rejecting connections at this address is
+/// `is_addr_reassigned` means that the operator knows that the node rejecting connections at this address is
 /// not the member.
 pub(crate) fn liveness_evidence(
     member: &Member,
     probe: &LostMemberProbe,
-    overruled: bool,
+    is_addr_reassigned: bool,
 ) -> Option<&'static str> {
     match probe {
-        LostMemberProbe::Responded { disk } if *disk == member.disk => Some("it responds"),
+        LostMemberProbe::Responded { disk_id: disk } if *disk == member.disk => Some("it responds"),
         // Injected bug `RefusalIsLoss`: treat a member that rejects connections as lost.
         LostMemberProbe::Failed(code)
-            if code.peer_may_be_alive() && !overruled && !bug_injected(Bug::RefusalIsLoss) =>
+            if code.peer_may_be_alive()
+                && !is_addr_reassigned
+                && !bug_injected(Bug::RefusalIsLoss) =>
         {
             Some(
                 "it rejects this node's connections (check that both have the same secret and \
@@ -160,7 +162,7 @@ pub(crate) fn liveness_evidence(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemovalClaim {
     /// The peer's cluster ID, or 0 if the node has none.
-    pub(crate) cluster: u64,
+    pub(crate) cluster_id: u64,
     /// Whether the peer considers this node removed.
     pub(crate) removed: bool,
 }
@@ -180,14 +182,14 @@ pub(crate) enum RemovalVerdict {
 /// claim is ignored while this cluster has a leader or a reachable majority.
 pub(crate) fn removal_verdict(
     node_id: u64,
-    cluster: u64,
-    voters: &[BTreeSet<u64>],
+    cluster_id: u64,
+    voter_sets: &[BTreeSet<u64>],
     has_leader: bool,
     claims: &BTreeMap<u64, RemovalClaim>,
 ) -> RemovalVerdict {
     let same_cluster = |claim: &RemovalClaim| {
         // Injected bug `RemovalBelieved`: believe a removal claim from any cluster.
-        [cluster, 0].contains(&claim.cluster) || bug_injected(Bug::RemovalBelieved)
+        [cluster_id, 0].contains(&claim.cluster_id) || bug_injected(Bug::RemovalBelieved)
     };
     if claims.values().any(|claim| claim.removed && same_cluster(claim)) {
         return RemovalVerdict::ByOwnCluster;
@@ -195,8 +197,8 @@ pub(crate) fn removal_verdict(
     let confirms_membership = |node: &&u64| {
         **node == node_id || claims.get(node).is_some_and(|c| same_cluster(c) && !c.removed)
     };
-    let has_majority = !voters.is_empty()
-        && voters
+    let has_majority = !voter_sets.is_empty()
+        && voter_sets
             .iter()
             .all(|config| config.iter().filter(confirms_membership).count() * 2 > config.len());
     if !has_leader && !has_majority && claims.values().any(|claim| claim.removed) {
@@ -218,8 +220,11 @@ mod tests {
         PreviousCluster { cluster: ORIGINAL, members: (1..=3).map(member).collect() }
     }
 
-    fn report(node: u64, cluster: u64, has_leader: bool) -> (u64, ClusterReport) {
-        (node, ClusterReport { disk: 10 + node, cluster, recovered_from: None, has_leader })
+    fn report(node_id: u64, cluster_id: u64, has_leader: bool) -> (u64, ClusterReport) {
+        (
+            node_id,
+            ClusterReport { disk_id: 10 + node_id, cluster_id, recovered_from: None, has_leader },
+        )
     }
 
     /// If node 1 is recovered while nodes 2 and 3 serve, both clusters must not keep acknowledging
@@ -244,8 +249,8 @@ mod tests {
             BTreeMap::from([(
                 3,
                 ClusterReport {
-                    disk: 99,
-                    cluster: ORIGINAL,
+                    disk_id: 99,
+                    cluster_id: ORIGINAL,
                     recovered_from: None,
                     has_leader: true,
                 },
@@ -278,8 +283,8 @@ mod tests {
             BTreeMap::from([(
                 2,
                 ClusterReport {
-                    disk: 12,
-                    cluster: 9,
+                    disk_id: 12,
+                    cluster_id: 9,
                     recovered_from: Some(former),
                     has_leader: true,
                 },
@@ -328,8 +333,10 @@ mod tests {
     #[test]
     fn member_that_rejects_connections_is_not_lost() {
         let member = &original_cluster().members[&2];
-        let is_lost = |probe, overruled| liveness_evidence(member, &probe, overruled).is_none();
-        assert!(!is_lost(LostMemberProbe::Responded { disk: 12 }, true));
+        let is_lost = |probe, is_addr_reassigned| {
+            liveness_evidence(member, &probe, is_addr_reassigned).is_none()
+        };
+        assert!(!is_lost(LostMemberProbe::Responded { disk_id: 12 }, true));
         for rejection in [
             ErrorCode::Refused,
             ErrorCode::OtherSecret,
@@ -343,7 +350,7 @@ mod tests {
             is_lost(LostMemberProbe::Failed(ErrorCode::Refused), true),
             "the operator can override"
         );
-        assert!(is_lost(LostMemberProbe::Responded { disk: 99 }, false), "its disk is gone");
+        assert!(is_lost(LostMemberProbe::Responded { disk_id: 99 }, false), "its disk is gone");
         for failure in [
             ErrorCode::OtherNode,
             ErrorCode::OtherDisk,
@@ -358,7 +365,7 @@ mod tests {
     #[test]
     fn live_majority_ignores_removal_by_fork() {
         let voters = &[BTreeSet::from([1, 2, 3])][..];
-        let claim = |cluster, removed| RemovalClaim { cluster, removed };
+        let claim = |cluster, removed| RemovalClaim { cluster_id: cluster, removed };
         let split = BTreeMap::from([(1, claim(FORK, true)), (3, claim(ORIGINAL, false))]);
         assert_eq!(removal_verdict(2, ORIGINAL, voters, true, &split), RemovalVerdict::NotRemoved);
         let with_3 = removal_verdict(2, ORIGINAL, voters, false, &split);

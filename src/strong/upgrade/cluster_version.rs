@@ -22,7 +22,7 @@ use bytes::Bytes;
 use super::VersionGate;
 use crate::{
     command::{
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
     encoding::payload::Payload,
@@ -79,12 +79,13 @@ impl<R: Runtime> VersionGate<R> {
         if let Some(version) = self.ctx.state.version() {
             return Ok(version);
         }
-        let release = self.lowest_release().await;
+        let app_version = self.lowest_app_version().await;
         // The probes above may have revealed an accidental bootstrap.
         self.fence.check_write()?;
-        let Some(release) = release else { return Ok(ClusterVersion::LEGACY) };
-        let version = ClusterVersion { encoding: self.ctx.machine.encoding, release };
-        let proposal = Proposal::new(random_request_id::<R>(), Origin::SetVersion(version), &[]);
+        let Some(app_version) = app_version else { return Ok(ClusterVersion::LEGACY) };
+        let version = ClusterVersion { encoding: self.ctx.machine.encoding, app_version };
+        let proposal =
+            Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let proposals = vec![proposal];
         let now_us = self.ctx.stats.now_us();
         let node_id = self.ctx.identity.node;
@@ -106,17 +107,17 @@ impl<R: Runtime> VersionGate<R> {
     }
 
     /// The lowest application version of any member, or `None` if one does not support versions.
-    async fn lowest_release(&self) -> Option<u32> {
-        let polled = self.poll_releases().await;
-        let cached = self.schema_checker.reported_releases();
+    async fn lowest_app_version(&self) -> Option<u32> {
+        let polled = self.poll_app_versions().await;
+        let cached = self.schema_checker.reported_app_versions();
         // If a member has never responded to this process, the bootstrap predates the process. A
         // cluster ID shows that it was done by a recent sixbells build, so assume that the member
         // supports versions. Its application version is unknown and counts as 0.
         let fallback = (self.ctx.cluster_meta.cluster_id() != 0).then_some(0);
-        let releases = polled.into_iter().map(|(node, release)| {
-            release.or_else(|| cached.get(&node).copied().unwrap_or(fallback))
+        let app_versions = polled.into_iter().map(|(node, app_version)| {
+            app_version.or_else(|| cached.get(&node).copied().unwrap_or(fallback))
         });
         // `None` sorts first, so one member without version support makes the result `None`.
-        releases.min().flatten()
+        app_versions.min().flatten()
     }
 }

@@ -30,7 +30,7 @@ use futures_util::future::join_all;
 use super::VersionGate;
 use crate::{
     command::{
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
     encoding::payload::downgrade::DowngradedCommand,
@@ -47,27 +47,30 @@ use crate::{
 impl<R: Runtime> VersionGate<R> {
     /// Advances the cluster's application version if every member runs a newer one. Runs on the
     /// leader.
-    pub(in crate::strong) async fn advance_cluster_release(&self) {
-        let Some(version) =
-            self.ctx.state.version().filter(|version| version.release < self.ctx.machine.release)
+    pub(in crate::strong) async fn advance_cluster_app_version(&self) {
+        let Some(version) = self
+            .ctx
+            .state
+            .version()
+            .filter(|version| version.app_version < self.ctx.machine.app_version)
         else {
             return;
         };
         // The new version may rely on cluster time, so that must be enabled first.
-        if self.ctx.state.time().is_none() {
+        if self.ctx.state.cluster_time().is_none() {
             return;
         }
         // Hold the lock so that no member with an older version is added after the check.
-        let _guard = self.ctx.conf_change_lock.lock().await;
-        let releases = self.poll_releases().await;
+        let _guard = self.ctx.membership_change_lock.lock().await;
+        let app_versions = self.poll_app_versions().await;
         // `None` sorts first, so a member that reported no version blocks the change.
-        let Some(release) = releases.into_values().min().flatten() else { return };
-        if release <= version.release {
+        let Some(release) = app_versions.into_values().min().flatten() else { return };
+        if release <= version.app_version {
             return;
         }
         let proposal = Proposal::new(
             random_request_id::<R>(),
-            Origin::SetVersion(ClusterVersion { release, ..version }),
+            ProposalKind::SetVersion(ClusterVersion { app_version: release, ..version }),
             &[],
         );
         let result = self.proposals.submit(vec![proposal], self.ctx.stats.now_us());
@@ -79,26 +82,26 @@ impl<R: Runtime> VersionGate<R> {
     /// Polls every member's application version. The value is `None` if a member reports none.
     ///
     /// Unreachable read replicas are omitted. They stop if they return with an outdated version.
-    pub(super) async fn poll_releases(&self) -> BTreeMap<u64, Option<u32>> {
+    pub(super) async fn poll_app_versions(&self) -> BTreeMap<u64, Option<u32>> {
         let membership = self.ctx.membership();
         let timeout = self.ctx.config.election_timeout.start;
         let probes = membership.nodes().map(async |(node, member)| {
             if *node == self.ctx.identity.node {
-                return (*node, Some(self.ctx.machine.release));
+                return (*node, Some(self.ctx.machine.app_version));
             }
             let probe = R::timeout(timeout, self.prober.probe_node(*node, &member.addr)).await;
-            (*node, probe.ok().and_then(Result::ok).and_then(|probe| probe.release))
+            (*node, probe.ok().and_then(Result::ok).and_then(|probe| probe.app_version))
         });
-        let releases = join_all(probes).await;
+        let app_versions = join_all(probes).await;
         let read_replicas = self.ctx.read_replica_ids();
         // One slow response is not enough to count a read replica as unreachable.
         let is_down_replica = |node| {
             read_replicas.contains(&node)
                 && self.ctx.warnings.message(WarningKind::Unresponsive(node)).is_some()
         };
-        releases
+        app_versions
             .into_iter()
-            .filter(|(node, release)| release.is_some() || !is_down_replica(*node))
+            .filter(|(node, app_version)| app_version.is_some() || !is_down_replica(*node))
             .collect()
     }
 
@@ -109,26 +112,27 @@ impl<R: Runtime> VersionGate<R> {
         deadline: R::Instant,
     ) -> Result<DowngradedCommand, Error> {
         // A node that has applied nothing does not know the membership.
-        let Some(ClusterVersion { release: cluster_release, .. }) = self.ctx.state.version() else {
+        let Some(ClusterVersion { app_version: cluster_release, .. }) = self.ctx.state.version()
+        else {
             return Err(Error::NotLeader { leader: None });
         };
         // This node is among the oldest, because members older than the cluster's version stop.
         // Injected bug `CommandUnread`: do not check that other versions can decode the command.
-        if self.ctx.machine.release == cluster_release || bug_injected(Bug::CommandUnread) {
+        if self.ctx.machine.app_version == cluster_release || bug_injected(Bug::CommandUnread) {
             return self.reencode_locally(&command);
         }
         // Try the member that was last known to be the oldest before polling them all.
-        let cached_oldest = self.schema_checker.find_peer_on_release(cluster_release);
+        let cached_oldest = self.schema_checker.find_peer_on_app_version(cluster_release);
         if let Some(node) = cached_oldest {
             match self.schema_checker.reencode_on_peer(node, command.clone(), deadline).await {
-                Ok(reencoded) if reencoded.release == cluster_release => return Ok(reencoded),
+                Ok(reencoded) if reencoded.app_version == cluster_release => return Ok(reencoded),
                 Err(error @ Error::Refused(_)) => return Err(error),
                 Ok(_) | Err(_) => {}
             }
         }
-        let releases = self.poll_releases().await;
+        let app_versions = self.poll_app_versions().await;
         if let Some((node, _)) =
-            releases.iter().find(|(_, release)| **release == Some(cluster_release))
+            app_versions.iter().find(|(_, app_version)| **app_version == Some(cluster_release))
         {
             return self.schema_checker.reencode_on_peer(*node, command, deadline).await;
         }
@@ -138,7 +142,7 @@ impl<R: Runtime> VersionGate<R> {
                 self.ctx.schemas.predict_decoding(fingerprint, &command) == Readability::Readable
             })
         };
-        let mut unreachable = releases.iter().filter(|(_, release)| release.is_none());
+        let mut unreachable = app_versions.iter().filter(|(_, app_version)| app_version.is_none());
         if let Some((unreachable, _)) =
             unreachable.find(|(node, _)| !decodes_with(self.ctx.schemas.member_fingerprint(**node)))
         {
@@ -150,19 +154,19 @@ impl<R: Runtime> VersionGate<R> {
         }
         // Until the next version is in the log, a member may roll back and replay this command, so
         // the current version must support it. Without cluster time, the version never advances.
-        if decodes_with(self.ctx.schemas.release_fingerprint(cluster_release))
-            || self.ctx.state.time().is_none()
+        if decodes_with(self.ctx.schemas.app_version_fingerprint(cluster_release))
+            || self.ctx.state.cluster_time().is_none()
         {
             return self.reencode_locally(&command);
         }
         if matches!(self.ctx.leader(), Leader::Local) {
-            self.advance_cluster_release().await;
+            self.advance_cluster_app_version().await;
         }
         if self
             .ctx
             .state
             .version()
-            .is_some_and(|version| version.release == self.ctx.machine.release)
+            .is_some_and(|version| version.app_version == self.ctx.machine.app_version)
         {
             self.reencode_locally(&command)
         } else {
@@ -179,7 +183,7 @@ impl<R: Runtime> VersionGate<R> {
         command: &[u8],
     ) -> Result<DowngradedCommand, Error> {
         let node = self.ctx.identity.node;
-        let release = self.ctx.machine.release;
+        let release = self.ctx.machine.app_version;
         let command = (self.ctx.machine.reencode_command)(command).map_err(|e| {
             Error::refused(
                 ErrorCode::OlderRelease,
@@ -189,6 +193,6 @@ impl<R: Runtime> VersionGate<R> {
                 ),
             )
         })?;
-        Ok(DowngradedCommand { command, node, release })
+        Ok(DowngradedCommand { command, node_id: node, app_version: release })
     }
 }

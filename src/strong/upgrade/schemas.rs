@@ -55,7 +55,7 @@ enum PeerApp {
     /// The fingerprint of its command schema.
     Schema(u64),
     /// Its application version, which is newer than the cluster's.
-    Release(u32),
+    AppVersion(u32),
 }
 
 /// Tracks the application that each peer runs, and checks that the peers can decode a command.
@@ -63,17 +63,17 @@ pub(in crate::strong) struct SchemaChecker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     /// The application version that each peer last reported. `None` if the peer reported none, or
     /// has since failed to respond to a re-encoding request.
-    peer_releases: Mutex<BTreeMap<u64, Option<u32>>>,
+    peer_app_versions: Mutex<BTreeMap<u64, Option<u32>>>,
     /// Whether any peer reported an application version other than this node's.
-    mixed_releases: AtomicBool,
+    has_mixed_app_versions: AtomicBool,
 }
 
 impl<R: Runtime> SchemaChecker<R> {
     pub(in crate::strong) fn new(ctx: &Arc<NodeContext<R>>) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
-            peer_releases: Mutex::default(),
-            mixed_releases: AtomicBool::default(),
+            peer_app_versions: Mutex::default(),
+            has_mixed_app_versions: AtomicBool::default(),
         })
     }
 
@@ -87,13 +87,13 @@ impl<R: Runtime> SchemaChecker<R> {
     ) {
         let members = self.ctx.membership();
         let node_id = self.ctx.identity.node;
-        let is_member = members.get_node(&node).is_some_and(|member| member.disk == probe.disk);
+        let is_member = members.get_node(&node).is_some_and(|member| member.disk == probe.disk_id);
         let mut others = members.nodes().filter(|(other, _)| ![node_id, node].contains(other));
-        let knows_all =
+        let knows_other_schemas =
             others.all(|(other, _)| self.ctx.schemas.member_fingerprint(*other).is_some());
-        let reported = probe.release.zip(probe.schemas);
+        let reported = probe.app_version.zip(probe.schemas);
         if is_member
-            && self.ctx.schemas.record_fingerprints(node, reported, knows_all)
+            && self.ctx.schemas.record_fingerprints(node, reported, knows_other_schemas)
             && let (Some(reported), Ok(schema)) =
                 (reported, Box::pin(self.fetch_schema(node, addr)).await)
         {
@@ -101,8 +101,8 @@ impl<R: Runtime> SchemaChecker<R> {
         }
     }
 
-    async fn fetch_schema(&self, node: u64, addr: &str) -> Result<Vec<u8>, Error> {
-        let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
+    async fn fetch_schema(&self, node_id: u64, addr: &str) -> Result<Vec<u8>, Error> {
+        let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let request = Message {
             kind: Kind::Status,
             request: 0,
@@ -133,9 +133,9 @@ impl<R: Runtime> SchemaChecker<R> {
         probe: &NodeInfo,
     ) -> Result<(), Error> {
         let local = self.ctx.schemas.fingerprints();
-        let differs = probe
-            .schemas
-            .is_some_and(|types| (types.command, types.state) != (local.command, local.state));
+        let differs = probe.schemas.is_some_and(|fingerprints| {
+            (fingerprints.command, fingerprints.state) != (local.command, local.state)
+        });
         if !differs || self.ctx.encoding() == Encoding::Bincode {
             return Ok(());
         }
@@ -151,15 +151,15 @@ impl<R: Runtime> SchemaChecker<R> {
     /// Groups the members that run a different application, each with whether it recently
     /// responded. Also forgets the versions of removed members.
     fn group_peers_by_app(&self) -> BTreeMap<PeerApp, Vec<(u64, bool)>> {
-        let cluster_release = self.ctx.state.version().map_or(0, |version| version.release);
+        let cluster_app_version = self.ctx.state.version().map_or(0, |version| version.app_version);
         let members = self.ctx.membership();
         let read_replicas = self.ctx.read_replica_ids();
-        let mut releases = self.peer_releases.lock();
-        releases.retain(|node, _| members.get_node(node).is_some());
-        self.update_mixed_releases(&releases);
+        let mut app_versions = self.peer_app_versions.lock();
+        app_versions.retain(|node, _| members.get_node(node).is_some());
+        self.update_mixed_app_versions(&app_versions);
         let mut groups = BTreeMap::<PeerApp, Vec<_>>::new();
         for (node, _) in members.nodes().filter(|(node, _)| **node != self.ctx.identity.node) {
-            let release = releases.get(node).copied();
+            let app_version = app_versions.get(node).copied();
             let fingerprint = self.ctx.schemas.member_fingerprint(*node).filter(|fingerprint| {
                 self.ctx.schemas.schemas_differ() && !self.ctx.schemas.is_local_schema(*fingerprint)
             });
@@ -167,15 +167,15 @@ impl<R: Runtime> SchemaChecker<R> {
             // will never apply another command.
             let is_obsolete = |fingerprint: &u64| {
                 read_replicas.contains(node)
-                    && release.flatten() < Some(cluster_release)
-                    && self.ctx.schemas.predates_release(*fingerprint, cluster_release)
+                    && app_version.flatten() < Some(cluster_app_version)
+                    && self.ctx.schemas.predates_app_version(*fingerprint, cluster_app_version)
             };
             let fingerprint = fingerprint.filter(|fingerprint| !is_obsolete(fingerprint));
-            let newer = release.flatten().filter(|release| {
-                *release > cluster_release && *release != self.ctx.machine.release
+            let newer = app_version.flatten().filter(|app_version| {
+                *app_version > cluster_app_version && *app_version != self.ctx.machine.app_version
             });
-            if let Some(app) = fingerprint.map(PeerApp::Schema).or(newer.map(PeerApp::Release)) {
-                groups.entry(app).or_default().push((*node, release != Some(None)));
+            if let Some(app) = fingerprint.map(PeerApp::Schema).or(newer.map(PeerApp::AppVersion)) {
+                groups.entry(app).or_default().push((*node, app_version != Some(None)));
             }
         }
         groups
@@ -234,7 +234,10 @@ impl<R: Runtime> SchemaChecker<R> {
             (_, Some(reencoded))
                 if self.ctx.schemas.is_misread(fingerprint, command, &reencoded.command) =>
             {
-                return Err(not_upgraded(reencoded.node, "decode this command as a different one"));
+                return Err(not_upgraded(
+                    reencoded.node_id,
+                    "decode this command as a different one",
+                ));
             }
             (Readability::Readable, _) | (_, Some(_)) => return Ok(()),
             (Readability::IgnoresField(field), None) => format!("it would ignore `{field}`"),
@@ -260,10 +263,10 @@ impl<R: Runtime> SchemaChecker<R> {
             match self.reencode_on_peer(*node, command.clone(), deadline).await {
                 Ok(reencoded) => return Ok(Some(reencoded)),
                 Err(error @ Error::Refused(_)) => {
-                    let release = self.peer_releases.lock().get(node).copied();
+                    let app_version = self.peer_app_versions.lock().get(node).copied();
                     // If a newer version has dropped the command, finishing the upgrade will not
                     // help.
-                    let code = if release.flatten() > Some(self.ctx.machine.release) {
+                    let code = if app_version.flatten() > Some(self.ctx.machine.app_version) {
                         ErrorCode::Misconfigured
                     } else {
                         ErrorCode::OlderRelease
@@ -271,21 +274,24 @@ impl<R: Runtime> SchemaChecker<R> {
                     return Err(Error::refused(code, error.to_coded().text));
                 }
                 // Skip this member until it responds to a probe again.
-                Err(_) => self.record_peer_release(*node, None),
+                Err(_) => self.record_peer_app_version(*node, None),
             }
         }
         Ok(None)
     }
 
     /// The application version that each peer last reported.
-    pub(super) fn reported_releases(&self) -> BTreeMap<u64, Option<u32>> {
-        self.peer_releases.lock().clone()
+    pub(super) fn reported_app_versions(&self) -> BTreeMap<u64, Option<u32>> {
+        self.peer_app_versions.lock().clone()
     }
 
     /// Finds a peer that last reported this application version.
-    pub(super) fn find_peer_on_release(&self, release: u32) -> Option<u64> {
-        let releases = self.peer_releases.lock();
-        releases.iter().find(|(_, reported)| **reported == Some(release)).map(|(node, _)| *node)
+    pub(super) fn find_peer_on_app_version(&self, app_version: u32) -> Option<u64> {
+        let app_versions = self.peer_app_versions.lock();
+        app_versions
+            .iter()
+            .find(|(_, reported)| **reported == Some(app_version))
+            .map(|(node, _)| *node)
     }
 
     /// Asks `node` to decode and re-encode `command`. The RPC has no side effects, so a lost
@@ -309,20 +315,27 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// Records the application version that a peer reported.
-    pub(in crate::strong) fn record_peer_release(&self, node: u64, release: Option<u32>) {
-        let mut releases = self.peer_releases.lock();
-        releases.insert(node, release);
-        self.update_mixed_releases(&releases);
+    pub(in crate::strong) fn record_peer_app_version(
+        &self,
+        node_id: u64,
+        app_version: Option<u32>,
+    ) {
+        let mut app_versions = self.peer_app_versions.lock();
+        app_versions.insert(node_id, app_version);
+        self.update_mixed_app_versions(&app_versions);
     }
 
-    fn update_mixed_releases(&self, releases: &BTreeMap<u64, Option<u32>>) {
-        let mixed = releases.values().flatten().any(|release| *release != self.ctx.machine.release);
-        self.mixed_releases.store(mixed, Ordering::Relaxed);
+    fn update_mixed_app_versions(&self, app_versions: &BTreeMap<u64, Option<u32>>) {
+        let mixed = app_versions
+            .values()
+            .flatten()
+            .any(|app_version| *app_version != self.ctx.machine.app_version);
+        self.has_mixed_app_versions.store(mixed, Ordering::Relaxed);
     }
 
     /// Whether a peer's version or schema differs, so that it may decode commands differently.
     pub(in crate::strong) fn has_mixed_versions(&self) -> bool {
-        self.mixed_releases.load(Ordering::Relaxed) || self.ctx.schemas.schemas_differ()
+        self.has_mixed_app_versions.load(Ordering::Relaxed) || self.ctx.schemas.schemas_differ()
     }
 }
 

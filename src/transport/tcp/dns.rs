@@ -58,19 +58,19 @@ impl Resolver {
     /// Joins the in-flight lookup of `addr`, or starts one with `look_up`, which tests replace.
     async fn resolve_with(self: &Arc<Self>, addr: &str, look_up: LookupFn) -> LookupResult {
         let (tx, rx) = oneshot::channel();
-        let (cached, is_first) = {
-            let mut names = self.lock();
-            if names.len() >= NAMES_MAX {
-                names.retain(|known, name| known == addr || name.waiters.is_some());
+        let (cached, starts_lookup) = {
+            let mut entries = self.lock();
+            if entries.len() >= NAMES_MAX {
+                entries.retain(|known, entry| known == addr || entry.waiters.is_some());
             }
-            let name = names.entry(addr.to_owned()).or_default();
-            let is_first = name.waiters.is_none();
-            name.waiters.get_or_insert_default().push(tx);
-            (name.cached.clone(), is_first)
+            let entry = entries.entry(addr.to_owned()).or_default();
+            let starts_lookup = entry.waiters.is_none();
+            entry.waiters.get_or_insert_default().push(tx);
+            (entry.cached.clone(), starts_lookup)
         };
         // Spawn outside the lock: a runtime that is shutting down drops the task immediately, and
         // the guard then takes the lock.
-        if is_first {
+        if starts_lookup {
             let (lookup, addr) = (look_up(addr.to_owned()), addr.to_owned());
             let guard = LookupGuard { resolver: self.clone(), addr };
             spawn::<TokioRuntime>(async move { guard.complete(&lookup.await) });
@@ -94,17 +94,17 @@ impl Resolver {
 impl LookupGuard {
     /// Caches a successful result, and sends the result to all waiters.
     fn complete(mut self, result: &LookupResult) {
-        let waiting = {
-            let mut names = self.resolver.lock();
-            let Some(name) = names.get_mut(&self.addr) else { return };
+        let waiters = {
+            let mut entries = self.resolver.lock();
+            let Some(entry) = entries.get_mut(&self.addr) else { return };
             if let Ok(found) = result {
-                name.cached.clone_from(found);
+                entry.cached.clone_from(found);
             }
-            name.waiters.take()
+            entry.waiters.take()
         };
         // Disarm the guard, because the next lookup may already have started.
         self.addr.clear();
-        for tx in waiting.into_iter().flatten() {
+        for tx in waiters.into_iter().flatten() {
             // A caller that timed out will find the result in the cache next time.
             drop(tx.send(result.clone()));
         }
@@ -113,8 +113,8 @@ impl LookupGuard {
 
 impl Drop for LookupGuard {
     fn drop(&mut self) {
-        if let Some(name) = self.resolver.lock().get_mut(&self.addr) {
-            name.waiters = None;
+        if let Some(entry) = self.resolver.lock().get_mut(&self.addr) {
+            entry.waiters = None;
         }
     }
 }

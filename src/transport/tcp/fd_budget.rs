@@ -23,33 +23,35 @@ pub(super) struct FdBudget {
 impl FdBudget {
     /// Divides the available descriptors, granting at most the requested `clients` and
     /// `handshakes`.
-    fn new(files: usize, clients: usize, handshakes: usize) -> Self {
+    fn new(fd_limit: usize, clients: usize, handshakes: usize) -> Self {
         // Allow a few connections even under a tiny limit. Members and handshakes each get at most
         // a quarter, which leaves at least half for clients.
-        let free = files.saturating_sub(RESERVED_FDS).max(16);
+        let available = fd_limit.saturating_sub(RESERVED_FDS).max(16);
         let (members, handshakes) =
-            (MEMBER_CONNECTIONS_MAX.min(free / 4), handshakes.min(free / 4));
-        Self { clients: clients.min(free - members - handshakes), members, handshakes }
+            (MEMBER_CONNECTIONS_MAX.min(available / 4), handshakes.min(available / 4));
+        Self { clients: clients.min(available - members - handshakes), members, handshakes }
     }
 
     /// Computes this process's budget, first raising its soft limit if that is too low.
     pub(super) fn from_rlimit(clients: usize, handshakes: usize) -> Self {
-        let wanted = RESERVED_FDS + MEMBER_CONNECTIONS_MAX + handshakes + clients;
+        let required_fds = RESERVED_FDS + MEMBER_CONNECTIONS_MAX + handshakes + clients;
         let before = getrlimit(Resource::Nofile);
-        let enough = |limit: Option<u64>| limit.is_none_or(|limit| limit >= wanted as u64);
-        if !enough(before.current) {
+        let is_sufficient =
+            |limit: Option<u64>| limit.is_none_or(|limit| limit >= required_fds as u64);
+        if !is_sufficient(before.current) {
             let raised = Rlimit { current: before.maximum, maximum: before.maximum };
             if let Err(error) = setrlimit(Resource::Nofile, raised) {
                 tracing::debug!(%error, "failed to raise the limit on open files");
             }
         }
-        let files = getrlimit(Resource::Nofile).current;
-        let files = files.map_or(usize::MAX, |files| usize::try_from(files).unwrap_or(usize::MAX));
-        let budget = Self::new(files, clients, handshakes);
+        let fd_limit = getrlimit(Resource::Nofile).current;
+        let fd_limit =
+            fd_limit.map_or(usize::MAX, |fd_limit| usize::try_from(fd_limit).unwrap_or(usize::MAX));
+        let budget = Self::new(fd_limit, clients, handshakes);
         if budget.clients < clients {
             tracing::warn!(
-                "the limit of {files} open files allows only {} client connections instead of \
-                 {clients} (Config::connections_max). Raise the open-file limit to {wanted} \
+                "the limit of {fd_limit} open files allows only {} client connections instead of \
+                 {clients} (Config::connections_max). Raise the open-file limit to {required_fds} \
                  (`ulimit -n`, or LimitNOFILE in systemd)",
                 budget.clients
             );

@@ -25,7 +25,8 @@ use tokio::{
 use super::stream::{self, FrameReader, StreamError};
 use crate::{
     compat::legacy_messages::{
-        self, ACCESS_DENIED, DATA_LOST, FULL, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE,
+        self, ACCESS_DENIED, DATA_LOST, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE,
+        TOO_MANY_CONNECTIONS,
     },
     encoding::codec,
     error_code::{CodedError, ErrorCode},
@@ -50,9 +51,9 @@ pub(crate) const ANY_CLUSTER: &str = "\0";
 /// A node's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EndpointId {
-    pub(super) cluster: String,
-    pub(super) node: u64,
-    pub(super) disk: u64,
+    pub(super) cluster_name: String,
+    pub(super) node_id: u64,
+    pub(super) disk_id: u64,
 }
 
 /// The reason that an inbound connection was rejected.
@@ -65,7 +66,7 @@ pub(super) enum HandshakeError {
     /// The peer was sent a rejection, for example because it expected another node.
     Refused(String),
     /// The connection limit for members or clients was reached.
-    Full { member: bool },
+    Full { is_member: bool },
     /// Newer connections evicted this one before it completed the handshake.
     Evicted,
     /// The handshake rate or concurrency limit was reached.
@@ -106,12 +107,12 @@ where
     W: AsyncWrite + Unpin + Send,
 {
     let exchange = async {
-        send(writer, Kind::Hello, tagged(hello), local_info.to_header()).await?;
+        send(writer, Kind::Hello, encode_body(hello), local_info.to_header()).await?;
         reader.next().await
     };
     let response = match TokioRuntime::timeout(WELCOME_TIMEOUT, exchange).await {
         Ok(Ok(frame)) => frame.message,
-        Ok(Err(ended)) => return Err(explain(&ended).with_prefix("the handshake failed: ")),
+        Ok(Err(error)) => return Err(explain(&error).with_prefix("the handshake failed: ")),
         Err(_) => {
             let text = format!("no response to the handshake within {WELCOME_TIMEOUT:?}");
             return Err(ErrorCode::Unknown.because(text));
@@ -130,31 +131,35 @@ where
     let welcome = welcome.map_err(|e| {
         ErrorCode::Refused.because(format!("failed to decode the handshake response: {e}"))
     })?;
-    let identity =
-        EndpointId { cluster: hello.cluster.clone(), node: welcome.node, disk: welcome.disk };
+    let identity = EndpointId {
+        cluster_name: hello.cluster_name.clone(),
+        node_id: welcome.node_id,
+        disk_id: welcome.disk_id,
+    };
     if let Some(reason) = identity_mismatch(&identity, hello) {
         return Err(reason.with_prefix(format!("{to} answered, but ")));
     }
-    let cluster = Some(&*hello.cluster).filter(|cluster| *cluster != ANY_CLUSTER);
-    if !peer_identity.may_act_as(cluster, welcome.node) {
-        let name = member_name(cluster.unwrap_or("CLUSTER"), welcome.node);
+    let cluster_name =
+        Some(&*hello.cluster_name).filter(|cluster_name| *cluster_name != ANY_CLUSTER);
+    if !peer_identity.may_act_as(cluster_name, welcome.node_id) {
+        let name = member_name(cluster_name.unwrap_or("CLUSTER"), welcome.node_id);
         return Err(ErrorCode::CertificateName.because(format!(
             "{to} answered as node {}, but its certificate lacks the name {name}",
-            welcome.node
+            welcome.node_id
         )));
     }
     let peer_info = response.handshake_info();
     peer_info
         .check_same_cluster(local_info)
-        .map_err(|reason| reason.with_prefix(format!("node {} ", welcome.node)))?;
+        .map_err(|reason| reason.with_prefix(format!("node {} ", welcome.node_id)))?;
     Ok(peer_info.cluster)
 }
 
 /// Decodes a `Refused` message. Older builds send no code, so it is inferred from the text.
-fn decode_rejection(refusal: &Message) -> CodedError {
-    let text = printable(&String::from_utf8_lossy(&refusal.body));
+fn decode_rejection(rejection: &Message) -> CodedError {
+    let text = printable(&String::from_utf8_lossy(&rejection.body));
     let code =
-        refusal.rejection_code().unwrap_or_else(|| legacy_messages::classify_handshake(&text));
+        rejection.rejection_code().unwrap_or_else(|| legacy_messages::classify_handshake(&text));
     code.because(text)
 }
 
@@ -174,15 +179,15 @@ where
     let first = TokioRuntime::timeout(HELLO_TIMEOUT, reader.next()).await;
     let frame = match first {
         Ok(Ok(frame)) => frame,
-        Ok(Err(ended)) => {
-            let reason = ended.diagnose(None);
+        Ok(Err(error)) => {
+            let reason = error.diagnose(None);
             if reason.fact == ErrorCode::OneSidedTls {
                 // A plaintext reply shows the caller that this node has no TLS. Just closing the
                 // connection would not.
                 send_rejection(writer, &reason).await;
                 return Err(HandshakeError::Refused(reason.text));
             }
-            return Err(HandshakeError::Protocol(ended));
+            return Err(HandshakeError::Protocol(error));
         }
         Err(_) => {
             return Err(HandshakeError::Protocol(StreamError::Other(
@@ -201,18 +206,20 @@ where
             let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
                 send_rejection(
                     writer,
-                    &ErrorCode::Full.because(format!("node {} {FULL}", identity.node)),
+                    &ErrorCode::Full
+                        .because(format!("node {} {TOO_MANY_CONNECTIONS}", identity.node_id)),
                 )
                 .await;
-                return Err(HandshakeError::Full { member: from.is_some() });
+                return Err(HandshakeError::Full { is_member: from.is_some() });
             };
-            let welcome = tagged(&Welcome { node: identity.node, disk: identity.disk });
+            let welcome =
+                encode_body(&Welcome { node_id: identity.node_id, disk_id: identity.disk_id });
             let sent = send(writer, Kind::Welcome, welcome, service.passport().to_header()).await;
             sent.map(|()| AcceptedHello { from, lane, permit }).map_err(HandshakeError::Protocol)
         }
-        Err(refusal) => {
-            send_rejection(writer, &refusal).await;
-            Err(HandshakeError::Refused(refusal.text))
+        Err(rejection) => {
+            send_rejection(writer, &rejection).await;
+            Err(HandshakeError::Refused(rejection.text))
         }
     }
 }
@@ -224,20 +231,21 @@ async fn admit_hello(
     service: &dyn Service,
     peer_identity: &PeerIdentity,
 ) -> Result<(Option<u64>, Lane), CodedError> {
-    let passport = hello.handshake_info();
+    let handshake_info = hello.handshake_info();
     let hello = codec::decode_tagged::<Hello>(&hello.body);
     let hello = hello
         .map_err(|e| ErrorCode::Refused.because(format!("failed to decode the handshake: {e}")))?;
     let caller = Caller {
         node: hello.from,
-        passport,
-        knows_disk: hello.from.is_some() && hello.disk.is_some(),
+        passport: handshake_info,
+        knows_disk: hello.from.is_some() && hello.disk_id.is_some(),
     };
     if let Some(reason) = identity_mismatch(identity, &hello) {
-        let is_authenticated =
-            hello.from.is_some_and(|node| peer_identity.may_act_as(Some(&identity.cluster), node));
+        let is_authenticated = hello
+            .from
+            .is_some_and(|node| peer_identity.may_act_as(Some(&identity.cluster_name), node));
         let targets_this_node =
-            hello.node == Some(identity.node) && hello.cluster == identity.cluster;
+            hello.node_id == Some(identity.node_id) && hello.cluster_name == identity.cluster_name;
         if is_authenticated && targets_this_node && caller.knows_disk {
             // Report the disk ID mismatch to the node, which uses it to detect split brain.
             service.mistaken(caller);
@@ -257,14 +265,15 @@ async fn admit_hello(
     }
     // Authorize the caller as the node that it claims to be, or as a client (`None`).
     match hello.from {
-        Some(node) if !peer_identity.may_act_as(Some(&identity.cluster), node) => {
+        Some(node) if !peer_identity.may_act_as(Some(&identity.cluster_name), node) => {
             return Err(ErrorCode::CertificateName.because(format!(
                 "the caller is not node {node}, as it claims. Either it has a client credential, \
                  or its certificate lacks the name {}",
-                member_name(&identity.cluster, node)
+                member_name(&identity.cluster_name, node)
             )));
         }
-        None if matches!(&peer_identity.members, MemberScope::Named(names) if names.is_empty()) => {
+        None if matches!(&peer_identity.member_scope, MemberScope::Named(names) if names.is_empty()) =>
+        {
             return Err(ErrorCode::CertificateName
                 .because(format!("{NO_DNS_NAME}, so the node cannot identify the caller")));
         }
@@ -272,13 +281,13 @@ async fn admit_hello(
             let name = peer_identity.name.as_deref().unwrap_or("without a name");
             return Err(ErrorCode::ShutOut.because(format!("the client {name} {ACCESS_DENIED}")));
         }
-        None if lane != Lane::Client && !matches!(peer_identity.members, MemberScope::All) => {
+        None if lane != Lane::Client && !matches!(peer_identity.member_scope, MemberScope::All) => {
             return Err(ErrorCode::Refused.because("clients may only connect on the client lane"));
         }
         _ => {}
     }
     let admitted = service.admit_explained(caller).await;
-    admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node)))?;
+    admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node_id)))?;
     Ok((hello.from, lane))
 }
 
@@ -290,26 +299,26 @@ async fn send_rejection<W: AsyncWrite + Unpin + Send>(writer: &mut W, reason: &C
     }
 }
 
-/// Returns an error if `hello` is addressed to a node other than `found`.
-fn identity_mismatch(found: &EndpointId, hello: &Hello) -> Option<CodedError> {
-    let EndpointId { cluster, node, disk } = found;
-    let any = hello.cluster == ANY_CLUSTER && hello.from.is_none();
-    if *cluster != hello.cluster && !any {
-        let text = format!("{OTHER_CLUSTER_NAME}{cluster:?}, not {:?}", hello.cluster);
+/// Returns an error if `hello` is addressed to a node other than `actual`.
+fn identity_mismatch(actual: &EndpointId, hello: &Hello) -> Option<CodedError> {
+    let EndpointId { cluster_name, node_id, disk_id } = actual;
+    let accepts_any_cluster = hello.cluster_name == ANY_CLUSTER && hello.from.is_none();
+    if *cluster_name != hello.cluster_name && !accepts_any_cluster {
+        let text = format!("{OTHER_CLUSTER_NAME}{cluster_name:?}, not {:?}", hello.cluster_name);
         return Some(ErrorCode::OtherClusterName.because(text));
     }
-    if let Some(expected) = hello.node
-        && expected != *node
+    if let Some(expected) = hello.node_id
+        && expected != *node_id
     {
         return Some(
-            ErrorCode::OtherNode.because(format!("{OTHER_NODE}{node}, not node {expected}")),
+            ErrorCode::OtherNode.because(format!("{OTHER_NODE}{node_id}, not node {expected}")),
         );
     }
-    if let Some(expected) = hello.disk
-        && expected != *disk
+    if let Some(expected) = hello.disk_id
+        && expected != *disk_id
     {
         return Some(ErrorCode::OtherDisk.because(format!(
-            "node {node} has a different disk than the membership records (disk ID {disk:016x} \
+            "node {node_id} has a different disk than the membership records (disk ID {disk_id:016x} \
              instead of {expected:016x}). This means that {DATA_LOST}; replace it under a new ID"
         )));
     }
@@ -317,17 +326,17 @@ fn identity_mismatch(found: &EndpointId, hello: &Hello) -> Option<CodedError> {
 }
 
 /// Encodes a handshake body, preceded by a format tag.
-fn tagged<T: Serialize>(value: &T) -> Bytes {
+fn encode_body<T: Serialize>(value: &T) -> Bytes {
     codec::encode_tagged(value).into()
 }
 
 /// Writes one handshake frame. It has no call ID or deadline, so both are zero.
-async fn send<W>(writer: &mut W, kind: Kind, body: Bytes, request: u128) -> Result<(), StreamError>
+async fn send<W>(writer: &mut W, kind: Kind, body: Bytes, header: u128) -> Result<(), StreamError>
 where
     W: AsyncWrite + Unpin + Send,
 {
-    let message = Message { request, ..wire::control_message(kind, body) };
-    let frame = Frame { call: 0, remaining: Duration::ZERO, message };
+    let message = Message { request: header, ..wire::control_message(kind, body) };
+    let frame = Frame { call_id: 0, remaining: Duration::ZERO, message };
     let mut batch = Vec::new();
     wire::write_frame(&frame, &mut batch);
     stream::write_batch(writer, &mut batch).await

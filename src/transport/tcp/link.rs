@@ -56,7 +56,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The endpoints and settings of a link.
 #[derive(Clone, Debug)]
 pub(super) struct LinkTarget {
-    pub(super) cluster: Arc<str>,
+    pub(super) cluster_name: Arc<str>,
     /// The calling node; `None` for a client.
     pub(super) from: Option<u64>,
     /// Provides the local node's current handshake metadata.
@@ -73,7 +73,7 @@ pub(super) struct LinkTarget {
 
 impl LinkTarget {
     pub(super) fn new(
-        cluster: Arc<str>,
+        cluster_name: Arc<str>,
         from: Option<u64>,
         service: Arc<OnceLock<Weak<dyn Service>>>,
         to: &Peer,
@@ -82,7 +82,17 @@ impl LinkTarget {
     ) -> Self {
         let (to, resolver, encryption) = (to.clone(), Arc::default(), None);
         let idle_timeout = IDLE_TIMEOUT;
-        Self { cluster, from, service, to, dial_addr, lane, resolver, encryption, idle_timeout }
+        Self {
+            cluster_name,
+            from,
+            service,
+            to,
+            dial_addr,
+            lane,
+            resolver,
+            encryption,
+            idle_timeout,
+        }
     }
 
     /// Returns the metadata for the next handshake. A client sends no cluster ID or incarnation
@@ -108,16 +118,16 @@ impl fmt::Display for LinkTarget {
 /// The state owned by a link's task.
 pub(super) struct Link<F: Fn() -> bool> {
     pub(super) target: LinkTarget,
-    pub(super) calls: Arc<PendingRequests>,
+    pub(super) pending: Arc<PendingRequests>,
     /// Unregisters the link if it has no pending requests, and returns whether it did.
-    pub(super) retire: F,
+    pub(super) try_retire: F,
 }
 
 impl<F: Fn() -> bool> Drop for Link<F> {
     /// Fails all pending requests, so that no caller hangs even if the runtime shuts down.
     fn drop(&mut self) {
-        self.calls.close("the connection's task ended");
-        (self.retire)();
+        self.pending.close("the connection's task ended");
+        (self.try_retire)();
     }
 }
 
@@ -127,47 +137,48 @@ impl<F: Fn() -> bool + Send + Sync> Link<F> {
         tokio::select! {
             biased;
             // Poll timeouts first, so that heavy traffic cannot starve them.
-            never = self.calls.timeout_loop() => match never {},
-            () = reconnect_loop(&self.target, &self.calls, &self.retire) => {}
+            never = self.pending.timeout_loop() => match never {},
+            () = reconnect_loop(&self.target, &self.pending, &self.try_retire) => {}
         }
     }
 }
 
-/// Connects and reconnects on demand, until the link is idle and `retire` succeeds.
+/// Connects and reconnects on demand, until the link is idle and `try_retire` succeeds.
 async fn reconnect_loop(
     target: &LinkTarget,
-    calls: &PendingRequests,
-    retire: impl Fn() -> bool + Sync + Send,
+    pending: &PendingRequests,
+    try_retire: impl Fn() -> bool + Sync + Send,
 ) {
     let mut failures = 0;
     // Log each distinct error once, so that a dead peer does not flood the log.
     let mut last_logged = String::new();
     loop {
-        if calls.queued() == 0 {
-            let wake = TokioRuntime::timeout(target.idle_timeout, calls.wake.notified()).await;
-            if wake.is_err() && retire() {
+        if pending.queued_count() == 0 {
+            let wake =
+                TokioRuntime::timeout(target.idle_timeout, pending.request_queued.notified()).await;
+            if wake.is_err() && try_retire() {
                 return;
             }
             continue;
         }
         let reason = match dial(target).await {
-            Ok((mut reader, mut writer, revoked, cluster)) => {
+            Ok((mut reader, mut writer, revoked, cluster_id)) => {
                 tracing::debug!(%target, "connected");
-                calls.on_connected(cluster);
-                let mut replied = false;
-                let ended = tokio::select! {
+                pending.on_connected(cluster_id);
+                let mut has_replied = false;
+                let error = tokio::select! {
                     biased;
-                    ended = run_connection(target, calls, &mut reader, &mut writer, &mut replied) => ended,
+                    error = run_connection(target, pending, &mut reader, &mut writer, &mut has_replied) => error,
                     () = revoked => Some(StreamError::Other("the other side is no longer trusted")),
                 };
-                calls.on_disconnected();
-                if replied {
+                pending.on_disconnected();
+                if has_replied {
                     failures = 0;
                     last_logged.clear();
                 }
-                let Some(reason) = ended.map(|ended| ended.to_string()) else { continue };
-                calls.fail_sent("broken", &reason);
-                if replied {
+                let Some(reason) = error.map(|error| error.to_string()) else { continue };
+                pending.fail_sent("broken", &reason);
+                if has_replied {
                     // The peer was healthy a moment ago, so reconnect without a backoff.
                     tracing::debug!(%target, reason, "connection lost");
                     continue;
@@ -180,10 +191,10 @@ async fn reconnect_loop(
             tracing::warn!(%target, reason = reword(&reason.text), "failed to connect");
             last_logged.clone_from(&reason.text);
         }
-        calls.mark_down(&reason);
+        pending.mark_down(&reason);
         failures += 1;
         TokioRuntime::sleep(backoff(failures)).await;
-        calls.mark_up();
+        pending.mark_up();
     }
 }
 
@@ -211,18 +222,18 @@ async fn dial(
         connect(target).await?;
     let mut reader = FrameReader::new(read, HELLO_BYTES_MAX);
     let hello = Hello {
-        cluster: target.cluster.as_ref().to_owned(),
+        cluster_name: target.cluster_name.as_ref().to_owned(),
         from: target.from,
-        node: target.to.node,
-        disk: target.to.disk,
-        lane: target.lane.byte(),
+        node_id: target.to.node,
+        disk_id: target.to.disk,
+        lane: target.lane.to_byte(),
     };
-    let explain = |ended: &StreamError| ended.diagnose(target.encryption.as_deref());
+    let explain = |error: &StreamError| error.diagnose(target.encryption.as_deref());
     let (local_info, peer) = (target.handshake_info(), (&target.to, &identity));
-    let cluster =
+    let cluster_id =
         handshake::initiate(&mut reader, &mut writer, &hello, local_info, peer, &explain).await?;
-    reader.limit = FRAME_BYTES_MAX;
-    Ok((reader, writer, revoked, cluster))
+    reader.frame_bytes_max = FRAME_BYTES_MAX;
+    Ok((reader, writer, revoked, cluster_id))
 }
 
 /// Connects over TCP, then runs the TLS handshake if TLS is configured. During a migration to TLS,
@@ -238,7 +249,7 @@ async fn connect(target: &LinkTarget) -> Result<PeerStream, CodedError> {
         }
     };
     match connected {
-        Err(failed) if encryption.allows_plaintext() && may_be_plain(failed.fact) => {
+        Err(error) if encryption.allows_plaintext() && peer_may_lack_tls(error.fact) => {
             Ok(PeerStream::plaintext(connect_tcp(target).await?))
         }
         connected => connected,
@@ -247,14 +258,14 @@ async fn connect(target: &LinkTarget) -> Result<PeerStream, CodedError> {
 
 /// Whether this handshake error could mean that the peer has no TLS. Falling back to plaintext
 /// after other errors would hide a wrong secret or certificate.
-fn may_be_plain(code: ErrorCode) -> bool {
+fn peer_may_lack_tls(code: ErrorCode) -> bool {
     code == ErrorCode::OneSidedTls || !code.is_tls_error()
 }
 
 async fn connect_tcp(target: &LinkTarget) -> Result<TcpStream, CodedError> {
     let addrs = target.resolver.resolve(&target.dial_addr).await;
     let addrs = addrs.map_err(|text| ErrorCode::NameNotFound.because(text))?;
-    let failed = |error: io::Error| {
+    let connect_error = |error: io::Error| {
         let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
         let code = if is_refused { ErrorCode::NotListening } else { ErrorCode::Unknown };
         code.because(error.to_string())
@@ -264,18 +275,18 @@ async fn connect_tcp(target: &LinkTarget) -> Result<TcpStream, CodedError> {
         return Err(ErrorCode::Unknown
             .because(format!("the connection attempt timed out after {CONNECT_TIMEOUT:?}")));
     };
-    let stream = connected.map_err(failed)?;
-    socket::configure(&stream).map_err(failed)?;
+    let stream = connected.map_err(connect_error)?;
+    socket::configure(&stream).map_err(connect_error)?;
     Ok(stream)
 }
 
 /// Exchanges requests and replies until the connection ends. Returns `None` on idle timeout.
 async fn run_connection<R, W>(
     target: &LinkTarget,
-    calls: &PendingRequests,
+    pending: &PendingRequests,
     reader: &mut FrameReader<R>,
     writer: &mut W,
-    replied: &mut bool,
+    has_replied: &mut bool,
 ) -> Option<StreamError>
 where
     R: AsyncRead + Unpin + Send,
@@ -283,17 +294,17 @@ where
 {
     tokio::select! {
         biased;
-        ended = read_replies(calls, reader, replied) => Some(ended),
-        ended = write_requests(target, calls, writer) => ended,
-        ended = wait_until_silent(calls) => Some(ended),
+        error = read_replies(pending, reader, has_replied) => Some(error),
+        error = write_requests(target, pending, writer) => error,
+        error = wait_until_silent(pending) => Some(error),
     }
 }
 
 /// Delivers replies to their callers until the connection fails, and records whether any arrived.
 async fn read_replies<R>(
-    calls: &PendingRequests,
+    pending: &PendingRequests,
     reader: &mut FrameReader<R>,
-    replied: &mut bool,
+    has_replied: &mut bool,
 ) -> StreamError
 where
     R: AsyncRead + Unpin + Send,
@@ -301,20 +312,20 @@ where
     loop {
         match reader.next_buffered() {
             Ok(Some(frame)) => {
-                *replied = true;
-                if !calls.deliver_reply(frame.call, frame.message) {
+                *has_replied = true;
+                if !pending.deliver_reply(frame.call_id, frame.message) {
                     metric::REPLIES_LATE.add(1);
                 }
             }
             Ok(None) => {
-                if let Err(ended) = reader.fill().await {
-                    return ended;
+                if let Err(error) = reader.fill().await {
+                    return error;
                 }
-                calls.on_bytes_received();
+                pending.on_bytes_received();
             }
-            Err(ended) => {
+            Err(error) => {
                 metric::FRAMES_REFUSED.add(1);
-                return ended;
+                return error;
             }
         }
     }
@@ -323,7 +334,7 @@ where
 /// Writes queued requests. Returns `None` on idle timeout.
 async fn write_requests<W>(
     target: &LinkTarget,
-    calls: &PendingRequests,
+    pending: &PendingRequests,
     writer: &mut W,
 ) -> Option<StreamError>
 where
@@ -331,29 +342,30 @@ where
 {
     let mut batch = Vec::new();
     loop {
-        if calls.is_busy() {
+        if pending.is_busy() {
             // Let concurrent callers enqueue their requests, so that one write covers them all.
             yield_now().await;
         }
-        calls.drain(&mut batch);
+        pending.drain(&mut batch);
         if !batch.is_empty() {
-            if let Err(ended) = stream::write_batch(writer, &mut batch).await {
-                return Some(ended);
+            if let Err(error) = stream::write_batch(writer, &mut batch).await {
+                return Some(error);
             }
             continue;
         }
-        let wake = TokioRuntime::timeout(target.idle_timeout, calls.wake.notified()).await;
-        if wake.is_err() && calls.is_idle() {
+        let wake =
+            TokioRuntime::timeout(target.idle_timeout, pending.request_queued.notified()).await;
+        if wake.is_err() && pending.is_idle() {
             return None;
         }
     }
 }
 
 /// Completes when a request has timed out without any data from the peer.
-async fn wait_until_silent(calls: &PendingRequests) -> StreamError {
+async fn wait_until_silent(pending: &PendingRequests) -> StreamError {
     loop {
-        calls.silent.notified().await;
-        if calls.is_silent() {
+        pending.silence_detected.notified().await;
+        if pending.is_silent() {
             return StreamError::Other("the peer stopped responding");
         }
     }

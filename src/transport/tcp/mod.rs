@@ -99,15 +99,15 @@ pub struct NodeOptions {
 /// A [`Transport`] over TCP. Closed when dropped.
 #[derive(Debug)]
 pub struct TcpTransport {
-    cluster: Arc<str>,
+    cluster_name: Arc<str>,
     /// `None` for a client.
-    node: Option<NodeOptions>,
+    node_options: Option<NodeOptions>,
     links: Arc<Links>,
     resolver: Arc<Resolver>,
     tasks: Arc<TaskGroup>,
     rejections: Arc<RejectionStats>,
     /// The listener, between `bind` and `listen`.
-    bound: Mutex<Option<TcpListener>>,
+    bound_listener: Mutex<Option<TcpListener>>,
     /// The local node's service. The reference is weak because the service owns this transport.
     service: Arc<OnceLock<Weak<dyn Service>>>,
     local_addr: OnceLock<SocketAddr>,
@@ -135,13 +135,13 @@ impl TcpTransport {
 
     fn new(cluster: Arc<str>, node: Option<NodeOptions>) -> Self {
         Self {
-            cluster,
-            node,
+            cluster_name: cluster,
+            node_options: node,
             links: Arc::default(),
             resolver: Arc::default(),
             tasks: Arc::default(),
             rejections: Arc::default(),
-            bound: Mutex::default(),
+            bound_listener: Mutex::default(),
             service: Arc::default(),
             local_addr: OnceLock::new(),
             encryption: None,
@@ -159,7 +159,9 @@ impl TcpTransport {
         use super::encryption::member_name;
 
         let tls = tls.into();
-        tls.open(self.node.as_ref().map(|options| member_name(&options.cluster, options.node)))?;
+        tls.load_credentials(
+            self.node_options.as_ref().map(|options| member_name(&options.cluster, options.node)),
+        )?;
         Ok(self.with_encryption(Some(Arc::new(tls))))
     }
 
@@ -184,30 +186,37 @@ impl TcpTransport {
             Some(lanes) => lanes,
             None => links.entry(to.clone()).or_default(),
         };
-        let slot = &mut lanes[usize::from(lane.byte())];
-        if let Some(calls) = slot {
-            return Some(Arc::clone(calls));
+        let slot = &mut lanes[usize::from(lane.to_byte())];
+        if let Some(queue) = slot {
+            return Some(Arc::clone(queue));
         }
-        let calls = Arc::new(PendingRequests::default());
-        *slot = Some(Arc::clone(&calls));
+        let queue = Arc::new(PendingRequests::default());
+        *slot = Some(Arc::clone(&queue));
         drop(links);
         let retire = {
-            let (links, to, calls) = (Arc::clone(&self.links), to.clone(), Arc::clone(&calls));
-            move || links.retire(&to, lane, &calls)
+            let (links, to, queue) = (Arc::clone(&self.links), to.clone(), Arc::clone(&queue));
+            move || links.try_retire(&to, lane, &queue)
         };
-        let link = Link { target: self.target(to, lane), calls: Arc::clone(&calls), retire };
+        let link = Link {
+            target: self.link_target(to, lane),
+            pending: Arc::clone(&queue),
+            try_retire: retire,
+        };
         self.tasks.spawn(link.run());
-        Some(calls)
+        Some(queue)
     }
 
     /// Builds the settings for a new link, applying any address override.
-    fn target(&self, to: &Peer, lane: Lane) -> LinkTarget {
-        let route =
-            self.node.as_ref().zip(to.node).and_then(|(options, id)| options.routes.get(&id));
-        let dial = route.unwrap_or(&to.addr).clone();
-        let from = self.node.as_ref().map(|options| options.node);
-        let (cluster, service) = (Arc::clone(&self.cluster), Arc::clone(&self.service));
-        let target = LinkTarget::new(cluster, from, service, to, dial, lane);
+    fn link_target(&self, to: &Peer, lane: Lane) -> LinkTarget {
+        let route = self
+            .node_options
+            .as_ref()
+            .zip(to.node)
+            .and_then(|(options, id)| options.routes.get(&id));
+        let dial_addr = route.unwrap_or(&to.addr).clone();
+        let from = self.node_options.as_ref().map(|options| options.node);
+        let (cluster, service) = (Arc::clone(&self.cluster_name), Arc::clone(&self.service));
+        let target = LinkTarget::new(cluster, from, service, to, dial_addr, lane);
         let (resolver, encryption) = (self.resolver.clone(), self.encryption.clone());
         let target = LinkTarget { resolver, encryption, ..target };
         #[cfg(test)]
@@ -219,17 +228,17 @@ impl TcpTransport {
     /// Sends a request and records its latency and error metrics.
     async fn call_with_metrics(
         &self,
-        cluster: u64,
+        cluster_id: u64,
         to: &Peer,
         lane: Lane,
         request: Message,
         timeout: Duration,
     ) -> Result<Message, RpcError> {
-        let watch = Stopwatch::start();
+        let stopwatch = Stopwatch::start();
         let rpc = request.kind.name();
-        let reply = self.exchange(cluster, to, lane, request, timeout).await;
-        metric::RPC_DURATION.record_labelled(&[("rpc", rpc)], watch.seconds());
-        reply.map_err(|CallFailure { sent, kind, reason }| {
+        let reply = self.exchange(cluster_id, to, lane, request, timeout).await;
+        metric::RPC_DURATION.record_labelled(&[("rpc", rpc)], stopwatch.elapsed_secs());
+        reply.map_err(|CallFailure { was_sent: sent, metric_label: kind, reason }| {
             metric::RPC_ERRORS.add_labelled(&[("kind", kind)], 1);
             if sent { RpcError::lost(to, reason.text) } else { RpcError::not_sent(to, reason) }
         })
@@ -238,7 +247,7 @@ impl TcpTransport {
     /// Queues a request on the peer's link, and waits for the reply.
     async fn exchange(
         &self,
-        cluster: u64,
+        cluster_id: u64,
         to: &Peer,
         lane: Lane,
         mut request: Message,
@@ -252,52 +261,59 @@ impl TcpTransport {
             ));
         }
         for _ in 0..ENQUEUE_ATTEMPTS_MAX {
-            let Some(calls) = self.link(to, lane) else {
+            let Some(queue) = self.link(to, lane) else {
                 return Err(CallFailure::not_sent("closed", "the transport is closed"));
             };
-            match calls.enqueue(request, cluster, timeout) {
-                Ok(waiting) if self.tasks.is_current_runtime() => return waiting.reply().await,
+            match queue.enqueue(request, cluster_id, timeout) {
+                Ok(handle) if self.tasks.is_current_runtime() => return handle.reply().await,
                 // The link's timer runs on another runtime, which may be stalled.
-                Ok(waiting) => {
-                    let reply = TokioRuntime::timeout(timeout, waiting.reply()).await;
+                Ok(handle) => {
+                    let reply = TokioRuntime::timeout(timeout, handle.reply()).await;
                     return reply
                         .unwrap_or_else(|_| Err(CallFailure::lost("timeout", "timed out")));
                 }
-                Err(EnqueueError::Failed(fault)) => return Err(fault),
-                Err(EnqueueError::Retired(back)) => request = back,
+                Err(EnqueueError::Failed(failure)) => return Err(failure),
+                Err(EnqueueError::Retired(returned)) => request = returned,
             }
         }
         Err(CallFailure::not_sent("closed", "the transport's runtime has shut down"))
     }
 
     async fn bind_listener(&self) -> Result<TcpListener, StartError> {
-        let options = self.node.as_ref().ok_or_else(|| config_error("a client does not listen"))?;
-        let failed = |source: io::Error| StartError::Bind { addr: options.listen.clone(), source };
-        let listener = TcpListener::bind(&options.listen).await.map_err(failed)?;
+        let options =
+            self.node_options.as_ref().ok_or_else(|| config_error("a client does not listen"))?;
+        let bind_error =
+            |source: io::Error| StartError::Bind { addr: options.listen.clone(), source };
+        let listener = TcpListener::bind(&options.listen).await.map_err(bind_error)?;
         // The default backlog of 128 is too small when all clients reconnect after a failover.
-        rustix::net::listen(&listener, LISTEN_BACKLOG).map_err(|e| failed(e.into()))?;
+        rustix::net::listen(&listener, LISTEN_BACKLOG).map_err(|e| bind_error(e.into()))?;
         Ok(listener)
     }
 
     /// Spawns the server, binding the address first if `bind` was not called.
-    async fn start(&self, service: Arc<dyn Service>) -> Result<(), StartError> {
-        let options = self.node.as_ref().ok_or_else(|| config_error("a client does not listen"))?;
-        let bound = self.bound().take();
+    async fn start_server(&self, service: Arc<dyn Service>) -> Result<(), StartError> {
+        let options =
+            self.node_options.as_ref().ok_or_else(|| config_error("a client does not listen"))?;
+        let bound = self.bound_listener().take();
         let listener = match bound {
             Some(listener) => listener,
             None => self.bind_listener().await?,
         };
-        let failed = |source: io::Error| StartError::Bind { addr: options.listen.clone(), source };
-        let addr = listener.local_addr().map_err(failed)?;
+        let bind_error =
+            |source: io::Error| StartError::Bind { addr: options.listen.clone(), source };
+        let addr = listener.local_addr().map_err(bind_error)?;
         let weak_service = Arc::downgrade(&service);
         if self.service.set(weak_service).is_err() || self.local_addr.set(addr).is_err() {
             return Err(config_error("already listening"));
         }
-        let identity =
-            EndpointId { cluster: options.cluster.clone(), node: options.node, disk: options.disk };
+        let identity = EndpointId {
+            cluster_name: options.cluster.clone(),
+            node_id: options.node,
+            disk_id: options.disk,
+        };
         let limits = server::ServerLimits {
-            connections: options.connections_max,
-            client_frame_bytes: options.client_frame_bytes_max.saturating_add(HEADER_BYTES),
+            connections_max: options.connections_max,
+            client_frame_bytes_max: options.client_frame_bytes_max.saturating_add(HEADER_BYTES),
         };
         let (rejections, encryption) = (self.rejections.clone(), self.encryption.clone());
         let server =
@@ -309,8 +325,8 @@ impl TcpTransport {
         Ok(())
     }
 
-    fn bound(&self) -> MutexGuard<'_, Option<TcpListener>> {
-        self.bound.lock()
+    fn bound_listener(&self) -> MutexGuard<'_, Option<TcpListener>> {
+        self.bound_listener.lock()
     }
 }
 
@@ -372,23 +388,23 @@ impl Transport for TcpTransport {
     }
 
     fn cluster_of(&self, node: &Peer) -> u64 {
-        self.links.client_link(node).map_or(0, |calls| calls.cluster())
+        self.links.client_link(node).map_or(0, |queue| queue.cluster_id())
     }
 
     fn reads_from(&self, node: &Peer) -> u64 {
-        self.links.client_link(node).map_or(0, |calls| calls.reads())
+        self.links.client_link(node).map_or(0, |queue| queue.read_count())
     }
 
     fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {
         Box::pin(async move {
             let listener = self.bind_listener().await?;
-            *self.bound() = Some(listener);
+            *self.bound_listener() = Some(listener);
             Ok(())
         })
     }
 
     fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        Box::pin(self.start(service))
+        Box::pin(self.start_server(service))
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -402,11 +418,11 @@ impl Transport for TcpTransport {
     }
 
     fn close(&self) {
-        drop(self.bound().take());
+        drop(self.bound_listener().take());
         self.tasks.stop();
         let links = std::mem::take(&mut *self.links.lock());
-        for calls in links.into_values().flatten().flatten() {
-            calls.close("the transport was closed");
+        for queue in links.into_values().flatten().flatten() {
+            queue.close("the transport was closed");
         }
     }
 
@@ -428,19 +444,19 @@ impl Links {
 
     /// Returns the client-lane link to `node`, if any.
     fn client_link(&self, node: &Peer) -> Option<Arc<PendingRequests>> {
-        self.lock().get(node)?[usize::from(Lane::Client.byte())].clone()
+        self.lock().get(node)?[usize::from(Lane::Client.to_byte())].clone()
     }
 
     /// Retires a link if it is idle. Holds the lock throughout, so that no caller can look up a
     /// retired link.
-    fn retire(&self, to: &Peer, lane: Lane, calls: &Arc<PendingRequests>) -> bool {
+    fn try_retire(&self, to: &Peer, lane: Lane, queue: &Arc<PendingRequests>) -> bool {
         let mut links = self.lock();
-        if !calls.retire_if_idle() {
+        if !queue.retire_if_idle() {
             return false;
         }
         if let Some(lanes) = links.get_mut(to) {
             // Another link may have taken its place.
-            lanes[usize::from(lane.byte())].take_if(|known| Arc::ptr_eq(known, calls));
+            lanes[usize::from(lane.to_byte())].take_if(|known| Arc::ptr_eq(known, queue));
             if lanes.iter().all(Option::is_none) {
                 links.remove(to);
             }

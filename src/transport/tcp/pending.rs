@@ -49,9 +49,9 @@ type ReplySender = oneshot::Sender<Result<Message, CallFailure>>;
 #[derive(Clone, Debug)]
 pub(super) struct CallFailure {
     /// Whether the request may have left this process.
-    pub(super) sent: bool,
+    pub(super) was_sent: bool,
     /// The metric label.
-    pub(super) kind: &'static str,
+    pub(super) metric_label: &'static str,
     pub(super) reason: CodedError,
 }
 
@@ -60,9 +60,9 @@ pub(super) struct CallFailure {
 pub(super) struct PendingRequests {
     state: Mutex<PendingRequestsState>,
     /// Wakes the link's task when there is something to send.
-    pub(super) wake: Notify,
+    pub(super) request_queued: Notify,
     /// Notified when [`PendingRequests::is_silent`] becomes true.
-    pub(super) silent: Notify,
+    pub(super) silence_detected: Notify,
     /// Notified when a new request has the earliest deadline.
     deadline_changed: Notify,
 }
@@ -70,7 +70,7 @@ pub(super) struct PendingRequests {
 #[derive(Debug, Default)]
 struct PendingRequestsState {
     /// The next call ID, which matches a reply to its request.
-    next_id: u64,
+    next_call_id: u64,
     /// Requests that have not been written yet, by call ID.
     queued: SeqMap<QueuedCall>,
     queued_bytes: usize,
@@ -79,31 +79,31 @@ struct PendingRequestsState {
     /// A lower bound on all deadlines. `None` implies that there are no requests.
     next_deadline: Option<Instant>,
     /// The last connection error, while the link is backing off.
-    down: Option<CodedError>,
+    connect_error: Option<CodedError>,
     /// The link has ended; a new one may take its place.
-    retired: bool,
+    is_retired: bool,
     /// When the peer last sent data or began to owe a reply. `None` if no reply is outstanding.
     silent_since: Option<Instant>,
     /// Whether the connection is presumed dead, because a request timed out without any data.
     is_silent: bool,
     /// The number of successful socket reads.
-    reads: u64,
+    read_count: u64,
     /// The cluster ID from the peer's handshake, or 0 if the peer has not reported one.
-    cluster: u64,
+    cluster_id: u64,
 }
 
 #[derive(Debug)]
 struct QueuedCall {
     message: Message,
     /// The required cluster ID, or 0 for any.
-    cluster: u64,
+    cluster_id: u64,
     deadline: Instant,
     reply_tx: ReplySender,
 }
 
 #[derive(Debug)]
 struct SentCall {
-    at: Instant,
+    sent_at: Instant,
     deadline: Instant,
     reply_tx: ReplySender,
 }
@@ -118,17 +118,17 @@ pub(super) enum EnqueueError {
 
 impl CallFailure {
     /// A local failure before the request was sent.
-    pub(super) fn not_sent(kind: &'static str, reason: impl Into<String>) -> Self {
-        Self { sent: false, kind, reason: ErrorCode::Unknown.because(reason) }
+    pub(super) fn not_sent(metric_label: &'static str, reason: impl Into<String>) -> Self {
+        Self { was_sent: false, metric_label, reason: ErrorCode::Unknown.because(reason) }
     }
 
     /// A failure after the request may have been sent, so its outcome is unknown.
-    pub(super) fn lost(kind: &'static str, reason: impl Into<String>) -> Self {
-        Self { sent: true, ..Self::not_sent(kind, reason) }
+    pub(super) fn lost(metric_label: &'static str, reason: impl Into<String>) -> Self {
+        Self { was_sent: true, ..Self::not_sent(metric_label, reason) }
     }
 
     fn unreachable(reason: CodedError) -> Self {
-        Self { sent: false, kind: "unreachable", reason }
+        Self { was_sent: false, metric_label: "unreachable", reason }
     }
 
     /// The peer's cluster ID does not match the request's.
@@ -148,17 +148,17 @@ impl PendingRequests {
     pub(super) fn enqueue(
         self: &Arc<Self>,
         message: Message,
-        cluster: u64,
+        cluster_id: u64,
         timeout: Duration,
     ) -> Result<ReplyHandle, EnqueueError> {
         let mut state = self.lock();
-        if state.retired {
+        if state.is_retired {
             return Err(EnqueueError::Retired(message));
         }
-        if let Some(reason) = &state.down {
+        if let Some(reason) = &state.connect_error {
             return Err(EnqueueError::Failed(CallFailure::unreachable(reason.clone())));
         }
-        if !cluster_ids_compatible(state.cluster, cluster) {
+        if !cluster_ids_compatible(state.cluster_id, cluster_id) {
             return Err(EnqueueError::Failed(CallFailure::wrong_cluster()));
         }
         let bytes = state.queued_bytes + message.body.len();
@@ -168,23 +168,29 @@ impl PendingRequests {
                 "send queue full",
             )));
         }
-        let id = state.next_id;
+        let call_id = state.next_call_id;
         let timeout = timeout.min(TIMEOUT_MAX);
         let deadline = Instant::now() + timeout;
         let (reply_tx, reply) = oneshot::channel();
-        state.next_id += 1;
+        state.next_call_id += 1;
         state.queued_bytes = bytes;
-        state.queued.push(id, QueuedCall { message, cluster, deadline, reply_tx });
+        state.queued.push(call_id, QueuedCall { message, cluster_id, deadline, reply_tx });
         if state.next_deadline.is_none_or(|soonest| deadline < soonest) {
             state.next_deadline = Some(deadline);
             self.deadline_changed.notify_one();
         }
         drop(state);
-        self.wake.notify_one();
-        Ok(ReplyHandle { calls: Arc::clone(self), id, timeout, reply, answered: false })
+        self.request_queued.notify_one();
+        Ok(ReplyHandle {
+            pending: Arc::clone(self),
+            call_id,
+            timeout,
+            reply_rx: reply,
+            is_complete: false,
+        })
     }
 
-    pub(super) fn queued(&self) -> usize {
+    pub(super) fn queued_count(&self) -> usize {
         self.lock().queued.len()
     }
 
@@ -208,13 +214,13 @@ impl PendingRequests {
         }
         let now = Instant::now();
         while batch.len() < BATCH_BYTES
-            && let Some((call, QueuedCall { message, deadline, reply_tx, .. })) =
+            && let Some((call_id, QueuedCall { message, deadline, reply_tx, .. })) =
                 state.queued.pop_first()
         {
             state.queued_bytes -= message.body.len();
             let remaining = deadline.saturating_duration_since(now);
-            wire::write_frame(&Frame { call, remaining, message }, batch);
-            state.sent.push(call, SentCall { at: now, deadline, reply_tx });
+            wire::write_frame(&Frame { call_id, remaining, message }, batch);
+            state.sent.push(call_id, SentCall { sent_at: now, deadline, reply_tx });
         }
         state.silent_since.get_or_insert(now);
     }
@@ -223,18 +229,18 @@ impl PendingRequests {
     pub(super) fn on_bytes_received(&self) {
         let mut state = self.lock();
         state.silent_since = state.silent_since.map(|_| Instant::now());
-        state.reads += 1;
+        state.read_count += 1;
     }
 
     /// Returns the number of socket reads, which advances even partway through a large reply.
-    pub(super) fn reads(&self) -> u64 {
-        self.lock().reads
+    pub(super) fn read_count(&self) -> u64 {
+        self.lock().read_count
     }
 
     /// Delivers a reply. Returns `false` if the caller has stopped waiting.
-    pub(super) fn deliver_reply(&self, call: u64, reply: Message) -> bool {
+    pub(super) fn deliver_reply(&self, call_id: u64, reply: Message) -> bool {
         let mut state = self.lock();
-        let sent = state.sent.remove(call);
+        let sent = state.sent.remove(call_id);
         if state.sent.is_empty() {
             state.silent_since = None;
         }
@@ -242,13 +248,15 @@ impl PendingRequests {
         sent.is_some_and(|sent| sent.reply_tx.send(Ok(reply)).is_ok())
     }
 
-    /// Records a new connection to `cluster`, and fails requests queued for a different cluster.
-    pub(super) fn on_connected(&self, cluster: u64) {
+    /// Records a new connection to `cluster_id`, and fails requests queued for a different cluster.
+    pub(super) fn on_connected(&self, cluster_id: u64) {
         let mut state = self.lock();
         state.is_silent = false;
-        state.cluster = cluster;
-        let mismatched =
-            state.queued.iter().filter(|(_, call)| !cluster_ids_compatible(call.cluster, cluster));
+        state.cluster_id = cluster_id;
+        let mismatched = state
+            .queued
+            .iter()
+            .filter(|(_, call)| !cluster_ids_compatible(call.cluster_id, cluster_id));
         let mismatched: Vec<u64> = mismatched.map(|(id, _)| id).collect();
         let mismatched: Vec<_> =
             mismatched.into_iter().filter_map(|id| state.queued.remove(id)).collect();
@@ -261,12 +269,12 @@ impl PendingRequests {
 
     /// Forgets the cluster ID, because the next connection may reach a different node.
     pub(super) fn on_disconnected(&self) {
-        self.lock().cluster = 0;
+        self.lock().cluster_id = 0;
     }
 
     /// Returns the connected peer's cluster ID, or 0 if it is unknown.
-    pub(super) fn cluster(&self) -> u64 {
-        self.lock().cluster
+    pub(super) fn cluster_id(&self) -> u64 {
+        self.lock().cluster_id
     }
 
     /// Whether a request timed out while the peer sent no data at all.
@@ -278,21 +286,21 @@ impl PendingRequests {
     }
 
     /// Fails all sent requests as lost, after the connection broke.
-    pub(super) fn fail_sent(&self, kind: &'static str, reason: &str) {
+    pub(super) fn fail_sent(&self, metric_label: &'static str, reason: &str) {
         let mut state = self.lock();
         state.silent_since = None;
         let sent = std::mem::take(&mut state.sent);
         drop(state);
         for call in sent.into_values() {
             // Ignore callers that have stopped waiting.
-            drop(call.reply_tx.send(Err(CallFailure::lost(kind, reason))));
+            drop(call.reply_tx.send(Err(CallFailure::lost(metric_label, reason))));
         }
     }
 
     /// Fails all queued requests, and rejects new ones until [`PendingRequests::mark_up`].
     pub(super) fn mark_down(&self, reason: &CodedError) {
         let mut state = self.lock();
-        state.down = Some(reason.clone());
+        state.connect_error = Some(reason.clone());
         let queued = state.take_queued();
         drop(state);
         for call in queued.into_values() {
@@ -302,20 +310,20 @@ impl PendingRequests {
 
     /// Accepts requests again, after the reconnection backoff.
     pub(super) fn mark_up(&self) {
-        self.lock().down = None;
+        self.lock().connect_error = None;
     }
 
     /// Ends the link if no request is pending. Returns whether the link has ended.
     pub(super) fn retire_if_idle(&self) -> bool {
         let mut state = self.lock();
-        state.retired |= state.queued.is_empty() && state.sent.is_empty();
-        state.retired
+        state.is_retired |= state.queued.is_empty() && state.sent.is_empty();
+        state.is_retired
     }
 
     /// Ends the link and all its calls.
     pub(super) fn close(&self, reason: &str) {
         let mut state = self.lock();
-        state.retired = true;
+        state.is_retired = true;
         let queued = state.take_queued();
         drop(state);
         for call in queued.into_values() {
@@ -329,7 +337,9 @@ impl PendingRequests {
         loop {
             let deadline_changed = self.deadline_changed.notified();
             match self.fail_expired() {
-                Some(soonest) => drop(TokioRuntime::timeout_at(soonest, deadline_changed).await),
+                Some(next_deadline) => {
+                    drop(TokioRuntime::timeout_at(next_deadline, deadline_changed).await)
+                }
                 None => deadline_changed.await,
             }
         }
@@ -341,48 +351,51 @@ impl PendingRequests {
         let now = Instant::now();
         let queued = state.queued.iter().map(|(id, call)| (id, call.deadline));
         let sent = state.sent.iter().map(|(id, call)| (id, call.deadline));
-        let (mut overdue, mut soonest) = (Vec::new(), None::<Instant>);
+        let (mut expired, mut next_deadline) = (Vec::new(), None::<Instant>);
         for (id, deadline) in queued.chain(sent) {
             match deadline <= now {
-                true => overdue.push(id),
-                false => soonest = soonest.into_iter().chain([deadline]).min(),
+                true => expired.push(id),
+                false => next_deadline = next_deadline.into_iter().chain([deadline]).min(),
             }
         }
-        state.next_deadline = soonest;
+        state.next_deadline = next_deadline;
         drop(state);
-        for id in overdue {
+        for id in expired {
             if let Some((reply_tx, sent)) = self.abandon(id, SILENCE_MIN) {
                 let reason = if sent { "timed out" } else { "timed out in the send queue" };
-                let fault = CallFailure { sent, ..CallFailure::not_sent("timeout", reason) };
-                drop(reply_tx.send(Err(fault)));
+                let failure =
+                    CallFailure { was_sent: sent, ..CallFailure::not_sent("timeout", reason) };
+                drop(reply_tx.send(Err(failure)));
             }
         }
-        soonest
+        next_deadline
     }
 
     /// Removes a request that timed out or was cancelled. Returns its reply channel and whether it
     /// was sent, or `None` if it had already completed.
     ///
     /// Marks the connection as dead if no data has arrived since the request was sent, and for at
-    /// least `silence`.
-    fn abandon(&self, id: u64, silence: Duration) -> Option<(ReplySender, bool)> {
+    /// least `silence_threshold`.
+    fn abandon(&self, call_id: u64, silence_threshold: Duration) -> Option<(ReplySender, bool)> {
         let mut state = self.lock();
         let now = Instant::now();
-        let (reply_tx, sent, sent_at) = match (state.queued.remove(id), state.sent.remove(id)) {
-            (Some(queued), _) => {
-                state.queued_bytes -= queued.message.body.len();
-                (queued.reply_tx, false, now)
-            }
-            (None, Some(sent)) => (sent.reply_tx, true, sent.at),
-            (None, None) => return None,
-        };
-        let silent = state.silent_since.is_some_and(|since| {
-            since <= sent_at && now.saturating_duration_since(since) >= silence.max(SILENCE_MIN)
+        let (reply_tx, sent, sent_at) =
+            match (state.queued.remove(call_id), state.sent.remove(call_id)) {
+                (Some(queued), _) => {
+                    state.queued_bytes -= queued.message.body.len();
+                    (queued.reply_tx, false, now)
+                }
+                (None, Some(sent)) => (sent.reply_tx, true, sent.sent_at),
+                (None, None) => return None,
+            };
+        let is_silent = state.silent_since.is_some_and(|since| {
+            since <= sent_at
+                && now.saturating_duration_since(since) >= silence_threshold.max(SILENCE_MIN)
         });
-        state.is_silent |= silent;
+        state.is_silent |= is_silent;
         drop(state);
-        if silent {
-            self.silent.notify_one();
+        if is_silent {
+            self.silence_detected.notify_one();
         }
         Some((reply_tx, sent))
     }
@@ -398,18 +411,18 @@ impl PendingRequestsState {
 /// A handle for awaiting a reply. Dropping it cancels the request.
 #[derive(Debug)]
 pub(super) struct ReplyHandle {
-    calls: Arc<PendingRequests>,
-    id: u64,
+    pending: Arc<PendingRequests>,
+    call_id: u64,
     timeout: Duration,
-    reply: oneshot::Receiver<Result<Message, CallFailure>>,
+    reply_rx: oneshot::Receiver<Result<Message, CallFailure>>,
     /// Whether the request has ended, so that dropping the handle has nothing to cancel.
-    answered: bool,
+    is_complete: bool,
 }
 
 impl ReplyHandle {
     pub(super) async fn reply(mut self) -> Result<Message, CallFailure> {
-        let reply = (&mut self.reply).await;
-        self.answered = true;
+        let reply = (&mut self.reply_rx).await;
+        self.is_complete = true;
         reply
             .unwrap_or_else(|_gone| Err(CallFailure::lost("closed", "the connection's task ended")))
     }
@@ -417,8 +430,8 @@ impl ReplyHandle {
 
 impl Drop for ReplyHandle {
     fn drop(&mut self) {
-        if !self.answered {
-            drop(self.calls.abandon(self.id, self.timeout));
+        if !self.is_complete {
+            drop(self.pending.abandon(self.call_id, self.timeout));
         }
     }
 }

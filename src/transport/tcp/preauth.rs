@@ -46,7 +46,7 @@ pub(super) struct PendingHandshakes {
 #[derive(Debug, Default)]
 struct HandshakePoolState {
     /// The slots in use that are open to any address.
-    common: OccupiedSlots,
+    shared: OccupiedSlots,
     /// Reserved slots in use, by address. No entry is empty.
     reserved: BTreeMap<IpAddr, OccupiedSlots>,
     next_id: u64,
@@ -63,7 +63,7 @@ struct OccupiedSlots(BTreeMap<(bool, u64), (Instant, Arc<Notify>)>);
 pub(super) struct HandshakeSlot {
     pool: Arc<PendingHandshakes>,
     /// The peer's address, if this is a reserved slot.
-    reserved: Option<IpAddr>,
+    reserved_for: Option<IpAddr>,
     id: u64,
     evicted: Arc<Notify>,
 }
@@ -82,8 +82,8 @@ impl HandshakeSlot {
     }
 
     /// Records that the peer has sent data, which entitles it to the grace period.
-    pub(super) fn mark_active(&self) {
-        self.pool.lock().update(self.reserved, |slots| {
+    pub(super) fn on_first_data(&self) {
+        self.pool.lock().update(self.reserved_for, |slots| {
             if let Some(slot) = slots.0.remove(&(false, self.id)) {
                 slots.0.insert((true, self.id), slot);
             }
@@ -93,9 +93,9 @@ impl HandshakeSlot {
 
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        self.pool.lock().update(self.reserved, |slots| {
-            for active in [false, true] {
-                slots.0.remove(&(active, self.id));
+        self.pool.lock().update(self.reserved_for, |slots| {
+            for has_sent_data in [false, true] {
+                slots.0.remove(&(has_sent_data, self.id));
             }
         });
         self.pool.slot_released.notify_one();
@@ -107,28 +107,32 @@ impl PendingHandshakes {
         Arc::new(Self { capacity, state: Mutex::default(), slot_released: Notify::new() })
     }
 
-    /// Acquires a slot for a TLS handshake without waiting. `known` is the peer's address if it
+    /// Acquires a slot for a TLS handshake without waiting. `known_addr` is the peer's address if it
     /// authenticated recently.
-    pub(super) fn try_acquire(self: &Arc<Self>, known: Option<IpAddr>) -> Option<HandshakeSlot> {
+    pub(super) fn try_acquire(
+        self: &Arc<Self>,
+        known_addr: Option<IpAddr>,
+    ) -> Option<HandshakeSlot> {
         let mut state = self.lock();
         let reserved_max = self.capacity / RESERVED_DIVISOR;
-        let can_reserve = known.is_some_and(|address| {
-            let taken: usize = state.reserved.values().map(|slots| slots.0.len()).sum();
+        let can_reserve = known_addr.is_some_and(|address| {
+            let reserved_in_use: usize = state.reserved.values().map(|slots| slots.0.len()).sum();
             let used_by_address = state.reserved.get(&address).map_or(0, |slots| slots.0.len());
-            taken < reserved_max && used_by_address < reserved_max.div_ceil(PER_ADDRESS_DIVISOR)
+            reserved_in_use < reserved_max
+                && used_by_address < reserved_max.div_ceil(PER_ADDRESS_DIVISOR)
         });
         let evict = |slots: &mut OccupiedSlots| slots.evict_one(TLS_GRACE).is_ok();
         // Prefer a reserved slot, then a shared one.
-        let reserved = if can_reserve {
-            known
-        } else if state.common.0.len() < self.capacity - reserved_max || evict(&mut state.common) {
+        let reserved_for = if can_reserve {
+            known_addr
+        } else if state.shared.0.len() < self.capacity - reserved_max || evict(&mut state.shared) {
             None
         } else {
             // As a last resort, a known address evicts one of its own connections.
-            Some(known.filter(|_| state.update(known, evict) == Some(true))?)
+            Some(known_addr.filter(|_| state.update(known_addr, evict) == Some(true))?)
         };
         // The peer has sent nothing yet, so it has no grace period.
-        Some(self.insert(&mut state, reserved, false))
+        Some(self.insert(&mut state, reserved_for, false))
     }
 
     /// Waits for a slot for a plaintext handshake.
@@ -136,8 +140,8 @@ impl PendingHandshakes {
         loop {
             let delay = {
                 let mut state = self.lock();
-                let is_free = state.common.0.len() < self.capacity;
-                match if is_free { Ok(()) } else { state.common.evict_one(PLAINTEXT_GRACE) } {
+                let is_free = state.shared.0.len() < self.capacity;
+                match if is_free { Ok(()) } else { state.shared.evict_one(PLAINTEXT_GRACE) } {
                     // Every plaintext peer gets the grace period, as if it had sent data.
                     Ok(()) => return self.insert(&mut state, None, true),
                     Err(delay) => delay,
@@ -152,17 +156,17 @@ impl PendingHandshakes {
     fn insert(
         self: &Arc<Self>,
         state: &mut HandshakePoolState,
-        reserved: Option<IpAddr>,
-        active: bool,
+        reserved_for: Option<IpAddr>,
+        has_sent_data: bool,
     ) -> HandshakeSlot {
         let (id, evicted) = (state.next_id, Arc::new(Notify::new()));
         state.next_id += 1;
-        let slots = match reserved {
+        let slots = match reserved_for {
             Some(address) => state.reserved.entry(address).or_default(),
-            None => &mut state.common,
+            None => &mut state.shared,
         };
-        slots.0.insert((active, id), (Instant::now(), evicted.clone()));
-        HandshakeSlot { pool: self.clone(), reserved, id, evicted }
+        slots.0.insert((has_sent_data, id), (Instant::now(), evicted.clone()));
+        HandshakeSlot { pool: self.clone(), reserved_for, id, evicted }
     }
 
     fn lock(&self) -> MutexGuard<'_, HandshakePoolState> {
@@ -174,10 +178,10 @@ impl HandshakePoolState {
     /// Updates the reserved slots of an address if it has any, or the shared slots for `None`.
     fn update<T>(
         &mut self,
-        reserved: Option<IpAddr>,
+        reserved_for: Option<IpAddr>,
         change: impl FnOnce(&mut OccupiedSlots) -> T,
     ) -> Option<T> {
-        let Some(address) = reserved else { return Some(change(&mut self.common)) };
+        let Some(address) = reserved_for else { return Some(change(&mut self.shared)) };
         let slots = self.reserved.get_mut(&address)?;
         let changed = change(slots);
         if slots.0.is_empty() {
@@ -191,12 +195,14 @@ impl OccupiedSlots {
     /// Evicts one connection, or returns the time until one can be evicted.
     fn evict_one(&mut self, grace: Duration) -> Result<(), Duration> {
         // Prefer a peer whose grace period has ended, because a silent one may have just connected.
-        let oldest =
+        let oldest_with_data =
             self.0.range((true, 0)..).next().map(|(key, (since, _))| (*key, since.elapsed()));
-        let silent = self.0.keys().next().copied().filter(|(active, _)| !active);
-        let victim = match oldest {
+        let oldest_silent =
+            self.0.keys().next().copied().filter(|(has_sent_data, _)| !has_sent_data);
+        let victim = match oldest_with_data {
             Some((key, waited)) if waited >= grace => key,
-            _ => silent.ok_or(grace - oldest.map_or(Duration::ZERO, |(_, waited)| waited))?,
+            _ => oldest_silent
+                .ok_or(grace - oldest_with_data.map_or(Duration::ZERO, |(_, waited)| waited))?,
         };
         self.0.remove(&victim).inspect(|(_, evicted)| evicted.notify_one());
         Ok(())
@@ -207,7 +213,7 @@ impl OccupiedSlots {
 mod tests {
     use super::*;
 
-    const COMMON: usize = HANDSHAKES_MAX - HANDSHAKES_MAX / RESERVED_DIVISOR;
+    const SHARED_SLOTS: usize = HANDSHAKES_MAX - HANDSHAKES_MAX / RESERVED_DIVISOR;
 
     fn known(number: u8) -> Option<IpAddr> {
         Some([10, 0, 0, number].into())
@@ -222,7 +228,8 @@ mod tests {
         pool: &Arc<PendingHandshakes>,
         known: Option<IpAddr>,
     ) -> Vec<HandshakeSlot> {
-        std::iter::from_fn(|| pool.try_acquire(known).inspect(HandshakeSlot::mark_active)).collect()
+        std::iter::from_fn(|| pool.try_acquire(known).inspect(HandshakeSlot::on_first_data))
+            .collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -238,7 +245,7 @@ mod tests {
         assert!(is_evicted(&callers[0]).await);
         assert!(!is_evicted(&callers[1]).await, "only one slot was needed");
         drop((late, callers));
-        assert!(pool.lock().common.0.is_empty());
+        assert!(pool.lock().shared.0.is_empty());
     }
 
     /// Thousands of silent connections must not lock out new clients.
@@ -246,10 +253,10 @@ mod tests {
     async fn only_silent_peers_are_evicted_immediately() {
         let pool = PendingHandshakes::new(HANDSHAKES_MAX);
         let honest = pool.try_acquire(None).unwrap();
-        honest.mark_active();
+        honest.on_first_data();
         let silent: Vec<_> = (0..9_000).map(|_| pool.try_acquire(None).unwrap()).collect();
         assert!(is_evicted(&silent[0]).await && !is_evicted(&honest).await);
-        assert_eq!(pool.lock().common.0.len(), COMMON);
+        assert_eq!(pool.lock().shared.0.len(), SHARED_SLOTS);
     }
 
     #[tokio::test(start_paused = true)]
@@ -259,7 +266,7 @@ mod tests {
             (fill_with_stalled(&pool, None), fill_with_stalled(&pool, known(1)));
         assert_eq!(
             (unknown.len(), neighbours.len()),
-            (COMMON, HANDSHAKES_MAX / RESERVED_DIVISOR / PER_ADDRESS_DIVISOR)
+            (SHARED_SLOTS, HANDSHAKES_MAX / RESERVED_DIVISOR / PER_ADDRESS_DIVISOR)
         );
         let member = pool.try_acquire(known(2)).unwrap();
         TokioRuntime::sleep(TLS_GRACE).await;

@@ -46,7 +46,7 @@ pub(super) struct HandshakeRateLimiter(Mutex<RateLimiterState>);
 struct RateLimiterState {
     by_address: BTreeMap<IpAddr, AddressStats>,
     /// Handshakes charged to the shared budget.
-    unknown: WindowCounter,
+    shared_attempts: WindowCounter,
 }
 
 /// The recent activity of one address.
@@ -71,15 +71,15 @@ impl AddressStats {
 /// A counter over a fixed one-second window.
 #[derive(Debug, Default)]
 struct WindowCounter {
-    since: Option<Instant>,
+    window_start: Option<Instant>,
     count: u32,
 }
 
 impl WindowCounter {
     /// Starts a new window if the current one has ended, and returns the count in the window.
-    fn advance(&mut self) -> u32 {
-        if self.since.is_none_or(|since| since.elapsed() >= SECOND) {
-            (self.since, self.count) = (Some(Instant::now()), 0);
+    fn roll_window(&mut self) -> u32 {
+        if self.window_start.is_none_or(|since| since.elapsed() >= SECOND) {
+            (self.window_start, self.count) = (Some(Instant::now()), 0);
         }
         self.count
     }
@@ -98,16 +98,16 @@ impl HandshakeRateLimiter {
         let mut state = self.lock();
         let stats = state.entry(address);
         if stats.is_known() {
-            if stats.failures.advance() < PER_ADDRESS_RATE_MAX {
+            if stats.failures.roll_window() < PER_ADDRESS_RATE_MAX {
                 return true;
             }
-        } else if stats.attempts.advance() >= PER_ADDRESS_RATE_MAX {
+        } else if stats.attempts.roll_window() >= PER_ADDRESS_RATE_MAX {
             return false;
         } else {
             stats.attempts.count += 1;
         }
-        let allowed = state.unknown.advance() < UNKNOWN_RATE_MAX;
-        state.unknown.count += u32::from(allowed);
+        let allowed = state.shared_attempts.roll_window() < UNKNOWN_RATE_MAX;
+        state.shared_attempts.count += u32::from(allowed);
         allowed
     }
 
@@ -120,25 +120,25 @@ impl HandshakeRateLimiter {
     pub(super) fn record_failure(&self, address: IpAddr) {
         let mut state = self.lock();
         let stats = state.entry(address);
-        stats.failures.advance();
+        stats.failures.roll_window();
         stats.failures.count += 1;
     }
 
     /// Records a rejection, and logs it unless the same reason was logged in the last minute.
     pub(super) fn record_rejection(&self, address: IpAddr, reason: String) {
-        let due = self.lock().entry(address).rejections.record(reason);
-        due.inspect(|reason| audit::log_rejected_connections(address, 1, reason));
+        let to_log = self.lock().entry(address).rejections.record(reason);
+        to_log.inspect(|reason| audit::log_rejected_connections(address, 1, reason));
     }
 
     /// Flushes the rejection counts last logged at least `min_age` ago.
     pub(super) fn flush(&self, min_age: Duration) {
-        let due: Vec<_> = self
+        let to_log: Vec<_> = self
             .lock()
             .by_address
             .iter_mut()
-            .map(|(address, stats)| (*address, stats.rejections.take_due(min_age)))
+            .map(|(address, stats)| (*address, stats.rejections.take_reportable(min_age)))
             .collect();
-        for (address, reasons) in due {
+        for (address, reasons) in to_log {
             reasons.iter().for_each(|(reason, count)| {
                 audit::log_rejected_connections(address, *count, reason);
             });
@@ -191,32 +191,32 @@ mod tests {
     /// A host that reconnects in a loop must not exhaust the shared budget.
     #[tokio::test(start_paused = true)]
     async fn unknown_address_is_rate_limited() {
-        let addresses = HandshakeRateLimiter::default();
-        let tried = (0..1_000).filter(|_| addresses.try_acquire(LOOPBACK)).count();
+        let limiter = HandshakeRateLimiter::default();
+        let tried = (0..1_000).filter(|_| limiter.try_acquire(LOOPBACK)).count();
         assert_eq!(tried, PER_ADDRESS_RATE_MAX as usize);
-        assert!(addresses.try_acquire(IpAddr::from([10, 0, 0, 1])));
+        assert!(limiter.try_acquire(IpAddr::from([10, 0, 0, 1])));
         TokioRuntime::sleep(SECOND).await;
-        assert!(addresses.try_acquire(LOOPBACK));
+        assert!(limiter.try_acquire(LOOPBACK));
     }
 
     #[tokio::test(start_paused = true)]
     async fn failures_do_not_lock_out_known_address() {
-        let addresses = HandshakeRateLimiter::default();
-        addresses.record_success(LOOPBACK);
-        (0..1_000).for_each(|_| addresses.record_failure(LOOPBACK));
-        assert!(addresses.try_acquire(LOOPBACK));
+        let limiter = HandshakeRateLimiter::default();
+        limiter.record_success(LOOPBACK);
+        (0..1_000).for_each(|_| limiter.record_failure(LOOPBACK));
+        assert!(limiter.try_acquire(LOOPBACK));
     }
 
     /// Guessing secrets produces one log line a minute, which accounts for every attempt.
     #[tokio::test(start_paused = true)]
     async fn rejections_are_summarized_once_a_minute() {
         let (log, _guard) = audit::log::capture();
-        let addresses = HandshakeRateLimiter::default();
+        let limiter = HandshakeRateLimiter::default();
         (0..1_000)
-            .for_each(|_| addresses.record_rejection(LOOPBACK, "a wrong \x1b[31m secret".into()));
-        addresses.flush(audit::REPORT_INTERVAL);
+            .for_each(|_| limiter.record_rejection(LOOPBACK, "a wrong \x1b[31m secret".into()));
+        limiter.flush(audit::REPORT_INTERVAL);
         TokioRuntime::sleep(audit::REPORT_INTERVAL).await;
-        addresses.flush(audit::REPORT_INTERVAL);
+        limiter.flush(audit::REPORT_INTERVAL);
         let log = log.text();
         let lines: Vec<&str> = log.lines().collect();
         assert_eq!(lines.len(), 2, "{log}");
@@ -227,31 +227,31 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn known_address_bypasses_shared_limit() {
-        let addresses = HandshakeRateLimiter::default();
-        addresses.record_success(LOOPBACK);
+        let limiter = HandshakeRateLimiter::default();
+        limiter.record_success(LOOPBACK);
         let unknown = |number: u32| IpAddr::from(number.to_be_bytes());
         let tried =
-            (1..2 * UNKNOWN_RATE_MAX).filter(|number| addresses.try_acquire(unknown(*number)));
+            (1..2 * UNKNOWN_RATE_MAX).filter(|number| limiter.try_acquire(unknown(*number)));
         assert_eq!(tried.count(), UNKNOWN_RATE_MAX as usize);
-        assert!(addresses.try_acquire(LOOPBACK));
+        assert!(limiter.try_acquire(LOOPBACK));
     }
 
     #[tokio::test(start_paused = true)]
     async fn address_table_is_bounded() {
-        let addresses = HandshakeRateLimiter::default();
-        addresses.record_success(LOOPBACK);
+        let limiter = HandshakeRateLimiter::default();
+        limiter.record_success(LOOPBACK);
         for number in 1..3 * u32::try_from(ADDRESSES_MAX).unwrap() {
             TokioRuntime::sleep(Duration::from_millis(1)).await;
-            addresses.record_failure(IpAddr::from(number.to_be_bytes()));
+            limiter.record_failure(IpAddr::from(number.to_be_bytes()));
         }
-        let addresses = addresses.lock();
+        let limiter = limiter.lock();
         assert!(
-            (2..=ADDRESSES_MAX).contains(&addresses.by_address.len()),
+            (2..=ADDRESSES_MAX).contains(&limiter.by_address.len()),
             "{}",
-            addresses.by_address.len()
+            limiter.by_address.len()
         );
         assert!(
-            addresses.by_address[&LOOPBACK].authenticated_at.is_some(),
+            limiter.by_address[&LOOPBACK].authenticated_at.is_some(),
             "a known address is remembered"
         );
     }

@@ -39,19 +39,19 @@ pub(super) struct RejectionStats(Mutex<BTreeMap<ConnectionLimit, LimitRejections
 struct LimitRejections {
     count: u64,
     last_addr: IpAddr,
-    at: Instant,
+    last_rejected_at: Instant,
 }
 
 impl RejectionStats {
     /// Counts a rejection, and logs the limit's warning unless it is already active.
     pub(super) fn record(&self, limit: ConnectionLimit, last_addr: IpAddr) {
-        let mut all = self.lock_active();
-        let count = all.get(&limit).map_or(0, |rejections| rejections.count) + 1;
-        let rejections = LimitRejections { count, last_addr, at: Instant::now() };
+        let mut by_limit = self.lock_active();
+        let count = by_limit.get(&limit).map_or(0, |rejections| rejections.count) + 1;
+        let rejections = LimitRejections { count, last_addr, last_rejected_at: Instant::now() };
         if count == 1 {
             tracing::warn!("{}", warning(limit, &rejections));
         }
-        all.insert(limit, rejections);
+        by_limit.insert(limit, rejections);
     }
 
     pub(super) fn warnings(&self) -> Vec<CodedError> {
@@ -60,9 +60,9 @@ impl RejectionStats {
 
     /// Locks the map and removes the expired warnings.
     fn lock_active(&self) -> MutexGuard<'_, BTreeMap<ConnectionLimit, LimitRejections>> {
-        let mut all = self.0.lock();
-        all.retain(|_, rejections| rejections.at.elapsed() < WARNING_TTL);
-        all
+        let mut by_limit = self.0.lock();
+        by_limit.retain(|_, rejections| rejections.last_rejected_at.elapsed() < WARNING_TTL);
+        by_limit
     }
 }
 

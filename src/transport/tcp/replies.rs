@@ -22,12 +22,12 @@ use crate::{
 
 /// Flow-control slots per connection. A small request takes one. Clients keep at most half as many
 /// requests in flight, leaving capacity to probe a slow node.
-pub(super) const SLOTS: u32 = 2_048;
+pub(super) const SLOTS_PER_CONNECTION: u32 = 2_048;
 
 /// A reply waiting to be written.
 pub(super) struct QueuedReply {
     /// The ID that matches this reply to its request.
-    pub(super) call: u64,
+    pub(super) call_id: u64,
     pub(super) message: Message,
     /// Released once the reply is written.
     pub(super) slots: OwnedSemaphorePermit,
@@ -64,29 +64,29 @@ pub(super) async fn write_replies<W>(
 where
     W: AsyncWrite + Unpin + Send,
 {
-    let (mut batch, mut held) = (Vec::new(), None::<OwnedSemaphorePermit>);
+    let (mut batch, mut held_slots) = (Vec::new(), None::<OwnedSemaphorePermit>);
     loop {
         let Some(first) = replies.pop() else {
             replies.added.notified().await;
             continue;
         };
-        if slots.available_permits() + first.slots.num_permits() < SLOTS as usize {
+        if slots.available_permits() + first.slots.num_permits() < SLOTS_PER_CONNECTION as usize {
             // Let other in-flight requests finish, so that one write covers their replies too.
             yield_now().await;
         }
         let mut next = Some(first);
-        while let Some(QueuedReply { call, message, slots }) = next {
-            wire::write_frame(&Frame { call, remaining: Duration::ZERO, message }, &mut batch);
-            match &mut held {
-                Some(held) => held.merge(slots),
+        while let Some(QueuedReply { call_id, message, slots }) = next {
+            wire::write_frame(&Frame { call_id, remaining: Duration::ZERO, message }, &mut batch);
+            match &mut held_slots {
+                Some(held_slots) => held_slots.merge(slots),
                 none => *none = Some(slots),
             }
             next = if batch.len() < BATCH_BYTES { replies.pop() } else { None };
         }
-        if let Err(ended) = stream::write_batch(writer, &mut batch).await {
-            return ended;
+        if let Err(error) = stream::write_batch(writer, &mut batch).await {
+            return error;
         }
         // Release the slots of the replies just written.
-        held = None;
+        held_slots = None;
     }
 }

@@ -34,7 +34,7 @@ use super::{
     preauth::{HANDSHAKES_MAX, HandshakeSlot, PendingHandshakes},
     rate_limit::{HandshakeRateLimiter, KNOWN_ADDRESS_TTL},
     rejections::{ConnectionLimit, RejectionStats},
-    replies::{QueuedReply, ReplyQueue, SLOTS, write_replies},
+    replies::{QueuedReply, ReplyQueue, SLOTS_PER_CONNECTION, write_replies},
     sequencer::{LaneSequencer, LaneTicket},
     socket,
     stream::{FrameReader, StreamError},
@@ -78,9 +78,9 @@ type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
 pub(super) struct ServerLimits {
     /// The maximum number of client connections.
-    pub(super) connections: usize,
+    pub(super) connections_max: usize,
     /// Longest frame on [`Lane::Client`].
-    pub(super) client_frame_bytes: usize,
+    pub(super) client_frame_bytes_max: usize,
 }
 
 pub(super) struct TcpServer {
@@ -91,15 +91,15 @@ pub(super) struct TcpServer {
     sequencer: LaneSequencer,
     permits: ConnectionPermits,
     /// Limits concurrent requests from clients.
-    client_requests: Arc<Semaphore>,
+    client_request_permits: Arc<Semaphore>,
     /// Limits concurrent client-lane requests from members, such as forwarded commands.
-    member_requests: Arc<Semaphore>,
+    member_request_permits: Arc<Semaphore>,
     handshakes: Arc<PendingHandshakes>,
     rate_limiter: HandshakeRateLimiter,
     denials: DenialLog,
     rejections: Arc<RejectionStats>,
     /// The limit on connections of clients.
-    clients_max: ConnectionLimit,
+    client_limit: ConnectionLimit,
     encryption: Option<Arc<dyn Encryption>>,
 }
 
@@ -138,7 +138,7 @@ struct InboundConnection {
 
 /// Requests that arrived together and are served as a batch.
 struct RequestBatch {
-    arrived: Instant,
+    arrived_at: Instant,
     requests: Vec<Request>,
     bytes: usize,
     /// Whether the client has only the read right.
@@ -158,27 +158,27 @@ impl TcpServer {
         encryption: Option<Arc<dyn Encryption>>,
     ) -> Self {
         let semaphore = |count: usize| Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
-        let budget = FdBudget::from_rlimit(limits.connections, HANDSHAKES_MAX);
+        let budget = FdBudget::from_rlimit(limits.connections_max, HANDSHAKES_MAX);
         let connection_permits = ConnectionPermits {
             clients: semaphore(budget.clients),
             members: semaphore(budget.members),
         };
         Self {
             identity,
-            client_frame_bytes_max: limits.client_frame_bytes.min(FRAME_BYTES_MAX),
+            client_frame_bytes_max: limits.client_frame_bytes_max.min(FRAME_BYTES_MAX),
             service,
             tasks: Arc::clone(tasks),
             sequencer: LaneSequencer::default(),
             permits: connection_permits,
-            client_requests: semaphore(REQUESTS_MAX),
-            member_requests: semaphore(REQUESTS_MAX),
+            client_request_permits: semaphore(REQUESTS_MAX),
+            member_request_permits: semaphore(REQUESTS_MAX),
             handshakes: PendingHandshakes::new(budget.handshakes),
             rate_limiter: HandshakeRateLimiter::default(),
             denials: DenialLog::default(),
             rejections,
-            clients_max: ConnectionLimit::Clients {
+            client_limit: ConnectionLimit::Clients {
                 effective: budget.clients,
-                configured: limits.connections,
+                configured: limits.connections_max,
             },
             encryption,
         }
@@ -252,7 +252,7 @@ impl TcpServer {
                     () = self.serve_and_log(accepted, peer) => {}
                 }
             }
-            Err(rejected) => self.record_rejection(&rejected, peer),
+            Err(error) => self.record_rejection(&error, peer),
         }
     }
 
@@ -265,14 +265,14 @@ impl TcpServer {
         address: IpAddr,
         slot: &HandshakeSlot,
     ) -> Result<PeerStream, HandshakeError> {
-        let first = slot.unless_evicted(stream.peek(&mut [0])).await?;
-        if first.map_err(|error| HandshakeError::Protocol(error.into()))? == 0 {
+        let peeked = slot.unless_evicted(stream.peek(&mut [0])).await?;
+        if peeked.map_err(|error| HandshakeError::Protocol(error.into()))? == 0 {
             return Err(HandshakeError::Protocol(StreamError::Closed));
         }
         if !self.rate_limiter.try_acquire(address) {
             return Err(HandshakeError::RateLimited);
         }
-        slot.mark_active();
+        slot.on_first_data();
         slot.unless_evicted(encryption.accept(stream))
             .await?
             .map_err(HandshakeError::Unauthenticated)
@@ -318,19 +318,19 @@ impl TcpServer {
         let client = hello.from.is_none().then(|| ClientAuth {
             rights: peer_identity
                 .rights
-                .filter(|_| !matches!(peer_identity.members, MemberScope::All)),
+                .filter(|_| !matches!(peer_identity.member_scope, MemberScope::All)),
             name: peer_identity.name,
         });
         Ok(AcceptedPeer { hello, client, principal, reader, writer, revoked })
     }
 
     /// Records a failed handshake in the metrics, the warnings and the audit log.
-    fn record_rejection(&self, rejected: &HandshakeError, peer: SocketAddr) {
-        let (label, reason) = match rejected {
+    fn record_rejection(&self, error: &HandshakeError, peer: SocketAddr) {
+        let (label, reason) = match error {
             HandshakeError::Refused(reason) => ("identity", reason.clone()),
             HandshakeError::Unauthenticated(reason) => ("unproven", reason.clone()),
-            HandshakeError::Full { member } => {
-                let limit = if *member { ConnectionLimit::Members } else { self.clients_max };
+            HandshakeError::Full { is_member } => {
+                let limit = if *is_member { ConnectionLimit::Members } else { self.client_limit };
                 self.rejections.record(limit, peer.ip());
                 ("limit", "there are too many connections".to_owned())
             }
@@ -346,21 +346,21 @@ impl TcpServer {
                 ("rate", "too many attempts".to_owned())
             }
             HandshakeError::TimedOut => ("handshake", "authentication timed out".to_owned()),
-            HandshakeError::Protocol(ended) => {
-                if matches!(ended, StreamError::Frame(_)) {
+            HandshakeError::Protocol(stream_error) => {
+                if matches!(stream_error, StreamError::Frame(_)) {
                     metric::FRAMES_REFUSED.add(1);
                 }
-                ("handshake", ended.diagnose(None).text)
+                ("handshake", stream_error.diagnose(None).text)
             }
         };
-        count_refused(label);
+        count_rejected_connection(label);
         tracing::debug!(%peer, reason, "connection refused");
-        if matches!(rejected, HandshakeError::Refused(_) | HandshakeError::Unauthenticated(_)) {
+        if matches!(error, HandshakeError::Refused(_) | HandshakeError::Unauthenticated(_)) {
             self.rate_limiter.record_failure(peer.ip());
             self.rate_limiter.record_rejection(peer.ip(), reason);
         } else if self.encryption.is_some()
             && matches!(
-                rejected,
+                error,
                 HandshakeError::RateLimited | HandshakeError::Evicted | HandshakeError::TimedOut
             )
         {
@@ -370,7 +370,7 @@ impl TcpServer {
 
     /// Serves a peer until the connection ends, and logs the reason.
     async fn serve_and_log(self: &Arc<Self>, accepted: AcceptedPeer, peer: SocketAddr) {
-        let _counted = ConnectionGaugeGuard::new();
+        let _gauge_guard = ConnectionGaugeGuard::new();
         let lane = accepted.hello.lane;
         match self.serve(accepted).await {
             StreamError::Closed => {}
@@ -386,12 +386,12 @@ impl TcpServer {
     async fn serve(self: &Arc<Self>, accepted: AcceptedPeer) -> StreamError {
         let AcceptedPeer { hello, client, principal, mut reader, mut writer, revoked } = accepted;
         let AcceptedHello { from, lane, permit: _permit } = hello;
-        reader.limit = match lane {
+        reader.frame_bytes_max = match lane {
             Lane::Client => self.client_frame_bytes_max,
             Lane::Control | Lane::Log | Lane::Snapshot => FRAME_BYTES_MAX,
         };
         let replies = Arc::new(ReplyQueue::default());
-        let slots = Arc::new(Semaphore::new(SLOTS as usize));
+        let slots = Arc::new(Semaphore::new(SLOTS_PER_CONNECTION as usize));
         let ticket = self.sequencer.register(from, lane);
         let connection = InboundConnection {
             lane,
@@ -403,8 +403,8 @@ impl TcpServer {
         };
         tokio::select! {
             biased;
-            Err(ended) = self.read_requests(&connection, &mut reader) => ended,
-            ended = write_replies(&replies, &connection.slots, &mut writer) => ended,
+            Err(error) = self.read_requests(&connection, &mut reader) => error,
+            error = write_replies(&replies, &connection.slots, &mut writer) => error,
             () = revoked => StreamError::Other("the peer's credentials are no longer valid"),
             else => StreamError::Closed,
         }
@@ -433,7 +433,7 @@ impl TcpServer {
             match TokioRuntime::timeout(IDLE_TIMEOUT, reader.fill()).await {
                 Ok(filled) => filled?,
                 // All slots are free, so no request is in flight.
-                Err(_) if connection.slots.available_permits() == SLOTS as usize => {
+                Err(_) if connection.slots.available_permits() == SLOTS_PER_CONNECTION as usize => {
                     return Err(StreamError::Other("idle timeout"));
                 }
                 Err(_) => {}
@@ -453,19 +453,19 @@ impl TcpServer {
         let read_only =
             matches!(connection.client, Some(ClientAuth { rights: Some(Rights::Read), .. }));
         let mut batch =
-            RequestBatch { arrived: Instant::now(), requests: Vec::new(), bytes: 0, read_only };
+            RequestBatch { arrived_at: Instant::now(), requests: Vec::new(), bytes: 0, read_only };
         let audit_writes = audit::writes_enabled();
         loop {
             let mut frame = match reader.next_buffered() {
                 Ok(Some(frame)) => frame,
-                last => {
+                no_frame => {
                     self.dispatch(&mut batch);
-                    return last.map(drop);
+                    return no_frame.map(drop);
                 }
             };
-            let batchable =
+            let is_batchable =
                 connection.lane == Lane::Client && self.service.shares(frame.message.kind);
-            if !batchable || !batch.can_add(&frame.message) {
+            if !is_batchable || !batch.can_add(&frame.message) {
                 self.dispatch(&mut batch);
             }
             let slots =
@@ -490,14 +490,14 @@ impl TcpServer {
                     .zip(required)
                     .and_then(|(granted, required)| granted.denial_reason(required))
                 {
-                    let refused = Error::refused(ErrorCode::Forbidden, reason);
-                    let message = rpc::reply::<()>(frame.message.request, &Err(refused));
-                    let other = if is_write { "write" } else { frame.message.kind.name() };
+                    let error = Error::refused(ErrorCode::Forbidden, reason);
+                    let message = rpc::reply::<()>(frame.message.request, &Err(error));
+                    let request_kind = if is_write { "write" } else { frame.message.kind.name() };
                     self.denials.record(
                         &connection.principal,
-                        admin_op.unwrap_or_else(|| other.to_owned()),
+                        admin_op.unwrap_or_else(|| request_kind.to_owned()),
                     );
-                    connection.replies.push(QueuedReply { call: frame.call, message, slots });
+                    connection.replies.push(QueuedReply { call_id: frame.call_id, message, slots });
                     continue;
                 }
                 if is_write && audit_writes && !is_reencode {
@@ -529,8 +529,8 @@ impl TcpServer {
             }
             Lane::Client => {
                 let permits = match connection.client {
-                    Some(_) => &self.client_requests,
-                    None => &self.member_requests,
+                    Some(_) => &self.client_request_permits,
+                    None => &self.member_request_permits,
                 };
                 match Arc::clone(permits).try_acquire_owned() {
                     Ok(permit) => Ok(Some(permit)),
@@ -547,16 +547,16 @@ impl TcpServer {
     fn dispatch(self: &Arc<Self>, batch: &mut RequestBatch) {
         let mut requests = mem::take(&mut batch.requests);
         batch.bytes = 0;
-        let waited = batch.arrived.elapsed();
+        let waited = batch.arrived_at.elapsed();
         for request in &mut requests {
             request.remaining = request.remaining.saturating_sub(waited);
         }
         let service = Arc::clone(&self.service);
         if requests.len() > 1 {
             self.tasks.spawn(async move { service.serve_together(requests).await });
-        } else if let Some(Request { message, remaining, answer }) = requests.pop() {
+        } else if let Some(Request { message, remaining, answer: respond }) = requests.pop() {
             let serve = if batch.read_only { Service::serve_read_only } else { Service::serve };
-            self.tasks.spawn(async move { answer(serve(&*service, message, remaining).await) });
+            self.tasks.spawn(async move { respond(serve(&*service, message, remaining).await) });
         }
     }
 }
@@ -580,11 +580,11 @@ impl RequestBatch {
         slots: OwnedSemaphorePermit,
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let Frame { call, remaining, message } = frame;
+        let Frame { call_id, remaining, message } = frame;
         let replies = Arc::clone(&connection.replies);
-        let (kind, request) = (message.kind, message.request);
+        let (kind, request_id) = (message.kind, message.request);
         let audited = audited.map(|audited| (audited, Arc::clone(&connection.principal)));
-        let answer = move |mut message: Message| {
+        let respond = move |mut message: Message| {
             drop(permit);
             if let Some((audited, principal)) = audited {
                 principal.log_outcome(&audited, &message);
@@ -596,13 +596,13 @@ impl RequestBatch {
                     "a reply exceeds the message size limit, so the caller receives an error \
                      instead (`bytes` is the size of the reply)"
                 );
-                message = rpc::oversized_reply_error(kind, request);
+                message = rpc::oversized_reply_error(kind, request_id);
             }
             // If the connection has closed, the caller already treats the request as lost.
-            replies.push(QueuedReply { call, message, slots });
+            replies.push(QueuedReply { call_id, message, slots });
         };
         self.bytes += message.body.len();
-        self.requests.push(Request { message, remaining, answer: Box::new(answer) });
+        self.requests.push(Request { message, remaining, answer: Box::new(respond) });
     }
 }
 
@@ -615,22 +615,24 @@ where
     R: AsyncRead + Unpin + Send,
 {
     let skipped = TokioRuntime::timeout(IDLE_TIMEOUT, reader.skip_frame()).await;
-    let Frame { call, message, .. } = skipped
+    let Frame { call_id, message, .. } = skipped
         .map_err(|_elapsed| StreamError::Other("timed out receiving an oversized request"))??;
     let slots = Arc::clone(&connection.slots).acquire_owned().await;
     let slots = slots.map_err(|_closed| StreamError::Closed)?;
     let error = Error::TooLarge("the request exceeds the node's Config::command_bytes_max".into());
     let message = rpc::reply::<()>(message.request, &Err(error));
-    connection.replies.push(QueuedReply { call, message, slots });
+    connection.replies.push(QueuedReply { call_id, message, slots });
     Ok(())
 }
 
 /// The slots that a request takes.
 fn slots_needed(frame: &Frame) -> u32 {
-    u32::try_from(frame.message.body.len() / SLOT_BYTES + 1).unwrap_or(SLOTS).min(SLOTS)
+    u32::try_from(frame.message.body.len() / SLOT_BYTES + 1)
+        .unwrap_or(SLOTS_PER_CONNECTION)
+        .min(SLOTS_PER_CONNECTION)
 }
 
-fn count_refused(reason: &'static str) {
+fn count_rejected_connection(reason: &'static str) {
     metric::CONNECTIONS_REFUSED.add_labelled(&[("reason", reason)], 1);
 }
 

@@ -46,7 +46,7 @@ const TLS_ALERT: usize = 0x0315;
 const TLS_HANDSHAKE: usize = 0x0316;
 
 /// The first bytes of an HTTP response, interpreted as a frame length.
-const HTTP: usize = u32::from_le_bytes(*b"HTTP") as usize;
+const HTTP_PREFIX: usize = u32::from_le_bytes(*b"HTTP") as usize;
 
 impl StreamError {
     /// Classifies a handshake that ended with this error. If the peer speaks HTTP or TLS, its first
@@ -58,7 +58,7 @@ impl StreamError {
             Self::Io(error) => encryption.and_then(|tls| tls.explain(error)).unwrap_or_else(|| {
                 with_code(if is_hang_up(error) { ErrorCode::HungUp } else { ErrorCode::Unknown })
             }),
-            Self::Frame(FrameError::Length { found: HTTP, .. }) => {
+            Self::Frame(FrameError::Length { found: HTTP_PREFIX, .. }) => {
                 ErrorCode::NotANode.because("an HTTP server answers there, not a node")
             }
             Self::Frame(FrameError::Length { found, .. }) => match found & 0xffff {
@@ -85,17 +85,17 @@ pub(super) struct FrameReader<R> {
     inner: R,
     buffer: BytesMut,
     /// Longest frame accepted.
-    pub(super) limit: usize,
+    pub(super) frame_bytes_max: usize,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(super) fn new(inner: R, limit: usize) -> Self {
-        Self { inner, buffer: BytesMut::new(), limit }
+        Self { inner, buffer: BytesMut::new(), frame_bytes_max: limit }
     }
 
     /// The next frame if it has arrived already.
     pub(super) fn next_buffered(&mut self) -> Result<Option<Frame>, StreamError> {
-        Ok(wire::read_frame(&mut self.buffer, self.limit)?)
+        Ok(wire::read_frame(&mut self.buffer, self.frame_bytes_max)?)
     }
 
     /// Discards the body of the next frame, which is oversized, and returns its header.
@@ -116,7 +116,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads more bytes into the buffer.
     pub(super) async fn fill(&mut self) -> Result<(), StreamError> {
-        self.buffer.reserve(READ_BYTES.min(self.limit));
+        self.buffer.reserve(READ_BYTES.min(self.frame_bytes_max));
         let count = match self.inner.read_buf(&mut self.buffer).await {
             // The peer closed a TLS stream without `close_notify`.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
@@ -138,13 +138,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 }
 
 /// Writes a batch and empties it.
-pub(super) async fn write_batch<W>(to: &mut W, batch: &mut Vec<u8>) -> Result<(), StreamError>
+pub(super) async fn write_batch<W>(writer: &mut W, batch: &mut Vec<u8>) -> Result<(), StreamError>
 where
     W: AsyncWrite + Unpin + Send,
 {
     let mut rest = &batch[..];
     while !rest.is_empty() {
-        let Ok(count) = TokioRuntime::timeout(WRITE_STALL_TIMEOUT, to.write(rest)).await else {
+        let Ok(count) = TokioRuntime::timeout(WRITE_STALL_TIMEOUT, writer.write(rest)).await else {
             return Err(StreamError::Other("the other side has stopped reading"));
         };
         match count? {
@@ -153,7 +153,7 @@ where
         }
     }
     // TLS buffers the last bytes until the stream is flushed.
-    match TokioRuntime::timeout(WRITE_STALL_TIMEOUT, to.flush()).await {
+    match TokioRuntime::timeout(WRITE_STALL_TIMEOUT, writer.flush()).await {
         Ok(flushed) => flushed?,
         Err(_) => return Err(StreamError::Other("the other side has stopped reading")),
     }

@@ -18,11 +18,11 @@ use crate::runtime::{BoxFuture, Spawner};
 
 #[derive(Debug, Default)]
 pub(super) struct TaskGroup {
-    alive: AtomicUsize,
+    live_count: AtomicUsize,
     stopping: AtomicBool,
-    stop: Notify,
+    stop_signal: Notify,
     /// Notified when the last task ends.
-    ended: Notify,
+    all_ended: Notify,
     /// Keeps tasks on the node's runtime, even if they are spawned from another one.
     spawner: Spawner,
 }
@@ -37,16 +37,16 @@ impl TaskGroup {
 
     /// Not generic, so that it is compiled once.
     fn spawn_boxed(self: &Arc<Self>, task: BoxFuture<'static, ()>) {
-        self.alive.fetch_add(1, SeqCst);
-        let alive = LiveTaskGuard(Arc::clone(self));
+        self.live_count.fetch_add(1, SeqCst);
+        let guard = LiveTaskGuard(Arc::clone(self));
         self.spawner.spawn(async move {
             tokio::select! {
                 biased;
-                () = alive.0.stopped() => {}
+                () = guard.0.stopped() => {}
                 () = task => {}
             }
             // `select!` has dropped the task, so its resources are released before the count drops.
-            drop(alive);
+            drop(guard);
         });
     }
 
@@ -57,24 +57,24 @@ impl TaskGroup {
 
     pub(super) fn stop(&self) {
         self.stopping.store(true, SeqCst);
-        self.stop.notify_waiters();
+        self.stop_signal.notify_waiters();
     }
 
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(SeqCst)
     }
 
-    pub(super) fn alive(&self) -> usize {
-        self.alive.load(SeqCst)
+    pub(super) fn live_count(&self) -> usize {
+        self.live_count.load(SeqCst)
     }
 
     /// Waits until no task is left.
     pub(super) async fn join(&self) {
         loop {
-            let mut ended = pin!(self.ended.notified());
+            let mut ended = pin!(self.all_ended.notified());
             // Register before checking, so that a notification in between is not missed.
             ended.as_mut().enable();
-            if self.alive() == 0 {
+            if self.live_count() == 0 {
                 return;
             }
             ended.await;
@@ -83,7 +83,7 @@ impl TaskGroup {
 
     /// Completes once the group is told to stop.
     async fn stopped(&self) {
-        let mut stop = pin!(self.stop.notified());
+        let mut stop = pin!(self.stop_signal.notified());
         stop.as_mut().enable();
         if !self.is_stopping() {
             stop.await;
@@ -93,8 +93,8 @@ impl TaskGroup {
 
 impl Drop for LiveTaskGuard {
     fn drop(&mut self) {
-        if self.0.alive.fetch_sub(1, SeqCst) == 1 {
-            self.0.ended.notify_waiters();
+        if self.0.live_count.fetch_sub(1, SeqCst) == 1 {
+            self.0.all_ended.notify_waiters();
         }
     }
 }

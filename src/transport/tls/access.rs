@@ -19,7 +19,7 @@ pub(super) struct AccessList {
     granted: BTreeMap<String, Rights>,
     /// The names that were granted different rights by several calls.
     conflicts: BTreeSet<String>,
-    refused: BTreeSet<String>,
+    denied: BTreeSet<String>,
     /// The rights of a client without a grant. `None` rejects such clients.
     pub(super) default_rights: Option<Rights>,
 }
@@ -29,7 +29,7 @@ impl Default for AccessList {
         Self {
             granted: BTreeMap::new(),
             conflicts: BTreeSet::new(),
-            refused: BTreeSet::new(),
+            denied: BTreeSet::new(),
             default_rights: Some(Rights::Write),
         }
     }
@@ -43,8 +43,8 @@ impl AccessList {
         }
     }
 
-    pub(super) fn refuse(&mut self, name: &str) {
-        self.refused.insert(normalize(name));
+    pub(super) fn deny(&mut self, name: &str) {
+        self.denied.insert(normalize(name));
     }
 
     /// Returns the rights of a client. Check [`refused`](Self::refused) first.
@@ -53,17 +53,17 @@ impl AccessList {
     }
 
     /// Returns the first of `names` that is on the deny list.
-    pub(super) fn refused(&self, names: &[String]) -> Option<String> {
-        names.iter().find(|name| self.refused.contains(&normalize(name))).cloned()
+    pub(super) fn find_denied(&self, names: &[String]) -> Option<String> {
+        names.iter().find(|name| self.denied.contains(&normalize(name))).cloned()
     }
 
-    pub(super) fn has_refusals(&self) -> bool {
-        !self.refused.is_empty()
+    pub(super) fn has_deny_list(&self) -> bool {
+        !self.denied.is_empty()
     }
 
     /// Returns the names whose grant has no effect, because they are also refused.
     pub(super) fn overridden_grants(&self) -> impl Iterator<Item = &String> {
-        self.granted.keys().filter(|name| self.refused.contains(*name))
+        self.granted.keys().filter(|name| self.denied.contains(*name))
     }
 
     /// Returns the names that have conflicting grants, each with the rights of its last grant.
@@ -73,7 +73,7 @@ impl AccessList {
 
     /// Returns a configured name that cannot appear in a certificate.
     pub(super) fn invalid_name(&self) -> Option<&String> {
-        self.granted.keys().chain(&self.refused).find(|name| !is_valid(name))
+        self.granted.keys().chain(&self.denied).find(|name| !is_valid_dns_name(name))
     }
 }
 
@@ -83,7 +83,7 @@ fn normalize(name: &str) -> String {
 }
 
 /// Whether `name` is a DNS name, optionally with a leading `*.`.
-fn is_valid(name: &str) -> bool {
+fn is_valid_dns_name(name: &str) -> bool {
     let domain = match name.split_once('.') {
         Some(("*", domain)) => domain,
         _ => name,

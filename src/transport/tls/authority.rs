@@ -50,7 +50,7 @@ pub(super) struct CaKeys {
     /// The CA key that signs this endpoint's certificate.
     signing_key: Option<(CaRole, Seed)>,
     /// The trusted CA keys, by index into [`CA_ROLES`].
-    authorities: BTreeMap<usize, Vec<CaPublicKey>>,
+    trusted_keys: BTreeMap<usize, Vec<CaPublicKey>>,
 }
 
 impl CaKeys {
@@ -58,7 +58,7 @@ impl CaKeys {
     pub(super) fn add_secret(&mut self, secret: &[u8]) -> Result<(), String> {
         for (index, role) in CA_ROLES.into_iter().enumerate() {
             let seed = derive_seed(secret, role)?;
-            self.authorities.entry(index).or_default().push(public_key(&seed)?);
+            self.trusted_keys.entry(index).or_default().push(public_key(&seed)?);
             self.signing_key.get_or_insert((role, seed));
         }
         Ok(())
@@ -66,9 +66,14 @@ impl CaKeys {
 
     /// Adds a client credential: the private key of its role's CA, and the public key of the
     /// members' CA. The first credential signs our certificate.
-    pub(super) fn add_credential(&mut self, rights: Rights, seed: Seed, members: CaPublicKey) {
+    pub(super) fn add_credential(
+        &mut self,
+        rights: Rights,
+        seed: Seed,
+        member_ca_key: CaPublicKey,
+    ) {
         self.signing_key.get_or_insert((CaRole::Client(rights), seed));
-        self.authorities.entry(0).or_default().push(members);
+        self.trusted_keys.entry(0).or_default().push(member_ca_key);
     }
 }
 
@@ -91,22 +96,22 @@ pub(super) fn public_key(seed: &Seed) -> Result<CaPublicKey, String> {
 pub(super) fn build_configs(keys: &CaKeys) -> Result<TlsConfigs, String> {
     let (role, seed) = keys.signing_key.as_ref().ok_or("there is no secret")?;
     let chain_and_key = issue_certificate(*role, seed).map_err(|error| error.to_string())?;
-    let roots = |index: usize| trust_anchors(CA_ROLES[index], &keys.authorities[&index]);
+    let roots = |index: usize| trust_anchors(CA_ROLES[index], &keys.trusted_keys[&index]);
     // Only members accept connections. Outbound connections trust only the members' CA (index 0).
-    let callers = match role {
+    let inbound_roots = match role {
         CaRole::Member => {
             (0..CA_ROLES.len()).map(|index| (CA_ROLES[index], roots(index))).collect()
         }
-        CaRole::Client(_) | CaRole::Anyone => Vec::new(),
+        CaRole::Client(_) | CaRole::External => Vec::new(),
     };
-    TlsConfigs::new(chain_and_key, roots(0), callers, Some(MEMBER_DNS_NAME))
+    TlsConfigs::new(chain_and_key, roots(0), inbound_roots, Some(MEMBER_DNS_NAME))
         .map_err(|unusable| unusable.to_string())
 }
 
 /// Returns the name of a role's CA. Keys are derived from it, so it must never change.
 fn ca_name(role: CaRole) -> &'static str {
     match role {
-        CaRole::Member | CaRole::Anyone => "sixbells members",
+        CaRole::Member | CaRole::External => "sixbells members",
         CaRole::Client(Rights::Administer) => "sixbells administrators",
         CaRole::Client(Rights::Write) => "sixbells writers",
         CaRole::Client(Rights::Read) => "sixbells readers",
@@ -118,16 +123,16 @@ pub(super) fn issue_certificate(
     role: CaRole,
     seed: &Seed,
 ) -> Result<(CertChain, PrivateKeyDer<'static>), rcgen::Error> {
-    let mut authority = CertificateParams::default();
-    authority.distinguished_name = DistinguishedName::new();
-    authority.distinguished_name.push(DnType::CommonName, ca_name(role));
+    let mut ca_params = CertificateParams::default();
+    ca_params.distinguished_name = DistinguishedName::new();
+    ca_params.distinguished_name.push(DnType::CommonName, ca_name(role));
     let signer = PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], seed].concat());
     let signer = KeyPair::from_pkcs8_der_and_sign_algo(&signer, &PKCS_ED25519)?;
     let mut params = CertificateParams::new(vec![MEMBER_DNS_NAME.to_owned()])?;
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = date_time_ymd(9999, 12, 31);
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
-    let leaf = params.signed_by(&key, &Issuer::new(authority, signer))?;
+    let leaf = params.signed_by(&key, &Issuer::new(ca_params, signer))?;
     Ok((vec![leaf.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
 }
 

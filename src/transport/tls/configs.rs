@@ -49,7 +49,7 @@ pub(super) enum CaRole {
     Client(Rights),
     /// An operator-supplied CA, which issues for both members and clients. The names in a
     /// certificate distinguish them.
-    Anyone,
+    External,
 }
 
 /// An endpoint's own certificate, and the CAs that it trusts.
@@ -68,16 +68,16 @@ pub(super) struct TlsConfigs {
 }
 
 impl TlsConfigs {
-    /// `members` holds the CAs for outbound connections, and `callers` those for inbound ones. If
-    /// `callers` is empty, this endpoint accepts no connections.
+    /// `outbound_trust` holds the CAs for outbound connections, and `inbound_roots` those for inbound ones. If
+    /// `inbound_roots` is empty, this endpoint accepts no connections.
     pub(super) fn new(
         (mut chain, key): (CertChain, PrivateKeyDer<'static>),
-        members: RootCertStore,
-        callers: Vec<(CaRole, RootCertStore)>,
+        outbound_trust: RootCertStore,
+        inbound_roots: Vec<(CaRole, RootCertStore)>,
         server_name: Option<&'static str>,
     ) -> Result<Self, TlsConfigError> {
         let signer = provider().key_provider.load_private_key(key.clone_key());
-        let signer = signer.map_err(|_unknown| TlsConfigError::Key)?;
+        let signer = signer.map_err(|_unknown| TlsConfigError::InvalidKey)?;
         // rustls needs the leaf first, but a file may list the chain in any order.
         let matches_key = |cert: &CertificateDer<'static>| {
             CertifiedKey::new(vec![cert.clone()], signer.clone()).keys_match().is_ok()
@@ -90,31 +90,33 @@ impl TlsConfigs {
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
             verifier.build().map_err(|error| TlsConfigError::Certificate(error.to_string()))
         };
-        let members = WebPkiServerVerifier::builder_with_provider(Arc::new(members), provider());
-        let members =
-            members.build().map_err(|error| TlsConfigError::Certificate(error.to_string()))?;
+        let outbound_trust =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(outbound_trust), provider());
+        let outbound_trust = outbound_trust
+            .build()
+            .map_err(|error| TlsConfigError::Certificate(error.to_string()))?;
         let mut client = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
-            .with_webpki_verifier(members.clone())
+            .with_webpki_verifier(outbound_trust.clone())
             .with_client_auth_cert(chain.clone(), key.clone_key())?;
         let own = chain.clone();
         client.resumption = Resumption::disabled();
-        let mut all = RootCertStore::empty();
-        for (_, roots) in &callers {
-            all.roots.extend(roots.roots.iter().cloned());
+        let mut all_inbound_roots = RootCertStore::empty();
+        for (_, roots) in &inbound_roots {
+            all_inbound_roots.roots.extend(roots.roots.iter().cloned());
         }
-        let server = match callers.is_empty() {
+        let server = match inbound_roots.is_empty() {
             true => None,
             false => {
                 let mut server = ServerConfig::builder_with_provider(provider())
                     .with_protocol_versions(&[&TLS13])?
-                    .with_client_cert_verifier(verifier(all)?)
+                    .with_client_cert_verifier(verifier(all_inbound_roots)?)
                     .with_single_cert(chain, key)?;
                 server.send_tls13_tickets = 0;
                 Some(Arc::new(server))
             }
         };
-        let client_verifiers = callers
+        let client_verifiers = inbound_roots
             .into_iter()
             .map(|(role, roots)| Ok::<_, TlsConfigError>((role, verifier(roots)?)));
         let client_verifiers = client_verifiers.collect::<Result<_, _>>()?;
@@ -123,7 +125,7 @@ impl TlsConfigs {
             server,
             server_name,
             client_verifiers,
-            server_verifier: members,
+            server_verifier: outbound_trust,
             local_chain: own,
         })
     }
@@ -166,22 +168,22 @@ impl TlsConfigs {
     /// Returns the validity period of this endpoint's chain, as Unix times. `None` if the chain is
     /// not valid now, or is derived from a secret and so never expires.
     pub(super) fn validity(&self) -> Option<Range<Duration>> {
-        let (None, [leaf, rest @ ..]) = (self.server_name, &self.local_chain[..]) else {
+        let (None, [leaf, intermediates @ ..]) = (self.server_name, &self.local_chain[..]) else {
             return None;
         };
         let is_valid_at = |at: Duration| {
             let at = UnixTime::since_unix_epoch(at);
             self.client_verifiers
                 .iter()
-                .any(|(_, verifier)| verifier.verify_client_cert(leaf, rest, at).is_ok())
+                .any(|(_, verifier)| verifier.verify_client_cert(leaf, intermediates, at).is_ok())
         };
         // rustls does not expose a certificate's dates, so find them by binary search.
-        let bisect = |mut good: Duration, mut bad: Duration| {
-            while good.abs_diff(bad) > Duration::from_secs(1) {
-                let middle = (good + bad) / 2;
-                *if is_valid_at(middle) { &mut good } else { &mut bad } = middle;
+        let bisect = |mut valid_at: Duration, mut invalid_at: Duration| {
+            while valid_at.abs_diff(invalid_at) > Duration::from_secs(1) {
+                let middle = (valid_at + invalid_at) / 2;
+                *if is_valid_at(middle) { &mut valid_at } else { &mut invalid_at } = middle;
             }
-            good
+            valid_at
         };
         let now = TokioRuntime::wall();
         is_valid_at(now).then(|| bisect(now, Duration::ZERO)..bisect(now, VALIDITY_END_MAX))
@@ -189,10 +191,11 @@ impl TlsConfigs {
 
     /// Describes this endpoint's certificate if it has expired or is not valid yet.
     pub(super) fn validity_problem(&self) -> Option<&'static str> {
-        let [leaf, rest @ ..] = &self.local_chain[..] else { return None };
+        let [leaf, intermediates @ ..] = &self.local_chain[..] else { return None };
         // Any name works, because rustls checks the validity period before the name.
         let name = ServerName::try_from("anybody").ok()?;
-        let verified = self.server_verifier.verify_server_cert(leaf, rest, &name, &[], now());
+        let verified =
+            self.server_verifier.verify_server_cert(leaf, intermediates, &name, &[], now());
         verified.err().as_ref().and_then(errors::validity_problem)
     }
 
@@ -203,10 +206,12 @@ impl TlsConfigs {
         chain: &CertChain,
         access: &AccessList,
     ) -> Result<PeerIdentity, String> {
-        let [leaf, rest @ ..] = &chain[..] else { return Err(errors::NO_CERTIFICATE.into()) };
+        let [leaf, intermediates @ ..] = &chain[..] else {
+            return Err(errors::NO_CERTIFICATE.into());
+        };
         let mut reason = String::new();
-        for (role, authority) in &self.client_verifiers {
-            match authority.verify_client_cert(leaf, rest, now()) {
+        for (role, verifier) in &self.client_verifiers {
+            match verifier.verify_client_cert(leaf, intermediates, now()) {
                 Ok(_) => return peer_identity(*role, leaf, access),
                 Err(error) => reason = errors::explain_verification(&error, self.trust_model()),
             }
@@ -221,7 +226,7 @@ impl TlsConfigs {
         access: &AccessList,
     ) -> Result<PeerIdentity, String> {
         let leaf = chain.first().ok_or(errors::NO_CERTIFICATE)?;
-        let role = if self.server_name.is_some() { CaRole::Member } else { CaRole::Anyone };
+        let role = if self.server_name.is_some() { CaRole::Member } else { CaRole::External };
         peer_identity(role, leaf, access)
     }
 
@@ -231,8 +236,11 @@ impl TlsConfigs {
         chain: &CertChain,
         name: &ServerName<'_>,
     ) -> Result<(), String> {
-        let [leaf, rest @ ..] = &chain[..] else { return Err(errors::NO_CERTIFICATE.into()) };
-        let verified = self.server_verifier.verify_server_cert(leaf, rest, name, &[], now());
+        let [leaf, intermediates @ ..] = &chain[..] else {
+            return Err(errors::NO_CERTIFICATE.into());
+        };
+        let verified =
+            self.server_verifier.verify_server_cert(leaf, intermediates, name, &[], now());
         verified.map(drop).map_err(|error| errors::explain_verification(&error, self.trust_model()))
     }
 }
@@ -247,25 +255,25 @@ fn peer_identity(
     leaf: &CertificateDer<'_>,
     access: &AccessList,
 ) -> Result<PeerIdentity, String> {
-    let (members, rights, name) = match role {
+    let (member_scope, rights, name) = match role {
         CaRole::Member => (MemberScope::All, Some(Rights::Administer), None),
         CaRole::Client(rights) => (MemberScope::None, Some(rights), None),
-        CaRole::Anyone => {
+        CaRole::External => {
             let names = dns_names(leaf)?;
-            let first = names.first().cloned();
-            if let refused @ Some(_) = access.refused(&names) {
+            let first_name = names.first().cloned();
+            if let denied_name @ Some(_) = access.find_denied(&names) {
                 return Ok(PeerIdentity {
-                    members: MemberScope::None,
+                    member_scope: MemberScope::None,
                     rights: None,
-                    name: first,
-                    denied_name: refused,
+                    name: first_name,
+                    denied_name,
                 });
             }
-            let rights = access.rights(first.as_deref());
-            (MemberScope::Named(names), rights, first)
+            let rights = access.rights(first_name.as_deref());
+            (MemberScope::Named(names), rights, first_name)
         }
     };
-    Ok(PeerIdentity { members, rights, name, denied_name: None })
+    Ok(PeerIdentity { member_scope, rights, name, denied_name: None })
 }
 
 /// The DNS names in a certificate.

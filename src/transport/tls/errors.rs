@@ -116,7 +116,7 @@ pub(super) enum TlsConfigError {
     #[error("the private key does not match the certificate")]
     KeyMismatch,
     #[error("the private key is corrupt or of an unsupported type; use {SUPPORTED_KEYS}")]
-    Key,
+    InvalidKey,
     #[error("{0}")]
     Certificate(String),
 }
@@ -212,10 +212,10 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
 }
 
 /// Explains a handshake failure that is not a certificate problem, such as a closed connection.
-fn explain_io_error(error: &io::Error, who: &str) -> CodedError {
+fn explain_io_error(error: &io::Error, peer_name: &str) -> CodedError {
     match is_hang_up(error) {
         true => ErrorCode::HungUp.because(format!(
-            "{who} ended the TLS handshake; it may be overloaded, or may not use TLS"
+            "{peer_name} ended the TLS handshake; it may be overloaded, or may not use TLS"
         )),
         false => ErrorCode::Unknown.because(error.to_string()),
     }

@@ -31,12 +31,12 @@ pub(super) fn read_error(path: &Path, error: &io::Error) -> String {
         part.split(|c: char| !c.is_ascii_hexdigit()).any(|run| run.len() >= SECRET_DIGITS)
     };
     // The name of an existing directory is no secret, even if it contains a hash.
-    let unknown = match (path.parent(), path.file_name()) {
+    let suspect_part = match (path.parent(), path.file_name()) {
         (Some(dir), Some(file)) if dir.is_dir() => file.to_string_lossy(),
         _ => name.clone(),
     };
     // A PEM document starts with dashes, or with "LS0tLS" if it is encoded in base64.
-    if has_secret(&unknown) || name.contains("-----BEGIN") || name.starts_with("LS0tLS") {
+    if has_secret(&suspect_part) || name.contains("-----BEGIN") || name.starts_with("LS0tLS") {
         return format!(
             "expected a file name, but the value looks like a secret or key, so it is not shown. \
              Store the value in a file, and pass the name of that file. Opening the value as a \
@@ -82,10 +82,11 @@ pub(super) fn build_configs(files: &[Vec<u8>], names: [&Path; 3]) -> Result<TlsC
     }
     let chain = parse_certificates(certificate);
     let chain = chain.map_err(|reason| format!("{certificate_name}: {reason}"))?;
-    let configs = TlsConfigs::new((chain, key), roots.clone(), vec![(CaRole::Anyone, roots)], None);
+    let configs =
+        TlsConfigs::new((chain, key), roots.clone(), vec![(CaRole::External, roots)], None);
     configs.map_err(|reason| match reason {
         TlsConfigError::KeyMismatch => format!("{key_name}: {reason} in {certificate_name}"),
-        TlsConfigError::Key => format!("{key_name}: {reason}"),
+        TlsConfigError::InvalidKey => format!("{key_name}: {reason}"),
         TlsConfigError::Certificate(_) => format!("{certificate_name}: {reason}"),
     })
 }

@@ -48,12 +48,12 @@ pub(super) fn to_pem(label: &str, der: &[u8]) -> String {
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::new();
-    for three in bytes.chunks(3) {
-        let bits = three.iter().fold(0, |bits, byte| bits << 8 | u32::from(*byte));
-        let bits = bits << (8 * (3 - three.len()));
-        for at in 0..4 {
-            let digit = bits >> (18 - 6 * at) & 63;
-            text.push(if at <= three.len() { DIGITS[digit as usize] as char } else { '=' });
+    for chunk in bytes.chunks(3) {
+        let bits = chunk.iter().fold(0, |bits, byte| bits << 8 | u32::from(*byte));
+        let bits = bits << (8 * (3 - chunk.len()));
+        for index in 0..4 {
+            let digit = bits >> (18 - 6 * index) & 63;
+            text.push(if index <= chunk.len() { DIGITS[digit as usize] as char } else { '=' });
         }
     }
     text

@@ -107,12 +107,12 @@ struct TlsState {
     /// The validity period of the active certificate, as Unix times.
     validity: Option<Range<Duration>>,
     /// The name that a node needs in its certificate; `None` for a client.
-    member: Option<String>,
+    member_name: Option<String>,
     /// The host at which peers reach this node, if known.
     host: Option<String>,
     /// Whether any certificate so far covered `host`. If none did, peers probably use another name,
     /// so the mismatch is only logged and not reported in the status.
-    had_host: bool,
+    ever_covered_host: bool,
     /// Whether the active certificate does not cover `host`.
     lacks_host: bool,
 }
@@ -120,13 +120,13 @@ struct TlsState {
 impl TlsState {
     /// Updates the expiry metric and the host warning for a newly activated certificate.
     fn on_certificate_loaded(&mut self, source: &CredentialSource) {
-        if let Some(validity) = self.validity.as_ref().filter(|_| self.member.is_some()) {
+        if let Some(validity) = self.validity.as_ref().filter(|_| self.member_name.is_some()) {
             metric::CERTIFICATE_EXPIRY.set(validity.end.as_secs_f64());
         }
         // Only a warning, because peers may reach the node under another name.
         if let Some((configs, host)) = self.configs.as_ref().zip(self.host.as_ref()) {
             self.lacks_host = configs.lacks_host(host);
-            self.had_host |= !self.lacks_host;
+            self.ever_covered_host |= !self.lacks_host;
         }
         self.host_warning(source).inspect(|warning| tracing::warn!("{warning}"));
     }
@@ -206,7 +206,7 @@ impl Tls {
     /// set it on the clients too. It has no effect with a [`Secret`].
     #[doc(alias("deny", "revoke", "denylist"))]
     pub fn refuse(mut self, name: impl Into<String>) -> Self {
-        self.access.refuse(&name.into());
+        self.access.deny(&name.into());
         self
     }
 
@@ -235,24 +235,24 @@ impl Tls {
 
     /// Returns the active configuration, after reloading the files if a reload is due.
     async fn reload_if_due(&self) -> Result<Arc<TlsConfigs>, String> {
-        let (configs, contents, member) = {
+        let (configs, contents, member_name) = {
             let mut state = self.state();
-            let due = state.last_reload.is_none_or(|reload| reload.elapsed() >= RELOAD_INTERVAL);
+            let is_due = state.last_reload.is_none_or(|reload| reload.elapsed() >= RELOAD_INTERVAL);
             let configs = state.configs.clone().ok_or("TLS is not initialized")?;
-            if !due {
+            if !is_due {
                 return Ok(configs);
             }
             state.last_reload = Some(Instant::now());
-            (configs, state.contents.clone(), state.member.clone())
+            (configs, state.contents.clone(), state.member_name.clone())
         };
         let source = self.source.clone();
         let reload = TokioRuntime::blocking(move || {
-            let found = source.read()?;
-            if found == contents {
+            let new_contents = source.read()?;
+            if new_contents == contents {
                 return Ok(None);
             }
-            let new_configs = source.build_configs(&found, member.as_deref())?;
-            Ok(Some((new_configs.validity(), new_configs, found)))
+            let new_configs = source.build_configs(&new_contents, member_name.as_deref())?;
+            Ok(Some((new_configs.validity(), new_configs, new_contents)))
         });
         match reload.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(None) => {
@@ -283,16 +283,18 @@ impl Tls {
     /// Completes once the peer is no longer trusted: its CA was removed, or its certificate
     /// expired.
     async fn wait_until_untrusted(self, is_trusted: impl Fn(&TlsConfigs) -> bool + Send) {
-        let (mut verified_at, mut last) = (Instant::now(), None);
+        let (mut verified_at, mut verified_configs) = (Instant::now(), None);
         loop {
             TokioRuntime::sleep(RELOAD_INTERVAL).await;
             let Ok(configs) = self.reload_if_due().await else { return };
-            let changed = last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &configs));
+            let changed = verified_configs
+                .as_ref()
+                .is_none_or(|verified_configs| !Arc::ptr_eq(verified_configs, &configs));
             if changed || verified_at.elapsed() >= REVERIFY_INTERVAL {
                 if !is_trusted(&configs) {
                     return;
                 }
-                (verified_at, last) = (Instant::now(), Some(configs));
+                (verified_at, verified_configs) = (Instant::now(), Some(configs));
             }
         }
     }
@@ -309,22 +311,22 @@ impl CredentialSource {
         }
     }
 
-    /// Builds a configuration from file contents. `member` is the name that a node's certificate
+    /// Builds a configuration from file contents. `member_name` is the name that a node's certificate
     /// must contain.
     fn build_configs(
         &self,
         contents: &[Vec<u8>],
-        member: Option<&str>,
+        member_name: Option<&str>,
     ) -> Result<TlsConfigs, String> {
-        let named = |reason| format!("{self}: {reason}");
+        let with_source = |reason| format!("{self}: {reason}");
         let configs = match self {
-            Self::Secret(_) => secret::build_configs(contents).map_err(named)?,
+            Self::Secret(_) => secret::build_configs(contents).map_err(with_source)?,
             Self::Files { certificate, key, authority } => {
                 files::warn_if_world_accessible(key);
                 files::build_configs(contents, [certificate, key, authority])?
             }
         };
-        member.map_or(Ok(()), |name| configs.check_member(name)).map_err(named)?;
+        member_name.map_or(Ok(()), |name| configs.check_member(name)).map_err(with_source)?;
         Ok(configs)
     }
 }
@@ -341,9 +343,9 @@ impl fmt::Display for CredentialSource {
 }
 
 impl Encryption for Tls {
-    fn open(&self, member: Option<String>) -> Result<(), StartError> {
-        let failed = |reason: String| StartError::Config(format!("TLS: {reason}"));
-        self.check_access().map_err(failed)?;
+    fn load_credentials(&self, member_name: Option<String>) -> Result<(), StartError> {
+        let config_error = |reason: String| StartError::Config(format!("TLS: {reason}"));
+        self.check_access().map_err(config_error)?;
         for name in self.access.overridden_grants() {
             tracing::warn!(
                 "the grant for {name} has no effect, because `Tls::refuse` overrides it; remove \
@@ -356,12 +358,19 @@ impl Encryption for Tls {
                  others; keep one `Tls::grant` call per name"
             );
         }
-        let contents = self.source.read().map_err(failed)?;
-        let configs = self.source.build_configs(&contents, member.as_deref()).map_err(failed)?;
+        let contents = self.source.read().map_err(config_error)?;
+        let configs =
+            self.source.build_configs(&contents, member_name.as_deref()).map_err(config_error)?;
         let (validity, last_reload) = (configs.validity(), Some(Instant::now()));
         let configs = Some(Arc::new(configs));
-        let mut state =
-            TlsState { configs, contents, last_reload, validity, member, ..TlsState::default() };
+        let mut state = TlsState {
+            configs,
+            contents,
+            last_reload,
+            validity,
+            member_name,
+            ..TlsState::default()
+        };
         state.on_certificate_loaded(&self.source);
         *self.state() = state;
         Ok(())
@@ -450,27 +459,28 @@ impl Encryption for Tls {
     fn warnings(&self) -> Vec<String> {
         let state = self.state();
         let expiry = state.validity.as_ref().and_then(|Range { start, end }| {
-            let left = end.saturating_sub(TokioRuntime::wall());
-            (left < ((*end - *start) / EXPIRY_WARNING_DIVISOR).min(EXPIRY_WARNING_MAX))
-                .then_some(left)
+            let remaining = end.saturating_sub(TokioRuntime::wall());
+            (remaining < ((*end - *start) / EXPIRY_WARNING_DIVISOR).min(EXPIRY_WARNING_MAX))
+                .then_some(remaining)
         });
-        let expiry = expiry.map(|left| match left.as_secs() / 60 {
-            0 if left.is_zero() => format!("{} has expired; renew it", self.source),
+        let expiry = expiry.map(|remaining| match remaining.as_secs() / 60 {
+            0 if remaining.is_zero() => format!("{} has expired; renew it", self.source),
             minutes => {
                 format!("{} expires in {minutes} minutes; renew it", self.source)
             }
         });
-        let plain = self.allow_plaintext.then(|| PLAINTEXT_WARNING.to_owned());
-        let refuses = self.access.has_refusals();
-        let ineffective_refusal = (refuses && matches!(self.source, CredentialSource::Secret(_)))
-            .then(|| INEFFECTIVE_REFUSAL_WARNING.to_owned());
+        let plaintext_warning = self.allow_plaintext.then(|| PLAINTEXT_WARNING.to_owned());
+        let has_deny_list = self.access.has_deny_list();
+        let ineffective_refusal = (has_deny_list
+            && matches!(self.source, CredentialSource::Secret(_)))
+        .then(|| INEFFECTIVE_REFUSAL_WARNING.to_owned());
         state
             .reload_error
             .clone()
             .or(expiry)
             .into_iter()
-            .chain(state.host_warning(&self.source).filter(|_| state.had_host))
-            .chain(plain)
+            .chain(state.host_warning(&self.source).filter(|_| state.ever_covered_host))
+            .chain(plaintext_warning)
             .chain(ineffective_refusal)
             .collect()
     }
@@ -534,12 +544,12 @@ fn to_owned_chain(certs: Option<&[CertificateDer<'_>]>) -> CertChain {
 /// enough, because the length of a 278-byte plaintext hello also starts with 0x16. The third byte
 /// is never 0 in TLS, and always 0 in a plaintext hello.
 async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
-    let mut start = [0; 3];
+    let mut prefix = [0; 3];
     loop {
-        match stream.peek(&mut start).await? {
+        match stream.peek(&mut prefix).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            _ if start[0] != 0x16 => return Ok(false),
-            3 => return Ok(start[1] == 3 && start[2] != 0),
+            _ if prefix[0] != 0x16 => return Ok(false),
+            3 => return Ok(prefix[1] == 3 && prefix[2] != 0),
             _ => TokioRuntime::sleep(Duration::from_millis(1)).await,
         }
     }

@@ -34,7 +34,7 @@ use crate::{error::StartError, transport::Rights};
 const BYTES_MIN: usize = 32;
 
 /// The names of rights in a credential.
-const RIGHTS: [(&str, Rights); 3] =
+const RIGHTS_NAMES: [(&str, Rights); 3] =
     [("read", Rights::Read), ("write", Rights::Write), ("administer", Rights::Administer)];
 
 /// The shared cluster secret, or a client credential derived from it.
@@ -77,11 +77,12 @@ impl Secret {
     /// [`StartError::Config`] if the file cannot be read, or holds no valid secret or credential.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, StartError> {
         let path = path.as_ref();
-        let failed = |reason| StartError::Config(format!("secret {}: {reason}", path.display()));
+        let config_error =
+            |reason| StartError::Config(format!("secret {}: {reason}", path.display()));
         let bytes = fs::read(path).map_err(|error| {
             StartError::Config(format!("secret: {}", super::files::read_error(path, &error)))
         })?;
-        parse_lines(&bytes).map_err(failed)?;
+        parse_lines(&bytes).map_err(config_error)?;
         super::files::warn_if_world_accessible(path);
         let text = String::from_utf8_lossy(&bytes).into_owned();
         Ok(Self { text, file: Some(path.to_owned()) })
@@ -92,7 +93,7 @@ impl Secret {
         let mut bytes = [0; BYTES_MIN];
         // The operating system's random source does not fail after boot.
         rand::fill(&mut bytes).expect("the system has random numbers");
-        Self { text: hex(&bytes), file: None }
+        Self { text: encode_hex(&bytes), file: None }
     }
 
     /// Returns the secret as text. Store it in a file that only the service can read.
@@ -107,22 +108,24 @@ impl Secret {
     /// # Errors
     /// [`StartError::Config`] if this is itself a credential.
     pub fn credential(&self, rights: Rights) -> Result<String, StartError> {
-        let failed = |reason: String| StartError::Config(format!("secret: {reason}"));
+        let config_error = |reason: String| StartError::Config(format!("secret: {reason}"));
         let credentials =
-            parse_lines(self.text.as_bytes()).map_err(failed)?.into_iter().map(|line| match line {
+            parse_lines(self.text.as_bytes()).map_err(config_error)?.into_iter().map(|line| {
+                match line {
                 SecretLine::Cluster(secret) => {
-                    let (name, _) = RIGHTS[rights as usize];
+                    let (name, _) = RIGHTS_NAMES[rights as usize];
                     let seed = authority::derive_seed(&secret, CaRole::Client(rights))?;
-                    let members =
+                    let member_ca_key =
                         authority::public_key(&authority::derive_seed(&secret, CaRole::Member)?)?;
-                    Ok(format!("{name}:{}{}", hex(&seed), hex(&members)))
+                    Ok(format!("{name}:{}{}", encode_hex(&seed), encode_hex(&member_ca_key)))
                 }
                 SecretLine::Client(..) => Err(
                     "cannot derive a credential from another credential; use the cluster secret"
                         .to_owned(),
                 ),
+            }
             });
-        Ok(credentials.collect::<Result<Vec<_>, _>>().map_err(failed)?.join("\n"))
+        Ok(credentials.collect::<Result<Vec<_>, _>>().map_err(config_error)?.join("\n"))
     }
 
     /// Returns the current contents as a single element, rereading the file if there is one.
@@ -166,8 +169,8 @@ pub(super) fn build_configs(contents: &[Vec<u8>]) -> Result<TlsConfigs, String> 
     for line in &lines {
         match line {
             SecretLine::Cluster(secret) => keys.add_secret(secret)?,
-            SecretLine::Client(rights, seed, members) => {
-                keys.add_credential(*rights, *seed, *members);
+            SecretLine::Client(rights, seed, member_ca_key) => {
+                keys.add_credential(*rights, *seed, *member_ca_key);
             }
         }
     }
@@ -184,10 +187,10 @@ fn parse_lines(bytes: &[u8]) -> Result<Vec<SecretLine>, String> {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let lines: Vec<SecretLine> = lines.map(parse_line).collect::<Result<_, _>>()?;
-    let members = lines.iter().filter(|line| matches!(line, SecretLine::Cluster(_))).count();
+    let secret_count = lines.iter().filter(|line| matches!(line, SecretLine::Cluster(_))).count();
     match lines.len() {
         0 => Err("the secret is empty; generate a secret with `openssl rand -hex 32`".to_owned()),
-        all if members != 0 && members != all => {
+        line_count if secret_count != 0 && secret_count != line_count => {
             Err("found both a cluster secret and a client credential; keep only one of the two"
                 .to_owned())
         }
@@ -195,22 +198,26 @@ fn parse_lines(bytes: &[u8]) -> Result<Vec<SecretLine>, String> {
     }
 }
 
-/// Parses a credential (`rights:hex`, with two 32-byte keys) or a cluster secret (`hex`).
+/// Parses a credential (`rights:encode_hex`, with two 32-byte keys) or a cluster secret (`encode_hex`).
 fn parse_line(line: &str) -> Result<SecretLine, String> {
     if let Some((name, digits)) = line.split_once(':') {
-        let rights = RIGHTS.iter().find(|(known, _)| *known == name.trim());
-        let bytes = unhex(digits.trim()).and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
+        let rights = RIGHTS_NAMES.iter().find(|(known, _)| *known == name.trim());
+        let bytes = decode_hex(digits.trim()).and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
         let (Some((_, rights)), Some(bytes)) = (rights, bytes) else {
             return Err("invalid credential: expected read:, write: or administer: followed by \
                                     128 hexadecimal digits"
                 .to_owned());
         };
-        let (seed, members) = (bytes.first_chunk(), bytes.last_chunk());
+        let (seed, member_ca_key) = (bytes.first_chunk(), bytes.last_chunk());
         let missing = "the client credential is incomplete. Generate a new one with `sixbells \
              secret RIGHTS --secret FILE`";
-        return Ok(SecretLine::Client(*rights, *seed.ok_or(missing)?, *members.ok_or(missing)?));
+        return Ok(SecretLine::Client(
+            *rights,
+            *seed.ok_or(missing)?,
+            *member_ca_key.ok_or(missing)?,
+        ));
     }
-    let bytes = unhex(line).filter(|bytes| bytes.len() >= BYTES_MIN && looks_random(bytes));
+    let bytes = decode_hex(line).filter(|bytes| bytes.len() >= BYTES_MIN && looks_random(bytes));
     bytes.map(SecretLine::Cluster).ok_or_else(|| {
         "expected at least 64 random hexadecimal digits; generate them with `openssl rand -hex 32`"
             .to_owned()
@@ -224,14 +231,14 @@ fn looks_random(bytes: &[u8]) -> bool {
     seen.iter().filter(|seen| **seen).count() >= 20
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
         text
     })
 }
 
-fn unhex(text: &str) -> Option<Vec<u8>> {
+fn decode_hex(text: &str) -> Option<Vec<u8>> {
     let digits = text.as_bytes();
     let pairs = digits.chunks(2).map(|pair| {
         let pair = str::from_utf8(pair).ok().filter(|pair| pair.len() == 2)?;

@@ -54,7 +54,7 @@ fn client(tls: Option<Tls>) -> TcpTransport {
 
 fn open_tls(tls: Option<Tls>, member: Option<&str>) -> Option<Arc<dyn Encryption>> {
     tls.map(|tls| {
-        tls.open(member.map(str::to_owned)).unwrap();
+        tls.load_credentials(member.map(str::to_owned)).unwrap();
         Arc::new(tls) as Arc<dyn Encryption>
     })
 }
@@ -304,7 +304,7 @@ async fn certificate_names_determine_identity() {
     let append = async |from: TcpTransport| call(&from, &to, Lane::Log, Kind::Append).await;
     append(node(2, Some(ours.sign("two", &["two.example", "node-2.bells"], 2999)))).await.unwrap();
     let posing = |tls: Tls| {
-        tls.open(None).unwrap();
+        tls.load_credentials(None).unwrap();
         let node = node(2, None);
         node.with_encryption(Some(Arc::new(tls)))
     };
@@ -390,7 +390,7 @@ async fn chain_order_is_ignored_and_errors_are_explained() {
     let intermediate = TestCa { issuer, dir: TempDir::new().unwrap() };
     intermediate.write_pem("ca", "CERTIFICATE", ours.issuer.der());
     let tls = intermediate.sign("one", &["node-1.bells"], 2999);
-    let error = tls.open(Some(member_name("bells", 1))).unwrap_err().to_string();
+    let error = tls.load_credentials(Some(member_name("bells", 1))).unwrap_err().to_string();
     assert!(error.contains("lacks the intermediate certificate"), "{error}");
     let file = intermediate.dir.path().join("one.crt");
     let first = fuzz::to_pem("CERTIFICATE", intermediate.issuer.der());
@@ -413,7 +413,7 @@ async fn chain_order_is_ignored_and_errors_are_explained() {
 async fn renewal_without_host_warns_until_fixed() {
     let ours = TestCa::new("ours");
     let tls = ours.sign("one", &["127.0.0.1", "node-1.bells"], 2999);
-    tls.open(Some(member_name("bells", 1))).unwrap();
+    tls.load_credentials(Some(member_name("bells", 1))).unwrap();
     tls.set_advertised_addr("127.0.0.1:7001");
     for (host, warnings) in [("else.example", 1), ("other.example", 1), ("127.0.0.1", 0)] {
         ours.sign("one", &[host, "node-1.bells"], 2999);
@@ -450,7 +450,7 @@ async fn deny_list_and_allow_list_reject_clients() {
     let member = node(2, Some(ours.sign("two", &["node-2.bells"], 2999)));
     call(&member, &to, Lane::Log, Kind::Append).await.unwrap();
     for nameless in [Tls::from(Secret::generate()), server().also_plain()] {
-        let error = nameless.only_granted().open(None).unwrap_err().to_string();
+        let error = nameless.only_granted().load_credentials(None).unwrap_err().to_string();
         assert!(error.contains("has no name"), "{error}");
     }
 }
@@ -498,7 +498,7 @@ async fn server_certificate_must_name_the_node() {
     let app = client(Some(ours.sign("app", &["app.example"], 2999)));
     for names in [["127.0.0.1", "other.example"], ["127.0.0.1", "node-2.bells"]] {
         let tls = ours.sign("posing", &names, 2999);
-        tls.open(None).unwrap();
+        tls.load_credentials(None).unwrap();
         let (impostor, service) = (
             node(1, None).with_encryption(Some(Arc::new(tls))),
             Arc::new(Echo) as Arc<dyn Service>,
@@ -542,7 +542,7 @@ async fn certificates_reload_without_restart() {
     fs::write(ours.dir.path().join("one.key"), before).unwrap();
     TokioRuntime::sleep(2 * RELOAD_INTERVAL).await;
     write(&app(), &to).await.unwrap();
-    let swapped = ours.files("one").open(None).unwrap_err().to_string();
+    let swapped = ours.files("one").load_credentials(None).unwrap_err().to_string();
     assert!(swapped.contains("TLS: "), "{swapped}");
     fs::write(ours.dir.path().join("one.key"), after).unwrap();
     theirs.write_pem("ca", "CERTIFICATE", ours.issuer.der());
@@ -629,7 +629,8 @@ async fn client_name_reaches_state_machine_and_audit_log() {
 #[test]
 fn invalid_local_certificate_fails_at_startup() {
     let ours = TestCa::new("ours");
-    let refusal = |tls: Tls| tls.open(Some(member_name("bells", 1))).unwrap_err().to_string();
+    let refusal =
+        |tls: Tls| tls.load_credentials(Some(member_name("bells", 1))).unwrap_err().to_string();
     let expired = refusal(ours.sign("old", &["node-1.bells"], 2001));
     assert!(
         expired.contains(
@@ -668,7 +669,7 @@ fn invalid_local_certificate_fails_at_startup() {
     let (log, _guard) = audit::log::capture();
     for (mode, lines) in [(0o600, 0), (0o644, 1)] {
         fs::set_permissions(path("other.key"), fs::Permissions::from_mode(mode)).unwrap();
-        ours.files("other").open(None).unwrap();
+        ours.files("other").load_credentials(None).unwrap();
         assert_eq!(log.text().lines().count(), lines, "{}", log.text());
     }
     assert!(log.text().contains("is accessible to all users"));
@@ -693,7 +694,7 @@ fn invalid_secret_is_rejected_with_remedy() {
     assert!(!format!("{good:?}").contains(&good.to_text()[..8]));
     let client: Secret = credential.parse().unwrap();
     assert!(client.credential(Rights::Read).is_err());
-    let node = Tls::from(client).open(Some(member_name("bells", 1)));
+    let node = Tls::from(client).load_credentials(Some(member_name("bells", 1)));
     assert!(node.unwrap_err().to_string().contains("a node needs the cluster's secret"));
 }
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use super::*;
 use crate::{
-    compat::protocol_version::{REQUEST_HEADER, may_be_from, request_header_from},
+    compat::protocol_version::{REQUEST_HEADER, may_be_from_cluster, request_header_with_cluster},
     error_code::ErrorCode,
     status::{
         eventual::{BlockedOn, ReplicaId},
@@ -55,21 +55,22 @@ fn assert_compatible<T: Versioned + Debug + PartialEq>(new: T, rows: &[VersionRo
 fn request_header_carries_cluster_tag() {
     let [one, other] = [7 << 40 | 3, 8 << 40 | 3];
     assert!(
-        may_be_from(request_header_from(one), one) && !may_be_from(request_header_from(one), other)
+        may_be_from_cluster(request_header_with_cluster(one), one)
+            && !may_be_from_cluster(request_header_with_cluster(one), other)
     );
     assert!(
-        may_be_from(request_header_from(0), one)
-            && may_be_from(request_header_from(one), 0)
-            && may_be_from(0, one)
+        may_be_from_cluster(request_header_with_cluster(0), one)
+            && may_be_from_cluster(request_header_with_cluster(one), 0)
+            && may_be_from_cluster(0, one)
     );
     assert_eq!(
-        Versions::from_header(request_header_from(u64::MAX)),
+        Versions::from_header(request_header_with_cluster(u64::MAX)),
         Versions::from_header(REQUEST_HEADER)
     );
 }
 
 #[test]
-fn status() {
+fn status_is_compatible_with_all_versions() {
     let id = |term, index| Some(LogId { term, index });
     let member = |addr: &str, disk| Member { addr: addr.into(), disk };
     let new = Status {
@@ -129,17 +130,17 @@ fn status() {
 }
 
 #[test]
-fn probe() {
+fn node_info_is_compatible_with_all_versions() {
     let new = NodeInfo {
-        disk: 1,
+        disk_id: 1,
         initialized: true,
         applied: Some(LogId { term: 2, index: 3 }),
-        hashes: BTreeMap::from([(4, 5)]),
-        cluster: 6,
+        state_hashes: BTreeMap::from([(4, 5)]),
+        cluster_id: 6,
         peers: Peers::from([(7, "p".into())]),
         incarnation: 8,
         removed: true,
-        release: Some(9),
+        app_version: Some(9),
         has_backup: true,
         wall_time_ms: Some(10),
         recovered_from: Some(PreviousCluster {
@@ -149,7 +150,7 @@ fn probe() {
         moved_peers: Some(Peers::from([(15, "n".into())])),
         disk_mismatch_from: Some(16),
         split_brain: true,
-        schemas: Some(rpc::SchemaFingerprints { command: 17, state: 18, past: 19 }),
+        schemas: Some(rpc::SchemaFingerprints { command: 17, state: 18, history: 19 }),
         protocol_version: 30,
         preferred_leader: Some(31),
         is_ready: true,
@@ -176,7 +177,7 @@ fn probe() {
 }
 
 #[test]
-fn eventual_status() {
+fn eventual_status_is_compatible_with_all_versions() {
     let new = EventualStatus {
         cluster: "c".into(),
         id: 1,

@@ -73,8 +73,8 @@ fn report(id: u64) -> Report {
     }
 }
 
-fn down(node: u64) -> (u64, UnreachableMember) {
-    unreachable_with(node, ErrorCode::NotListening)
+fn down(node_id: u64) -> (u64, UnreachableMember) {
+    unreachable_with(node_id, ErrorCode::NotListening)
 }
 
 fn unreachable_with(node: u64, code: ErrorCode) -> (u64, UnreachableMember) {
@@ -616,7 +616,7 @@ fn forced_recovery_advice_warns_of_data_loss_before_giving_the_setting() {
     let last = LogId { term: 5, index: 900 };
     survivor[0].recovery = Some(Recovery { lost: vec![1, 3], last });
     let advice = top_finding(&survivor, &[down(1), down(3)]).evidence.pop().unwrap();
-    let (before, _) = advice.split_once(legacy_messages::RECOVER).unwrap();
+    let (before, _) = advice.split_once(legacy_messages::RECOVERY_HINT_PREFIX).unwrap();
     assert!(before.contains("can lose acknowledged writes"), "{advice}");
     // Nodes send this text as a warning too, and older builds parse the setting out of it.
     assert_eq!(legacy_messages::parse_recovery_hint(&advice), Some((vec![1, 3], last)));

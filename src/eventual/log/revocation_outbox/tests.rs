@@ -35,7 +35,7 @@ fn operation_ids(notices: Vec<RevocationNotice>) -> Vec<(u64, u64)> {
 }
 
 fn record(outbox: &mut RevocationOutbox, revoked: Vec<RevokedResponse>) -> Vec<(u64, u64)> {
-    operation_ids(outbox.record(RevocationBatch { revoked, unknown: VersionVector::new() }).1)
+    operation_ids(outbox.record(RevocationBatch { revoked, unknown_up_to: VersionVector::new() }).1)
 }
 
 fn change_members(outbox: &mut RevocationOutbox, before: &[u64], after: &[u64]) {
@@ -81,12 +81,12 @@ fn only_successor_takes_over_unacked_notices() {
                 revoked_response(3, 3, 2, true),
             ],
         );
-        outbox.state.acked.insert(author(3), 1);
-        assert_eq!(outbox.take_over(), [], "node 3 is a member");
+        outbox.state.acked_up_to.insert(author(3), 1);
+        assert_eq!(outbox.claim_adopted_notices(), [], "node 3 is a member");
         change_members(&mut outbox, &[1, 2, 3], &[1, 2]);
-        let mut taken_over = outbox.take_over();
+        let mut taken_over = outbox.claim_adopted_notices();
         record(&mut outbox, vec![revoked_response(3, 4, 4, false)]);
-        taken_over.extend(outbox.take_over());
+        taken_over.extend(outbox.claim_adopted_notices());
         assert_eq!(operation_ids(taken_over), expected);
     }
 }
@@ -97,7 +97,7 @@ fn succession_is_transitive() {
     record(&mut outbox, vec![revoked_response(1, 1, 1, false), revoked_response(3, 1, 2, false)]);
     change_members(&mut outbox, &[1, 2, 3, 4], &[1, 2, 4]);
     change_members(&mut outbox, &[1, 2, 4], &[2, 4]);
-    assert_eq!(operation_ids(outbox.take_over()), [(1, 1), (3, 1)]);
+    assert_eq!(operation_ids(outbox.claim_adopted_notices()), [(1, 1), (3, 1)]);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn readded_member_delivers_its_own_new_notices() {
     let mut new = revoked_response(3, 1, 2, false);
     new.notice.author.incarnation = 2;
     record(&mut outbox, vec![revoked_response(3, 5, 1, false), new]);
-    assert_eq!(operation_ids(outbox.take_over()), [(3, 5)]);
+    assert_eq!(operation_ids(outbox.claim_adopted_notices()), [(3, 5)]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::{
     command::{
         applier::{Applier, Outcome},
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     encoding::{codec, payload::Encoding},
     eventual::{
@@ -56,7 +56,7 @@ fn restarted_replica(wall_ms: u64) -> Replica {
     let recovered = RecoveredLog { incarnation: 2, metadata, ..RecoveredLog::default() };
     let replica_config =
         ReplicaConfig { tentative_max: 100, clock_skew_max_ms: 500, state_hash_entries: 0 };
-    let initial = (ReplicaState { applier: applier(), count: 0 }, FinalPrefix::default());
+    let initial = (ReplicaState { applier: applier(), op_count: 0 }, FinalPrefix::default());
     let mut replica =
         Replica::open((1, 1), &[1, 2, 3].into(), replica_config, initial, recovered).unwrap();
     replica.correct_implausible_clock(wall_ms);
@@ -64,7 +64,7 @@ fn restarted_replica(wall_ms: u64) -> Replica {
     replica
         .peers
         .values_mut()
-        .for_each(|peer| (peer.failures, peer.protocol_version) = (Some(0), 11));
+        .for_each(|peer| (peer.consecutive_failures, peer.protocol_version) = (Some(0), 11));
     replica
 }
 
@@ -78,7 +78,7 @@ fn sample_peers(replica: &mut Replica, peer_ms: u64, wall_ms: u64) {
 /// Writes a command, and returns its time and order number.
 fn write_at(replica: &mut Replica, wall_ms: u64) -> (u64, u64) {
     let key = replica.arrival_count().to_le_bytes();
-    let proposal = Proposal::new(1, Origin::Keyed { key: &key, keys_max: 9 }, &[]);
+    let proposal = Proposal::new(1, ProposalKind::Keyed { key: &key, keys_max: 9 }, &[]);
     let operation = replica.accept(proposal, wall_ms).unwrap().unwrap();
     let Outcome::Response(response) = replica.record_local_response(&operation).0 else {
         panic!("no response")
@@ -90,14 +90,17 @@ fn write_at(replica: &mut Replica, wall_ms: u64) -> (u64, u64) {
 fn replica_with_hlc_ahead(by_ms: u64) -> Replica {
     let mut replica = restarted_replica(NOW);
     write_at(&mut replica, NOW);
-    replica.observe(HlcTimestamp::from_wall_ms(NOW + by_ms));
+    replica.observe_timestamp(HlcTimestamp::from_wall_ms(NOW + by_ms));
     replica
 }
 
 fn propose_offset(replica: &mut Replica, wall_ms: u64) {
     sample_peers(replica, wall_ms, wall_ms);
     let ms = replica.next_hlc_offset(wall_ms).expect("an HLC offset should be proposed");
-    replica.accept(Proposal::new(1, Origin::SetHlcOffset { ms }, &[]), wall_ms).unwrap().unwrap();
+    replica
+        .accept(Proposal::new(1, ProposalKind::SetHlcOffset { offset_ms: ms }, &[]), wall_ms)
+        .unwrap()
+        .unwrap();
 }
 
 /// Otherwise, a node with a slow clock would win every conflict against earlier writes.
@@ -182,7 +185,9 @@ fn hlc_offset_requires_all_preconditions() {
 fn hlc_offset_increases_back_off() {
     let (mut replica, mut increases) = (replica_with_hlc_ahead(HOUR), 0);
     for wall_ms in (NOW..NOW + HOUR).step_by(1_000) {
-        replica.observe(HlcTimestamp::from_wall_ms(wall_ms + HOUR + replica.hlc_offset_ms()));
+        replica.observe_timestamp(HlcTimestamp::from_wall_ms(
+            wall_ms + HOUR + replica.hlc_offset_ms(),
+        ));
         sample_peers(&mut replica, wall_ms, wall_ms);
         if replica.next_hlc_offset(wall_ms).is_some() {
             propose_offset(&mut replica, wall_ms);

@@ -37,20 +37,23 @@ impl TentativeLog {
         let first =
             incoming.iter().map(|operation| (operation.timestamp, operation.author)).min()?;
         let last = self.entries.last_key_value().map(|(key, _)| *key);
-        let (from, before) = match last < Some(first) {
+        let (from, start_state) = match last < Some(first) {
             true => (last.or(self.base_prefix.frontier), &self.current),
             false => self.checkpoint_before(first),
         };
-        let (reapplied, new) =
-            (self.current.count.checked_sub(before.count)?, incoming.len() as u64);
-        let may_commute =
-            self.commute_misses == 0 && (1..=COMMUTE_PAIRS_MAX as u64).contains(&(reapplied * new));
-        if reapplied + new < min_commands || may_commute || self.undecodable.is_some() {
+        let (reapplied_count, incoming_count) =
+            (self.current.op_count.checked_sub(start_state.op_count)?, incoming.len() as u64);
+        let may_commute = self.commute_misses == 0
+            && (1..=COMMUTE_PAIRS_MAX as u64).contains(&(reapplied_count * incoming_count));
+        if reapplied_count + incoming_count < min_commands
+            || may_commute
+            || self.undecodable.is_some()
+        {
             return None;
         }
-        let base = FinalPrefix { frontier: from, ..FinalPrefix::default() };
+        let final_prefix = FinalPrefix { frontier: from, ..FinalPrefix::default() };
         // An interval of 0 disables state hashing in the copy.
-        let mut copy = TentativeLog::new(before.capture(), base, StateHashes::new(0));
+        let mut copy = TentativeLog::new(start_state.capture(), final_prefix, StateHashes::new(0));
         let suffix = self.entries.range((from.map_or(Unbounded, Excluded), Unbounded));
         let suffix = suffix
             .map(|(key, old)| (*key, TentativeEntry::new(old.sequence, old.proposal.clone())));
@@ -76,10 +79,10 @@ impl TentativeLog {
             return None;
         }
         let range = (from.map_or(Unbounded, Excluded), Included(end));
-        let count = self.base_state.count + self.entries.range(..=end).count() as u64;
+        let count = self.base_state.op_count + self.entries.range(..=end).count() as u64;
         let (ours, theirs) = (self.entries.range(range), replayed.entries.range(range));
         // The replay is valid only if it applied exactly the operations that the log has now.
-        if count != replayed.current.count || !ours.map(|e| e.0).eq(theirs.map(|e| e.0)) {
+        if count != replayed.current.op_count || !ours.map(|e| e.0).eq(theirs.map(|e| e.0)) {
             return None;
         }
         let mut is_late = false;

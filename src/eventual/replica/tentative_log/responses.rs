@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::{OrderKey, TentativeEntry, TentativeLog};
 use crate::{
-    command::{applier::Outcome, proposal::Origin},
+    command::{applier::Outcome, proposal::ProposalKind},
     encoding::{codec, payload::command_fingerprint},
     eventual::{
         log::{
@@ -32,16 +32,16 @@ use crate::{
 };
 
 impl TentativeLog {
-    /// Returns the first operation of `node` up to `upto` whose replayed response differs from its
+    /// Returns the first operation of `node` up to `up_to` whose replayed response differs from its
     /// earlier final response. That is the one in `revoked` if present, or else the one in
     /// `responses`. Session expiry is ignored, because the application does not decide it.
     pub(in crate::eventual::replica) fn find_changed_response(
         &self,
-        (node, upto): (u64, HlcTimestamp),
+        (node, up_to): (u64, HlcTimestamp),
         responses: &LoggedResponses,
         revoked: &BTreeMap<(ReplicaId, u64), Outcome>,
     ) -> Option<(ReplicaId, u64)> {
-        let entries = self.entries.iter().take_while(|(key, _)| key.0 <= upto);
+        let entries = self.entries.iter().take_while(|(key, _)| key.0 <= up_to);
         let mut entries = entries.filter(|(key, _)| key.1.node == node);
         let differs = |(key, entry): &(&OrderKey, &TentativeEntry)| {
             let Some(replayed @ Outcome::Response(_)) = &entry.outcome else { return false };
@@ -64,56 +64,56 @@ impl TentativeLog {
         entries.find(differs).map(|(key, entry)| (key.1, entry.sequence))
     }
 
-    /// Returns the revocations that finalizing up to `upto` would cause.
+    /// Returns the revocations that finalizing up to `up_to` would cause.
     pub(in crate::eventual::replica) fn revocations_up_to(
         &self,
-        upto: HlcTimestamp,
+        up_to: HlcTimestamp,
         responses: &LoggedResponses,
     ) -> RevocationBatch {
         let (applier, mut batch) = (&self.current.applier, RevocationBatch::default());
         let entries = self.entries.range((self.frontier.map_or(Unbounded, Excluded), Unbounded));
         for (&(timestamp, author), entry) in
-            entries.take_while(|(order_key, _)| order_key.0 <= upto)
+            entries.take_while(|(order_key, _)| order_key.0 <= up_to)
         {
             let TentativeEntry { sequence, proposal, outcome: Some(outcome), is_retry } = entry
             else {
                 continue;
             };
             let Some(recorded) = responses.get(&(author, *sequence)) else {
-                batch.unknown.insert(author, *sequence);
+                batch.unknown_up_to.insert(author, *sequence);
                 continue;
             };
             // A checked write is discarded if a different command ends up owning its key.
             let lost_key = *is_retry
-                && matches!(recorded.response, TentativeResponse::Checked(_))
+                && matches!(recorded.response, TentativeResponse::KeyChecked(_))
                 && applier.sessions().is_key_reused(proposal);
             let outcome = if lost_key { &Outcome::Expired } else { outcome };
-            if recorded.agrees_with(outcome, applier.binary_release()) {
+            if recorded.agrees_with(outcome, applier.binary_app_version()) {
                 continue;
             }
             // `Ok` and `Err` only keep session-based and key-based command IDs distinct.
-            let command_id = match proposal.origin() {
+            let command_id = match proposal.kind() {
                 // The session exists, so this is a delayed attempt of a command that the client has
                 // stopped retrying. The client got its response elsewhere.
-                Origin::Session { session, .. }
+                ProposalKind::Session { session_id: session, .. }
                     if *outcome == Outcome::Expired
                         && applier.sessions().contains_session(session) =>
                 {
                     continue;
                 }
-                Origin::Session { session, sequence, .. } => {
+                ProposalKind::Session { session_id: session, sequence, .. } => {
                     codec::encode(&Ok::<_, ()>((session, sequence)))
                 }
-                Origin::Keyed { key, .. } if lost_key => {
+                ProposalKind::Keyed { key, .. } if lost_key => {
                     codec::encode(&Err::<(), _>((key, command_fingerprint(proposal.command()))))
                 }
-                Origin::Keyed { key, .. } => codec::encode(&Err::<(), _>(key)),
+                ProposalKind::Keyed { key, .. } => codec::encode(&Err::<(), _>(key)),
                 // Internal operations have no client to notify.
-                Origin::OpenSession { .. }
-                | Origin::SetVersion(_)
-                | Origin::StartLeaderTask { .. }
-                | Origin::SetHlcOffset { .. }
-                | Origin::MarkLearner { .. } => {
+                ProposalKind::OpenSession { .. }
+                | ProposalKind::SetVersion(_)
+                | ProposalKind::StartLeaderTask { .. }
+                | ProposalKind::SetHlcOffset { .. }
+                | ProposalKind::MarkLearner { .. } => {
                     continue;
                 }
             };

@@ -13,7 +13,7 @@ use super::convergence::{ModelCluster, initial_state};
 use crate::{
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     encoding::codec,
     eventual::{log::Operation, requests::token::Token},
@@ -46,11 +46,11 @@ impl ModelClient {
         history.commands += 1;
         let request = u128::from(history.commands);
         let proposal = match self.session {
-            None => Proposal::new(request, Origin::OpenSession { sessions_max: 1_000 }, &[]),
+            None => Proposal::new(request, ProposalKind::OpenSession { sessions_max: 1_000 }, &[]),
             Some(session) => {
                 let (sequence, floor) = (self.next_sequence, self.next_sequence);
                 self.next_sequence += 1;
-                let origin = Origin::Session { session, sequence, floor };
+                let origin = ProposalKind::Session { session_id: session, sequence, retry_floor: floor };
                 Proposal::new(request, origin, &codec::encode(&history.commands))
             }
         };
@@ -71,7 +71,7 @@ impl ModelClient {
             }
             return;
         }
-        if self.clock.blocker(&node.replica, wall, 500).is_none() {
+        if self.clock.not_ready_reason(&node.replica, wall, 500).is_none() {
             self.clock.advance_clock_of(&mut node.replica);
             if let Ok(operation) = node.replica.accept(proposal, wall).unwrap() {
                 node.disk.unsynced.push(operation.clone());
@@ -89,8 +89,10 @@ impl ModelClient {
         let mut token = Token::default();
         token.observe_replica(&cluster.nodes[id].replica);
         self.clock.merge_timestamp(&token);
-        match proposal.origin() {
-            Origin::OpenSession { .. } => self.session = u64::try_from(proposal.request()).ok(),
+        match proposal.kind() {
+            ProposalKind::OpenSession { .. } => {
+                self.session = u64::try_from(proposal.request_id()).ok()
+            }
             _ => history.acknowledged.push(operation.clone()),
         }
         self.pending = None;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::{
         applier::{Applier, Outcome},
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     encoding::{codec, payload::Encoding},
     eventual::{
@@ -69,15 +69,15 @@ impl StateMachine for Account {
 
 pub(in crate::eventual) fn initial_state() -> (ReplicaState, FinalPrefix) {
     (
-        ReplicaState { applier: Applier::new(TypedMachine::<Account>::boxed()), count: 0 },
+        ReplicaState { applier: Applier::new(TypedMachine::<Account>::boxed()), op_count: 0 },
         FinalPrefix::default(),
     )
 }
 
 fn payment(key: u64) -> Proposal {
     let name = key.to_le_bytes();
-    let origin = Origin::Keyed { key: &name, keys_max: 1_000_000 };
-    Proposal::new(u128::from(key), origin, &codec::encode(&key))
+    let kind = ProposalKind::Keyed { key: &name, keys_max: 1_000_000 };
+    Proposal::new(u128::from(key), kind, &codec::encode(&key))
 }
 
 fn serialize(state: &ReplicaState) -> Vec<u8> {
@@ -448,7 +448,7 @@ impl StateMachine for Fickle {
 
 fn hash_if_due(replica: &mut Replica) {
     if let Some(state) = replica.take_state_to_hash() {
-        replica.tentative().hashes().hash_blocking(state.count, &state.applier);
+        replica.tentative().hashes().hash_blocking(state.op_count, &state.applier);
     }
 }
 
@@ -458,7 +458,7 @@ fn nondeterministic_state_machine_is_detected() {
     let members: BTreeSet<u64> = [1, 2].into();
     let mut replicas = [1, 2].map(|node| {
         let state =
-            ReplicaState { applier: Applier::new(TypedMachine::<Fickle>::boxed()), count: 0 };
+            ReplicaState { applier: Applier::new(TypedMachine::<Fickle>::boxed()), op_count: 0 };
         let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
         let initial = (state, FinalPrefix::default());
         let mut replica =
@@ -471,7 +471,7 @@ fn nondeterministic_state_machine_is_detected() {
         let wall = 1_000 + round;
         for at in 0..2 {
             let digest = replicas[1 - at].next_digest(wall);
-            replicas[at].record_clock_sample(digest.node, wall, wall, wall);
+            replicas[at].record_clock_sample(digest.node_id, wall, wall, wall);
             replicas[at].on_digest(digest).unwrap();
             fault = fault.or(replicas[at].find_divergence());
             if let Some(finality) = replicas[at].next_finality() {

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use super::convergence::initial_state;
 use crate::{
     command::{
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         state_hash::StateHashes,
     },
     encoding::codec,
@@ -40,7 +40,8 @@ fn operations(rng: &mut SmallRng, simple: bool) -> Vec<(Operation, Proposal)> {
         (Operation { author, sequence: *sequence, timestamp, payload }, proposal)
     };
     let opens = (0..3_u64).map(|id| {
-        let open = Proposal::new(u128::from(id), Origin::OpenSession { sessions_max: 9 }, &[]);
+        let open =
+            Proposal::new(u128::from(id), ProposalKind::OpenSession { sessions_max: 9 }, &[]);
         to_operation(rng, 2 * id, open)
     });
     let mut all: Vec<_> = opens.collect();
@@ -54,14 +55,14 @@ fn operations(rng: &mut SmallRng, simple: bool) -> Vec<(Operation, Proposal)> {
             let sequence = next[id];
             next[id] += 1;
             // Client 0 keeps several commands in flight.
-            let floor = if id == 0 { sequence.saturating_sub(3) } else { sequence };
+            let retry_floor = if id == 0 { sequence.saturating_sub(3) } else { sequence };
             let key = at.to_le_bytes();
-            let origin = match rng.random_bool(0.3) {
-                true => Origin::Keyed { key: &key, keys_max: 1_000 },
-                false => Origin::Session { session: id as u64, sequence, floor },
+            let kind = match rng.random_bool(0.3) {
+                true => ProposalKind::Keyed { key: &key, keys_max: 1_000 },
+                false => ProposalKind::Session { session_id: id as u64, sequence, retry_floor },
             };
             let command = if simple || rng.random_bool(0.9) { 3 * at } else { at };
-            Proposal::new(u128::from(at), origin, &codec::encode(&command))
+            Proposal::new(u128::from(at), kind, &codec::encode(&command))
         };
         sent.push(proposal.clone());
         all.push(to_operation(rng, 2 * at, proposal));
@@ -76,13 +77,13 @@ fn arrival_order_does_not_affect_state() {
         let mut rng = SmallRng::seed_from_u64(seed);
         let simple = seed % 2 == 0;
         let all = operations(&mut rng, simple);
-        let tail = || {
-            let (state, base) = initial_state();
-            TentativeLog::new(state, base, Arc::clone(&StateHashes::new(0)))
+        let tentative_log = || {
+            let (state, final_prefix) = initial_state();
+            TentativeLog::new(state, final_prefix, Arc::clone(&StateHashes::new(0)))
         };
-        let mut expected = tail();
+        let mut expected = tentative_log();
         expected.insert(all.clone()).unwrap();
-        let mut actual = tail();
+        let mut actual = tentative_log();
         let mut incoming = all.clone();
         // Open the sessions before shuffling the rest.
         actual.insert(incoming.drain(..3).collect()).unwrap();
@@ -95,7 +96,8 @@ fn arrival_order_does_not_affect_state() {
         }
         assert!(serialize(actual.current()) == serialize(expected.current()), "seed {seed}");
         for (Operation { timestamp, author, .. }, _) in &all {
-            let outcomes = [&actual, &expected].map(|tail| tail.outcome(*timestamp, *author));
+            let outcomes = [&actual, &expected]
+                .map(|tentative_log| tentative_log.outcome(*timestamp, *author));
             assert_eq!(outcomes[0], outcomes[1], "seed {seed}");
         }
         if simple {

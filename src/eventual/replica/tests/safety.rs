@@ -3,7 +3,7 @@
 use crate::{
     command::{
         applier::{Applier, Outcome},
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         test_machine::Sum,
         version::ClusterVersion,
     },
@@ -32,7 +32,7 @@ const NOW: u64 = 1_000_000;
 const AHEAD_MAX_MS: u64 = 500;
 
 fn empty_state() -> ReplicaState {
-    ReplicaState { applier: Applier::new(TypedMachine::<Sum>::boxed()), count: 0 }
+    ReplicaState { applier: Applier::new(TypedMachine::<Sum>::boxed()), op_count: 0 }
 }
 
 /// Returns a replica with an empty disk in a cluster of `members` nodes.
@@ -58,7 +58,7 @@ fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
     let digests = all.each_mut().map(|replica| replica.next_digest(NOW));
     for replica in &mut all {
         for digest in &digests {
-            replica.record_clock_sample(digest.node, NOW, NOW, NOW);
+            replica.record_clock_sample(digest.node_id, NOW, NOW, NOW);
             replica.on_digest(digest.clone()).unwrap();
         }
         replica.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
@@ -86,8 +86,8 @@ fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
 
 fn accept_unsynced(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
     let key = replica.arrival_count().to_le_bytes();
-    let origin = Origin::Keyed { key: &key, keys_max: 100 };
-    replica.accept(Proposal::new(1, origin, &codec::encode(&1_u64)), wall_ms).unwrap()
+    let kind = ProposalKind::Keyed { key: &key, keys_max: 100 };
+    replica.accept(Proposal::new(1, kind, &codec::encode(&1_u64)), wall_ms).unwrap()
 }
 
 /// A node must have every operation in a session's token before it serves that session.
@@ -98,7 +98,7 @@ fn token_requires_all_its_operations() {
     let first = accept(&mut local, NOW).unwrap();
     let second = accept(&mut local, NOW).unwrap();
     token.observe_replica(&local);
-    let missing = |remote: &Replica| token.blocker(remote, NOW, AHEAD_MAX_MS);
+    let missing = |remote: &Replica| token.not_ready_reason(remote, NOW, AHEAD_MAX_MS);
     assert_eq!(missing(&local), None);
     assert!(missing(&remote).unwrap().starts_with("operation 2 of node 1"));
     remote.receive(vec![first]).unwrap();
@@ -120,11 +120,15 @@ fn token_far_in_future_is_not_served() {
     // A client without a causal session carries only the timestamp.
     let mut token = Token::default();
     token.merge_timestamp(&full_token);
-    let missing = token.blocker(&local, NOW, AHEAD_MAX_MS).unwrap();
+    let missing = token.not_ready_reason(&local, NOW, AHEAD_MAX_MS).unwrap();
     assert!(missing.contains("3600000 ms ahead"), "{missing}");
-    assert_eq!(token.blocker(&local, NOW + hour - AHEAD_MAX_MS, AHEAD_MAX_MS), None, "near enough");
+    assert_eq!(
+        token.not_ready_reason(&local, NOW + hour - AHEAD_MAX_MS, AHEAD_MAX_MS),
+        None,
+        "near enough"
+    );
     local.receive(vec![future_op]).unwrap();
-    assert_eq!(token.blocker(&local, NOW, AHEAD_MAX_MS), None, "the HLC has caught up");
+    assert_eq!(token.not_ready_reason(&local, NOW, AHEAD_MAX_MS), None, "the HLC has caught up");
 }
 
 /// A node whose clock is ahead of the majority clamps its timestamps to the allowed skew.
@@ -160,10 +164,10 @@ fn tentative_operations_are_limited() {
 #[test]
 fn session_is_unknown_until_replicated() {
     let [mut local, mut remote] = replicas(100);
-    let open = Proposal::new(77, Origin::OpenSession { sessions_max: 9 }, &[]);
+    let open = Proposal::new(77, ProposalKind::OpenSession { sessions_max: 9 }, &[]);
     let opened = local.accept(open, NOW).unwrap().unwrap();
-    let origin = Origin::Session { session: 77, sequence: 0, floor: 0 };
-    let command = Proposal::new(78, origin, &codec::encode(&1_u64));
+    let kind = ProposalKind::Session { session_id: 77, sequence: 0, retry_floor: 0 };
+    let command = Proposal::new(78, kind, &codec::encode(&1_u64));
     assert!(local.knows_session(&command) && !remote.knows_session(&command));
     remote.receive(vec![opened]).unwrap();
     assert!(remote.knows_session(&command));
@@ -251,7 +255,7 @@ fn rolled_back_node_relearns_closed_timestamp() {
     deliver_digest(&mut two, one.next_digest(NOW + 400));
     assert_eq!(two.highest_closed_by(1), closed, "even if it is still pending");
     let [mut restarted, _] = replicas::<2>(10);
-    restarted.observe(two.highest_closed_by(1));
+    restarted.observe_timestamp(two.highest_closed_by(1));
     assert!(accept(&mut restarted, NOW).unwrap().timestamp > closed);
 }
 
@@ -295,10 +299,10 @@ fn finalization_does_not_reapply_operations() {
     }
     assert_eq!((single.tentative().len(), single.tentative().final_count()), (0, 1_000));
     assert!(single.tentative().stats.applies <= 1_000, "{:?}", single.tentative().stats);
-    let (state, base) = single.final_state().unwrap();
+    let (state, final_prefix) = single.final_state().unwrap();
     let sum = state.applier.query(&codec::encode(&())).unwrap();
-    assert_eq!((codec::decode::<u64>(&sum).unwrap(), state.count), (1_000, 1_000));
-    assert_eq!(base.covered.values().sum::<u64>(), 1_000);
+    assert_eq!((codec::decode::<u64>(&sum).unwrap(), state.op_count), (1_000, 1_000));
+    assert_eq!(final_prefix.covered.values().sum::<u64>(), 1_000);
     assert_eq!(single.tentative().stats.applies, 1_000);
 }
 
@@ -308,15 +312,15 @@ fn snapshot_missing_earlier_operation_is_rejected() {
     let [mut one, _] = replicas::<2>(10);
     let written = accept(&mut one, NOW).unwrap();
     let end = (HlcTimestamp::from_wall_ms(NOW + 100), ReplicaId { node: 2, incarnation: 1 });
-    let base = FinalPrefix { frontier: Some(end), covered: [(end.1, 1)].into() };
+    let final_prefix = FinalPrefix { frontier: Some(end), covered: [(end.1, 1)].into() };
     let error = one
-        .install_snapshot(ReplicaState { count: 1, ..empty_state() }, base)
+        .install_snapshot(ReplicaState { op_count: 1, ..empty_state() }, final_prefix)
         .unwrap_err()
         .to_string();
     assert!(error.contains(&written.timestamp.to_string()), "{error}");
-    let base =
+    let final_prefix =
         FinalPrefix { frontier: Some(end), covered: [(end.1, 1), (written.author, 1)].into() };
-    one.install_snapshot(ReplicaState { count: 2, ..empty_state() }, base).unwrap();
+    one.install_snapshot(ReplicaState { op_count: 2, ..empty_state() }, final_prefix).unwrap();
 }
 
 /// A stale digest can make a peer send an unnecessary snapshot. Installing it would hide the
@@ -326,10 +330,10 @@ fn redundant_snapshot_is_not_installed() {
     let [mut one, _] = replicas::<2>(10);
     let written = accept(&mut one, NOW).unwrap();
     let frontier = Some((written.timestamp, written.author));
-    let mut base = FinalPrefix { frontier, covered: [(written.author, 1)].into() };
-    assert!(!one.should_install(1, &base));
-    base.covered.insert(ReplicaId { node: 2, incarnation: 1 }, 1);
-    assert!(one.should_install(2, &base));
+    let mut final_prefix = FinalPrefix { frontier, covered: [(written.author, 1)].into() };
+    assert!(!one.should_install(1, &final_prefix));
+    final_prefix.covered.insert(ReplicaId { node: 2, incarnation: 1 }, 1);
+    assert!(one.should_install(2, &final_prefix));
 }
 
 /// A command from a newer application version must not stop older nodes from replicating.
@@ -337,8 +341,8 @@ fn redundant_snapshot_is_not_installed() {
 fn undecodable_command_is_retained_and_relayed() {
     let [mut old, mut new, mut third] = replicas::<3>(10);
     let before = accept(&mut new, NOW).unwrap();
-    let origin = Origin::Keyed { key: b"gift", keys_max: 9 };
-    let undecodable = new.accept(Proposal::new(2, origin, b"gift"), NOW + 1).unwrap().unwrap();
+    let kind = ProposalKind::Keyed { key: b"gift", keys_max: 9 };
+    let undecodable = new.accept(Proposal::new(2, kind, b"gift"), NOW + 1).unwrap().unwrap();
     new.mark_durable(new.arrival_count());
     old.receive(vec![before, undecodable.clone()]).unwrap();
     old.mark_durable(old.arrival_count());
@@ -387,20 +391,20 @@ impl<const RELEASE: u32, const GUARDED: bool> StateMachine for Priced<RELEASE, G
 }
 
 /// Replays a log from application version 1 with three final commands that sum to 3, preceded by a
-/// version operation for each of `agreed_releases`. Returns the resulting sum.
+/// version operation for each of `agreed_app_versions`. Returns the resulting sum.
 fn replay_log<S: StateMachine>(
-    initial_release: u32,
-    agreed_releases: &[u32],
+    initial_app_version: u32,
+    agreed_app_versions: &[u32],
 ) -> Result<u64, String> {
-    replay_log_with::<S>(initial_release, agreed_releases, |outcome| LoggedResponse {
+    replay_log_with::<S>(initial_app_version, agreed_app_versions, |outcome| LoggedResponse {
         response: TentativeResponse::from_outcome(outcome),
-        release: Some(1),
+        app_version: Some(1),
     })
 }
 
 fn replay_log_with<S: StateMachine>(
-    initial_release: u32,
-    agreed_releases: &[u32],
+    initial_app_version: u32,
+    agreed_app_versions: &[u32],
     to_logged: impl Fn(&Outcome) -> LoggedResponse,
 ) -> Result<u64, String> {
     let author = ReplicaId { node: 1, incarnation: 1 };
@@ -412,16 +416,16 @@ fn replay_log_with<S: StateMachine>(
         operations.push(Operation { author, sequence, timestamp, payload: proposal.into_bytes() });
         responses.insert((author, sequence), to_logged(&outcome));
     };
-    for release in agreed_releases {
-        let version = ClusterVersion::with_release(Encoding::Bincode, *release);
-        add(Proposal::new(1, Origin::SetVersion(version), &[]), Outcome::Nothing);
+    for app_version in agreed_app_versions {
+        let version = ClusterVersion::with_agreed_app_version(Encoding::Bincode, *app_version);
+        add(Proposal::new(1, ProposalKind::SetVersion(version), &[]), Outcome::NoResult);
     }
     for n in 1..=3 {
         let key = [n];
-        let origin = Origin::Keyed { key: &key, keys_max: 9 };
-        add(Proposal::new(1, origin, &codec::encode(&1_u64)), sum(n.into()));
+        let kind = ProposalKind::Keyed { key: &key, keys_max: 9 };
+        add(Proposal::new(1, kind, &codec::encode(&1_u64)), sum(n.into()));
     }
-    let finality = FinalityRecord { upto: HlcTimestamp(99), ..FinalityRecord::default() };
+    let finality = FinalityRecord { final_up_to: HlcTimestamp(99), ..FinalityRecord::default() };
     let metadata = LogMetadata { finality, ceiling: HlcTimestamp(99), ..LogMetadata::default() };
     let recovered = RecoveredLog {
         incarnation: 2,
@@ -434,8 +438,8 @@ fn replay_log_with<S: StateMachine>(
     let replica_config =
         ReplicaConfig { tentative_max: 9, clock_skew_max_ms: 500, state_hash_entries: 0 };
     let state = ReplicaState {
-        applier: Applier::new_eventual(TypedMachine::<S>::boxed(), initial_release),
-        count: 0,
+        applier: Applier::new_eventual(TypedMachine::<S>::boxed(), initial_app_version),
+        op_count: 0,
     };
     let opened = Replica::open(
         (1, 1),
@@ -464,8 +468,8 @@ fn replay_uses_original_application_version() {
 /// starting.
 #[test]
 fn response_hash_from_another_version_is_not_compared() {
-    let hashed = |release| {
-        move |_: &Outcome| LoggedResponse { response: TentativeResponse::Hash(7), release }
+    let hashed = |app_version| {
+        move |_: &Outcome| LoggedResponse { response: TentativeResponse::Hash(7), app_version }
     };
     assert_eq!(replay_log_with::<Priced<2, true>>(1, &[1], hashed(Some(1))), Ok(3));
     assert!(replay_log_with::<Priced<1, true>>(1, &[1], hashed(Some(1))).is_err());
@@ -483,7 +487,7 @@ fn commuting_operations_are_not_replayed() {
         let replica_config =
             ReplicaConfig { tentative_max: 9_999, clock_skew_max_ms: 500, state_hash_entries: 0 };
         let state =
-            ReplicaState { applier: Applier::new(TypedMachine::<Tally>::boxed()), count: 0 };
+            ReplicaState { applier: Applier::new(TypedMachine::<Tally>::boxed()), op_count: 0 };
         let initial = (state, FinalPrefix::default());
         let mut one =
             Replica::open((node, node), &[1, 2].into(), replica_config, initial, recovered)
@@ -501,8 +505,8 @@ fn commuting_operations_are_not_replayed() {
     two.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
     let add = |replica: &mut Replica, ms: u64| {
         let key = ms.to_le_bytes();
-        let origin = Origin::Keyed { key: &key, keys_max: 9_999 };
-        let one = Proposal::new(1, origin, &codec::encode(&1_u64));
+        let kind = ProposalKind::Keyed { key: &key, keys_max: 9_999 };
+        let one = Proposal::new(1, kind, &codec::encode(&1_u64));
         let added = replica.accept(one, NOW + ms).unwrap().unwrap();
         replica.mark_durable(replica.arrival_count());
         added
@@ -573,8 +577,8 @@ fn rolled_back_disk_reports_lost_operations() {
     .unwrap();
     let handshake = |op_counts, version_vector| PeerHandshake {
         author: ReplicaId { node: 2, incarnation: 1 },
-        disk: 2,
-        release: Some(0),
+        disk_id: 2,
+        app_version: Some(0),
         protocol_version: 0,
         has_cluster_id: Some(true),
         op_counts,
@@ -594,8 +598,8 @@ fn retired_disk_cannot_retire_its_replacement() {
     let [mut one, mut two] = replicas::<2>(10);
     let handshake = |disk| PeerHandshake {
         author: ReplicaId { node: 2, incarnation: disk },
-        disk,
-        release: Some(0),
+        disk_id: disk,
+        app_version: Some(0),
         protocol_version: 0,
         has_cluster_id: Some(true),
         op_counts: Vec::new(),
@@ -625,8 +629,8 @@ fn writes_continue_during_background_replay() {
     for ms in 0..200_u64 {
         // Use different idempotency keys on the two nodes.
         let key = (1_000 + ms).to_le_bytes();
-        let origin = Origin::Keyed { key: &key, keys_max: 1_000 };
-        let proposal = Proposal::new(1, origin, &codec::encode(&1_u64));
+        let kind = ProposalKind::Keyed { key: &key, keys_max: 1_000 };
+        let proposal = Proposal::new(1, kind, &codec::encode(&1_u64));
         late.push(remote.accept(proposal, NOW + ms).unwrap().unwrap());
         accept(&mut local, NOW + ms).unwrap();
     }
@@ -667,8 +671,8 @@ fn closed_timestamp_of_possible_clone_is_ignored() {
     let author = remote.author();
     let handshake = PeerHandshake {
         author,
-        disk: 2,
-        release: None,
+        disk_id: 2,
+        app_version: None,
         has_cluster_id: None,
         op_counts,
         version_vector,

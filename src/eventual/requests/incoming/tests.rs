@@ -1,7 +1,7 @@
 //! Tests of the access that each request requires, and of client identification.
 
 use super::*;
-use crate::{command::proposal::Origin, types::ids::LogId};
+use crate::{command::proposal::ProposalKind, types::ids::LogId};
 
 const READ: RequiredAccess = RequiredAccess::Client(Rights::Read);
 const WRITE: RequiredAccess = RequiredAccess::Client(Rights::Write);
@@ -30,7 +30,7 @@ fn empty_and_malformed_requests_require_the_default_access_for_their_kind() {
 }
 
 fn proposal(client: Option<&str>) -> Proposal {
-    Proposal::new(7, Origin::Keyed { key: b"k", keys_max: 9 }, b"pay").with_client(client)
+    Proposal::new(7, ProposalKind::Keyed { key: b"k", keys_max: 9 }, b"pay").with_client(client)
 }
 
 #[test]
@@ -42,10 +42,10 @@ fn required_access_of_well_formed_requests() {
     let receipt_id = codec::read(&mut &[0_u8; 64][..]).unwrap();
     for (expected, message) in [
         (READ, message(Kind::ReadAfter, &(Token::default(), Bytes::new()))),
-        (READ, receipt(ReceiptRequest::Settled(receipt_id))),
-        (READ, receipt(ReceiptRequest::Revoked { after: 1 })),
+        (READ, receipt(ReceiptRequest::AwaitOutcome(receipt_id))),
+        (READ, receipt(ReceiptRequest::ListRevocations { after: 1 })),
         (READ, status(StatusRequest::EventualStatus)),
-        (READ, status(StatusRequest::Why)),
+        (READ, status(StatusRequest::Diagnose)),
         (READ, status(StatusRequest::Schemas)),
         (READ, status(StatusRequest::SchemaSummary)),
         (WRITE, message(Kind::ProposeAfter, &(Token::default(), proposal(None)))),

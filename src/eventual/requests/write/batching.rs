@@ -19,7 +19,7 @@ use crate::{
     },
     command::{
         applier::Outcome,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
     error::Error,
@@ -52,7 +52,7 @@ impl<R: Runtime> WriteService<R> {
         let (callers, commands) = pending::admit_batch::<R, _>(requests, |body, _| {
             version.clone().and_then(|version| self.admit_command(&body, version))
         });
-        let (results, batch_token, synced) = match self.accept_batch(&commands) {
+        let (results, batch_token, fsync_rx) = match self.accept_batch(&commands) {
             Ok(accepted) => accepted,
             Err(error) => {
                 let error = rpc::stopped_as_unknown(error);
@@ -72,7 +72,7 @@ impl<R: Runtime> WriteService<R> {
                 AcceptResult::Blocked(_) => waiting.push(self.propose_unbatched(caller, command)),
             }
         }
-        join(self.acknowledge_batch(accepted, outcomes, batch_token, synced), join_all(waiting))
+        join(self.acknowledge_batch(accepted, outcomes, batch_token, fsync_rx), join_all(waiting))
             .await;
     }
 
@@ -98,9 +98,9 @@ impl<R: Runtime> WriteService<R> {
         commands: &[(Token, Proposal)],
     ) -> Result<(Vec<AcceptResult>, Token, FsyncReceiver), Error> {
         self.store.with_replica(|replica| {
-            let ready = |(token, proposal): &(Token, Proposal)| {
+            let check_batchable = |(token, proposal): &(Token, Proposal)| {
                 // Opening a session may evict another one that a command in this batch uses.
-                let opens_session = matches!(proposal.origin(), Origin::OpenSession { .. });
+                let opens_session = matches!(proposal.kind(), ProposalKind::OpenSession { .. });
                 // A checked key may collide with another key in this batch.
                 if opens_session
                     || proposal.rejects_reuse()
@@ -111,11 +111,11 @@ impl<R: Runtime> WriteService<R> {
                 token.advance_clock_of(replica);
                 Ok(proposal.clone())
             };
-            let proposals = commands.iter().map(ready).collect();
-            let (results, synced) = self.proposer.apply_and_log(replica, proposals)?;
+            let proposals = commands.iter().map(check_batchable).collect();
+            let (results, fsync_rx) = self.proposer.apply_and_log(replica, proposals)?;
             let mut batch_token = Token::default();
             batch_token.observe_replica(replica);
-            Ok((results, batch_token, synced))
+            Ok((results, batch_token, fsync_rx))
         })
     }
 
@@ -127,7 +127,7 @@ impl<R: Runtime> WriteService<R> {
         batch_token: Token,
         synced: FsyncReceiver,
     ) {
-        let late =
+        let on_timeout =
             |_, caller: AdmittedRequest<'_, _>| caller.reply::<()>(&Err(fsync_timeout_error()));
         let synced = async {
             if !bug_injected(Bug::AckBeforeSync) {
@@ -138,7 +138,7 @@ impl<R: Runtime> WriteService<R> {
             }
         };
         let Some(synced) =
-            pending::wait_with_deadlines::<R, _, _>(&mut accepted, synced, late).await
+            pending::wait_with_deadlines::<R, _, _>(&mut accepted, synced, on_timeout).await
         else {
             return;
         };
@@ -156,7 +156,7 @@ impl<R: Runtime> WriteService<R> {
         (token, proposal): (Token, Proposal),
     ) {
         // Release the permit, because the unbatched path admits the request again.
-        let AdmittedRequest { id, deadline, responder: respond, _permit } = caller;
+        let AdmittedRequest { request_id: id, deadline, responder: respond, _permit } = caller;
         drop(_permit);
         respond(rpc::reply(id, &self.handle_propose(token, proposal, deadline).await));
     }

@@ -42,7 +42,7 @@ const TRUNCATE_STEP_BYTES: u64 = 4 << 20;
 /// A store's file. It is deleted on drop if it still has a temporary name.
 pub(super) struct StoreFile {
     disk: Arc<dyn Disk>,
-    content: Arc<dyn RandomAccessFile>,
+    handle: Arc<dyn RandomAccessFile>,
     name: Mutex<String>,
     temp_prefix: &'static str,
 }
@@ -57,11 +57,11 @@ impl StoreFile {
     /// Wraps an open file, which is temporary while its name starts with the given prefix.
     pub(super) fn new(
         disk: &Arc<dyn Disk>,
-        content: Arc<dyn RandomAccessFile>,
+        handle: Arc<dyn RandomAccessFile>,
         name: String,
         temp_prefix: &'static str,
     ) -> Self {
-        Self { disk: disk.clone(), content, name: Mutex::new(name), temp_prefix }
+        Self { disk: disk.clone(), handle, name: Mutex::new(name), temp_prefix }
     }
 
     /// Renames the file and fsyncs the directory.
@@ -74,8 +74,11 @@ impl StoreFile {
 
     /// Returns the file's disk usage. The allocated size is 0 if the disk does not report it.
     pub(super) fn usage(&self) -> FileUsage {
-        let allocated = self.content.allocated().unwrap_or(0);
-        FileUsage { allocated, holes: self.content.length().unwrap_or(0).saturating_sub(allocated) }
+        let allocated = self.handle.allocated().unwrap_or(0);
+        FileUsage {
+            allocated_bytes: allocated,
+            hole_bytes: self.handle.length().unwrap_or(0).saturating_sub(allocated),
+        }
     }
 
     /// Fails if the file has been unlinked or replaced, because a restart would then not find the
@@ -84,7 +87,7 @@ impl StoreFile {
         // Compare the first sector of the open file with that of the file at its path. Every
         // checkpoint changes redb's header there, so this also detects a stale copy.
         let (name, mut open_header, mut path_header) = (self.name(), [0; 512], [0; 512]);
-        self.content.read_exact_at(&mut open_header, 0)?;
+        self.handle.read_exact_at(&mut open_header, 0)?;
         let is_gone =
             match self.disk.open(&name).and_then(|mut file| file.read_exact(&mut path_header)) {
                 Ok(()) => open_header != path_header,
@@ -180,7 +183,7 @@ impl RecentReads {
 pub(super) struct RedbBackend {
     file: Arc<dyn RandomAccessFile>,
     /// The number of bytes written since the last fsync.
-    unsynced: AtomicUsize,
+    unsynced_bytes: AtomicUsize,
     /// The first fsync error. Kept here because redb discards errors from writes that a reader's
     /// cache eviction caused.
     sync_error: OnceLock<(io::ErrorKind, String)>,
@@ -192,7 +195,7 @@ impl RedbBackend {
     pub(super) fn new(file: Arc<dyn RandomAccessFile>) -> Self {
         Self {
             file,
-            unsynced: AtomicUsize::new(0),
+            unsynced_bytes: AtomicUsize::new(0),
             sync_error: OnceLock::new(),
             sync_lock: Mutex::new(()),
         }
@@ -229,7 +232,7 @@ impl StorageBackend for RedbBackend {
     fn sync_data(&self) -> Result<(), BackendError> {
         let _guard = self.sync_lock.lock();
         self.check_no_sync_error()?;
-        self.unsynced.store(0, Ordering::Relaxed);
+        self.unsynced_bytes.store(0, Ordering::Relaxed);
         if let Err(error) = self.file.sync() {
             self.sync_error.get_or_init(|| (error.kind(), error.to_string()));
         }
@@ -239,7 +242,7 @@ impl StorageBackend for RedbBackend {
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), BackendError> {
         self.check_no_sync_error()?;
         self.file.write_all_at(bytes, offset)?;
-        if self.unsynced.fetch_add(bytes.len(), Ordering::Relaxed) >= SYNC_INTERVAL_BYTES {
+        if self.unsynced_bytes.fetch_add(bytes.len(), Ordering::Relaxed) >= SYNC_INTERVAL_BYTES {
             self.sync_data()?;
         }
         Ok(())
@@ -284,16 +287,20 @@ mod tests {
 
     #[test]
     fn only_scans_trigger_read_ahead() {
-        let ahead = |regions: &mut dyn Iterator<Item = u64>| {
+        let count_read_aheads = |regions: &mut dyn Iterator<Item = u64>| {
             let mut recent = RecentReads::default();
             regions.filter(|region| recent.record_read(*region)).count()
         };
         // Every fifth page has been rewritten elsewhere in the file.
         assert_eq!(
-            ahead(&mut (0..640).map(|page| if page % 5 == 0 { 1_000 + page } else { page / 64 })),
+            count_read_aheads(&mut (0..640).map(|page| if page % 5 == 0 {
+                1_000 + page
+            } else {
+                page / 64
+            })),
             10
         );
-        assert_eq!(ahead(&mut (0..640).map(|read| read * 7 % 100)), 0);
+        assert_eq!(count_read_aheads(&mut (0..640).map(|read| read * 7 % 100)), 0);
     }
 
     /// If redb discards an fsync error during cache eviction, the checkpoint must still fail.

@@ -44,12 +44,12 @@ use self::{
     space::FreePages,
 };
 use super::{
-    layers::CheckpointId,
+    layers::TableVersion,
     memtable::{EncodedKey, successor},
     serde_mode::{SerdeMode, with_mode},
 };
 use crate::{
-    encoding::{codec, payload::Nesting},
+    encoding::{codec, payload::NestingLimit},
     error_code::CodedError,
     runtime::sync::{Mutex, MutexGuard},
     storage::{Disk, RandomAccessFile, SnapshotMeta, SnapshotState},
@@ -64,9 +64,9 @@ pub(super) use self::{
 type RawBytes = &'static [u8];
 
 /// The redb table whose single row holds the checkpoint header and the encoded state.
-const STATE: TableDefinition<'_, (), RawBytes> = TableDefinition::new("state");
+const STATE_TABLE: TableDefinition<'_, (), RawBytes> = TableDefinition::new("state");
 /// The format version of that row.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The size of redb's page cache.
 const CACHE_BYTES: usize = 32 << 20;
@@ -79,10 +79,10 @@ pub(crate) struct TableStore {
     /// `None` only during drop, which closes the database before the file can be deleted.
     database: Option<Database>,
     /// Maps each table ID to the checkpoint that last modified the table.
-    table_versions: Mutex<BTreeMap<u64, CheckpointId>>,
+    table_versions: Mutex<BTreeMap<u64, TableVersion>>,
     free_pages: Mutex<FreePages>,
     /// The first error that made the file unreadable.
-    fault: OnceLock<CodedError>,
+    fatal_error: OnceLock<CodedError>,
     /// Set at shutdown, to abort a checkpoint in progress.
     shutting_down: Arc<AtomicBool>,
     file: StoreFile,
@@ -110,7 +110,7 @@ pub(crate) struct ScrubCursor(u64, EncodedKey);
 pub(crate) struct CheckpointHeader {
     pub(crate) meta: SnapshotMeta,
     /// Whether the state came from another node, so that the local log may be missing its entries.
-    pub(crate) received: bool,
+    pub(crate) is_received: bool,
 }
 
 /// A checkpoint's metadata and encoded state.
@@ -121,10 +121,10 @@ pub(crate) struct StoredCheckpoint {
 
 /// Runs a redb operation. redb panics on corrupt pages, so a panic becomes a corruption error.
 fn catch_redb_panic<T, E: Into<redb::Error>>(
-    read: impl FnOnce() -> Result<T, E>,
+    operation: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, redb::Error> {
-    match panic::catch_unwind(AssertUnwindSafe(read)) {
-        Ok(read) => read.map_err(Into::into),
+    match panic::catch_unwind(AssertUnwindSafe(operation)) {
+        Ok(operation) => operation.map_err(Into::into),
         Err(_panic) => Err(redb::Error::Corrupted("a page is corrupt; replace this member".into())),
     }
 }
@@ -143,13 +143,13 @@ impl TableStore {
         });
         let file = StoreFile::new(disk, file, name, temp_prefix);
         let database = database.map_err(|e| file.to_io_error(e))?;
-        let (table_versions, fault) = (Mutex::default(), OnceLock::new());
+        let (table_versions, fatal_error) = (Mutex::default(), OnceLock::new());
         let (database, free_pages) = (Some(database), Mutex::default());
         let store = Self {
             database,
             table_versions,
             free_pages,
-            fault,
+            fatal_error,
             shutting_down: shutting_down.clone(),
             file,
         };
@@ -162,13 +162,13 @@ impl TableStore {
     /// Loads the IDs of the stored tables into `table_versions`, and returns the raw checkpoint, if
     /// any.
     fn read_state(&self) -> Result<Option<Vec<u8>>, redb::Error> {
-        let read = self.database().begin_read()?;
-        for table in read.list_tables()? {
+        let transaction = self.database().begin_read()?;
+        for table in transaction.list_tables()? {
             if let Ok(table_id) = table.name().parse() {
-                self.table_versions().insert(table_id, CheckpointId::default());
+                self.table_versions().insert(table_id, TableVersion::default());
             }
         }
-        let state = match read.open_table(STATE) {
+        let state = match transaction.open_table(STATE_TABLE) {
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
             state => state?,
         };
@@ -185,15 +185,18 @@ impl TableStore {
         }
         let input = &mut rest;
         let format: u8 = codec::read(input)?;
-        if format != FORMAT {
+        if format != FORMAT_VERSION {
             let reason = format!(
                 "unsupported format version {format}; this sixbells build reads only version \
-                 {FORMAT}"
+                 {FORMAT_VERSION}"
             );
             return Err(corrupt(reason));
         }
-        let (meta, received) = codec::read(input)?;
-        Ok(StoredCheckpoint { header: CheckpointHeader { meta, received }, state: rest.to_vec() })
+        let (meta, is_received) = codec::read(input)?;
+        Ok(StoredCheckpoint {
+            header: CheckpointHeader { meta, is_received },
+            state: rest.to_vec(),
+        })
     }
 
     fn database(&self) -> &Database {
@@ -204,13 +207,13 @@ impl TableStore {
         self.free_pages.lock()
     }
 
-    fn table_versions(&self) -> MutexGuard<'_, BTreeMap<u64, CheckpointId>> {
+    fn table_versions(&self) -> MutexGuard<'_, BTreeMap<u64, TableVersion>> {
         self.table_versions.lock()
     }
 
     /// Returns the error that has made the file unreadable, if any.
-    pub(super) fn fault(&self) -> Option<CodedError> {
-        self.fault.get().cloned()
+    pub(super) fn fatal_error(&self) -> Option<CodedError> {
+        self.fatal_error.get().cloned()
     }
 
     fn to_io_error(&self, error: impl Into<redb::Error>) -> io::Error {
@@ -218,34 +221,34 @@ impl TableStore {
     }
 
     /// Marks the store as failed, and returns the first recorded error.
-    fn record_fault(&self, error: &io::Error) -> CodedError {
+    fn record_fatal_error(&self, error: &io::Error) -> CodedError {
         let reason = CodedError::from_io(error).with_prefix("the node's tables cannot be read: ");
-        self.fault.get_or_init(|| reason).clone()
+        self.fatal_error.get_or_init(|| reason).clone()
     }
 
     /// Like [`to_io_error`](Self::to_io_error), but also marks the store as failed.
     fn mark_failed(&self, error: impl Into<redb::Error>) -> io::Error {
         let error = self.to_io_error(error);
-        self.record_fault(&error);
+        self.record_fatal_error(&error);
         error
     }
 
-    /// Scrubs about `bytes` of rows. Returns the position to resume from, or `None` at the end of
-    /// the file or after a [`fault`](Self::fault).
+    /// Scrubs about `budget_bytes` of rows. Returns the position to resume from, or `None` at the end of
+    /// the file or after a [`fault`](Self::fatal_error).
     pub(super) fn scrub(
         self: &Arc<Self>,
-        ScrubCursor(start_id, from): ScrubCursor,
-        bytes: usize,
+        ScrubCursor(start_id, start_key): ScrubCursor,
+        budget_bytes: usize,
     ) -> Option<ScrubCursor> {
         let table_id = *self.table_versions().range(start_id..).next()?.0;
-        let from = if table_id == start_id { from } else { EncodedKey::default() };
+        let start_key = if table_id == start_id { start_key } else { EncodedKey::default() };
         // Skip the table if a checkpoint has deleted it in the meantime.
-        let last = self
-            .open_table(table_id, 0)
-            .map(|rows| panic::catch_unwind(AssertUnwindSafe(|| rows.scrub(from, bytes))));
-        match last {
-            Ok(Ok(Some(last))) => Some(ScrubCursor(table_id, successor(&last))),
-            _ if self.fault.get().is_some() => None,
+        let last_key = self.open_table(table_id, 0).map(|rows| {
+            panic::catch_unwind(AssertUnwindSafe(|| rows.scrub(start_key, budget_bytes)))
+        });
+        match last_key {
+            Ok(Ok(Some(last_key))) => Some(ScrubCursor(table_id, successor(&last_key))),
+            _ if self.fatal_error.get().is_some() => None,
             _ => Some(ScrubCursor(table_id + 1, EncodedKey::default())),
         }
     }
@@ -255,12 +258,12 @@ impl TableStore {
         self.file.rename(to)
     }
 
-    /// Opens a read-only view of a table. `checkpoint` is the sequence number of the checkpoint
+    /// Opens a read-only view of a table. `checkpoint_seq` is the sequence number of the checkpoint
     /// that has just been committed, or 0 if the view is not opened by a checkpoint.
     pub(super) fn open_table(
         self: &Arc<Self>,
         table_id: u64,
-        checkpoint: u64,
+        checkpoint_seq: u64,
     ) -> io::Result<DiskTable> {
         let open = || -> Result<_, redb::Error> {
             let name = table_id.to_string();
@@ -270,7 +273,7 @@ impl TableStore {
             redb::Error::TableDoesNotExist(_) => self.to_io_error(error),
             error => self.mark_failed(error),
         })?;
-        Ok(DiskTable { table, store: self.clone(), table_id, checkpoint })
+        Ok(DiskTable { table, store: self.clone(), table_id, checkpoint_seq })
     }
 
     /// Creates a table. `fill` receives a function to call with each encoded key and row. The next
@@ -280,16 +283,16 @@ impl TableStore {
         fill: impl FnOnce(&mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>) -> T,
     ) -> io::Result<(T, DiskTable)> {
         let table_id = self.table_versions().last_key_value().map_or(0, |(last, _)| last + 1);
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        let filled = fill(&mut |key, row| {
-            bytes += key.len() + row.len();
+        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        let fill_result = fill(&mut |key, row| {
+            batch_bytes += key.len() + row.len();
             batch.push((key, row));
-            match bytes >= IMPORT_BATCH_BYTES {
+            match batch_bytes >= IMPORT_BATCH_BYTES {
                 _ if self.shutting_down.load(Ordering::Relaxed) => {
                     Err(io::Error::other("the node was shut down"))
                 }
                 true => {
-                    bytes = 0;
+                    batch_bytes = 0;
                     catch_redb_panic(|| self.insert_batch(table_id, mem::take(&mut batch)))
                         .map_err(|e| self.to_io_error(e))
                 }
@@ -297,8 +300,8 @@ impl TableStore {
             }
         });
         catch_redb_panic(|| self.insert_batch(table_id, batch)).map_err(|e| self.to_io_error(e))?;
-        self.table_versions().insert(table_id, CheckpointId::default());
-        Ok((filled, self.open_table(table_id, 0)?))
+        self.table_versions().insert(table_id, TableVersion::default());
+        Ok((fill_result, self.open_table(table_id, 0)?))
     }
 
     /// Inserts one batch in its own transaction, because redb's memory use grows with the number of
@@ -314,16 +317,16 @@ impl TableStore {
             transaction.open_table(TableDefinition::<RawBytes, RawBytes>::new(&name))?;
         // Appending sorted rows fills pages completely. Unsorted rows, as from a `HashMap`, fall
         // back to ordinary inserts.
-        let (mut end, mut unsorted) =
+        let (mut end_cursor, mut unsorted) =
             (table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?, Vec::new());
         for (key, row) in rows {
-            match unsorted.is_empty().then(|| end.insert_before(&key[..], &row[..])) {
+            match unsorted.is_empty().then(|| end_cursor.insert_before(&key[..], &row[..])) {
                 Some(Ok(())) => {}
                 None | Some(Err(redb::CursorError::UnorderedKey)) => unsorted.push((key, row)),
                 Some(Err(error)) => return Err(error.into()),
             }
         }
-        end.close()?;
+        end_cursor.close()?;
         for (key, row) in unsorted {
             table.insert(&key[..], &row[..])?;
         }
@@ -337,27 +340,27 @@ impl TableStore {
     /// See [`CheckpointError`].
     pub(super) fn checkpoint(
         self: &Arc<Self>,
-        checkpoint: u64,
+        checkpoint_seq: u64,
         header: &CheckpointHeader,
         state: impl SnapshotState,
-        nesting: Nesting,
+        nesting: NestingLimit,
     ) -> Result<(), CheckpointError> {
         let writer = CheckpointWriter::new(self, self.table_versions().clone(), nesting);
         let write = || -> io::Result<Vec<u8>> {
             // Reserve space for the checksum.
             let mut bytes = vec![0; 4];
-            codec::write(&(FORMAT, &header.meta, header.received), &mut bytes)?;
+            codec::write(&(FORMAT_VERSION, &header.meta, header.is_received), &mut bytes)?;
             let state_offset = bytes.len();
             state.save(&mut bytes)?;
             // Verify that the state decodes again before committing it.
-            state.into_check()?(&mut &bytes[state_offset..])?;
+            state.into_read_back_check()?(&mut &bytes[state_offset..])?;
             let crc = crc32fast::hash(&bytes[4..]);
             bytes[..4].copy_from_slice(&crc.to_le_bytes());
             Ok(bytes)
         };
         let (written, mode) = with_mode(SerdeMode::Checkpointing(writer), write);
         match (written.map_err(CheckpointError::Recoverable)?, mode) {
-            (bytes, SerdeMode::Checkpointing(writer)) => writer.commit(checkpoint, &bytes),
+            (bytes, SerdeMode::Checkpointing(writer)) => writer.commit(checkpoint_seq, &bytes),
             _ => Err(CheckpointError::Recoverable(io::Error::other(
                 "another state was serialized during the save",
             ))),

@@ -9,7 +9,7 @@
 //! - A key is reported as absent only if its neighbours are intact and in order. A corrupt key
 //!   therefore cannot hide its row.
 //! - An unreadable row causes a panic, because neither a command nor a query can continue without
-//!   it. [`fault`](super::TableStore::fault) records the reason.
+//!   it. [`fault`](super::TableStore::fatal_error) records the reason.
 //!
 //! These checks cannot detect a stale page left by a disk that silently dropped a write.
 
@@ -44,22 +44,25 @@ pub(crate) struct DiskTable {
     pub(super) table_id: u64,
     /// The sequence number of the checkpoint (incremental snapshot) that opened this view, or 0 if
     /// none did, as at startup.
-    pub(in crate::machine::table) checkpoint: u64,
+    pub(in crate::machine::table) checkpoint_seq: u64,
 }
 
 /// Records a fatal storage error and panics.
 fn fail_store(store: &TableStore, error: &io::Error) -> ! {
-    panic!("{}", store.record_fault(error))
+    panic!("{}", store.record_fatal_error(error))
 }
 
 /// Runs a redb read. On an error, marks the store as failed and panics.
-fn read<T, E: Into<redb::Error>>(store: &TableStore, read: impl FnOnce() -> Result<T, E>) -> T {
+fn read_or_panic<T, E: Into<redb::Error>>(
+    store: &TableStore,
+    read: impl FnOnce() -> Result<T, E>,
+) -> T {
     catch_redb_panic(read).unwrap_or_else(|error| fail_store(store, &store.to_io_error(error)))
 }
 
 /// Marks the store as corrupt and panics.
-fn fail_corrupt(store: &TableStore, what: &str) -> ! {
-    fail_store(store, &store.file.corruption(format!("{what}; replace this member")).into())
+fn fail_corrupt(store: &TableStore, reason: &str) -> ! {
+    fail_store(store, &store.file.corruption(format!("{reason}; replace this member")).into())
 }
 
 const CHECKSUM_MISMATCH: &str = "the checksum of a row does not match";
@@ -80,12 +83,12 @@ pub(in crate::machine::table) struct KeyNeighbours {
 
 impl DiskTable {
     pub(in crate::machine::table) fn len(&self) -> u64 {
-        read(&self.store, || self.table.len())
+        read_or_panic(&self.store, || self.table.len())
     }
 
     /// Looks up a row and verifies its checksum.
     pub(in crate::machine::table) fn get(&self, key: &[u8]) -> Option<StoredRow> {
-        let found = read(&self.store, || {
+        let found = read_or_panic(&self.store, || {
             self.table.get_owned(key).map(|row| row.inspect(assert_within_page))
         });
         if found.is_none() && self.neighbours(key).exists {
@@ -102,7 +105,7 @@ impl DiskTable {
             checksums_match &= checksum_matches(key.value(), row.value());
             EncodedKey::from(key.value())
         };
-        let neighbours = read(&self.store, || {
+        let neighbours = read_or_panic(&self.store, || {
             let mut cursor = self.table.lower_bound(Bound::Included(key))?;
             let prev = cursor.peek_prev()?.map(&mut key_of);
             let first = cursor.next()?.map(&mut key_of);
@@ -134,7 +137,7 @@ impl DiskTable {
         ) -> bool {
             found.map_or(key.is_none(), |(found, _)| key == Some(found.value()))
         }
-        read(&self.store, || {
+        read_or_panic(&self.store, || {
             if let Some(prev) = prev
                 && !has_key(self.table.lower_bound(Bound::Excluded(prev))?.peek_next()?, next)
             {
@@ -166,31 +169,31 @@ impl DiskTable {
             // Called only for its checks, which panic if corruption misleads the seek to `start`.
             self.neighbours(start);
         }
-        let range = read(&self.store, || self.table.range_owned(bounds));
+        let range = read_or_panic(&self.store, || self.table.range_owned(bounds));
         let remaining = start.is_none().then(|| self.len());
         DiskCursor {
             range,
             store: self.store.clone(),
-            span: span.clone(),
+            key_range: span.clone(),
             direction,
-            last: None,
-            remaining,
+            last_key: None,
+            remaining_rows: remaining,
         }
     }
 
-    /// Scrubs about `bytes` of rows starting at `from`, by scanning them and looking each one up.
+    /// Scrubs about `budget_bytes` of rows starting at `start_key`, by scanning them and looking each one up.
     /// Returns the last key, or `None` at the end of the table.
-    pub(super) fn scrub(&self, from: EncodedKey, bytes: usize) -> Option<EncodedKey> {
-        let (mut rows, mut read) =
-            (self.range(&KeyRange { from, to: None }, ScanDirection::Forward), 0);
+    pub(super) fn scrub(&self, start_key: EncodedKey, budget_bytes: usize) -> Option<EncodedKey> {
+        let (mut rows, mut scrubbed_bytes) =
+            (self.range(&KeyRange { from: start_key, to: None }, ScanDirection::Forward), 0);
         loop {
             let row = rows.next_row()?;
             // Only a lookup detects a corrupt key in a branch page, because scans do not use it.
             if self.get(&row.key).is_none() {
                 fail_corrupt(&self.store, OUT_OF_ORDER);
             }
-            read += LOOK_UP_BYTES + row.bytes().len();
-            if read >= bytes {
+            scrubbed_bytes += LOOKUP_COST_BYTES + row.bytes().len();
+            if scrubbed_bytes >= budget_bytes {
                 return Some(row.key);
             }
         }
@@ -198,7 +201,7 @@ impl DiskTable {
 }
 
 /// The cost of one lookup, in bytes of the scrub budget.
-const LOOK_UP_BYTES: usize = 128;
+const LOOKUP_COST_BYTES: usize = 128;
 
 /// Makes redb panic now, while the panic is being caught, if the bytes lie outside their page.
 fn assert_within_page(bytes: &OwnedAccessGuard<RawBytes>) {
@@ -237,19 +240,19 @@ impl StoredRow {
 pub(in crate::machine::table) struct DiskCursor {
     range: OwnedRange<RawBytes, RawBytes>,
     store: Arc<TableStore>,
-    span: KeyRange,
+    key_range: KeyRange,
     direction: ScanDirection,
     /// The previous key, to verify that rows arrive in order.
-    last: Option<EncodedKey>,
+    last_key: Option<EncodedKey>,
     /// The number of rows still expected, if the scan started at either end of the table.
-    remaining: Option<u64>,
+    remaining_rows: Option<u64>,
 }
 
 impl DiskCursor {
     /// Returns the next row in the range. Panics if it is corrupt or out of order, or if the table
     /// ends before all expected rows have been seen.
     pub(in crate::machine::table) fn next_row(&mut self) -> Option<StoredRow> {
-        let next = read(&self.store, || {
+        let next = read_or_panic(&self.store, || {
             let next = if self.direction == ScanDirection::Forward {
                 self.range.next()
             } else {
@@ -261,16 +264,16 @@ impl DiskCursor {
         });
         let Some((key, row)) = next else {
             return self
-                .remaining
+                .remaining_rows
                 .filter(|left| *left != 0)
                 .map(|_| fail_corrupt(&self.store, OUT_OF_ORDER));
         };
         let row = StoredRow::verified(key.value().into(), row, &self.store);
-        let last = self.last.replace(row.key());
+        let last = self.last_key.replace(row.key());
         if last.is_some_and(|last| !self.direction.is_before(&last, &row.key)) {
             fail_corrupt(&self.store, OUT_OF_ORDER);
         }
-        self.remaining = self.remaining.map(|left| left.wrapping_sub(1));
-        self.span.contains(&row.key).then_some(row)
+        self.remaining_rows = self.remaining_rows.map(|left| left.wrapping_sub(1));
+        self.key_range.contains(&row.key).then_some(row)
     }
 }

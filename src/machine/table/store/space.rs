@@ -36,9 +36,9 @@ pub(super) struct SpaceEstimate {
     /// The number of existing leaf pages that will be rewritten.
     pub(super) dirty_pages: u64,
     /// The size of the new rows and of the state outside the tables.
-    pub(super) bytes: u64,
+    pub(super) new_bytes: u64,
     /// Bytes of the file that are copied to another table.
-    pub(super) copied: u64,
+    pub(super) copied_bytes: u64,
 }
 
 impl SpaceEstimate {
@@ -46,35 +46,41 @@ impl SpaceEstimate {
     pub(super) fn add(&mut self, changes: &Memtable, rows: Option<&DiskTable>) {
         // A range tombstone rewrites its first and last pages, and frees those in between.
         self.dirty_pages += 2 * changes.tombstones().count() as u64;
-        let mut last: Option<&EncodedKey> = None;
+        let mut previous_key: Option<&EncodedKey> = None;
         for (key, entry) in &changes.values {
-            let is_adjacent =
-                |rows: &DiskTable| last.is_some() && rows.neighbours(key).prev.as_ref() <= last;
+            let is_adjacent = |rows: &DiskTable| {
+                previous_key.is_some() && rows.neighbours(key).prev.as_ref() <= previous_key
+            };
             self.dirty_pages += u64::from(!rows.is_some_and(is_adjacent));
-            self.bytes += ROW_OVERHEAD_BYTES + key.len() as u64 + entry.bytes;
-            last = Some(key);
+            self.new_bytes += ROW_OVERHEAD_BYTES + key.len() as u64 + entry.bytes;
+            previous_key = Some(key);
         }
     }
 
     /// Returns the total size of the pages to write. Rewritten pages cannot exceed `used_bytes`,
     /// the size of the pages in use. New data counts twice, because pages may be only half full.
     fn page_bytes(self, used_bytes: u64) -> u64 {
-        used_bytes.min(self.dirty_pages * PAGE_BYTES) + 2 * self.bytes + self.copied
+        used_bytes.min(self.dirty_pages * PAGE_BYTES) + 2 * self.new_bytes + self.copied_bytes
     }
 
-    /// Returns the free disk space required, given `reusable` bytes of free pages within the file.
-    fn required_disk_space(self, FileUsage { allocated, holes }: FileUsage, reusable: u64) -> u64 {
-        let pages = self.page_bytes(allocated.saturating_sub(reusable));
+    /// Returns the free disk space required, given `reusable_bytes` bytes of free pages within the file.
+    fn required_disk_space(
+        self,
+        FileUsage { allocated_bytes, hole_bytes }: FileUsage,
+        reusable_bytes: u64,
+    ) -> u64 {
+        let write_bytes = self.page_bytes(allocated_bytes.saturating_sub(reusable_bytes));
         // redb may fill holes in the sparse file before it reuses freed pages.
-        (RESERVE_BYTES + pages.saturating_sub(reusable)).max(pages.min(holes))
+        (RESERVE_BYTES + write_bytes.saturating_sub(reusable_bytes))
+            .max(write_bytes.min(hole_bytes))
     }
 }
 
 /// The allocated and unallocated bytes of a sparse file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FileUsage {
-    pub(super) allocated: u64,
-    pub(super) holes: u64,
+    pub(super) allocated_bytes: u64,
+    pub(super) hole_bytes: u64,
 }
 
 /// An estimate of the free pages within the redb file.
@@ -82,9 +88,9 @@ pub(super) struct FileUsage {
 pub(super) struct FreePages {
     bytes: u64,
     /// The part that the last checkpoint replaced, which is reusable only after the next one.
-    pending: u64,
+    pending_bytes: u64,
     /// The number of failed checks until the next recount, which reads the whole file.
-    recount_in: u32,
+    checks_until_recount: u32,
 }
 
 /// The number of failed checks between recounts. A count may be outdated, because readers can pin
@@ -92,16 +98,16 @@ pub(super) struct FreePages {
 const RECOUNT_INTERVAL: u32 = 8;
 
 impl FreePages {
-    fn usable(self) -> u64 {
-        self.bytes.saturating_sub(self.pending)
+    fn reusable_bytes(self) -> u64 {
+        self.bytes.saturating_sub(self.pending_bytes)
     }
 
     /// Updates the estimate after a checkpoint.
     pub(super) fn on_checkpoint(&mut self, estimate: SpaceEstimate) {
-        self.bytes = self.bytes.saturating_sub(2 * estimate.bytes + estimate.copied);
-        self.pending = estimate.dirty_pages * PAGE_BYTES;
+        self.bytes = self.bytes.saturating_sub(2 * estimate.new_bytes + estimate.copied_bytes);
+        self.pending_bytes = estimate.dirty_pages * PAGE_BYTES;
         // The estimate ignores removed rows, so bring the next recount forward.
-        self.recount_in = self.recount_in.saturating_sub(RECOUNT_INTERVAL / 2);
+        self.checks_until_recount = self.checks_until_recount.saturating_sub(RECOUNT_INTERVAL / 2);
     }
 }
 
@@ -112,26 +118,29 @@ impl TableStore {
         &self,
         estimate: impl Fn(bool) -> SpaceEstimate,
     ) -> io::Result<SpaceEstimate> {
-        let (file, mut free_pages) = (self.file.usage(), self.free_pages());
+        let (usage, mut free_pages) = (self.file.usage(), self.free_pages());
         let rough = estimate(false);
         let free = self.file.free_disk_space().unwrap_or(u64::MAX);
-        if rough.required_disk_space(file, free_pages.usable()) <= free {
+        if rough.required_disk_space(usage, free_pages.reusable_bytes()) <= free {
             return Ok(rough);
         }
         let estimate = estimate(true);
         // Counting the free pages is expensive. Skip it if the checkpoint would not fit even with
         // every page free.
-        let recount_may_help = estimate.required_disk_space(file, file.allocated) <= free;
-        if estimate.required_disk_space(file, free_pages.usable()) > free && recount_may_help {
-            free_pages.recount_in = free_pages.recount_in.saturating_sub(1);
-            if free_pages.recount_in == 0 {
+        let recount_may_help = estimate.required_disk_space(usage, usage.allocated_bytes) <= free;
+        if estimate.required_disk_space(usage, free_pages.reusable_bytes()) > free
+            && recount_may_help
+        {
+            free_pages.checks_until_recount = free_pages.checks_until_recount.saturating_sub(1);
+            if free_pages.checks_until_recount == 0 {
                 let used = catch_redb_panic(|| self.count_used_bytes())
                     .map_err(|error| self.mark_failed(error))?;
-                let bytes = self.file.usage().allocated.saturating_sub(used);
-                *free_pages = FreePages { bytes, pending: 0, recount_in: RECOUNT_INTERVAL };
+                let bytes = self.file.usage().allocated_bytes.saturating_sub(used);
+                *free_pages =
+                    FreePages { bytes, pending_bytes: 0, checks_until_recount: RECOUNT_INTERVAL };
             }
         }
-        let needed = estimate.required_disk_space(self.file.usage(), free_pages.usable());
+        let needed = estimate.required_disk_space(self.file.usage(), free_pages.reusable_bytes());
         match self.file.free_disk_space().unwrap_or(u64::MAX) {
             free if needed <= free => Ok(estimate),
             free => {
@@ -162,8 +171,9 @@ mod tests {
     const MB: u64 = 1_000_000;
 
     fn required_mb(dirty_pages: u64, bytes: u64, file: u64, reusable: u64) -> u64 {
-        let file = FileUsage { allocated: file, holes: 0 };
-        (SpaceEstimate { dirty_pages, bytes, copied: 0 }.required_disk_space(file, reusable)
+        let file = FileUsage { allocated_bytes: file, hole_bytes: 0 };
+        (SpaceEstimate { dirty_pages, new_bytes: bytes, copied_bytes: 0 }
+            .required_disk_space(file, reusable)
             - RESERVE_BYTES)
             / MB
     }
@@ -185,8 +195,8 @@ mod tests {
         assert_eq!(required_mb(20_000, 20 * MB, 140 * MB, 0), 162);
         assert_eq!(required_mb(20_000, 20 * MB, 140 * MB, 110 * MB), 0);
         let (estimate, file) = (
-            SpaceEstimate { dirty_pages: 1, bytes: 20 * MB, copied: 0 },
-            FileUsage { allocated: 140 * MB, holes: 30 * MB },
+            SpaceEstimate { dirty_pages: 1, new_bytes: 20 * MB, copied_bytes: 0 },
+            FileUsage { allocated_bytes: 140 * MB, hole_bytes: 30 * MB },
         );
         assert_eq!(
             estimate.required_disk_space(file, 110 * MB),

@@ -15,11 +15,13 @@ use std::{
 
 use redb::{Durability, TableDefinition, WriteTransaction};
 
-use super::{RawBytes, STATE, TableStore, catch_redb_panic, encode_row, space::SpaceEstimate};
+use super::{
+    RawBytes, STATE_TABLE, TableStore, catch_redb_panic, encode_row, space::SpaceEstimate,
+};
 use crate::{
-    encoding::payload::{EncodeError, Encoding, Nesting},
+    encoding::payload::{EncodeError, Encoding, NestingLimit},
     machine::table::{
-        layers::{CheckpointId, TableLayers},
+        layers::{TableLayers, TableVersion},
         memtable::{ErasedValue, KeyRange},
         merge::RowValue,
     },
@@ -35,31 +37,31 @@ pub(in crate::machine::table) struct CheckpointWriter {
     store: Arc<TableStore>,
     tables: Vec<TableWrite>,
     /// Maps each table ID in the file to the checkpoint that last modified the table.
-    table_versions: BTreeMap<u64, CheckpointId>,
+    table_versions: BTreeMap<u64, TableVersion>,
     /// Maps each table's in-memory identity to its assigned ID.
     assigned_ids: BTreeMap<usize, u64>,
     /// The IDs of the tables in this checkpoint. All other tables in the file are deleted.
     used_ids: BTreeSet<u64>,
     next_id: u64,
     /// The nesting depth limit for the state and its rows.
-    pub(in crate::machine::table) nesting: Nesting,
+    pub(in crate::machine::table) nesting: NestingLimit,
 }
 
 /// One table that the checkpoint will write.
 struct TableWrite {
     layers: TableLayers,
     encoding: Encoding,
-    nesting: Nesting,
+    nesting: NestingLimit,
     table_id: u64,
     /// Whether the table must be written in full, because it builds on no table in the file.
-    full_rewrite: bool,
+    needs_full_rewrite: bool,
 }
 
 impl CheckpointWriter {
     pub(super) fn new(
         store: &Arc<TableStore>,
-        table_versions: BTreeMap<u64, CheckpointId>,
-        nesting: Nesting,
+        table_versions: BTreeMap<u64, TableVersion>,
+        nesting: NestingLimit,
     ) -> Self {
         let next_id = table_versions.last_key_value().map_or(0, |(last, _)| last + 1);
         let (assigned_ids, used_ids) = (BTreeMap::new(), BTreeSet::new());
@@ -87,15 +89,15 @@ impl CheckpointWriter {
         }
         // Update the stored table in place only if it is in this file, is the version that these
         // changes apply to, and has not been claimed by a clone earlier in this checkpoint.
-        let base = layers.rows.as_ref().filter(|rows| {
-            let changed = self.table_versions.get(&rows.table_id);
+        let base = layers.disk_rows.as_ref().filter(|rows| {
+            let stored_version = self.table_versions.get(&rows.table_id);
             Arc::ptr_eq(&rows.store, &self.store)
-                && changed.is_some_and(|changed| layers.is_based_on(*changed))
+                && stored_version.is_some_and(|stored_version| layers.is_based_on(*stored_version))
                 && !self.used_ids.contains(&rows.table_id)
         });
-        let (table_id, full_rewrite) =
+        let (table_id, needs_full_rewrite) =
             base.map_or((self.next_id, true), |rows| (rows.table_id, false));
-        self.next_id += u64::from(full_rewrite);
+        self.next_id += u64::from(needs_full_rewrite);
         self.used_ids.insert(table_id);
         self.assigned_ids.insert(identity, table_id);
         self.tables.push(TableWrite {
@@ -103,18 +105,18 @@ impl CheckpointWriter {
             encoding,
             nesting: self.nesting,
             table_id,
-            full_rewrite,
+            needs_full_rewrite,
         });
         table_id
     }
 
     /// Commits the checkpoint, then switches the live tables to the new rows.
-    pub(super) fn commit(self, checkpoint: u64, state: &[u8]) -> Result<(), CheckpointError> {
+    pub(super) fn commit(self, checkpoint_seq: u64, state: &[u8]) -> Result<(), CheckpointError> {
         let estimate =
             self.store.check_disk_space(|precise| self.estimate_space(state.len(), precise));
         let estimate = estimate.map_err(CheckpointError::Recoverable)?;
         let Self { store, tables, mut table_versions, used_ids, .. } = self;
-        write_transaction(&store, &tables, (&mut table_versions, &used_ids), checkpoint, state)
+        write_transaction(&store, &tables, (&mut table_versions, &used_ids), checkpoint_seq, state)
             .map_err(|error| match error {
                 TableWriteError::ShuttingDown => {
                     CheckpointError::Recoverable(io::Error::other("the node was shut down"))
@@ -126,21 +128,23 @@ impl CheckpointWriter {
         *store.table_versions() = table_versions;
         for table in &tables {
             let rows =
-                store.open_table(table.table_id, checkpoint).map_err(CheckpointError::Fatal)?;
-            table.layers.on_checkpoint_complete(checkpoint, &Arc::new(rows));
+                store.open_table(table.table_id, checkpoint_seq).map_err(CheckpointError::Fatal)?;
+            table.layers.on_checkpoint_complete(checkpoint_seq, &Arc::new(rows));
         }
         store.file.check_still_linked().map_err(CheckpointError::Recoverable)
     }
 
     /// Estimates the checkpoint's size. A precise estimate reads the neighbours of changed rows.
     fn estimate_space(&self, state_bytes: usize, precise: bool) -> SpaceEstimate {
-        let mut estimate = SpaceEstimate { bytes: state_bytes as u64, ..SpaceEstimate::default() };
-        for TableWrite { layers, full_rewrite, .. } in &self.tables {
-            estimate.add(&layers.changes(), layers.rows.as_deref().filter(|_| precise));
-            if let Some(rows) = layers.rows.as_ref().filter(|_| *full_rewrite) {
+        let mut estimate =
+            SpaceEstimate { new_bytes: state_bytes as u64, ..SpaceEstimate::default() };
+        for TableWrite { layers, needs_full_rewrite, .. } in &self.tables {
+            estimate.add(&layers.changes(), layers.disk_rows.as_deref().filter(|_| precise));
+            if let Some(rows) = layers.disk_rows.as_ref().filter(|_| *needs_full_rewrite) {
                 // Assume conservatively that this table takes up its whole file.
-                let (file, stored) = (rows.store.file.usage().allocated, rows.len().max(1));
-                estimate.copied += file / stored * layers.len.min(stored);
+                let (file_bytes, stored_rows) =
+                    (rows.store.file.usage().allocated_bytes, rows.len().max(1));
+                estimate.copied_bytes += file_bytes / stored_rows * layers.len.min(stored_rows);
             }
         }
         estimate
@@ -181,8 +185,8 @@ impl<E: Into<redb::Error>> From<E> for TableWriteError {
 fn write_transaction(
     store: &TableStore,
     tables: &[TableWrite],
-    (table_versions, used_ids): (&mut BTreeMap<u64, CheckpointId>, &BTreeSet<u64>),
-    checkpoint: u64,
+    (table_versions, used_ids): (&mut BTreeMap<u64, TableVersion>, &BTreeSet<u64>),
+    checkpoint_seq: u64,
     state: &[u8],
 ) -> Result<(), TableWriteError> {
     let mut transaction = catch_redb_panic(|| store.database().begin_write())?;
@@ -193,8 +197,8 @@ fn write_transaction(
         // Injected bug: commit the checkpoint without an fsync.
         transaction.set_durability(Durability::None)?;
     }
-    for dropped in table_versions.keys().filter(|table_id| !used_ids.contains(table_id)) {
-        let name = dropped.to_string();
+    for unused_id in table_versions.keys().filter(|table_id| !used_ids.contains(table_id)) {
+        let name = unused_id.to_string();
         catch_redb_panic(|| {
             transaction.delete_table(TableDefinition::<RawBytes, RawBytes>::new(&name))
         })?;
@@ -202,11 +206,12 @@ fn write_transaction(
     table_versions.retain(|table_id, _| used_ids.contains(table_id));
     for table in tables {
         if write_table(store, &transaction, table)? {
-            table_versions.insert(table.table_id, table.layers.id_in_checkpoint(checkpoint));
+            table_versions
+                .insert(table.table_id, table.layers.version_in_checkpoint(checkpoint_seq));
         }
     }
     Ok(catch_redb_panic(move || {
-        transaction.open_table(STATE)?.insert((), state)?;
+        transaction.open_table(STATE_TABLE)?.insert((), state)?;
         Ok::<_, redb::Error>(transaction.commit()?)
     })?)
 }
@@ -218,7 +223,7 @@ fn write_table(
     pending: &TableWrite,
 ) -> Result<bool, TableWriteError> {
     let (encoding, changes) = (pending.encoding, pending.layers.changes());
-    if !pending.full_rewrite && changes.is_empty() {
+    if !pending.needs_full_rewrite && changes.is_empty() {
         return Ok(false);
     }
     let name = pending.table_id.to_string();
@@ -232,41 +237,41 @@ fn write_table(
             .map(|value| encode_row(key, &value))
             .map_err(TableWriteError::Encode)
     };
-    if pending.full_rewrite {
-        for (nth, (key, found)) in pending.layers.entries(KeyRange::all()).enumerate() {
-            let row = match found {
+    if pending.needs_full_rewrite {
+        for (row_index, (key, row_value)) in pending.layers.entries(KeyRange::all()).enumerate() {
+            let row = match row_value {
                 RowValue::InMemory(value) => encoded(&key, &*value)?,
                 RowValue::OnDisk(row) => row.bytes().to_vec(),
             };
             catch_redb_panic(|| table.insert(&key[..], &row[..]).map(drop))?;
-            yield_and_check_shutdown(store, nth)?;
+            yield_and_check_shutdown(store, row_index)?;
         }
         return Ok(true);
     }
     let mut count = 0;
-    for span in changes.tombstones() {
+    for tombstone in changes.tombstones() {
         let mut status = Ok(());
         // Delete every row in the range. `retain_in` cannot be aborted, so keep the remaining rows
         // once shutdown has begun.
-        let keeps = |_: &[u8], _: &[u8]| {
+        let should_keep = |_: &[u8], _: &[u8]| {
             count += 1;
             status = std::mem::replace(&mut status, Ok(()))
                 .and_then(|()| yield_and_check_shutdown(store, count));
             status.is_err()
         };
-        catch_redb_panic(|| table.retain_in(span.bounds(), keeps))?;
+        catch_redb_panic(|| table.retain_in(tombstone.bounds(), should_keep))?;
         status?;
     }
-    for (nth, (key, entry)) in changes.values.iter().enumerate() {
+    for (row_index, (key, entry)) in changes.values.iter().enumerate() {
         let row = encoded(key, &*entry.value)?;
         catch_redb_panic(|| table.insert(&key[..], &row[..]).map(drop))?;
-        yield_and_check_shutdown(store, nth)?;
+        yield_and_check_shutdown(store, row_index)?;
     }
     Ok(true)
 }
 
-fn yield_and_check_shutdown(store: &TableStore, nth: usize) -> Result<(), TableWriteError> {
-    if nth % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
+fn yield_and_check_shutdown(store: &TableStore, row_index: usize) -> Result<(), TableWriteError> {
+    if row_index % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
         yield_thread();
         if store.shutting_down.load(Ordering::Relaxed) {
             return Err(TableWriteError::ShuttingDown);

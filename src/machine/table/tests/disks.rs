@@ -131,7 +131,7 @@ fn corrupt_key_does_not_hide_its_row() {
         let (_disk, checkpointer, mut shop) =
             with_flipped_bit(dir.path(), &key, |page| page[0] == LEAF);
         assert!(panics(|| read(&mut shop.orders)));
-        assert_eq!(checkpointer.fault().unwrap().fact, ErrorCode::Damaged);
+        assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
     }
 }
 
@@ -147,7 +147,7 @@ fn scrub_all(checkpointer: &Checkpointer) -> usize {
 fn scrub_detects_corrupt_branch_page() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, checkpointer, shop) = saved_shop(dir.path(), 2_000);
-    assert!(scrub_all(&checkpointer) > 10 && checkpointer.fault().is_none());
+    assert!(scrub_all(&checkpointer) > 10 && checkpointer.fatal_error().is_none());
     drop((shop, checkpointer, disk));
     let content = std::fs::read(dir.path().join("tables")).unwrap();
     let branch = content.chunks(4_096).find(|page| page[0] == BRANCH).unwrap();
@@ -156,7 +156,7 @@ fn scrub_detects_corrupt_branch_page() {
     let (_disk, checkpointer, shop) = with_flipped_bit(dir.path(), &key, |page| page[0] == BRANCH);
     assert_eq!(shop.orders.iter().count(), 2_000);
     scrub_all(&checkpointer);
-    assert_eq!(checkpointer.fault().unwrap().fact, ErrorCode::Damaged);
+    assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
 }
 
 /// A redb panic during a checkpoint must stop the node, not pass as a serialization error.
@@ -166,8 +166,8 @@ fn checkpoint_reports_corrupt_page() {
     drop(saved_shop(dir.path(), 2_000));
     let file = dir.path().join("tables");
     let mut bytes = std::fs::read(&file).unwrap();
-    let has_it = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1500");
-    bytes.chunks_mut(4_096).filter(has_it).for_each(|page| page[3] ^= 0x40);
+    let contains_row = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1500");
+    bytes.chunks_mut(4_096).filter(contains_row).for_each(|page| page[3] ^= 0x40);
     std::fs::write(&file, bytes).unwrap();
     let (_disk, checkpointer, found) = open(dir.path());
     let mut shop = found.unwrap().1;
@@ -177,7 +177,7 @@ fn checkpoint_reports_corrupt_page() {
         checkpointer.checkpoint(&frozen, header(2), clone).unwrap(),
         CheckpointOutcome::DiskFailed(_)
     ));
-    assert_eq!(checkpointer.fault().unwrap().fact, ErrorCode::Damaged);
+    assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
 }
 
 /// redb does not verify checksums on reads, so the row checksum has to catch this.
@@ -201,7 +201,7 @@ fn checksum_detects_flipped_bit() {
     assert_eq!(shop.orders.get(&58).unwrap(), "order 58");
     let read = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.get(&57)));
     assert!(read.is_err());
-    let reason = checkpointer.fault().unwrap();
+    let reason = checkpointer.fatal_error().unwrap();
     assert!(reason.text.contains("checksum") && reason.text.contains("tables"), "{reason}");
     assert_eq!(reason.fact, ErrorCode::Damaged);
 }
@@ -216,16 +216,16 @@ fn redb_panic_is_reported_as_corruption() {
     drop((disk, checkpointer));
     let file = dir.path().join("tables");
     let mut bytes = std::fs::read(&file).unwrap();
-    let has_it = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1057");
+    let contains_row = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1057");
     // Corrupt the row count in the page header.
-    bytes.chunks_mut(PAGE).filter(has_it).for_each(|page| page[3] ^= 0x40);
+    bytes.chunks_mut(PAGE).filter(contains_row).for_each(|page| page[3] ^= 0x40);
     std::fs::write(&file, bytes).unwrap();
     let (_disk, checkpointer, found) = open(dir.path());
     let shop = found.unwrap().1;
     let read =
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| shop.orders.iter().count()));
     assert!(read.is_err());
-    let reason = checkpointer.fault().unwrap();
+    let reason = checkpointer.fatal_error().unwrap();
     assert!(reason.fact == ErrorCode::Damaged && reason.text.contains("a page"), "{reason}");
 }
 
@@ -243,8 +243,8 @@ fn checkpoint_fails_if_file_was_removed_or_replaced() {
             std::fs::write(&file, copy).unwrap();
         }
         let (clone, frozen) = checkpointer.freeze(|| shop.clone());
-        let refused = checkpointer.checkpoint(&frozen, header(2), clone).unwrap_err().to_string();
-        assert!(refused.contains("removed or replaced"), "{refused}");
+        let error = checkpointer.checkpoint(&frozen, header(2), clone).unwrap_err().to_string();
+        assert!(error.contains("removed or replaced"), "{error}");
         assert_eq!(shop.orders.iter().count(), 10, "a backup can still be taken");
     }
 }
@@ -269,6 +269,6 @@ fn lookup_detects_misplaced_page() {
         let (_disk, checkpointer, found) = open(dir.path());
         let shop = found.unwrap().1;
         assert!(panics(|| shop.orders.get(&1_057)));
-        assert_eq!(checkpointer.fault().unwrap().fact, ErrorCode::Damaged);
+        assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
     }
 }

@@ -44,14 +44,14 @@ impl SnapshotState for Shop {
         payload::write_state(self, Encoding::MessagePack, out)
     }
 
-    fn into_check(self) -> std::io::Result<ReadBackCheck> {
+    fn into_read_back_check(self) -> std::io::Result<ReadBackCheck> {
         round_trip_check(&self, Encoding::MessagePack)
     }
 }
 
 fn header(index: u64) -> CheckpointHeader {
     let meta = SnapshotMeta { last: Some(LogId { term: 1, index }), membership: Bytes::new() };
-    CheckpointHeader { meta, received: false }
+    CheckpointHeader { meta, is_received: false }
 }
 
 /// An open data directory, and the log index and state of its checkpoint, if any.
@@ -229,7 +229,7 @@ fn checkpoint_is_skipped_after_shutdown() {
         checkpointer.checkpoint(&frozen, header(1), clone).unwrap(),
         CheckpointOutcome::Outdated
     ));
-    assert!(read_lock(&shop.orders.layers).rows.is_none());
+    assert!(read_lock(&shop.orders.layers).disk_rows.is_none());
 }
 
 fn shop(rows: u64) -> Shop {
@@ -247,7 +247,7 @@ fn cloned_table_is_checkpointed_independently() {
     let mut days = Days(vec![shop(300).orders]);
     let save = |days: &Days| {
         let (clone, frozen) = checkpointer.freeze(|| days.clone());
-        assert_eq!(frozen.tables, days.0.len());
+        assert_eq!(frozen.table_count, days.0.len());
         assert!(matches!(
             checkpointer.checkpoint(&frozen, header(1), Saveable(clone)).unwrap(),
             CheckpointOutcome::Saved(_)
@@ -282,16 +282,16 @@ fn change_reverted_during_checkpoint_stays_reverted() {
     let dir = tempfile::tempdir().unwrap();
     let (_disk, checkpointer, _) = open(dir.path());
     let mut days = (shop(9).orders, Orders::new());
-    let seal = |days: &(Orders, Orders)| checkpointer.freeze(|| days.clone());
+    let freeze = |days: &(Orders, Orders)| checkpointer.freeze(|| days.clone());
     let finish =
         |(clone, frozen)| checkpointer.checkpoint(&frozen, header(1), Saveable(clone)).unwrap();
-    finish(seal(&days));
+    finish(freeze(&days));
     days.1 = days.0.clone();
     days.0.insert(7, "tried".into());
-    let save = seal(&days);
+    let save = freeze(&days);
     days.0 = days.1.clone();
     finish(save);
-    finish(seal(&days));
+    finish(freeze(&days));
     assert_eq!([days.0.get(&7), days.1.get(&7)], [Some("order 7".into()), Some("order 7".into())]);
 }
 
@@ -340,7 +340,7 @@ impl<S: Serialize + DeserializeOwned> SnapshotState for Saveable<S> {
         payload::write_state(&self.0, Encoding::MessagePack, out)
     }
 
-    fn into_check(self) -> std::io::Result<ReadBackCheck> {
+    fn into_read_back_check(self) -> std::io::Result<ReadBackCheck> {
         Ok(Box::new(|saved| {
             without_loading_rows(|| {
                 payload::read_state::<S>(Encoding::MessagePack, saved).map(drop)
@@ -441,8 +441,8 @@ fn checkpoint_rejects_lossy_row() {
         let (clone, frozen) = checkpointer.freeze(|| memos.clone());
         checkpointer.checkpoint(&frozen, header(1), Saveable(clone))
     };
-    let refused = save(&memos).unwrap_err().to_string();
-    assert!(refused.contains("cannot be serialized"), "{refused}");
+    let error = save(&memos).unwrap_err().to_string();
+    assert!(error.contains("cannot be serialized"), "{error}");
     assert_eq!(memos.remove(&2), Some(Some(None)));
     assert!(matches!(save(&memos).unwrap(), CheckpointOutcome::Saved(_)));
     assert_eq!(memos.iter().collect::<Vec<_>>(), [(1, Some(Some(1)))]);

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 
 use super::*;
-use crate::storage::log::write_buffer::{QUEUE_WRITES_MAX, RECENT_BYTES};
+use crate::storage::log::write_buffer::{CACHE_BYTES, QUEUE_WRITES_MAX};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EngineFault {
@@ -204,7 +204,7 @@ fn reads_skip_overwritten_entries() {
     let harness = CommitHarness::new(EngineFault::None);
     let large_record = |index, byte: u8| Record {
         id: LogId { term: u64::from(byte), index },
-        payload: Bytes::from(vec![byte; RECENT_BYTES / 4]),
+        payload: Bytes::from(vec![byte; CACHE_BYTES / 4]),
     };
     for index in 0..12 {
         harness.log().append(vec![large_record(index, 1)], harness.callback(index));
@@ -215,7 +215,7 @@ fn reads_skip_overwritten_entries() {
     let records = harness.log().read(0..99, u64::MAX).unwrap();
     assert_eq!(records.iter().map(|r| r.id.term).collect::<Vec<_>>(), [1, 1, 2]);
     assert_eq!(harness.log().read(0..99, 1).unwrap().len(), 1);
-    assert!(harness.log().shared.lock().buffer.recent_bytes <= RECENT_BYTES);
+    assert!(harness.log().shared.lock().buffer.cache_bytes <= CACHE_BYTES);
 }
 
 /// A callback may drop the last handle on the writer thread itself.
@@ -254,7 +254,7 @@ fn full_queue_blocks_callers() {
                 );
             }
         });
-        while harness.log().shared.lock().buffer.queued() < QUEUE_WRITES_MAX {
+        while harness.log().shared.lock().buffer.queue_len() < QUEUE_WRITES_MAX {
             thread::yield_now();
         }
         assert!(!caller.is_finished());

@@ -39,7 +39,11 @@ impl SegmentBuilder {
 
     fn group(&mut self, put: impl FnOnce(&mut RecordEncoder<'_>)) {
         let mut out = Vec::new();
-        put(&mut RecordEncoder { out: &mut out, position: self.end(), durable: self.durable });
+        put(&mut RecordEncoder {
+            out: &mut out,
+            position: self.end(),
+            durable_position: self.durable,
+        });
         self.bytes.extend(out);
         self.durable = self.end();
     }
@@ -113,7 +117,7 @@ fn torn_group_is_truncated_unless_acknowledged() {
         // Intact records at the start of the group are kept.
         assert!(scanned[0].end >= end && count >= 2, "{missing:b}: {scanned:?}");
         let torn = usize::try_from(scanned[0].end).unwrap();
-        assert!(scanned[0].tail.is_some() || bytes[torn..].iter().all(|byte| *byte == 0));
+        assert!(scanned[0].torn_tail.is_some() || bytes[torn..].iter().all(|byte| *byte == 0));
         assert_corrupt_at(scan_segments(&[&bytes], file.end()), "0", torn);
     }
 }
@@ -177,7 +181,7 @@ fn torn_payload_resembling_headers_is_truncated() {
     bytes[51_200..51_712].fill(0);
     let (scanned, _) = scan_segments(&[&bytes], 0).unwrap();
     assert_eq!(scanned[0].end, bad as u64);
-    assert_eq!(scanned[0].tail.as_ref().unwrap().bytes, (file.bytes.len() - bad) as u64);
+    assert_eq!(scanned[0].torn_tail.as_ref().unwrap().bytes, (file.bytes.len() - bad) as u64);
 }
 
 #[test]
@@ -208,6 +212,6 @@ fn segments_must_be_contiguous() {
     torn[600] = 1;
     let (scanned, _) = scan_segments(&[&first, &torn], one.end()).unwrap();
     assert_eq!((scanned[1].start, scanned[1].end), (one.end(), one.end()));
-    assert_eq!(scanned[1].tail.as_ref().unwrap().bytes, 601);
+    assert_eq!(scanned[1].torn_tail.as_ref().unwrap().bytes, 601);
     assert_corrupt_at(scan_segments(&[&first, &torn], two.end()), "1", 0);
 }

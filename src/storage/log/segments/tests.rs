@@ -56,7 +56,7 @@ fn preallocation_is_incremental() {
             bytes.iter().take_while(|byte| **byte == 0).count()
         };
         let watch = Stopwatch::start();
-        while zeros() < expected && watch.seconds() < 60.0 {
+        while zeros() < expected && watch.elapsed_secs() < 60.0 {
             yield_thread();
         }
         assert_eq!(zeros(), expected, "after {parts} parts");
@@ -80,13 +80,13 @@ fn throttled_removal_does_not_delay_allocation() {
     allocator.start_allocation(100, 1);
     allocator.wait_for_segment().unwrap();
     assert!(remaining() > 0, "allocation waited for all removals: {watch:?}");
-    while remaining() > 0 && watch.seconds() < 60.0 {
+    while remaining() > 0 && watch.elapsed_secs() < 60.0 {
         yield_thread();
     }
     assert_eq!(remaining(), 0, "in {watch:?}");
     // The first segment is removed immediately, and the second right after the allocation.
     let min_seconds = f64::from(FILES - 2) * 0.02;
-    assert!(watch.seconds() >= min_seconds, "{watch:?}");
+    assert!(watch.elapsed_secs() >= min_seconds, "{watch:?}");
 }
 
 #[test]
@@ -111,11 +111,11 @@ fn removal_continues_during_preallocation() {
     allocator.start_allocation(100, 1 << 20);
     allocator.remove(paths.clone());
     let watch = Stopwatch::start();
-    while paths.iter().any(|path| path.exists()) && watch.seconds() < 60.0 {
+    while paths.iter().any(|path| path.exists()) && watch.elapsed_secs() < 60.0 {
         allocator.fill_to(1);
         yield_thread();
     }
-    assert!(watch.seconds() < 60.0);
+    assert!(watch.elapsed_secs() < 60.0);
 }
 
 /// On a full disk, a partly filled segment cannot be completed, but the spare has all its blocks.
@@ -176,7 +176,7 @@ fn segments_are_removed_oldest_first() {
     let mut removals = RemovalQueue {
         segment_dir: segment_dir(dir.path()),
         paths,
-        stuck: false,
+        last_attempt_failed: false,
         last_attempt: None,
     };
     removals.remove_one();

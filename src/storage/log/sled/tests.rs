@@ -67,7 +67,7 @@ fn detects_missing_slot() {
 #[test]
 fn detects_stale_slot() {
     let stale = (5..10).map(|i| Record { payload: Bytes::from_static(b"old"), ..record(1, i) });
-    let (_, bytes) = sled_format::pack(&stale.collect::<Vec<_>>());
+    let (_, bytes) = sled_format::encode_slot(&stale.collect::<Vec<_>>());
     let reason =
         reopen_after(|db| drop(db.insert(slot_key(5, 0), &bytes[..]).unwrap())).unwrap_err();
     assert!(reason.contains("do not match its meta"), "{reason}");
@@ -75,7 +75,7 @@ fn detects_stale_slot() {
 
 #[test]
 fn detects_extra_slot() {
-    let (_, bytes) = sled_format::pack(&[record(2, 15)]);
+    let (_, bytes) = sled_format::encode_slot(&[record(2, 15)]);
     let reason =
         reopen_after(|db| drop(db.insert(slot_key(15, 0), &bytes[..]).unwrap())).unwrap_err();
     assert!(reason.contains("do not match its meta"), "{reason}");

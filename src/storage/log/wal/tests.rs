@@ -82,7 +82,12 @@ fn segment_is_synced_before_rotation() {
         let bytes = std::fs::read(path).unwrap();
         // A segment that is only preallocated has no checkpoint.
         let Some(start) = records::checkpoint_position(&bytes) else { continue };
-        assert_eq!(records::decode(&bytes, start).unwrap().durable, start, "{}", path.display());
+        assert_eq!(
+            records::decode(&bytes, start).unwrap().durable_position,
+            start,
+            "{}",
+            path.display()
+        );
         later += 1;
     }
     assert!(later >= 2, "{later}");
@@ -114,7 +119,7 @@ fn preallocation_keeps_pace_with_writes() {
     append(&log, &(0..32).map(|index| record(1, index, 1024)).collect::<Vec<_>>());
     let zeros = || std::fs::read(&growing).unwrap().iter().take_while(|byte| **byte == 0).count();
     let watch = Stopwatch::start();
-    while zeros() < FILE_BYTES / 2 && watch.seconds() < 60.0 {
+    while zeros() < FILE_BYTES / 2 && watch.elapsed_secs() < 60.0 {
         yield_thread();
     }
     assert!((FILE_BYTES / 2..FILE_BYTES * 3 / 4).contains(&zeros()), "{}", zeros());

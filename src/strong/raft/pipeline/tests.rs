@@ -10,7 +10,7 @@ use super::*;
 use crate::{
     command::{
         batch::ProposalBatch,
-        proposal::{Origin, Proposal},
+        proposal::{Proposal, ProposalKind},
     },
     config::Config,
     encoding::codec,
@@ -71,7 +71,7 @@ fn id(index: u64) -> LogIdOf<TypeConfig<TokioRuntime>> {
 }
 
 fn batch(bytes: usize) -> ProposalBatch {
-    let origin = Origin::Session { session: 1, sequence: 1, floor: 0 };
+    let origin = ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 0 };
     ProposalBatch::new(&[&Proposal::new(1, origin, &vec![0; bytes])], None)
 }
 
@@ -148,69 +148,69 @@ async fn let_pipeline_run() {
 
 #[tokio::test(start_paused = true)]
 async fn appends_are_pipelined_and_results_stay_ordered() {
-    let mut bench = start_pipeline().await;
+    let mut harness = start_pipeline().await;
     for prev in 0..20 {
-        bench.requests.send(request(prev, 1)).unwrap();
+        harness.requests.send(request(prev, 1)).unwrap();
     }
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), (1..=IN_FLIGHT_MAX as u64).collect::<Vec<_>>());
+    assert_eq!(harness.transport.in_flight(), (1..=IN_FLIGHT_MAX as u64).collect::<Vec<_>>());
     // The second reply arrives first, and must wait for the first.
-    bench.transport.respond(1, AppendEntriesResponse::Success);
+    harness.transport.respond(1, AppendEntriesResponse::Success);
     let_pipeline_run().await;
-    assert!(bench.outcomes.try_recv().is_err());
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(1)));
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(2)));
+    assert!(harness.outcomes.try_recv().is_err());
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(1)));
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(2)));
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight().last(), Some(&10), "two more were sent");
+    assert_eq!(harness.transport.in_flight().last(), Some(&10), "two more were sent");
 }
 
 #[tokio::test(start_paused = true)]
 async fn commit_update_waits_briefly_for_entries() {
-    let mut bench = start_pipeline().await;
-    bench.requests.send(request(1, 0)).unwrap();
+    let mut harness = start_pipeline().await;
+    harness.requests.send(request(1, 0)).unwrap();
     let_pipeline_run().await;
-    assert!(bench.transport.in_flight().is_empty());
-    bench.requests.send(request(1, 2)).unwrap();
+    assert!(harness.transport.in_flight().is_empty());
+    harness.requests.send(request(1, 2)).unwrap();
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), [3], "one message for both");
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(3)));
+    assert_eq!(harness.transport.in_flight(), [3], "one message for both");
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
 
-    bench.requests.send(request(3, 0)).unwrap();
+    harness.requests.send(request(3, 0)).unwrap();
     TokioRuntime::sleep(DELAY / 2).await;
-    bench.requests.send(request(3, 0)).unwrap();
-    assert!(bench.transport.in_flight().is_empty());
+    harness.requests.send(request(3, 0)).unwrap();
+    assert!(harness.transport.in_flight().is_empty());
     TokioRuntime::sleep(DELAY * 3 / 4).await;
-    assert_eq!(bench.transport.in_flight(), [3], "the delay runs from the first update");
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(3)));
+    assert_eq!(harness.transport.in_flight(), [3], "the delay runs from the first update");
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
     // A replication probe is also an empty request, and the input ends after it.
-    bench.requests.send(request(3, 0)).unwrap();
-    drop(bench.requests);
+    harness.requests.send(request(3, 0)).unwrap();
+    drop(harness.requests);
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), [3]);
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(3)));
-    assert_eq!(bench.outcomes.recv().await, Some(Err("the end".into())));
+    assert_eq!(harness.transport.in_flight(), [3]);
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
+    assert_eq!(harness.outcomes.recv().await, Some(Err("the end".into())));
 }
 
 /// Deferred requests share one timer. A timer that was set for a superseded request must not
 /// shorten a later request's delay.
 #[tokio::test(start_paused = true)]
 async fn each_commit_update_gets_full_delay() {
-    let mut bench = start_pipeline().await;
-    bench.requests.send(request(1, 0)).unwrap();
+    let mut harness = start_pipeline().await;
+    harness.requests.send(request(1, 0)).unwrap();
     TokioRuntime::sleep(DELAY / 2).await;
-    bench.requests.send(request(1, 1)).unwrap();
+    harness.requests.send(request(1, 1)).unwrap();
     let_pipeline_run().await;
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(2)));
-    bench.requests.send(request(2, 0)).unwrap();
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(2)));
+    harness.requests.send(request(2, 0)).unwrap();
     TokioRuntime::sleep(DELAY * 3 / 4).await;
-    assert!(bench.transport.in_flight().is_empty(), "the first wait would be over");
+    assert!(harness.transport.in_flight().is_empty(), "the first wait would be over");
     TokioRuntime::sleep(DELAY / 2).await;
-    assert_eq!(bench.transport.in_flight(), [2]);
+    assert_eq!(harness.transport.in_flight(), [2]);
 }
 
 /// openraft credits a reply to the newest request that ends at the same entry. If that request was
@@ -223,33 +223,33 @@ async fn reply_is_not_credited_to_unsent_request() {
         ..request(2, 0)
     };
     // Entry 2 is already committed, so no reply is needed and the commit update can be deferred.
-    let mut bench = start_pipeline().await;
-    bench.requests.send(request(0, 2)).unwrap();
-    bench.requests.send(commit_update(2)).unwrap();
+    let mut harness = start_pipeline().await;
+    harness.requests.send(request(0, 2)).unwrap();
+    harness.requests.send(commit_update(2)).unwrap();
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), [2], "the commit update is deferred");
-    bench.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.transport.in_flight(), [2], "the commit update is deferred");
+    harness.transport.respond(0, AppendEntriesResponse::Success);
     let_pipeline_run().await;
-    assert!(bench.outcomes.try_recv().is_err());
-    bench.requests.send(request(2, 1)).unwrap();
+    assert!(harness.outcomes.try_recv().is_err());
+    harness.requests.send(request(2, 1)).unwrap();
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), [3], "the commit update is superseded");
-    assert!(bench.outcomes.try_recv().is_err());
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(3)));
+    assert_eq!(harness.transport.in_flight(), [3], "the commit update is superseded");
+    assert!(harness.outcomes.try_recv().is_err());
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
 
     // Here the reply may be needed to commit entry 2.
-    let mut bench = self::start_pipeline().await;
-    bench.requests.send(request(0, 2)).unwrap();
-    bench.requests.send(commit_update(1)).unwrap();
+    let mut harness = self::start_pipeline().await;
+    harness.requests.send(request(0, 2)).unwrap();
+    harness.requests.send(commit_update(1)).unwrap();
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), [2, 2], "the commit update is sent immediately");
-    bench.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.transport.in_flight(), [2, 2], "the commit update is sent immediately");
+    harness.transport.respond(0, AppendEntriesResponse::Success);
     let_pipeline_run().await;
-    assert!(bench.outcomes.try_recv().is_err());
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(2)));
-    assert!(bench.outcomes.try_recv().is_err(), "one result covers both requests");
+    assert!(harness.outcomes.try_recv().is_err());
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(2)));
+    assert!(harness.outcomes.try_recv().is_err(), "one result covers both requests");
 }
 
 /// Replies after a failure do not count: the follower has a gap in its log, or another leader.
@@ -262,48 +262,48 @@ async fn stream_ends_at_first_failure() {
     ];
     for failure in failures.map(Some).into_iter().chain([None]) {
         let partial = matches!(failure, Some(AppendEntriesResponse::PartialSuccess(_)));
-        let mut bench = start_pipeline().await;
+        let mut harness = start_pipeline().await;
         for prev in [0, 2, 4] {
-            bench.requests.send(request(prev, 2)).unwrap();
+            harness.requests.send(request(prev, 2)).unwrap();
         }
         let_pipeline_run().await;
-        bench.transport.respond(1, AppendEntriesResponse::Success);
+        harness.transport.respond(1, AppendEntriesResponse::Success);
         match failure {
-            Some(failure) => bench.transport.respond(0, failure),
-            None => drop(bench.transport.0.lock().pop_front()),
+            Some(failure) => harness.transport.respond(0, failure),
+            None => drop(harness.transport.0.lock().pop_front()),
         }
-        let first = bench.outcomes.recv().await.unwrap();
+        let first = harness.outcomes.recv().await.unwrap();
         assert_eq!(first.is_ok(), partial, "{first:?}");
-        assert_eq!(bench.outcomes.recv().await, Some(Err("the end".into())));
-        assert_eq!(bench.outcomes.recv().await, None);
+        assert_eq!(harness.outcomes.recv().await, Some(Err("the end".into())));
+        assert_eq!(harness.outcomes.recv().await, None);
     }
 }
 
 /// A lagging follower must not make the leader load its whole log into memory.
 #[tokio::test(start_paused = true)]
 async fn bytes_in_flight_are_bounded() {
-    let mut bench = start_pipeline().await;
+    let mut harness = start_pipeline().await;
     let large = |prev: u64| {
         let mut request = request(prev, 1);
         request.entries[0].payload = EntryPayload::Normal(batch(768 << 10));
         request
     };
     for prev in 0..5 {
-        bench.requests.send(large(prev)).unwrap();
+        harness.requests.send(large(prev)).unwrap();
     }
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), [1, 2], "1 MiB is reached with the second");
-    bench.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(bench.outcomes.recv().await, Some(Ok(1)));
+    assert_eq!(harness.transport.in_flight(), [1, 2], "1 MiB is reached with the second");
+    harness.transport.respond(0, AppendEntriesResponse::Success);
+    assert_eq!(harness.outcomes.recv().await, Some(Ok(1)));
     let_pipeline_run().await;
-    assert_eq!(bench.transport.in_flight(), [2, 3]);
+    assert_eq!(harness.transport.in_flight(), [2, 3]);
 }
 
 /// A lagging follower's requests are small. With the normal window, a follower on another continent
 /// would receive only about 1 MB/s.
 #[tokio::test]
 async fn lagging_follower_gets_larger_window() {
-    let bench = start_pipeline().await;
+    let harness = start_pipeline().await;
     let old = |prev| {
         let mut request = request(prev, 1);
         request.entries[0].payload = EntryPayload::Normal(batch(40 << 10));
@@ -311,9 +311,9 @@ async fn lagging_follower_gets_larger_window() {
         request
     };
     for prev in 0..100 {
-        bench.requests.send(old(prev)).unwrap();
+        harness.requests.send(old(prev)).unwrap();
     }
     let_pipeline_run().await;
-    let in_flight = bench.transport.in_flight().len();
+    let in_flight = harness.transport.in_flight().len();
     assert!(in_flight > IN_FLIGHT_MAX, "{in_flight}");
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::{
     Config,
-    command::proposal::{Origin, Proposal},
+    command::proposal::{Proposal, ProposalKind},
     encoding::{codec, payload::Encoding},
     machine::{
         StateMachine,
@@ -100,7 +100,8 @@ async fn reads_do_not_wait_for_replaced_state_to_drop() {
         machine.read(Encoding::Bincode, &mut &codec::encode(&n)[..]).unwrap()
     };
     let mut other = SharedState::<R>::open(large(3), None).unwrap().capture().unwrap();
-    let once = Proposal::new(1, Origin::Keyed { key: b"k", keys_max: 9 }, &codec::encode(&()));
+    let once =
+        Proposal::new(1, ProposalKind::Keyed { key: b"k", keys_max: 9 }, &codec::encode(&()));
     let batch = EntryPayload::Normal(ProposalBatch::new(&[&once], None));
     other.apply(LogId { term: 1, index: 1 }, batch).unwrap();
     let file = snapshots.build(other.meta(), other).unwrap();
@@ -206,9 +207,9 @@ async fn apply_forces_checkpoint_at_dirty_limit() {
     let store =
         StateMachineStore::<R>::new(Arc::new(state), snapshots, None, log, &Config::default());
     let has_checkpoint = || disk.names().unwrap().iter().any(|name| name == "tables");
-    store.checkpoint_if_full().await.unwrap();
+    store.checkpoint_if_over_dirty_limit().await.unwrap();
     assert!(!has_checkpoint(), "no checkpoint below the limit");
     store.compaction.throttle.add_dirty(1 << 30, 0);
-    store.checkpoint_if_full().await.unwrap();
-    assert!(has_checkpoint() && !store.compaction.throttle.is_full());
+    store.checkpoint_if_over_dirty_limit().await.unwrap();
+    assert!(has_checkpoint() && !store.compaction.throttle.is_at_dirty_limit());
 }

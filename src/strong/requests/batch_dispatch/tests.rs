@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::{
     Config, Encoding, Environment, Node, Role, StateMachine,
-    command::{applier::Outcome, batch::ProposalBatch, proposal::Origin, test_machine::Sum},
+    command::{applier::Outcome, batch::ProposalBatch, proposal::ProposalKind, test_machine::Sum},
     encoding::codec,
     error::{Error, StartError},
     runtime::{AsyncRuntime, BoxFuture, TokioRuntime, sync::Mutex},
@@ -116,7 +116,7 @@ async fn shutdown_all(nodes: Vec<(Node<Sum>, Arc<ServiceSpy>)>) {
 
 fn add_proposal(id: u128, n: u64) -> Bytes {
     let key = id.to_le_bytes();
-    let origin = Origin::Keyed { key: &key, keys_max: u64::MAX };
+    let origin = ProposalKind::Keyed { key: &key, keys_max: u64::MAX };
     Proposal::new(id, origin, &codec::encode(&n)).bytes().clone()
 }
 
@@ -338,7 +338,7 @@ async fn partly_applied_entry_is_never_visible() {
     node.handle().write(3).await.unwrap();
     node.shutdown().await;
     let last = log.state().last.unwrap();
-    let origin = |key| Origin::Keyed { key, keys_max: 9 };
+    let origin = |key| ProposalKind::Keyed { key, keys_max: 9 };
     let good = Proposal::new(1, origin(b"a"), &codec::encode(&1_u64));
     let bad = Proposal::new(2, origin(b"b"), b"not a u64");
     let id = LogId { index: last.index + 1, ..last };

@@ -1,7 +1,7 @@
 //! Tests of the access that each request requires, and of client identification.
 
 use super::*;
-use crate::command::proposal::Origin;
+use crate::command::proposal::ProposalKind;
 
 const READ: RequiredAccess = RequiredAccess::Client(Rights::Read);
 const WRITE: RequiredAccess = RequiredAccess::Client(Rights::Write);
@@ -57,7 +57,7 @@ fn required_access_of_requests_sent_as_status() {
         (READ, StatusRequest::Status),
         (READ, StatusRequest::EventualStatus),
         (READ, StatusRequest::Report),
-        (READ, StatusRequest::Why),
+        (READ, StatusRequest::Diagnose),
         (READ, StatusRequest::Trace(1, None)),
         (READ, StatusRequest::TraceAll(1)),
         (READ, StatusRequest::Watch { query: Bytes::new(), seen: None }),
@@ -80,13 +80,13 @@ fn required_access_of_requests_sent_as_status() {
 /// it.
 #[test]
 fn forwarded_proposal_requires_write_access_and_gets_client_name() {
-    let forged = Proposal::new(7, Origin::Keyed { key: b"k", keys_max: 9 }, b"pay")
+    let forged = Proposal::new(7, ProposalKind::Keyed { key: b"k", keys_max: 9 }, b"pay")
         .with_client(Some("boss"));
     let request = message(Kind::Admin, &AdminRequest::Forward { proposal: forged.into_bytes() });
     assert_eq!(required_access(&request), RequiredAccess::Client(Rights::Write));
     for client in [Some("till"), None] {
         let Ok(AdminRequest::Forward { proposal }) =
-            decode(&attach_identity(request.clone(), client).body)
+            decode(&attach_client_name(request.clone(), client).body)
         else {
             panic!()
         };

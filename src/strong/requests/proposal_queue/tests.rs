@@ -1,10 +1,10 @@
 //! Tests of how the proposal queue forms batches and distributes outcomes.
 
 use super::*;
-use crate::{command::proposal::Origin, handle::leadership::LeaderEpoch};
+use crate::{command::proposal::ProposalKind, handle::leadership::LeaderTaskRun};
 
 fn proposal(n: u64, bytes: usize) -> Proposal {
-    let origin = Origin::Session { session: 1, sequence: n, floor: 0 };
+    let origin = ProposalKind::Session { session_id: 1, sequence: n, retry_floor: 0 };
     Proposal::new(u128::from(n), origin, &vec![0; bytes])
 }
 
@@ -13,7 +13,7 @@ fn submit(queue: &Arc<ProposalQueue>, numbers: &[u64]) -> oneshot::Receiver<Writ
 }
 
 fn request_ids(batch: &InflightBatch) -> Vec<u128> {
-    batch.encode(None).proposals().map(|proposal| proposal.request()).collect()
+    batch.encode(None).proposals().map(|proposal| proposal.request_id()).collect()
 }
 
 const ID: LogId = LogId { term: 1, index: 7 };
@@ -82,12 +82,12 @@ fn dropped_submissions_close_their_channels() {
 #[test]
 fn write_from_ended_leader_task_is_rejected() {
     let queue = Arc::<ProposalQueue>::default();
-    let epoch = LeaderEpoch::new(3);
+    let epoch = LeaderTaskRun::new(3);
     let term_guard = epoch.term_guard();
     let write = || queue.enqueue(vec![proposal(1, 8)], false, Some(&term_guard), 0).1;
     let mut in_time = write();
     drop(epoch);
     assert!(matches!(write().try_recv(), Ok(Err(Error::NotLeader { .. }))));
     assert!(in_time.try_recv().is_err(), "the earlier write is still queued");
-    assert_eq!(queue.next_batch(true).unwrap().term(), Some(3));
+    assert_eq!(queue.next_batch(true).unwrap().required_term(), Some(3));
 }

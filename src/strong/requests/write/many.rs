@@ -26,7 +26,7 @@ impl<R: Runtime> WriteService<R> {
     /// Writes as many of `commands` as fit in one entry, and returns their responses.
     pub(in crate::strong) async fn write_commands(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         commands: &[&dyn Payload],
     ) -> Result<BatchResults, Error> {
         let result = async {
@@ -38,26 +38,26 @@ impl<R: Runtime> WriteService<R> {
             let mut sequences = Vec::with_capacity(commands.len());
             for command in &commands {
                 self.admission.check_size("command", command)?;
-                sequences.push(self.reserve_sequence(request, deadline).await?);
+                sequences.push(self.reserve_sequence(request_id, deadline).await?);
             }
             let attempt = || {
                 self.propose_or_forward_many(
-                    SequenceGuard::encode_proposals(&sequences, request, &commands),
+                    SequenceGuard::encode_proposals(&sequences, request_id, &commands),
                     deadline,
                 )
             };
             self.session.complete_batch(
                 &sequences,
-                request,
+                request_id,
                 self.retry_until_deadline(attempt, deadline).await,
             )
         };
         let result = result.await;
         audit::log_local_write(
-            request,
+            request_id,
             &result.as_ref().map_err(Error::clone).and_then(|responses| responses[0].clone()),
         );
-        result.map_err(|error| error.with_request_id(request))
+        result.map_err(|error| error.with_request_id(request_id))
     }
 
     /// Handles a multi-command write from a client or a member. If a member has already `forwarded`
@@ -86,13 +86,13 @@ impl<R: Runtime> WriteService<R> {
         self.ctx.ensure_running()?;
         match self.ctx.leader() {
             Leader::Local => self.proposer.propose_many(proposals, deadline).await,
-            Leader::Remote(id, member) => {
+            Leader::Remote(leader_id, member) => {
                 let body =
                     codec::encode(&AdminRequest::ProposeBatch { proposals, forwarded: true })
                         .into();
                 self.ctx
                     .call_leader(
-                        id,
+                        leader_id,
                         &member,
                         Message { kind: Kind::Admin, request: 0, body },
                         deadline,

@@ -14,7 +14,7 @@
 //!
 //! # Terms
 //!
-//! - A *proposal* is an encoded command or internal operation. Its `Origin` gives its type and, for
+//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type and, for
 //!   a command, the session or idempotency key that deduplicates retries.
 //! - The *cluster version* is the command encoding and application version that the members have
 //!   agreed on through the log.
@@ -41,7 +41,7 @@ use crate::{
     command::{
         applier::Outcome,
         client_session::{ClientSession, SequenceGuard},
-        proposal::{IdempotencyKey, Origin, Proposal},
+        proposal::{IdempotencyKey, Proposal, ProposalKind},
         version::ClusterVersion,
     },
     encoding::payload::{Encoding, Payload},
@@ -99,20 +99,20 @@ impl<R: Runtime> WriteService<R> {
     /// Performs a write and records it in the audit log. Errors carry the request ID for tracing.
     pub(super) async fn write_audited(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         key: Option<IdempotencyKey>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
-        let result = self.write_command(request, key, command).await;
-        audit::log_local_write(request, &result);
-        result.map_err(|error| error.with_request_id(request))
+        let result = self.write_command(request_id, key, command).await;
+        audit::log_local_write(request_id, &result);
+        result.map_err(|error| error.with_request_id(request_id))
     }
 
     /// Writes a command and returns its response. Retries are deduplicated by `key` if there is
     /// one, and otherwise by a sequence number in this node's session.
     async fn write_command(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         key: Option<IdempotencyKey>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
@@ -121,13 +121,13 @@ impl<R: Runtime> WriteService<R> {
         self.admission.check_size("command", &command)?;
         let _permit = self.local_admission.admit(command.len())?;
         if let Some(key) = key {
-            let proposal = key.proposal(request, self.ctx.config.keys_max, &command);
+            let proposal = key.proposal(request_id, self.ctx.config.keys_max, &command);
             return self
                 .propose_with_retry(|| proposal.clone(), Outcome::into_response, deadline)
                 .await;
         }
-        let sequence = self.reserve_sequence(request, deadline).await?;
-        let proposal = || Proposal::new(request, sequence.origin(), &command);
+        let sequence = self.reserve_sequence(request_id, deadline).await?;
+        let proposal = || Proposal::new(request_id, sequence.proposal_kind(), &command);
         let response = self.propose_with_retry(proposal, Outcome::into_response, deadline).await;
         if response == Err(Error::SessionExpired) {
             self.session.on_expired(&sequence);
@@ -138,7 +138,7 @@ impl<R: Runtime> WriteService<R> {
     /// Reserves a sequence number in this node's session, opening a session first if necessary.
     async fn reserve_sequence(
         &self,
-        request: RequestId,
+        request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<SequenceGuard, Error> {
         let open = || {
@@ -147,8 +147,8 @@ impl<R: Runtime> WriteService<R> {
                 .upgrade()
                 .expect("invariant: the caller holds an Arc of the service");
             let open = Proposal::new(
-                request,
-                Origin::OpenSession { sessions_max: self.ctx.config.sessions_max },
+                request_id,
+                ProposalKind::OpenSession { sessions_max: self.ctx.config.sessions_max },
                 &[],
             );
             async move { writes.propose_with_retry(|| open.clone(), Ok, deadline).await }
@@ -186,7 +186,7 @@ impl<R: Runtime> WriteService<R> {
             };
             let retryable = match &error {
                 Error::NotLeader { .. } => true,
-                Error::Unknown(_) => !error.is_unretryable(),
+                Error::Unknown(_) => !error.is_applied_without_response(),
                 _ => false,
             };
             if retryable && self.ctx.back_off(deadline).await {
@@ -212,13 +212,13 @@ impl<R: Runtime> WriteService<R> {
         self.ctx.ensure_running()?;
         match self.ctx.leader() {
             Leader::Local => self.proposer.propose(None, proposal, deadline).await,
-            Leader::Remote(id, member) => {
+            Leader::Remote(leader_id, member) => {
                 let request = Message {
                     kind: Kind::Propose,
-                    request: proposal.request(),
+                    request: proposal.request_id(),
                     body: proposal.bytes().clone(),
                 };
-                self.ctx.call_leader(id, &member, request, deadline).await
+                self.ctx.call_leader(leader_id, &member, request, deadline).await
             }
             Leader::Unknown => Err(Error::NotLeader { leader: None }),
         }
@@ -248,7 +248,7 @@ impl<R: Runtime> WriteService<R> {
         let request = random_request_id::<R>();
         let command = self.encode_command(command, deadline).await?;
         let sequence = self.reserve_sequence(request, deadline).await?;
-        let proposal = Proposal::new(request, sequence.origin(), &command);
+        let proposal = Proposal::new(request, sequence.proposal_kind(), &command);
         // Injected bug `DutyGoesOn`: let a leader task outlive its leadership.
         let term_guard = if !bug_injected(Bug::DutyGoesOn) { Some(term_guard) } else { None };
         let result = self.proposer.propose(term_guard, proposal, deadline).await;
@@ -270,10 +270,10 @@ impl<R: Runtime> WriteService<R> {
         let version = self.cluster_version(deadline).await?;
         let encoded = command.encode(version.encoding);
         let encoded = encoded.map_err(Error::invalid)?;
-        if command.release() <= version.release || version.encoding == Encoding::Bincode {
+        if command.app_version() <= version.app_version || version.encoding == Encoding::Bincode {
             // While schemas differ, omit default values, whose fields another member may not know.
             return Ok(if self.ctx.schemas.schemas_differ() {
-                self.ctx.schemas.without_defaults(&encoded)
+                self.ctx.schemas.strip_unknown_defaults(&encoded)
             } else {
                 encoded
             });

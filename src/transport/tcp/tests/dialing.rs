@@ -11,8 +11,8 @@ use crate::transport::{HandshakeInfo, tcp::pending::QUEUED_MAX};
 /// The handshake verifies the identity of the node at an address.
 #[tokio::test]
 async fn handshake_rejects_wrong_identity() {
-    let held = GatedService::new();
-    let server = start_server(options(3), held.clone()).await;
+    let service = GatedService::new();
+    let server = start_server(options(3), service.clone()).await;
     let to = peer(&server);
     let foreign_client = TcpTransport::client("whistles".into());
     let reason =
@@ -28,9 +28,9 @@ async fn handshake_rejects_wrong_identity() {
     assert!(text.contains("node 3 has a different disk than the membership records"), "{text}");
     assert!(text.contains("its data was lost; replace it under a new ID"), "{text}");
     assert!(matches!(error, CallError::NotSent { .. }), "{error:?}");
-    assert_eq!(held.received(), 0);
+    assert_eq!(service.received(), 0);
     let any_node = Peer { node: None, disk: None, ..to };
-    held.release(1);
+    service.release(1);
     assert!(caller.call(&any_node, Lane::Log, request("x"), LONG_TIMEOUT).await.is_ok());
 }
 
@@ -90,15 +90,15 @@ async fn replies_in_any_order_find_their_callers() {
         (0..20_u8).map(|n| caller.call(&to, Lane::Client, request(vec![n]), LONG_TIMEOUT)),
     );
     let serve = async {
-        let mut bare = RawConnection::accept(&listener, 1).await;
+        let mut connection = RawConnection::accept(&listener, 1).await;
         let mut frames = Vec::new();
         for _ in 0..20 {
-            frames.push(bare.next().await);
+            frames.push(connection.next().await);
         }
         for frame in frames.into_iter().rev() {
-            bare.send(frame.call, frame.message).await;
+            connection.send(frame.call_id, frame.message).await;
         }
-        bare
+        connection
     };
     let (replies, _bare) = tokio::join!(calls, serve);
     for (n, reply) in (0..20_u8).zip(replies) {
@@ -125,8 +125,8 @@ async fn a_connection_that_breaks_mid_call_is_lost() {
     let (listener, addr) = listener().await;
     let (caller, to) = (client(), peer_at(addr, 1));
     let die = async {
-        let mut bare = RawConnection::accept(&listener, 1).await;
-        bare.next().await
+        let mut connection = RawConnection::accept(&listener, 1).await;
+        connection.next().await
     };
     let (reply, _) = tokio::join!(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT), die);
     assert_eq!(expect_lost(reply), "closed by the other side");
@@ -139,12 +139,12 @@ async fn timeout_is_lost_and_late_reply_is_dropped() {
     let (caller, to) = (client(), peer_at(addr, 1));
     let short = Duration::from_millis(100);
     let serve = async {
-        let mut bare = RawConnection::accept(&listener, 1).await;
-        let late = bare.next().await;
-        let second = bare.next().await;
-        bare.send(late.call, request("late")).await;
-        bare.send(second.call, request("second")).await;
-        bare
+        let mut connection = RawConnection::accept(&listener, 1).await;
+        let late = connection.next().await;
+        let second = connection.next().await;
+        connection.send(late.call_id, request("late")).await;
+        connection.send(second.call_id, request("second")).await;
+        connection
     };
     let calls = async {
         let first = caller.call(&to, Lane::Client, request("1"), short).await;
@@ -166,8 +166,8 @@ async fn a_silent_connection_is_replaced() {
         let mut healed = RawConnection::accept(&listener, 1).await;
         loop {
             let frame = healed.next().await;
-            healed.send(frame.call, frame.message).await;
-            if frame.call > 100 {
+            healed.send(frame.call_id, frame.message).await;
+            if frame.call_id > 100 {
                 return silent;
             }
         }
@@ -177,7 +177,7 @@ async fn a_silent_connection_is_replaced() {
         loop {
             let call = caller.call(&to, Lane::Client, request("x"), Duration::from_millis(300));
             match call.await {
-                Ok(_) => return watch.seconds(),
+                Ok(_) => return watch.elapsed_secs(),
                 Err(CallError::Lost { .. }) => {}
                 Err(CallError::NotSent { .. }) => TokioRuntime::sleep(SECOND / 100).await,
             }
@@ -197,11 +197,11 @@ async fn a_slow_request_does_not_break_a_busy_connection() {
     let (listener, addr) = listener().await;
     let (caller, to) = (client(), peer_at(addr, 1));
     let serve = async {
-        let mut bare = RawConnection::accept(&listener, 1).await;
+        let mut connection = RawConnection::accept(&listener, 1).await;
         loop {
-            let frame = bare.next().await;
+            let frame = connection.next().await;
             if frame.message.body != "slow" {
-                bare.send(frame.call, frame.message).await;
+                connection.send(frame.call_id, frame.message).await;
             }
         }
     };
@@ -234,7 +234,7 @@ async fn full_queue_rejects_immediately() {
     });
     let waiting: Vec<_> = waiting.collect();
     let link = caller.link(&to, Lane::Client).unwrap();
-    eventually("send queue full", || link.queued() == QUEUED_MAX).await;
+    eventually("send queue full", || link.queued_count() == QUEUED_MAX).await;
     let reason = expect_not_sent(caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT).await);
     assert_eq!(reason, "send queue full");
     let other_lane = caller.call(&to, Lane::Control, request("x"), Duration::from_millis(10));

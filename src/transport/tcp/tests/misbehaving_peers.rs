@@ -20,7 +20,8 @@ fn seeded(test: &str) -> SmallRng {
 
 /// Generates invalid input by mutating valid frames.
 fn garbage(rng: &mut SmallRng) -> Vec<u8> {
-    let hello = Hello { cluster: "bells".into(), from: None, node: None, disk: None, lane: 3 };
+    let hello =
+        Hello { cluster_name: "bells".into(), from: None, node_id: None, disk_id: None, lane: 3 };
     let hello = frame(0, wire::control_message(Kind::Hello, codec::encode_tagged(&hello)));
     let mut bytes = match rng.random_range(0..5) {
         0 => Vec::new(),
@@ -55,7 +56,7 @@ async fn malformed_input_does_not_affect_other_clients() {
         let reply = good.call(&to, Lane::Client, request("meanwhile"), LONG_TIMEOUT).await;
         assert_eq!(reply.unwrap().body, "meanwhile");
     }
-    eventually("only the good one is left", || server.tasks.alive() == 2).await;
+    eventually("only the good one is left", || server.tasks.live_count() == 2).await;
 }
 
 /// A request at the client limit is served, and a larger one gets `TooLarge`. A length above the
@@ -64,22 +65,26 @@ async fn malformed_input_does_not_affect_other_clients() {
 async fn oversized_frames_are_rejected() {
     let server =
         start_server(NodeOptions { client_frame_bytes_max: 100, ..options(1) }, echo()).await;
-    let mut bare = RawConnection::dial(&server, None, Lane::Client).await;
-    bare.send(1, request(vec![1; 100])).await;
-    assert_eq!(bare.next().await.message.body.len(), 100);
-    bare.send(2, request(vec![1; 100_000])).await;
-    let refused = rpc::read_reply::<()>(&bare.next().await.message);
+    let mut connection = RawConnection::dial(&server, None, Lane::Client).await;
+    connection.send(1, request(vec![1; 100])).await;
+    assert_eq!(connection.next().await.message.body.len(), 100);
+    connection.send(2, request(vec![1; 100_000])).await;
+    let refused = rpc::read_reply::<()>(&connection.next().await.message);
     assert!(matches!(refused, Err(Error::TooLarge(_))), "{refused:?}");
-    bare.send(3, request("x")).await;
-    assert_eq!(bare.next().await.message.body, "x", "the connection stays open");
+    connection.send(3, request("x")).await;
+    assert_eq!(connection.next().await.message.body, "x", "the connection stays open");
     let over = u32::try_from(FRAME_BYTES_MAX + 1).unwrap();
-    bare.writer.write_all(&over.to_le_bytes()).await.unwrap();
-    bare.closed().await;
-    let mut bare = RawConnection::dial(&server, Some(2), Lane::Control).await;
-    bare.send(1, request(vec![1; 1_000])).await;
-    assert_eq!(bare.next().await.message.body.len(), 1_000, "nodes are not limited like clients");
-    bare.writer.write_all(&u32::MAX.to_le_bytes()).await.unwrap();
-    bare.closed().await;
+    connection.writer.write_all(&over.to_le_bytes()).await.unwrap();
+    connection.closed().await;
+    let mut connection = RawConnection::dial(&server, Some(2), Lane::Control).await;
+    connection.send(1, request(vec![1; 1_000])).await;
+    assert_eq!(
+        connection.next().await.message.body.len(),
+        1_000,
+        "nodes are not limited like clients"
+    );
+    connection.writer.write_all(&u32::MAX.to_le_bytes()).await.unwrap();
+    connection.closed().await;
     let mut stream = TcpStream::connect(server.local_addr().unwrap()).await.unwrap();
     let before_hello = u32::try_from(HELLO_BYTES_MAX + 1).unwrap();
     stream.write_all(&before_hello.to_le_bytes()).await.unwrap();
@@ -113,10 +118,10 @@ async fn non_reading_peer_gets_backpressure() {
         })
     };
     let server = start_server(options(1), Arc::new(service)).await;
-    let mut bare = RawConnection::dial(&server, None, Lane::Client).await;
+    let mut connection = RawConnection::dial(&server, None, Lane::Client).await;
     let sent = async {
         for call in 0.. {
-            bare.send(call, request(vec![0; 1_000])).await;
+            connection.send(call, request(vec![0; 1_000])).await;
         }
     };
     assert!(TokioRuntime::timeout(SECOND, sent).await.is_err(), "sending never stopped");
@@ -151,7 +156,7 @@ async fn a_hello_has_a_deadline() {
     let (near, far) = duplex(1 << 12);
     let (read, mut write) = tokio::io::split(near);
     let mut reader = FrameReader::new(read, HELLO_BYTES_MAX);
-    let identity = EndpointId { cluster: "bells".into(), node: 1, disk: 100 };
+    let identity = EndpointId { cluster_name: "bells".into(), node_id: 1, disk_id: 100 };
     let peer_identity = PeerIdentity::unauthenticated();
     let one = || Arc::new(Semaphore::new(1));
     let (service, permits) =

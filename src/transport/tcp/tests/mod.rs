@@ -116,7 +116,7 @@ fn peer_at(addr: SocketAddr, node: u64) -> Peer {
 }
 
 fn peer(transport: &TcpTransport) -> Peer {
-    peer_at(transport.local_addr().unwrap(), transport.node.as_ref().unwrap().node)
+    peer_at(transport.local_addr().unwrap(), transport.node_options.as_ref().unwrap().node)
 }
 
 fn request(body: impl Into<Bytes>) -> Message {
@@ -174,21 +174,26 @@ impl RawConnection {
     /// Connects to a node and performs the handshake.
     async fn dial(to: &TcpTransport, from: Option<u64>, lane: Lane) -> Self {
         let stream = TcpStream::connect(to.local_addr().unwrap()).await.unwrap();
-        let mut bare = Self::new(stream);
-        let hello =
-            Hello { cluster: "bells".into(), from, node: None, disk: None, lane: lane.byte() };
-        bare.send(0, wire::control_message(Kind::Hello, codec::encode_tagged(&hello))).await;
-        assert_eq!(bare.next().await.message.kind, Kind::Welcome);
-        bare
+        let mut connection = Self::new(stream);
+        let hello = Hello {
+            cluster_name: "bells".into(),
+            from,
+            node_id: None,
+            disk_id: None,
+            lane: lane.to_byte(),
+        };
+        connection.send(0, wire::control_message(Kind::Hello, codec::encode_tagged(&hello))).await;
+        assert_eq!(connection.next().await.message.kind, Kind::Welcome);
+        connection
     }
 
     /// Accepts a connection and performs the handshake as `node`.
     async fn accept(listener: &TcpListener, node: u64) -> Self {
-        let mut bare = Self::new(listener.accept().await.unwrap().0);
-        assert_eq!(bare.next().await.message.kind, Kind::Hello);
-        let welcome = codec::encode_tagged(&Welcome { node, disk: node * 100 });
-        bare.send(0, wire::control_message(Kind::Welcome, welcome)).await;
-        bare
+        let mut connection = Self::new(listener.accept().await.unwrap().0);
+        assert_eq!(connection.next().await.message.kind, Kind::Hello);
+        let welcome = codec::encode_tagged(&Welcome { node_id: node, disk_id: node * 100 });
+        connection.send(0, wire::control_message(Kind::Welcome, welcome)).await;
+        connection
     }
 
     async fn send(&mut self, call: u64, message: Message) {
@@ -208,7 +213,7 @@ impl RawConnection {
 
 fn frame(call: u64, message: Message) -> Vec<u8> {
     let mut bytes = Vec::new();
-    wire::write_frame(&Frame { call, remaining: SECOND, message }, &mut bytes);
+    wire::write_frame(&Frame { call_id: call, remaining: SECOND, message }, &mut bytes);
     bytes
 }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicBool;
 
 use futures_util::future::join_all;
 
-use super::{replies::SLOTS, *};
+use super::{replies::SLOTS_PER_CONNECTION, *};
 use crate::transport::Request;
 
 /// Bodies of all sizes, request IDs and deadlines arrive intact on every lane.
@@ -33,18 +33,19 @@ async fn echo_on_each_lane() {
 #[tokio::test]
 async fn frames_share_packets_and_arrive_in_pieces() {
     let server = start_server(options(1), echo()).await;
-    let mut bare = RawConnection::dial(&server, None, Lane::Client).await;
+    let mut connection = RawConnection::dial(&server, None, Lane::Client).await;
     let two = [frame(5, request("five")), frame(6, request("six"))].concat();
-    bare.writer.write_all(&two).await.unwrap();
-    let mut bodies = vec![bare.next().await.message.body, bare.next().await.message.body];
+    connection.writer.write_all(&two).await.unwrap();
+    let mut bodies =
+        vec![connection.next().await.message.body, connection.next().await.message.body];
     bodies.sort();
     assert_eq!(bodies, ["five", "six"]);
     for byte in frame(7, request("in pieces")) {
-        bare.writer.write_all(&[byte]).await.unwrap();
+        connection.writer.write_all(&[byte]).await.unwrap();
         TokioRuntime::sleep(Duration::from_micros(200)).await;
     }
-    let reply = bare.next().await;
-    assert_eq!((reply.call, &reply.message.body[..]), (7, &b"in pieces"[..]));
+    let reply = connection.next().await;
+    assert_eq!((reply.call_id, &reply.message.body[..]), (7, &b"in pieces"[..]));
 }
 
 /// Ordered lanes serve requests one at a time in the order sent, however long each takes.
@@ -80,25 +81,25 @@ async fn in_order_lanes_are_in_order() {
 /// After a reconnection, an old batch of entries must not be served after a newer one.
 #[tokio::test]
 async fn order_holds_across_connections() {
-    let held = GatedService::new();
-    let server = start_server(options(1), held.clone()).await;
+    let service = GatedService::new();
+    let server = start_server(options(1), service.clone()).await;
     let mut old = RawConnection::dial(&server, Some(2), Lane::Log).await;
     old.send(1, request("old, being served")).await;
-    eventually("begun", || held.received() == 1).await;
+    eventually("begun", || service.received() == 1).await;
     old.send(2, request("old, waiting")).await;
     let mut new = RawConnection::dial(&server, Some(2), Lane::Log).await;
     new.send(1, request("new")).await;
     let mut other = RawConnection::dial(&server, Some(3), Lane::Log).await;
     other.send(1, request("of another node")).await;
-    eventually("the other node does not wait", || held.received() == 2).await;
-    held.release(2);
+    eventually("the other node does not wait", || service.received() == 2).await;
+    service.release(2);
     // The reply on the superseded connection may or may not arrive.
     while let Ok(frame) = TokioRuntime::timeout(LONG_TIMEOUT, old.reader.next()).await.unwrap() {
         assert_eq!(frame.message.body, "old, being served");
     }
-    held.release(1);
+    service.release(1);
     assert_eq!(new.next().await.message.body, "new");
-    assert_eq!(held.received(), 3, "what waited on the old connection was not served");
+    assert_eq!(service.received(), 3, "what waited on the old connection was not served");
 }
 
 /// Only consecutive batchable requests of the same kind on the client lane are batched.
@@ -132,7 +133,7 @@ async fn consecutive_requests_of_one_kind_are_batched() {
     client.writer.write_all(&frames.collect::<Vec<_>>().concat()).await.unwrap();
     let mut calls = Vec::new();
     for _ in kinds {
-        calls.push(client.next().await.call);
+        calls.push(client.next().await.call_id);
     }
     calls.sort_unstable();
     assert_eq!(calls, [0, 1, 2, 3, 4, 5, 6], "each is answered, once");
@@ -144,7 +145,7 @@ async fn consecutive_requests_of_one_kind_are_batched() {
     let frames = (0..3).map(|call| frame(call, request("in order")));
     node.writer.write_all(&frames.collect::<Vec<_>>().concat()).await.unwrap();
     for call in 0..3 {
-        assert_eq!(node.next().await.call, call);
+        assert_eq!(node.next().await.call_id, call);
     }
     assert_eq!(*counts.0.lock(), [(Kind::Propose, 1); 3], "one after the other");
 }
@@ -152,15 +153,15 @@ async fn consecutive_requests_of_one_kind_are_batched() {
 /// Unordered lanes have no head-of-line blocking.
 #[tokio::test]
 async fn unordered_lanes_serve_concurrently() {
-    let held = GatedService::new();
-    let server = start_server(options(1), held.clone()).await;
+    let service = GatedService::new();
+    let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (TcpTransport::node(options(2)), peer(&server));
     for lane in [Lane::Control, Lane::Client] {
-        let before = held.received();
+        let before = service.received();
         let calls = join_all((0..50).map(|_| caller.call(&to, lane, request("x"), LONG_TIMEOUT)));
         let release = async {
-            eventually("all begun", || held.received() == before + 50).await;
-            held.release(50);
+            eventually("all begun", || service.received() == before + 50).await;
+            service.release(50);
         };
         let (replies, ()) = tokio::join!(calls, release);
         assert!(replies.iter().all(Result::is_ok));
@@ -170,39 +171,39 @@ async fn unordered_lanes_serve_concurrently() {
 /// To bound memory, the server stops reading while a connection has no free slots.
 #[tokio::test]
 async fn slots_bound_in_flight_requests() {
-    let held = GatedService::new();
-    let server = start_server(options(1), held.clone()).await;
-    let mut bare = RawConnection::dial(&server, None, Lane::Client).await;
-    let slots = SLOTS as usize;
-    for call in 0..SLOTS + 500 {
-        bare.send(u64::from(call), request("x")).await;
+    let service = GatedService::new();
+    let server = start_server(options(1), service.clone()).await;
+    let mut connection = RawConnection::dial(&server, None, Lane::Client).await;
+    let slots = SLOTS_PER_CONNECTION as usize;
+    for call in 0..SLOTS_PER_CONNECTION + 500 {
+        connection.send(u64::from(call), request("x")).await;
     }
-    eventually("slots taken", || held.received() == slots).await;
+    eventually("slots taken", || service.received() == slots).await;
     TokioRuntime::sleep(Duration::from_millis(50)).await;
-    assert_eq!(held.received(), slots);
-    held.release(slots + 500);
+    assert_eq!(service.received(), slots);
+    service.release(slots + 500);
     let mut calls = Vec::new();
     for _ in 0..slots + 500 {
-        calls.push(bare.next().await.call);
+        calls.push(connection.next().await.call_id);
     }
     calls.sort_unstable();
-    assert!(calls.into_iter().eq(0..u64::from(SLOTS + 500)));
+    assert!(calls.into_iter().eq(0..u64::from(SLOTS_PER_CONNECTION + 500)));
 }
 
 /// Size counts as well as number: sixteen requests of 1 MiB fill the connection's 16 MiB.
 #[tokio::test]
 async fn large_requests_take_more_slots() {
-    let held = GatedService::new();
-    let server = start_server(options(1), held.clone()).await;
+    let service = GatedService::new();
+    let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (client(), peer(&server));
     let calls = join_all(
         (0..40).map(|_| caller.call(&to, Lane::Client, request(vec![0; 1 << 20]), LONG_TIMEOUT)),
     );
     let release = async {
-        eventually("as many as fit", || held.received() == 15).await;
+        eventually("as many as fit", || service.received() == 15).await;
         TokioRuntime::sleep(Duration::from_millis(50)).await;
-        assert_eq!(held.received(), 15);
-        held.release(40);
+        assert_eq!(service.received(), 15);
+        service.release(40);
     };
     let (replies, ()) = tokio::join!(calls, release);
     assert!(replies.iter().all(Result::is_ok));
@@ -239,5 +240,8 @@ async fn oversized_reply_becomes_error() {
     let read = error_for(Kind::Read).await;
     assert!(matches!(read, Error::TooLarge(_)), "{read}");
     let write = error_for(Kind::Propose).await;
-    assert!(write.is_unretryable() && write.to_string().contains("carried out"), "{write}");
+    assert!(
+        write.is_applied_without_response() && write.to_string().contains("carried out"),
+        "{write}"
+    );
 }

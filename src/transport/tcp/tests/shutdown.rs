@@ -20,14 +20,14 @@ async fn reconnects_after_server_restart() {
 /// `close` fails in-flight calls, frees the port and ends all tasks on both sides.
 #[tokio::test]
 async fn close_releases_all_resources() {
-    let held = GatedService::new();
-    let server = start_server(options(1), held.clone()).await;
+    let service = GatedService::new();
+    let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (Arc::new(client()), peer(&server));
     let calls = [Lane::Control, Lane::Log, Lane::Client].map(|lane| {
         let (caller, to) = (Arc::clone(&caller), to.clone());
         TokioRuntime::spawn(async move { caller.call(&to, lane, request("x"), LONG_TIMEOUT).await })
     });
-    eventually("begun", || held.received() == 3).await;
+    eventually("begun", || service.received() == 3).await;
     caller.close();
     for call in calls {
         assert_eq!(expect_lost(call.await.unwrap()), "the transport was closed");
@@ -37,25 +37,25 @@ async fn close_releases_all_resources() {
     assert_eq!(expect_not_sent(after), "the transport is closed");
     server.close();
     server.closed().await;
-    assert_eq!((caller.tasks.alive(), server.tasks.alive()), (0, 0));
-    assert_eq!(Arc::strong_count(&held), 1, "the service is released");
+    assert_eq!((caller.tasks.live_count(), server.tasks.live_count()), (0, 0));
+    assert_eq!(Arc::strong_count(&service), 1, "the service is released");
     drop(TcpListener::bind(&to.addr).await.unwrap());
 }
 
 /// Dropping a server closes it, and its in-flight calls fail with `Lost`.
 #[tokio::test]
 async fn dropping_server_fails_in_flight_calls() {
-    let held = GatedService::new();
-    let server = start_server(options(1), held.clone()).await;
+    let service = GatedService::new();
+    let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (client(), peer(&server));
     let call = caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT);
     let stop = async {
-        eventually("begun", || held.received() == 1).await;
+        eventually("begun", || service.received() == 1).await;
         drop(server);
     };
     let (reply, ()) = tokio::join!(call, stop);
     expect_lost(reply);
-    eventually("service released", || Arc::strong_count(&held) == 1).await;
+    eventually("service released", || Arc::strong_count(&service) == 1).await;
 }
 
 /// Idle links release their resources, and are recreated on demand.
@@ -70,8 +70,8 @@ async fn unused_links_end() {
             assert!(caller.call(&to, lane, request("x"), LONG_TIMEOUT).await.is_ok());
         }
         eventually("no link", || caller.links.lock().is_empty()).await;
-        eventually("no task", || caller.tasks.alive() == 0).await;
-        eventually("only the accept loop", || server.tasks.alive() == 1).await;
+        eventually("no task", || caller.tasks.live_count() == 0).await;
+        eventually("only the accept loop", || server.tasks.live_count() == 1).await;
     }
 }
 
@@ -92,8 +92,8 @@ async fn no_call_is_lost_between_two_links() {
 /// A cancelled call is removed, whether or not it was sent.
 #[tokio::test]
 async fn cancelled_calls_are_removed() {
-    let held = GatedService::new();
-    let server = start_server(options(1), held.clone()).await;
+    let service = GatedService::new();
+    let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (client(), peer(&server));
     for _ in 0..10 {
         let call = caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::*;
 use crate::{
     Config, StateMachine,
-    command::{proposal::Origin, test_machine::Sum},
+    command::{proposal::ProposalKind, test_machine::Sum},
     encoding::codec,
     eventual::{Eventual, replica::hlc::HlcTimestamp, requests::dispatch::EventualService},
     handle::backend::Backend,
@@ -26,7 +26,7 @@ type SharedBatchResponses = Arc<Mutex<BatchResponses>>;
 type DecodedWriteResponse = (Outcome, Token);
 
 fn add(key: &[u8], n: u64) -> Proposal {
-    Proposal::new(1, Origin::Keyed { key, keys_max: 100 }, &codec::encode(&n))
+    Proposal::new(1, ProposalKind::Keyed { key, keys_max: 100 }, &codec::encode(&n))
 }
 
 fn sum(n: u64) -> Outcome {
@@ -109,7 +109,7 @@ async fn batch_waits_at_timestamp_ceiling() {
     let eventual = start(Config::default()).await;
     let ceiling = HlcTimestamp::from_wall_ms(eventual.context.wall_clock.now_ms() + 5_000);
     eventual.store.replica().raise_ceiling(ceiling);
-    eventual.store.replica().observe(HlcTimestamp(ceiling.0 - 2));
+    eventual.store.replica().observe_timestamp(HlcTimestamp(ceiling.0 - 2));
     let keys = [b"a", b"b", b"c"];
     let bodies = keys.map(|key| body(&Token::default(), add(key, 1))).to_vec();
     for (id, reply) in serve_batch(&eventual, bodies).await {
@@ -127,12 +127,12 @@ async fn session_open_is_deferred_until_after_batch() {
     let open = |request| {
         body(
             &Token::default(),
-            Proposal::new(request, Origin::OpenSession { sessions_max: 1 }, &[]),
+            Proposal::new(request, ProposalKind::OpenSession { sessions_max: 1 }, &[]),
         )
     };
     let opened = serve_batch(&eventual, vec![open(7)]).await.remove(0).1.unwrap().0;
     let Outcome::Opened(session) = opened else { panic!("{opened:?}") };
-    let origin = Origin::Session { session, sequence: 0, floor: 0 };
+    let origin = ProposalKind::Session { session_id: session, sequence: 0, retry_floor: 0 };
     let command = body(&Token::default(), Proposal::new(8, origin, &codec::encode(&5_u64)));
     let replies: BTreeMap<_, _> =
         serve_batch(&eventual, vec![open(9), command]).await.into_iter().collect();
