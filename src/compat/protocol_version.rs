@@ -13,7 +13,7 @@
 
 /// The highest protocol version that this build understands. Nodes and clients announce it in the
 /// handshake. It gates both versioned responses and new kinds of log entries.
-pub(crate) const PROTOCOL_VERSION: u16 = 12;
+pub(crate) const PROTOCOL_VERSION: u16 = 13;
 
 /// Marks a `request` field that carries versions: "formats!" in ASCII.
 const MAGIC: u64 = 0x666f_726d_6174_7321;
