@@ -29,7 +29,7 @@ use crate::partition::Link;
 /// The interval at which proxy threads poll, for example for a link to heal.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The number of attempts to identify the source node of a connection.
+/// The number of attempts to identify the source node of a connection. Only Linux can identify it.
 const OWNER_LOOKUP_ATTEMPTS: usize = if cfg!(target_os = "linux") { 100 } else { 0 };
 
 /// The size of one read from a socket.
