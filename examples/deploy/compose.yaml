@@ -3,7 +3,8 @@
 name: bank
 
 x-node: &node
-  image: bank
+  # Without `image`, each service gets its own tag. Concurrent builds of one tag can fail with
+  # "image already exists". The builds share their layers, so the example is compiled only once.
   build:
     context: ../..
     dockerfile: examples/deploy/Dockerfile
