@@ -499,6 +499,8 @@ fn manual() -> Vec<(PathBuf, String)> {
         "CHANGELOG.md",
         "jepsen/README.md",
         "jepsen/checker/README.md",
+        "jepsen/programs/README.md",
+        "cli/README.md",
     ];
     let pages = docs.chain(others.map(|page| root.join(page)));
     pages.map(|page| (page.clone(), fs::read_to_string(page).unwrap())).collect()
