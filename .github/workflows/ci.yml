@@ -12,26 +12,45 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
-      - run: rustup show
+      - uses: actions/checkout@v7
+      - run: rustup toolchain install
+      - name: Install the tools that check the deployment files
+        run: |
+          sudo apt-get update
+          sudo apt-get install -y --no-install-recommends prometheus    # provides promtool
+          pipx install kubernetes-validate
+          promtool --version
       - run: bash .ci/run
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: store
           path: store
+  macos:
+    if: github.event_name != 'schedule'
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+      - run: rustup toolchain install
+      # What a user needs on a development machine. Some of our own tests require /proc.
+      - run: cargo test --locked -p sixbells-jepsen --example bank
+      - run: cargo run --locked --example cluster -- --demo
+      - run: cargo test --locked -p sixbells-checker --lib
+      - run: cargo check --locked --manifest-path cli/Cargo.toml
   long:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0      # The upgrade test builds a released commit.
-      - run: rustup show
+      - run: rustup toolchain install
+      - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       - run: bash .ci/long
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: store
           path: store
@@ -39,9 +58,11 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
-      - uses: EmbarkStudios/cargo-deny-action@v2
+      - uses: actions/checkout@v7
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
-          manifest-path: cli/Cargo.toml
-          command-arguments: --config deny.toml
+          # cargo-deny panics on the test kit's renamed dev-dependency on itself.
+          arguments: --workspace --exclude-dev
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          manifest-path: cli/Cargo.toml    # finds deny.toml in the parent directory
