@@ -261,13 +261,14 @@ impl ServiceFile {
         let ports: Result<Vec<u16>, _> =
             listeners.iter().map(|port| port.local_addr().map(|address| address.port())).collect();
         let ports = ports?;
-        drop(listeners);
         let peer_port_index =
             self.links.as_ref().and_then(|links| self.ports.iter().position(|port| port == links));
         let targets: Vec<u16> = peer_port_index.map_or(Vec::new(), |peer_port_index| {
             (0..self.nodes).map(|node| ports[node * self.ports.len() + peer_port_index]).collect()
         });
         let links = Proxies::open(&targets)?;
+        // The proxies bind ephemeral ports too, and must not be given one that a node needs.
+        drop(listeners);
         let placeholders = (0..self.nodes).map(|node| {
             let data = run_dir.canonicalize()?.join("data").join(format!("n{}", node + 1));
             std::fs::create_dir_all(&data)?;
@@ -337,6 +338,23 @@ mod tests {
             error_for("add = { path = '/', value = '' }\nstatus.busy = 'not-done'")
                 .contains("busy")
         );
+    }
+
+    /// The kernel picks ports at random, so the test uses enough of them to make a collision likely.
+    #[test]
+    fn proxies_never_take_the_port_of_a_node() {
+        let names: Vec<String> = (0..20).map(|port| format!("p{port}")).collect();
+        let text =
+            format!("nodes = 9\nports = {names:?}\nlinks = 'p0'\nstart = ['x']\nclient = ['y']");
+        let file = read(&text).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        for _ in 0..30 {
+            let (_proxies, nodes) = file.provision(folder.path()).unwrap();
+            let proxy_ports: Vec<&str> = nodes.iter().map(|node| node.get("to_me")).collect();
+            for node in &nodes {
+                assert!(names.iter().all(|name| !proxy_ports.contains(&node.get(name))));
+            }
+        }
     }
 
     /// Without `links`, nodes would connect to port 0, which is hard to diagnose.
