@@ -257,6 +257,14 @@ impl Model for AppendList {
         prefix_order::decide(object, self)
     }
 
+    fn state_words(&self, state: &Option<Prefix>) -> String {
+        match state {
+            Some(list) => self.format_list(*list),
+            None if self.is_text => "a string that no read saw".to_owned(),
+            None => "a list that no read saw".to_owned(),
+        }
+    }
+
     fn words(&self, input: &AppendInput, output: Option<&Prefix>) -> Words {
         let (verb, noun) = match (input.action, output) {
             (AppendAction::Append(element), _) => {

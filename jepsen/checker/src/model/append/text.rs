@@ -101,7 +101,7 @@ impl Model for Text {
     }
 
     fn state_words(&self, state: &Option<Prefix>) -> String {
-        state.map_or_else(|| "a string that no read saw".into(), |seen| self.list.format_list(seen))
+        self.list.state_words(state)
     }
 
     fn words(&self, input: &TextInput, output: Option<&Prefix>) -> Words {

@@ -24,6 +24,9 @@ pub use persistent::Line;
 /// The accepted names of the enqueue operation.
 const ENQUEUES: [&str; 5] = ["enqueue", "enq", "offer", "push", "send"];
 
+/// Longer queues are shown as their length and their first elements.
+const SHOWN_MAX: usize = 8;
+
 /// A FIFO queue, initially empty.
 #[derive(Clone, Debug, Default)]
 pub struct Queue {
@@ -103,6 +106,16 @@ impl Model for Queue {
 
     fn state_bytes(&self, state: &Line) -> usize {
         state.bytes()
+    }
+
+    fn state_words(&self, state: &Line) -> String {
+        let shown: Vec<String> =
+            state.iter().take(SHOWN_MAX).map(|element| self.format_element(element)).collect();
+        if state.len() > SHOWN_MAX {
+            format!("a queue of {} elements starting with [{}]", state.len(), shown.join(" "))
+        } else {
+            format!("[{}]", shown.join(" "))
+        }
     }
 
     fn words(&self, input: &QueueInput, output: Option<&QueueOutput>) -> Words {

@@ -80,7 +80,7 @@ impl Line {
         next
     }
 
-    fn iter(&self) -> impl DoubleEndedIterator<Item = Datum> + '_ {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = Datum> + '_ {
         let with_offset = |(index, chunk): (usize, &'_ Arc<Vec<Datum>>)| {
             let removed = if index == 0 { self.gone } else { 0 };
             (removed, Arc::clone(chunk))

@@ -221,6 +221,13 @@ impl Model for Set {
         size_of::<Elements>() + state.len() * size_of::<Datum>()
     }
 
+    fn state_words(&self, state: &Elements) -> String {
+        if state.len() > SHOWN_MAX {
+            return format!("a set of {} elements", state.len());
+        }
+        self.format_set(&state.iter().collect::<Vec<_>>())
+    }
+
     fn words(&self, input: &SetInput, output: Option<&SetOutput>) -> Words {
         let describe = |verb: &str, noun: &str, element: &Datum| {
             let element = self.format_element(*element);

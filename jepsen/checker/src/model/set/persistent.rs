@@ -103,7 +103,7 @@ impl Elements {
         self.chunks.partition_point(|chunk| chunk.last().is_some_and(|last| *last < element))
     }
 
-    fn iter(&self) -> impl Iterator<Item = Datum> + '_ {
+    pub(super) fn iter(&self) -> impl Iterator<Item = Datum> + '_ {
         self.chunks.iter().flat_map(|chunk| chunk.iter().copied())
     }
 }
