@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn stale_read_fails_and_concurrent_reads_pass() {
         let stale = check_history("etcd.edn", REGISTER, Register::with_cas()).unwrap().to_string();
-        assert!(stale.starts_with("not linearizable: process 2 read 3"), "{stale}");
+        assert!(stale.starts_with("not linearizable: stale read: process 2 read 3"), "{stale}");
         let overlapping = check_history("keyed.edn", KEYED, Keyed::kv()).unwrap();
         assert_eq!(overlapping.unwrap().orders.len(), 1);
         let other = check_history("etcd.edn", REGISTER, Keyed::kv()).unwrap_err().to_string();

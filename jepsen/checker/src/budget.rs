@@ -79,8 +79,8 @@ impl Budget {
         }
     }
 
-    /// Limits the time spent minimizing a counterexample (default: 5 s). Does not affect the
-    /// verdict.
+    /// Limits the time spent on each phase of an explanation: finding the earliest violation, and
+    /// minimizing its counterexample (default: 5 s). Does not affect the verdict.
     pub fn explaining_for(self, explanation: Duration) -> Self {
         Self { explanation_time: explanation, ..self }
     }

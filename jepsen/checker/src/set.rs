@@ -20,6 +20,7 @@ use serde::Serialize;
 use super::{Explanation, OpError, Verdict};
 use crate::collection::sort_by_u64_key;
 use crate::history::{Operation, Outcome, Value};
+use crate::linearizable::Anomaly;
 
 /// The maximum number of lost elements, and of unexpected ones, that an explanation lists.
 const LISTED_ELEMENTS_MAX: usize = 5;
@@ -188,11 +189,13 @@ fn explain(lost: &[(&Value, &Operation, &Operation)], unexpected: &[&Value]) -> 
         };
         parts.push(format!("{element} was read, but never successfully added{others}"));
     }
+    let anomaly = if lost.is_empty() { Anomaly::UnwrittenValue } else { Anomaly::LostWrite };
+    let sentence = anomaly.describe(None, &parts.join("; "));
     let culprits = lost.first().map(|(_, add, read)| vec![add.index, read.index]);
     let culprits = culprits.unwrap_or_default();
     let name = |kind: &str, element: &Value| format!("{kind}: {element}");
     let lost = lost.iter().take(LISTED_ELEMENTS_MAX).map(|(element, ..)| name("lost", element));
     let unexpected = unexpected.iter().take(LISTED_ELEMENTS_MAX).map(|e| name("unexpected", e));
     let operations = lost.chain(unexpected).collect();
-    Explanation { key: None, sentence: parts.join("; "), operations, culprits }
+    Explanation { key: None, sentence, operations, culprits }
 }

@@ -44,7 +44,8 @@ impl Verdict {
 pub struct Explanation {
     /// The affected key, if the history has several objects.
     pub key: Option<String>,
-    /// A one-sentence summary.
+    /// A one-sentence summary. For a common anomaly, it starts with the name of the anomaly and the
+    /// key, as in `stale read of key 7: ...`.
     pub sentence: String,
     /// The conflicting operations in chronological order, one per line.
     pub operations: Vec<String>,
@@ -55,8 +56,11 @@ pub struct Explanation {
 impl fmt::Display for Explanation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.key {
-            Some(key) => write!(out, "key {key}: {}", self.sentence),
-            None => out.write_str(&self.sentence),
+            // A sentence that names an anomaly already includes the key.
+            Some(key) if !self.sentence.contains(&format!(" key {key}: ")) => {
+                write!(out, "key {key}: {}", self.sentence)
+            }
+            _ => out.write_str(&self.sentence),
         }
     }
 }

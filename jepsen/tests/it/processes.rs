@@ -113,9 +113,10 @@ fn injected_stale_reads_are_detected_and_explained() {
     let verdict = last_line(&output);
     // The anomaly depends on timing. Most involve two operations and are explained in one sentence.
     // With a compare-and-set in between, the checker lists the possible states or the operations.
-    let explained = ["but process", "can only have led to", "no order of these"];
+    let explained = ["but process", "lost update", "can only have led to", "no order of these"];
     let explained = explained.iter().any(|text| verdict.contains(text));
-    assert!(verdict.starts_with("invalid: key ") && explained, "{verdict}");
+    let names_key = verdict.split(": ").nth(1).is_some_and(|headline| headline.contains("key "));
+    assert!(verdict.starts_with("invalid: ") && names_key && explained, "{verdict}");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.matches("process ").count() >= 2, "{text}");
     assert!(latest(&store).join("data/node-1").exists(), "an invalid run should keep its data");

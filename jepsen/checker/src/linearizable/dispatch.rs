@@ -2,7 +2,9 @@
 //!
 //! The fast algorithms (log order and zones) run on all objects first. The remaining objects are
 //! then checked from smallest to largest, so that one hard object cannot exhaust the budget before
-//! an easy violation is found.
+//! an easy violation is found. After a violation, [`earliest`] looks for an earlier one.
+
+mod earliest;
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -12,7 +14,7 @@ use std::thread;
 use super::erased::{CallMeta, CallSpan, ErasedHistory, TypedHistory};
 use super::explanation::{Context, Explainer};
 use super::machine::to_u32;
-use super::object::{NEVER, Piece};
+use super::object::{Contradiction, NEVER, Piece};
 use super::partition::{self, Partitions};
 use super::register_op::RegisterOp;
 use super::zones::buffers::ZoneBuffers;
@@ -64,19 +66,44 @@ struct HistoryChecker<'a> {
 /// The result for one object. Calls are identified by their index in the object.
 enum ObjectResult {
     Order(Vec<u32>, Method),
-    Violation(Counterexample),
+    Violation(Proof, Method),
+}
+
+/// The reason why an object is not linearizable. Shrinking the result of a search is expensive, so
+/// it is deferred until we know which violation to report.
+enum Proof {
+    Counterexample(Counterexample),
+    /// A search refuted the register operations up to time `until`.
+    RegisterSearch {
+        until: u64,
+    },
+    /// A search refuted the calls of a general model up to time `until`.
+    ModelSearch {
+        until: u64,
+    },
 }
 
 /// A counterexample, with the algorithm's explanation if it supplied one.
 struct Counterexample {
     calls: Vec<u32>,
     argument: Vec<Piece>,
-    method: Method,
 }
 
 impl ObjectResult {
     fn contradiction(counterexample: Vec<u32>, method: Method) -> Self {
-        Self::Violation(Counterexample { calls: counterexample, argument: Vec::new(), method })
+        let found = Counterexample { calls: counterexample, argument: Vec::new() };
+        Self::Violation(Proof::Counterexample(found), method)
+    }
+
+    fn from_model(result: general::ModelResult, method: Method) -> Self {
+        let proof = match result {
+            general::ModelResult::Order(order) => return Self::Order(order, method),
+            general::ModelResult::Contradiction(Contradiction { calls, argument }) => {
+                Proof::Counterexample(Counterexample { calls, argument })
+            }
+            general::ModelResult::Refuted { until } => Proof::ModelSearch { until },
+        };
+        Self::Violation(proof, method)
     }
 }
 
@@ -96,7 +123,7 @@ impl HistoryChecker<'_> {
         }
         let ops = partition::register_ops(self.history, &self.partitions);
         let mut found: Vec<Option<Order>> = vec![None; self.partitions.object_count()];
-        let mut hard = Vec::new();
+        let mut hard: Vec<(u64, u32)> = Vec::new();
         // Run the fast algorithms on every object before starting any slow one.
         let has_log_indexes = self.partitions.has_log_indexes;
         let zones = match &ops {
@@ -104,14 +131,22 @@ impl HistoryChecker<'_> {
             _ => vec![None; objects.len()],
         };
         let mut buffers = ZoneBuffers::default();
-        for (&object, zones) in objects.iter().zip(zones) {
+        let mut remaining = objects.iter().zip(zones);
+        while let Some((&object, zones)) = remaining.next() {
             let by_log = || if has_log_indexes { self.check_log_order(object) } else { None };
             match by_log().or_else(|| self.convert_zone_result(object, ops.as_deref()?, zones)) {
                 Some(ObjectResult::Order(order, method)) => {
                     found[object] = Some(self.to_history_order(object, order, method));
                 }
-                Some(ObjectResult::Violation(found)) => {
-                    return self.explain_violation(object, &found, budget);
+                Some(ObjectResult::Violation(proof, method)) => {
+                    let unverified = remaining
+                        .filter(|(_, zones)| {
+                            !matches!(zones, Some(register::RegisterResult::Order(_)))
+                        })
+                        .map(|(other, _)| *other)
+                        .chain(hard.iter().map(|(_, other)| *other as usize))
+                        .collect();
+                    return self.explain_earliest(object, proof, method, unverified, budget);
                 }
                 None => hard.push((self.partitions.calls_of(object).len() as u64, to_u32(object))),
             }
@@ -120,12 +155,20 @@ impl HistoryChecker<'_> {
         let mut undecided = None;
         for (_, object) in hard {
             let object = object as usize;
-            match self.check_slow(object, ops.as_deref(), &mut buffers, budget) {
+            let ops = match &ops {
+                Some(ops) if !self.partitions.has_ties(object) => {
+                    Some(&ops[self.partitions.range(object)])
+                }
+                _ => None,
+            };
+            match self.check_slow(&self.subhistory(object), ops, &mut buffers, budget) {
                 Ok(ObjectResult::Order(order, method)) => {
                     found[object] = Some(self.to_history_order(object, order, method));
                 }
-                Ok(ObjectResult::Violation(found)) => {
-                    return self.explain_violation(object, &found, budget);
+                Ok(ObjectResult::Violation(proof, method)) => {
+                    let unverified =
+                        objects.into_iter().filter(|other| found[*other].is_none()).collect();
+                    return self.explain_earliest(object, proof, method, unverified, budget);
                 }
                 Err(why) => {
                     undecided.get_or_insert_with(|| self.explain_unknown(object, why));
@@ -210,34 +253,25 @@ impl HistoryChecker<'_> {
     }
 
     /// Checks an object with the model's own algorithm if it applies, and otherwise with the
-    /// register algorithms or the general searches.
+    /// register algorithms or the general searches. `ops` has the calls as register operations, if
+    /// they have been converted already.
     fn check_slow(
         &self,
-        object: usize,
+        subhistory: &Subhistory,
         ops: Option<&[RegisterOp]>,
         buffers: &mut ZoneBuffers,
         budget: &mut Budget,
     ) -> Result<ObjectResult, Exhausted> {
-        let subhistory = self.subhistory(object);
         if let Some(result) = general::run_model_algorithm(
             self.history,
             &subhistory.calls,
             &subhistory.tie_predecessors,
             budget,
         ) {
-            return Ok(self.convert_result(result, Method::Procedure, &subhistory, budget));
+            return Ok(ObjectResult::from_model(result, Method::Procedure));
         }
-        let ranked_ops;
-        let ops = match ops {
-            Some(ops) if !self.partitions.has_ties(object) => {
-                Some(&ops[self.partitions.range(object)])
-            }
-            _ => {
-                ranked_ops = self.ranked_register_ops(&subhistory);
-                ranked_ops.as_deref()
-            }
-        };
-        if let Some(ops) = ops {
+        let ranked_ops = if ops.is_none() { self.ranked_register_ops(subhistory) } else { None };
+        if let Some(ops) = ops.or(ranked_ops.as_deref()) {
             let initial = self.history.initial_value().bits();
             let (result, method) =
                 register::decide(ops, initial, &subhistory.tie_predecessors, buffers, budget)?;
@@ -255,51 +289,31 @@ impl HistoryChecker<'_> {
                     return Ok(ObjectResult::contradiction(counterexample, method));
                 }
                 register::RegisterResult::Refuted { until } => {
-                    let mut shrink_budget = budget.for_explanation();
-                    let counterexample = shrink::register_history(
-                        ops,
-                        initial,
-                        &subhistory.tie_predecessors,
-                        until,
-                        &mut shrink_budget,
-                    );
-                    return Ok(ObjectResult::contradiction(counterexample, method));
+                    return Ok(ObjectResult::Violation(Proof::RegisterSearch { until }, method));
                 }
             }
         }
         let (result, method) =
             general::search(self.history, &subhistory.calls, &subhistory.tie_predecessors, budget)?;
-        Ok(self.convert_result(result, method, &subhistory, budget))
+        Ok(ObjectResult::from_model(result, method))
     }
 
-    /// Converts a result for a general model. If a search refuted the history, shrinks it to a
-    /// counterexample.
-    fn convert_result(
-        &self,
-        result: general::ModelResult,
-        method: Method,
-        subhistory: &Subhistory,
-        budget: &Budget,
-    ) -> ObjectResult {
-        match result {
-            general::ModelResult::Order(order) => ObjectResult::Order(order, method),
-            general::ModelResult::Contradiction(contradiction) => {
-                let counterexample = contradiction.calls;
-                let argument = contradiction.argument;
-                ObjectResult::Violation(Counterexample { calls: counterexample, argument, method })
+    /// Reduces a proof to a small counterexample.
+    fn minimize(&self, proof: Proof, subhistory: &Subhistory, budget: &Budget) -> Counterexample {
+        let Subhistory { calls, tie_predecessors } = subhistory;
+        let budget = &mut budget.for_explanation();
+        let calls = match proof {
+            Proof::Counterexample(found) => return found,
+            Proof::RegisterSearch { until } => {
+                let ops = self.ranked_register_ops(subhistory).unwrap_or_default();
+                let initial = self.history.initial_value().bits();
+                shrink::register_history(&ops, initial, tie_predecessors, until, budget)
             }
-            general::ModelResult::Refuted { until } => {
-                let mut shrink_budget = budget.for_explanation();
-                let counterexample = shrink::model_history(
-                    self.history,
-                    &subhistory.calls,
-                    &subhistory.tie_predecessors,
-                    until,
-                    &mut shrink_budget,
-                );
-                ObjectResult::contradiction(counterexample, method)
+            Proof::ModelSearch { until } => {
+                shrink::model_history(self.history, calls, tie_predecessors, until, budget)
             }
-        }
+        };
+        Counterexample { calls, argument: Vec::new() }
     }
 
     /// Returns an object's calls. If there are ties, timestamps are replaced with ranks.
@@ -337,8 +351,14 @@ impl HistoryChecker<'_> {
         Order { calls, judged: call_indexes.len(), method }
     }
 
-    fn explain_violation(&self, object: usize, found: &Counterexample, budget: &Budget) -> Verdict {
-        let Counterexample { calls: counterexample, argument, method } = found;
+    fn explain_violation(
+        &self,
+        object: usize,
+        found: &Counterexample,
+        method: Method,
+        budget: &Budget,
+    ) -> Verdict {
+        let Counterexample { calls: counterexample, argument } = found;
         let call_indexes = self.partitions.calls_of(object);
         let failure_point = &|| {
             let Subhistory { calls, tie_predecessors } = self.subhistory(object);
@@ -354,7 +374,7 @@ impl HistoryChecker<'_> {
             failure_point,
         };
         let key = self.history.format_key(object);
-        Verdict::Violation { explanation: explainer.explain(key), method: *method }
+        Verdict::Violation { explanation: explainer.explain(key), method }
     }
 
     fn explain_unknown(&self, object: usize, why: Exhausted) -> String {

@@ -1,7 +1,7 @@
 //! Turns a counterexample into a one-sentence explanation and a list of the operations involved.
 //!
-//! For example: "process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 2's write of 18 had
-//! finished 12 ms before that read began".
+//! For example: "stale read: process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 2's
+//! write of 18 had finished 12 ms before that read began".
 //!
 //! If the algorithm supplied no explanation of its own, we try the common register anomalies: a
 //! value that was never written, read before it was written, read after it was overwritten,
@@ -17,6 +17,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use super::Anomaly;
 use super::erased::{CallMeta, ErasedHistory};
 use super::failure_point::FailurePoint;
 use super::machine::to_u32;
@@ -94,6 +95,7 @@ impl IndexedCall {
 
 /// A sentence that explains a violation, and the calls that it mentions.
 struct Reasoning {
+    anomaly: Option<Anomaly>,
     sentence: String,
     mentioned: Vec<IndexedCall>,
 }
@@ -115,13 +117,21 @@ impl Explainer<'_> {
             sorted.push((call.invoked, call.returned, source, *index));
         }
         sorted.sort_unstable();
-        let counterexample: Vec<_> =
+        let mut counterexample: Vec<_> =
             sorted.iter().map(|(.., index)| self.call_at(*index)).collect();
         let direct = self.explain_directly(&counterexample);
         let needs_related = direct.is_none();
-        let Reasoning { sentence, mentioned } = direct
+        let Reasoning { anomaly, sentence, mentioned } = direct
             .or_else(|| self.explain_failure_point(&counterexample))
             .unwrap_or_else(|| self.explain_generically(&counterexample));
+        if anomaly == Some(Anomaly::FutureRead) && counterexample.len() == 1 {
+            // The write is not part of the shortest invalid prefix, but the user needs to see it.
+            counterexample.clone_from(&mentioned);
+        }
+        let sentence = match anomaly {
+            Some(anomaly) => anomaly.describe(key.as_deref(), &sentence),
+            None => sentence,
+        };
         // For a large counterexample, list only the calls that the sentence mentions.
         let listed = if counterexample.len() <= LISTED_MAX { &counterexample } else { &mentioned };
         let mut operations: Vec<String> =
@@ -146,7 +156,7 @@ impl Explainer<'_> {
         if !self.argument.is_empty() {
             let sentence =
                 self.argument.iter().map(|fragment| self.format_fragment(fragment)).collect();
-            return Some(Reasoning { sentence, mentioned: counterexample.to_vec() });
+            return Some(Reasoning { anomaly: None, sentence, mentioned: counterexample.to_vec() });
         }
         let completed = |entry: &IndexedCall| entry.call.returned.is_some();
         // The counterexample is large if shrinking timed out, which leaves no time to compare all
@@ -161,6 +171,7 @@ impl Explainer<'_> {
                 observers().rev().find_map(|entry| self.explain_read_after_cas(entry, tail))
             })
             .or_else(|| observers().rev().find_map(|entry| self.explain_reappearance(entry, tail)))
+            .or_else(|| self.explain_conflicting_reads(tail))
     }
 
     fn call_at(&self, index: u32) -> IndexedCall {
@@ -191,7 +202,8 @@ impl Explainer<'_> {
         let writers = self.writers(observer, value);
         let Some(writer) = writers.iter().copied().min_by_key(|w| w.call.invoked) else {
             let sentence = format!("{claim}, but {}", self.history.format_unwritten(value));
-            return Some(Reasoning { sentence, mentioned: vec![observer] });
+            let anomaly = Some(Anomaly::UnwrittenValue);
+            return Some(Reasoning { anomaly, sentence, mentioned: vec![observer] });
         };
         let returned = observer.call.returned?;
         if !writers.iter().all(|writer| observer.precedes(writer)) {
@@ -206,7 +218,8 @@ impl Explainer<'_> {
         let verb = self.operation_name(observer);
         let sentence =
             format!("{claim}, but {first}{qualifier} began {gap} after that {verb} had finished");
-        Some(Reasoning { sentence, mentioned: vec![observer, writer] })
+        let anomaly = Some(Anomaly::FutureRead);
+        Some(Reasoning { anomaly, sentence, mentioned: vec![observer, writer] })
     }
 
     /// Explains a stale read: an earlier call shows that the observed value had been overwritten.
@@ -216,8 +229,10 @@ impl Explainer<'_> {
         counterexample: &[IndexedCall],
     ) -> Option<Reasoning> {
         let value = self.effect(observer).observes?;
-        let last_written = self.last_written(observer, value)?;
-        let writers = self.writers(observer, value);
+        // A write that began after the observer had returned cannot be the source of its value.
+        let (later_writers, writers): (Vec<_>, Vec<_>) =
+            self.writers(observer, value).into_iter().partition(|writer| observer.precedes(writer));
+        let last_written = self.last_written(&writers, value)?;
         let last = writers.iter().filter_map(|writer| writer.call.returned).max().unwrap_or(0);
         // The other call must follow every write of the value. Unless timestamps tie, comparing it
         // with the last return is enough.
@@ -244,11 +259,14 @@ impl Explainer<'_> {
         let verb = self.operation_name(observer);
         let noun = self.format_noun(witness);
         let sentence = format!("{claim}, but {noun} had finished {gap} before that {verb} began");
+        let anomaly = Some(self.classify_stale(observer, witness));
         Some(match last_written {
             LastWritten::Initially => {
                 let why = self.history.format_unwritten(value);
+                let until = if later_writers.is_empty() { "" } else { " until later" };
                 Reasoning {
-                    sentence: format!("{sentence}, and {why}"),
+                    anomaly,
+                    sentence: format!("{sentence}, and {why}{until}"),
                     mentioned: vec![witness, observer],
                 }
             }
@@ -262,6 +280,7 @@ impl Explainer<'_> {
                     let why = format!("{noun} had finished {gap} before {first} began");
                     let mentioned = vec![writer, source, witness, observer];
                     return Some(Reasoning {
+                        anomaly,
                         sentence: format!("{sentence}, and {why}"),
                         mentioned,
                     });
@@ -274,7 +293,7 @@ impl Explainer<'_> {
                 };
                 let why = format!("{noun} had finished {gap} before {later} began");
                 let mentioned = vec![writer, witness, observer];
-                Reasoning { sentence: format!("{sentence}, and {why}"), mentioned }
+                Reasoning { anomaly, sentence: format!("{sentence}, and {why}"), mentioned }
             }
         })
     }
@@ -306,7 +325,7 @@ impl Explainer<'_> {
             "{one}, and {other}, but {value} was stored only once, so only one of them could \
              have replaced it"
         );
-        Some(Reasoning { sentence, mentioned })
+        Some(Reasoning { anomaly: Some(Anomaly::LostUpdate), sentence, mentioned })
     }
 
     /// Explains a value that was written only once, and observed after a compare-and-set had
@@ -329,6 +348,7 @@ impl Explainer<'_> {
             return None;
         }
         let gap = self.format_gap(cas.call.returned?, observer.call.invoked);
+        let anomaly = Some(self.classify_stale(observer, cas));
         let mentioned = vec![cas, observer];
         let claim = self.format_clause(observer);
         let verb = self.operation_name(observer);
@@ -338,7 +358,7 @@ impl Explainer<'_> {
             "{claim}, but {cas} had finished {gap} before that {verb} began, and {value} was \
              never written again"
         );
-        Some(Reasoning { sentence, mentioned })
+        Some(Reasoning { anomaly, sentence, mentioned })
     }
 
     /// Explains a value that was written only once, but observed both before and after another
@@ -361,6 +381,7 @@ impl Explainer<'_> {
             .copied()
             .filter(|between| between.precedes(&last) && self.leaves_other_value(*between, value))
             .find_map(|between| Some((between, saw_before(&between)?)))?;
+        let anomaly = Some(self.classify_stale(last, between));
         let mentioned = vec![first, between, last];
         let last = self.format_clause(last);
         let between = self.format_noun(between);
@@ -370,7 +391,54 @@ impl Explainer<'_> {
             "{last}, but {between} had already followed {first}: {value} reappeared after being \
              overwritten, although it was written only once"
         );
-        Some(Reasoning { sentence, mentioned })
+        Some(Reasoning { anomaly, sentence, mentioned })
+    }
+
+    /// Explains two reads of different values, neither of which can have been written between them.
+    fn explain_conflicting_reads(&self, counterexample: &[IndexedCall]) -> Option<Reasoning> {
+        let mut reads = counterexample.iter().rev().filter_map(|entry| match self.effect(*entry) {
+            Effect { observes: Some(value), writes: None } => Some((*entry, value)),
+            _ => None,
+        });
+        let (second, second_value) = reads.next()?;
+        let (first, first_value) = reads.find(|(_, value)| *value != second_value)?;
+        let last_writer = |read, value| {
+            let mut writers = self.writers(read, value);
+            writers.retain(|writer| !(first.precedes(writer) && second.precedes(writer)));
+            if !writers.iter().all(|writer| writer.precedes(&first) && writer.precedes(&second)) {
+                return None;
+            }
+            writers.pop()
+        };
+        let one = last_writer(first, first_value)?;
+        let other = last_writer(second, second_value)?;
+        let sentence = format!(
+            "{} and {}, but {} and {} had both finished before either read began",
+            self.format_clause(first),
+            self.format_clause(second),
+            self.format_noun(one),
+            self.format_noun(other)
+        );
+        let mentioned = vec![one, other, first, second];
+        Some(Reasoning { anomaly: Some(Anomaly::ConflictingReads), sentence, mentioned })
+    }
+
+    /// Names the anomaly in which `observer` saw an older value than `witness` did.
+    ///
+    /// One read cannot tell a lost write from a lagging replica. We call a write lost only if every
+    /// later call sees the old value, and either that is the initial value or several processes
+    /// see it.
+    fn classify_stale(&self, observer: IndexedCall, witness: IndexedCall) -> Anomaly {
+        let effect = self.effect(observer);
+        if effect.writes.is_some() {
+            return Anomaly::LostUpdate;
+        }
+        let later = || self.calls().filter(|other| !other.precedes(&observer));
+        let is_lost = self.effect(witness).writes.is_some()
+            && later().all(|other| self.effect(other) == effect)
+            && (effect.observes == Some(self.history.initial_value())
+                || later().any(|other| other.call.process != observer.call.process));
+        if is_lost { Anomaly::LostWrite } else { Anomaly::StaleRead }
     }
 
     /// Explains a call whose result is impossible in every reachable state.
@@ -407,7 +475,7 @@ impl Explainer<'_> {
              {states}{earlier}"
         );
         let mentioned = counterexample[(index + 1).saturating_sub(LISTED_MAX)..=index].to_vec();
-        Some(Reasoning { sentence, mentioned })
+        Some(Reasoning { anomaly: None, sentence, mentioned })
     }
 
     /// The fallback explanation, which only states that the calls cannot be linearized.
@@ -428,6 +496,7 @@ impl Explainer<'_> {
             None => claim,
         };
         Reasoning {
+            anomaly: None,
             sentence,
             mentioned: counterexample[counterexample.len().saturating_sub(LISTED_MAX)..].to_vec(),
         }
@@ -485,12 +554,9 @@ impl Explainer<'_> {
 
     /// Returns the last write of `value`. Returns `None` if the register never held the value, or
     /// if a writer crashed and so could take effect at any time.
-    fn last_written(&self, reader: IndexedCall, value: Datum) -> Option<LastWritten> {
-        let writers: Option<Vec<_>> = self
-            .writers(reader, value)
-            .into_iter()
-            .map(|writer| Some((writer, writer.call.returned?)))
-            .collect();
+    fn last_written(&self, writers: &[IndexedCall], value: Datum) -> Option<LastWritten> {
+        let writers: Option<Vec<_>> =
+            writers.iter().map(|writer| Some((*writer, writer.call.returned?))).collect();
         match writers?.into_iter().max_by_key(|(_, returned)| *returned) {
             Some((writer, returned)) => Some(LastWritten::By(writer, returned)),
             None if value == self.history.initial_value() => Some(LastWritten::Initially),

@@ -35,9 +35,11 @@
 //!   verdict unknown.
 //! - Equal timestamps are concurrent, except within one process. Because objects are checked
 //!   separately, a dependency cycle across two objects within a single clock tick is not detected.
+//! - The earliest violation across all objects is reported, unless finding it is too expensive.
 //! - A violation comes with a small counterexample. If there is no time left to minimize it, the
 //!   explanation is longer but the verdict is the same.
 
+mod anomaly;
 mod dispatch;
 mod erased;
 mod explanation;
@@ -64,6 +66,7 @@ mod verify;
 mod wgl;
 mod zones;
 
+pub(crate) use anomaly::Anomaly;
 pub use dispatch::{check, check_in};
 pub use explanation::Context;
 pub(crate) use footprint::ALLOCATION_BYTES;

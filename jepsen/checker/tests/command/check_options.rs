@@ -240,7 +240,10 @@ fn follow_stops_at_first_violation() {
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let report = stdout(&output);
-    assert!(report.lines().last().unwrap().starts_with("invalid: process 1 read 7 "), "{report}");
+    assert!(
+        report.lines().last().unwrap().starts_with("invalid: stale read: process 1 read 7 "),
+        "{report}"
+    );
 }
 
 #[test]
@@ -288,7 +291,7 @@ fn verdict_is_printed_despite_io_errors() {
     let folder = tempfile::tempdir().unwrap();
     let history = folder.path().join("h.edn");
     fs::write(&history, write_and_read(10, 1, "2")).unwrap();
-    let unwritable = folder.path().join("nowhere/j.xml");
+    let unwritable = history.join("j.xml");
     let output = check(&history, &format!("--model register --junit {}", unwritable.display()));
     assert_eq!(output.status.code(), Some(255), "{output:?}");
     assert!(stdout(&output).contains("no process wrote 2"), "{output:?}");

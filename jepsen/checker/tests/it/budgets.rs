@@ -80,3 +80,23 @@ fn time_budget_interrupts_single_search_step() {
     let verdict = check(&calls, &Register::plain(), &mut budget);
     assert!(matches!(verdict, Verdict::Unknown { .. }));
 }
+
+/// Key 1 is checked first, but key 2 has the earlier violation.
+#[test]
+fn known_violation_is_reported_without_time_to_find_the_earliest() {
+    let bad_read = |key: i32, invoked| Call {
+        process: invoked,
+        input: KeyedInput { key: Datum::from(key), input: RegisterInput::Read },
+        output: Some(Datum::from(7)),
+        invoked,
+        returned: Some(invoked + 1),
+        log_index: None,
+    };
+    let calls = [bad_read(1, 90), bad_read(2, 10)];
+    for (seconds, culprit) in [(0, 0), (60, 1)] {
+        let mut budget = crate::budget().explaining_for(Duration::from_secs(seconds));
+        let verdict = check(&calls, &Keyed::kv(), &mut budget);
+        let Verdict::Violation { explanation, .. } = verdict else { panic!("{verdict:?}") };
+        assert_eq!(explanation.culprits, [culprit]);
+    }
+}

@@ -61,7 +61,10 @@ fn stale_read_in_long_history_is_identified() {
         panic!("the stale read was not detected");
     };
     assert_eq!(explanation.operations.len(), 3, "{explanation:?}");
-    assert!(explanation.sentence.starts_with(&format!("process 9 read {old} ")), "{explanation}");
+    assert!(
+        explanation.sentence.starts_with(&format!("stale read: process 9 read {old} ")),
+        "{explanation}"
+    );
 }
 
 /// Crashed operations may take effect at any later time, which makes a violation costly to prove.
@@ -107,38 +110,45 @@ fn common_violations() -> Vec<(Vec<Operation>, &'static str)> {
                 w(2, 18, 12_180, 12_192),
                 on_node(r(4, 17, 12_204, 12_206)),
             ],
-            "process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 2's write of 18 had \
+            "stale read: \
+             process 4 read 17 (node 2, 12.204 s to 12.206 s), but process 2's write of 18 had \
              finished 12 ms before that read began, and process 1's write of 17 had finished 80 ms \
              before that write began",
         ),
         (
             vec![w(1, 17, 1, 2), r(4, 99, 3, 4)],
-            "process 4 read 99 (3000 µs to 4000 µs), but no process wrote 99",
+            "read of a value never written: \
+             process 4 read 99 (3000 µs to 4000 µs), but no process wrote 99",
         ),
         (
             vec![r(4, 17, 1, 2), w(1, 17, 30, 40)],
-            "process 4 read 17 (1000 µs to 2000 µs), but process 1's write of 17 began 28 ms after \
+            "future read: \
+             process 4 read 17 (1000 µs to 2000 µs), but process 1's write of 17 began 28 ms after \
              that read had finished",
         ),
         (
             vec![w(1, 17, 10, 20), Operation { value: Value::Nil, ..r(4, 0, 31, 32) }],
-            "process 4 read nil (31 ms to 32 ms), but process 1's write of 17 had finished 11 ms \
+            "stale read: \
+             process 4 read nil (31 ms to 32 ms), but process 1's write of 17 had finished 11 ms \
              before that read began, and nil is the initial value, which no process wrote",
         ),
         (
             vec![w(1, 5, 10, 20), cas(2, 5, 6, 30, 50), cas(3, 5, 7, 30, 50)],
-            "process 2 did a cas from 5 to 6 (30 ms to 50 ms), and process 3 did a cas from 5 to \
+            "lost update: \
+             process 2 did a cas from 5 to 6 (30 ms to 50 ms), and process 3 did a cas from 5 to \
              7 (30 ms to 50 ms), but 5 was stored only once, so only one of them could have \
              replaced it",
         ),
         (
             vec![w(1, 5, 10, 40), cas(2, 5, 6, 30, 50), r(3, 5, 60, 70)],
-            "process 3 read 5 (60 ms to 70 ms), but process 2's cas from 5 to 6 had finished 10 \
+            "stale read: \
+             process 3 read 5 (60 ms to 70 ms), but process 2's cas from 5 to 6 had finished 10 \
              ms before that read began, and 5 was never written again",
         ),
         (
             vec![w(1, 5, 10, 20), r(2, 6, 15, 50), w(3, 6, 30, 90), r(4, 5, 70, 80)],
-            "process 4 read 5 (70 ms to 80 ms), but process 2's read of 6 had finished 20 ms before \
+            "stale read: \
+             process 4 read 5 (70 ms to 80 ms), but process 2's read of 6 had finished 20 ms before \
              that read began, and process 1's write of 5 had finished 10 ms before process 3's \
              write of 6 began",
         ),
@@ -150,7 +160,8 @@ fn common_violations() -> Vec<(Vec<Operation>, &'static str)> {
                 r(3, 6, 40, 50),
                 r(3, 5, 60, 70),
             ],
-            "process 3 read 5 (60 ms to 70 ms), but process 3's read of 6 had already followed \
+            "stale read: \
+             process 3 read 5 (60 ms to 70 ms), but process 3's read of 6 had already followed \
              process 3's read of 5: 5 reappeared after being overwritten, although it was written \
              only once",
         ),
@@ -244,7 +255,10 @@ fn a_violation_in_one_key_of_many_names_the_key() {
     let Verdict::Invalid { explanation } = verdict(Keyed::kv(), &operations) else {
         panic!("missed violation")
     };
-    assert!(explanation.to_string().starts_with("key 31: process 3 read 4"), "{explanation}");
+    assert!(
+        explanation.to_string().starts_with("stale read of key 31: process 3 read 4"),
+        "{explanation}"
+    );
 }
 
 /// Forty concurrent calls that do not commute, followed by a result that no order produces.

@@ -45,6 +45,18 @@ fn is_linearizable(ops: &[OracleOp], done: u32, state: Option<i64>) -> bool {
     })
 }
 
+/// Returns the time at which the shortest invalid prefix ends, by trying every prefix.
+fn first_invalid_time(ops: &[OracleOp]) -> Option<u64> {
+    let is_invalid = |time: &u64| {
+        let invoked = ops.iter().filter(|op| op.1 <= *time);
+        let prefix = invoked.map(|op| (op.0, op.1, op.2.filter(|at| at <= time), op.3));
+        !is_linearizable(&prefix.collect::<Vec<_>>(), 0, None)
+    };
+    let mut returns: Vec<u64> = ops.iter().filter_map(|op| op.2).collect();
+    returns.sort_unstable();
+    returns.into_iter().find(is_invalid)
+}
+
 /// Generates a history of a correct register, with crashed clients, failed compare-and-sets,
 /// repeated values and equal timestamps.
 fn random_history(rng: &mut SmallRng, length: u64) -> Vec<Operation> {
@@ -197,6 +209,12 @@ fn checker_matches_brute_force_oracle() {
                 assert!(
                     !is_linearizable(&core, 0, None),
                     "{explanation}: bad counterexample; {replay}"
+                );
+                let end = first_invalid_time(&all);
+                let mut reads = core.iter().filter(|op| matches!(op.0, RegisterOp::Read(_)));
+                assert!(
+                    core.iter().any(|op| op.2 == end) && reads.all(|read| read.2 <= end),
+                    "{explanation}: not the earliest violation; {replay}"
                 );
             }
             Verdict::Unknown { why } => {

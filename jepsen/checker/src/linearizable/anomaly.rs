@@ -1,0 +1,36 @@
+//! The names of common anomalies, which lead the explanation of a violation.
+
+/// A recognized way in which a history violates its model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Anomaly {
+    /// A read returned a value that had already been overwritten.
+    StaleRead,
+    /// An acknowledged write disappeared for the rest of the history.
+    LostWrite,
+    /// A compare-and-set succeeded on a value that another call had replaced.
+    LostUpdate,
+    /// A call observed a value that no call wrote.
+    UnwrittenValue,
+    /// A call observed a value before its write was invoked.
+    FutureRead,
+    /// Two reads returned different values, and no write between them accounts for that.
+    ConflictingReads,
+}
+
+impl Anomaly {
+    /// Puts the name of the anomaly, and the key if there is one, in front of `facts`.
+    pub(crate) fn describe(self, key: Option<&str>, facts: &str) -> String {
+        let (name, preposition) = match self {
+            Anomaly::StaleRead => ("stale read", "of"),
+            Anomaly::LostWrite => ("lost write", "to"),
+            Anomaly::LostUpdate => ("lost update", "of"),
+            Anomaly::UnwrittenValue => ("read of a value never written", "to"),
+            Anomaly::FutureRead => ("future read", "of"),
+            Anomaly::ConflictingReads => ("reads disagree", "on"),
+        };
+        match key {
+            Some(key) => format!("{name} {preposition} key {key}: {facts}"),
+            None => format!("{name}: {facts}"),
+        }
+    }
+}
