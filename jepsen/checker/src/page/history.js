@@ -82,6 +82,11 @@ function laneIndexOf(i) {
 const textOf = (number) => (number < 0 ? "" : data.texts[number]);
 
 data.culprits.forEach((i, number) => { ops.violationNumber[i] = Math.min(number + 1, 255); });
+// The key that all conflicting operations share, or -1.
+const violationKey = (() => {
+  const keys = new Set(data.culprits.map((i) => ops.key[i]));
+  return keys.size === 1 && textOf(ops.f[data.culprits[0]]) !== "txn" ? [...keys][0] : -1;
+})();
 if (data.order) data.order.operation.forEach((i, step) => { ops.step[i] = step; });
 ops.reads = (() => {
   const reading = data.texts.map((text) => /^(r|read|get|list|scan|txn-read)\b/i.test(text));

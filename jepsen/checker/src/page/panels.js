@@ -21,8 +21,17 @@ function renderSummary() {
   document.querySelectorAll(".chip[data-outcome]").forEach((chip) => {
     chip.querySelector("b").textContent = numbers.format(kinds[chip.dataset.outcome]);
   });
-  $("sentence").firstChild.textContent = escapeInvisible(data.sentence);
+  renderSentence();
   document.querySelector(".subject bdi").textContent = escapeInvisible(data.title);
+}
+
+/// Shows the explanation, with emphasis on the anomaly and the key that it starts with.
+function renderSentence() {
+  const text = escapeInvisible(data.sentence);
+  const lead = data.finding === "invalid" && /^([a-z ]*?)(key (?:"(?:[^"\\]|\\.)*"|.+?))?(?=: )/.exec(text);
+  if (!lead) return $("sentence").firstChild.replaceChildren(text);
+  const [headline, anomaly, key] = lead;
+  $("sentence").firstChild.replaceChildren(element("strong", {}, anomaly, key ? element("mark", {}, key) : ""), text.slice(headline.length));
 }
 
 function renderViolation() {

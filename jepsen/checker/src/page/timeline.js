@@ -3,7 +3,7 @@
 // Only visible operations are processed. Those narrower than `BAR_MIN` pixels go into a histogram
 // with `COLUMN`-pixel buckets, so the number of draw calls per lane is bounded by its width.
 
-const BAR_MIN = 2.5, COLUMN = 2, TEXT_MIN = 24, DIM = 0.22;
+const BAR_MIN = 2.5, COLUMN = 2, TEXT_MIN = 24, DIM = 0.22, OTHER_KEY_DIM = 0.4;
 // Four counters per bucket: ok, fail, info and search matches.
 let columns = new Uint16Array(0);
 let charWidth = 0;
@@ -102,7 +102,8 @@ function drawBar(ctx, i, x, width, y, height) {
   const right = Math.min(x + width - (width > 6 ? 1 : 0), view.width + 8);
   const size = Math.max(right - left, 1.5);
   const hit = search.hits && search.hits[i];
-  ctx.globalAlpha = search.hits && !hit ? DIM : 1;
+  if (search.hits) ctx.globalAlpha = hit ? 1 : DIM;
+  else ctx.globalAlpha = violationKey >= 0 && ops.key[i] !== violationKey ? OTHER_KEY_DIM : 1;
   let ink;
   if (outcome === OK) {
     ink = ops.reads[i] ? palette["read-text"] : palette["ok-text"];
@@ -176,6 +177,7 @@ function roundedRectPath(ctx, x, y, width, height, radius) {
 /// Outlines the conflicting, hovered and selected operations, on top of all bars.
 function drawMarks(ctx, lane, top) {
   const marked = data.culprits.concat(view.hover >= 0 ? [view.hover] : [], view.focus >= 0 ? [view.focus] : []);
+  drawCallouts(ctx, lane, top);
   for (const i of marked) {
     if (ops.lane[i] !== lane) continue;
     const x = Math.max(toX(ops.invoked[i]), view.gutter - 20);
@@ -195,6 +197,29 @@ function drawMarks(ctx, lane, top) {
       roundedRectPath(ctx, x - 3.5, top + 0.5, width + 6, height + 7, 6);
       ctx.stroke();
     }
+  }
+}
+
+/// Draws the label of each conflicting operation next to its bar, if the bar is too short for it.
+function drawCallouts(ctx, lane, top) {
+  ctx.font = fonts.bar;
+  ctx.textBaseline = "middle";
+  // Go from right to left, so that the last operation, usually the offending one, always has space.
+  let limit = view.width;
+  for (const i of data.culprits.filter((i) => ops.lane[i] === lane).sort((a, b) => b - a)) {
+    const from = Math.max(toX(ops.invoked[i]), view.gutter), until = toX(ops.shownUntil[i]);
+    if (until < view.gutter || from > limit) continue;
+    const text = keyedLabel(i), width = text.length * charWidth + 10;
+    const beforeBadge = from - 20;
+    const x = until + 6 + width <= limit ? until + 6 : Math.max(beforeBadge - width, view.gutter);
+    limit = beforeBadge;
+    if (Math.min(until, view.width) - from >= width) continue;
+    limit = Math.min(limit, x);
+    ctx.fillStyle = palette.panel;
+    roundedRectPath(ctx, x, top + 3, width, view.laneHeight - 6, 3);
+    ctx.fill();
+    ctx.fillStyle = palette.culprit;
+    ctx.fillText(text, x + 5, top + view.laneHeight / 2 + 0.5);
   }
 }
 

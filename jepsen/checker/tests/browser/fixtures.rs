@@ -344,3 +344,13 @@ pub(crate) fn many_processes(processes: u64) -> Fixture {
         invalid_verdict(operations, &[3, operations.len() - 1], "the first and the last disagree")
     })
 }
+
+/// A stale read whose bar is too short for its label.
+pub(crate) fn brief_stale_read() -> Fixture {
+    let history = "{:client 0 :f :write :key 7 :value 2004 :call 0 :return 400}
+        {:client 0 :f :write :key 7 :value 2005 :call 500 :return 900}
+        {:client 1 :f :read :key 7 :value 2004 :call 1000 :return 1030}";
+    Fixture::new("brief.edn", history, |operations| {
+        invalid_verdict(operations, &[0, 1, 2], "stale read of key 7: process 1 read 2004")
+    })
+}

@@ -101,6 +101,22 @@ fn page_opens_at_violation_and_explains_it() {
 
 #[test]
 #[ignore = "needs Chromium: run by .ci/run"]
+fn page_emphasizes_anomaly_and_shows_whole_label() {
+    let OpenPage { mut tab, .. } = open(&fixtures::brief_stale_read(), false);
+    assert_eq!(tab.text("#sentence strong"), "stale read of key 7");
+    assert_eq!(tab.text("#sentence mark"), "key 7");
+    tab.evaluate(
+        "window.labels = [];
+        CanvasRenderingContext2D.prototype.fillText = (text) => labels.push(text);
+        dispatchEvent(new Event('resize'))",
+    );
+    tab.wait_for_repaint();
+    assert_eq!(tab.evaluate("labels.includes('7: read → 2004')"), true);
+    assert_clean(&mut tab);
+}
+
+#[test]
+#[ignore = "needs Chromium: run by .ci/run"]
 fn cycle_diagram_links_to_transactions() {
     let OpenPage { mut tab, .. } = open(&fixtures::write_skew(), true);
     assert!(tab.text(".cycle figcaption").contains("write skew"));
