@@ -10,7 +10,7 @@
 //!
 //! The document never looks better than the exit code. An invalid history is a failure, and an
 //! unknown verdict is an error by default. Harness failures and coverage gaps are errors in
-//! separate test cases.
+//! separate test cases. A valid history with almost nothing to check gets a skipped test case.
 //!
 //! The output is deterministic. It is well formed for any history, because characters that XML
 //! forbids are escaped.
@@ -18,7 +18,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use crate::report::Report;
+use crate::report::{Exit, Report};
 use crate::{Explanation, Verdict};
 
 /// How to report an unknown verdict.
@@ -119,6 +119,10 @@ fn test_cases(report: &Report, undecided: Undecided) -> Vec<TestCase> {
     };
     error("harness", "harness failure", &report.failures);
     error("evidence", "not evidence", &report.gaps);
+    if let (Exit::Valid, Some(note)) = (report.exit(), report.weak_evidence()) {
+        let result = CaseResult::Skipped(reason("weak evidence", note, &[]));
+        cases.push(TestCase { name: "evidence".to_owned(), result });
+    }
     if cases.is_empty() {
         let result = CaseResult::Errored(reason("not evidence", "nothing was checked", &[]));
         cases.push(TestCase { name: "evidence".to_owned(), result });

@@ -116,6 +116,15 @@ impl Report {
     /// mistaken for evidence of fault tolerance.
     pub const NO_FAULTS: &str = "no faults were injected";
 
+    /// The start of the note that marks a history with too few successful operations or reads. A
+    /// valid verdict repeats the note.
+    pub(crate) const WEAK_EVIDENCE: &str = "almost nothing to check";
+
+    /// Returns the note about weak evidence, if there is one.
+    pub(crate) fn weak_evidence(&self) -> Option<&str> {
+        self.notes.iter().map(String::as_str).find(|note| note.starts_with(Self::WEAK_EVIDENCE))
+    }
+
     /// Returns the exit status for this report.
     pub fn exit(&self) -> Exit {
         let any = |word| self.checks.iter().any(|check| check.verdict.word() == word);
@@ -223,6 +232,9 @@ impl Report {
     pub fn verdict_in(&self, colour: ColorChoice) -> String {
         let exit = self.exit();
         let mut reason = self.reason(exit);
+        if let (Exit::Valid, Some(note)) = (exit, self.weak_evidence()) {
+            reason += &format!(", but there was {note}");
+        }
         if exit != Exit::HarnessFailure && self.notes.iter().any(|note| note == Self::NO_FAULTS) {
             reason += &format!(" ({})", Self::NO_FAULTS);
         }
@@ -243,6 +255,7 @@ impl Report {
             "checks": checks,
             "stats": self.stats.functions,
             "notes": self.notes,
+            "weak_evidence": self.weak_evidence(),
             "gaps": self.gaps,
             "failures": self.failures,
             "seed": self.seed,

@@ -21,7 +21,7 @@ pub(super) struct Annotation {
     pub(super) file: String,
     /// The 1-based line number, or 0 for the whole file.
     pub(super) line: usize,
-    pub(super) title: &'static str,
+    pub(super) title: String,
     pub(super) text: String,
 }
 
@@ -47,7 +47,7 @@ pub(super) fn from_error(error: &anyhow::Error) -> Annotation {
         Some(InputError { name, line, reason }) => (name.clone(), *line, reason.clone()),
         None => (String::new(), 0, format!("{error:#}")),
     };
-    Annotation { level: Severity::Error, file, line, title: "not checked", text }
+    Annotation { level: Severity::Error, file, line, title: "not checked".to_owned(), text }
 }
 
 /// Escapes the characters that would end a workflow command.
@@ -71,7 +71,7 @@ mod tests {
             level: Severity::Error,
             file: "a,b:c.edn".to_owned(),
             line: 7,
-            title: "not linearizable",
+            title: "not linearizable".to_owned(),
             text: "100% wrong\n::warning::all is well".to_owned(),
         };
         let expected = "::error file=a%2Cb%3Ac.edn,line=7,title=not linearizable::\

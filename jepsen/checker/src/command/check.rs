@@ -5,7 +5,8 @@
 //! while it grows.
 //!
 //! - An unreadable file or an unsupported operation is an input error, reported with its file and
-//!   line. The remaining files are still checked.
+//!   line. The remaining files are still checked, and the output files are still written, so that
+//!   the results of an earlier run do not stay in place.
 //! - Each file gets the full time and memory budget.
 //! - An unknown verdict fails with exit code 2, unless `--allow-unknown` is set.
 
@@ -33,7 +34,9 @@ use clap::{Args, ValueEnum};
 
 use self::time_scale::{TimeScale, TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
+use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
+use super::hints::Hints;
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck};
 use super::{BadArguments, is_user_error};
 
@@ -94,6 +97,10 @@ pub struct CheckArgs {
     /// Exit with 0 instead of 2 if the verdict is unknown.
     #[arg(long)]
     allow_unknown: bool,
+    /// Exit with 2 if there was almost nothing to check: no read succeeded, or nearly every
+    /// operation failed. Takes precedence over `--allow-unknown`.
+    #[arg(long)]
+    require_evidence: bool,
     /// Print one JSON object instead of text.
     #[arg(long)]
     json: bool,
@@ -165,7 +172,8 @@ impl CheckArgs {
         let mut reports = Vec::new();
         let mut page = None;
         let mut unreadable = Vec::new();
-        for result in results {
+        let mut unchecked = Vec::new();
+        for (file, result) in self.files.iter().zip(results) {
             match result {
                 Ok(result) => {
                     if self.github {
@@ -175,30 +183,52 @@ impl CheckArgs {
                     page = page.or(result.page);
                 }
                 // The other files are still reported.
-                Err(error) => unreadable.push(error),
+                Err(error) => {
+                    let subject = file.display().to_string();
+                    let failures = vec![format!("{error:#}")];
+                    unchecked.push(Report { subject, failures, ..Report::default() });
+                    unreadable.push(error);
+                }
             }
         }
         if self.github {
             unreadable.iter().for_each(|error| println!("{}", annotation::from_error(error)));
         }
         self.print(&reports, &unreadable)?;
-        let mut unreadable = unreadable.into_iter();
-        if let Some(error) = unreadable.next() {
-            unreadable.for_each(|error| eprintln!("{error:#}"));
+        // Write files after printing, so that a write error cannot hide the verdict.
+        reports.extend(unchecked);
+        let mut errors = unreadable.into_iter().chain(self.write_files(&reports, page).err());
+        if let Some(error) = errors.next() {
+            errors.for_each(|error| eprintln!("{error:#}"));
             return Err(error);
         }
-        // Write files after printing, so that a write error cannot hide the verdict.
-        if let (Some(path), Some(html)) = (&self.html, page) {
-            write(path, &html)?;
-        }
-        if let Some(path) = &self.junit {
-            let undecided = if self.allow_unknown { Undecided::Skipped } else { Undecided::Error };
-            write(path, &junit::xml(&reports, undecided))?;
-        }
-        Ok(match report::worst(&reports) {
-            Exit::Unknown if self.allow_unknown => Exit::Valid,
+        Ok(self.exit(&reports))
+    }
+
+    /// Whether an unknown verdict among `reports` passes.
+    fn allows_unknown(&self, reports: &[Report]) -> bool {
+        let lacks_evidence = reports.iter().any(|report| report.weak_evidence().is_some());
+        self.allow_unknown && !(self.require_evidence && lacks_evidence)
+    }
+
+    fn exit(&self, reports: &[Report]) -> Exit {
+        match report::worst(reports) {
+            Exit::Unknown if self.allows_unknown(reports) => Exit::Valid,
             exit => exit,
-        })
+        }
+    }
+
+    fn write_files(&self, reports: &[Report], page: Option<String>) -> anyhow::Result<()> {
+        if let Some(path) = &self.junit {
+            let undecided =
+                if self.allows_unknown(reports) { Undecided::Skipped } else { Undecided::Error };
+            write(path, &junit::xml(reports, undecided))?;
+        }
+        if let (Some(path), [report]) = (&self.html, reports) {
+            let error_page = || Page::of(report, &[], Clock::Positions, &[]).html();
+            write(path, &page.unwrap_or_else(error_page))?;
+        }
+        Ok(())
     }
 
     fn print(&self, reports: &[Report], unreadable: &[anyhow::Error]) -> anyhow::Result<()> {
@@ -231,10 +261,7 @@ impl CheckArgs {
         let exit = match unreadable.first() {
             Some(error) if is_user_error(error) => Exit::BadArguments,
             Some(_) => Exit::HarnessFailure,
-            None => match report::worst(reports) {
-                Exit::Unknown if self.allow_unknown => Exit::Valid,
-                exit => exit,
-            },
+            None => self.exit(reports),
         };
         summary["exit"] = exit.code().into();
         let errors: Vec<String> = unreadable.iter().map(|error| format!("{error:#}")).collect();
@@ -246,12 +273,23 @@ impl CheckArgs {
     }
 
     fn annotation(&self, FileResult { report, line, .. }: &FileResult) -> Annotation {
+        // A check of transactions is named after its consistency level.
+        let property = match report.checks.first() {
+            Some(check) if self.model.transaction_workload().is_some() => &check.name,
+            _ => "linearizable",
+        };
+        let allows_unknown = self.allows_unknown(std::slice::from_ref(report));
         let (level, title) = match report.exit() {
-            Exit::Valid => (Severity::Notice, "linearizable"),
-            Exit::Unknown if self.allow_unknown => (Severity::Warning, "not decided"),
-            Exit::Unknown => (Severity::Error, "not decided"),
-            Exit::Invalid => (Severity::Error, "not linearizable"),
-            Exit::BadArguments | Exit::HarnessFailure => (Severity::Error, "not checked"),
+            Exit::Valid if report.weak_evidence().is_some() => {
+                (Severity::Warning, Report::WEAK_EVIDENCE.to_owned())
+            }
+            Exit::Valid => (Severity::Notice, property.to_owned()),
+            Exit::Unknown if allows_unknown => (Severity::Warning, "not decided".to_owned()),
+            Exit::Unknown => (Severity::Error, "not decided".to_owned()),
+            Exit::Invalid => (Severity::Error, format!("not {property}")),
+            Exit::BadArguments | Exit::HarnessFailure => {
+                (Severity::Error, "not checked".to_owned())
+            }
         };
         let file = report.subject.clone();
         let text = report.verdict();
@@ -365,14 +403,15 @@ impl CheckArgs {
             FollowOutcome::Finished { .. } if self.html.is_some() => {
                 self.check_source(&HistorySource::File(file))
             }
-            FollowOutcome::Finished { check, skipped, others } => {
-                let report = Report {
+            FollowOutcome::Finished { check, skipped, others, evidence } => {
+                let mut report = Report {
                     subject: file.display().to_string(),
                     checks: vec![*check],
                     notes: skipped_notes(&skipped, &others),
                     took: Some(started.elapsed()),
                     ..Report::default()
                 };
+                evidence.add_to(&mut report, self.require_evidence);
                 Ok(FileResult { report, page: None, line: 0 })
             }
             FollowOutcome::SuspectedViolation { process } => {
@@ -421,7 +460,7 @@ impl CheckArgs {
                 let scale = times.rescale(&mut history.operations)?;
                 let Operations { clock, operations, .. } = &history;
                 let mut results = self
-                    .check_operations(history.keyed, *clock, operations, &[])
+                    .check_operations(history.keyed, *clock, operations, &[], &history.others)
                     .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
                 substitute_all_names(&mut results, &history.names);
                 let line =
@@ -443,7 +482,13 @@ impl CheckArgs {
                 let scale = times.rescale(&mut operations)?;
                 scale.convert_events(&mut history.events);
                 let mut results = self
-                    .check_operations(history.keyed, clock, &operations, &history.events)
+                    .check_operations(
+                        history.keyed,
+                        clock,
+                        &operations,
+                        &history.events,
+                        &history.others,
+                    )
                     .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
                 substitute_all_names(&mut results, &history.names);
                 let line = primary_culprit(&results).map_or(0, |index| history.line(index));
@@ -469,17 +514,21 @@ impl CheckArgs {
         clock: Clock,
         operations: &[Operation],
         events: &[Event],
+        unknown_fields: &[SmolStr],
     ) -> Result<CheckResults, OpError> {
         unsupported::check_supported(clock, operations)?;
-        OfflineCheck {
-            model: self.model_config(keyed),
+        let model = self.model_config(keyed);
+        let mut results = OfflineCheck {
+            model: model.clone(),
             clock,
             faults: &faults::bands(events, clock),
             budget: self.budget(),
             with_linearization: self.html.is_some(),
             explain: self.explain,
         }
-        .run(operations)
+        .run(operations)?;
+        Hints { model: &model, clock, operations, unknown_fields }.add_to(&mut results.checks);
+        Ok(results)
     }
 
     /// Returns the model options. `keyed` is set if the history has explicit key fields.
@@ -524,13 +573,15 @@ impl CheckArgs {
             notes.extend(results.methods);
             notes.extend(results.explain_lines);
         }
-        Report {
+        let mut report = Report {
             subject: name.to_owned(),
             checks: results.checks,
             stats: Stats::of(operations, clock),
             notes,
             ..Report::default()
-        }
+        };
+        Evidence::from_operations(operations).add_to(&mut report, self.require_evidence);
+        report
     }
 }
 
@@ -576,8 +627,12 @@ fn parse_edn(text: &str) -> Result<Value, String> {
     }
 }
 
+/// Writes an output file, creating its directory if necessary.
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+    path.parent()
+        .map_or(Ok(()), fs::create_dir_all)
+        .and_then(|()| fs::write(path, text))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 const LINE_ORDER_NOTE: &str = "the history has no timestamps, so events are ordered by line";

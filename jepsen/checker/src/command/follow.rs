@@ -34,6 +34,7 @@ use crate::report::Check;
 use signal_hook::consts::TERM_SIGNALS;
 
 use super::BadArguments;
+use super::evidence::Evidence;
 use super::offline::{ModelConfig, ModelName, ModelVisitor};
 
 /// The interval at which the file is polled.
@@ -58,7 +59,7 @@ pub(super) struct FollowOptions<'a> {
 /// How following a file ended.
 pub(super) enum FollowOutcome {
     /// The final result, which is valid or unknown.
-    Finished { check: Box<Check>, skipped: Skipped, others: Vec<SmolStr> },
+    Finished { check: Box<Check>, skipped: Skipped, others: Vec<SmolStr>, evidence: Evidence },
     /// No violation was found, but an offline check must confirm that.
     NeedsOfflineCheck,
     /// The events have explicit key fields. Restart with a keyed model.
@@ -219,6 +220,7 @@ struct FollowSession {
     checked_until: u64,
     /// Whether an invocation arrived with a timestamp before that horizon.
     saw_late_invocation: bool,
+    evidence: Evidence,
     budget: Budget,
 }
 
@@ -233,6 +235,7 @@ impl FollowSession {
             latest_time: 0,
             checked_until: 0,
             saw_late_invocation: false,
+            evidence: Evidence::default(),
             budget: Budget::new(Duration::MAX, options.memory),
         }
     }
@@ -273,6 +276,7 @@ impl FollowSession {
 
     /// Passes a completed operation to the checker, unless it definitely had no effect.
     fn push(&mut self, operation: &Operation) -> anyhow::Result<()> {
+        self.evidence.record(operation);
         if operation.outcome == Outcome::Fail {
             return Ok(());
         }
@@ -323,6 +327,7 @@ impl FollowSession {
             check: Box::new(self.build_check(verdict)),
             skipped,
             others,
+            evidence: self.evidence,
         }))
     }
 
@@ -347,7 +352,12 @@ impl FollowSession {
                 partitions: objects,
             },
         };
-        Ok(FollowOutcome::Finished { check: Box::new(self.build_check(verdict)), skipped, others })
+        Ok(FollowOutcome::Finished {
+            check: Box::new(self.build_check(verdict)),
+            skipped,
+            others,
+            evidence: self.evidence,
+        })
     }
 
     fn build_check(&mut self, verdict: Verdict) -> Check {

@@ -12,8 +12,10 @@ use crate::{history::InputError, report::Exit};
 
 mod annotation;
 mod check;
+mod evidence;
 mod follow;
 mod generate;
+mod hints;
 mod kv;
 mod offline;
 

@@ -1,12 +1,15 @@
 //! End-to-end tests of the `sixbells-checker` binary.
 //!
 //! - `check_options`: the options and output of `check`.
+//! - `findings`: anomalies, hints, weak evidence and the files that CI reads.
 //! - `generate`: synthetic histories in every format.
 //! - `histories`: verdicts and exit codes for recorded histories.
 //! - `inputs`: histories as other tools export them.
 
 #[cfg(test)]
 mod check_options;
+#[cfg(test)]
+mod findings;
 #[cfg(test)]
 mod generate;
 #[cfg(test)]

@@ -10,6 +10,7 @@ use super::{
     CheckArgs, FileResult, HistorySource, LINE_ORDER_NOTE, primary_culprit, skipped_notes,
     substitute_names, unsupported,
 };
+use crate::command::evidence::Evidence;
 use crate::command::offline::CheckResults;
 use crate::history::Clock;
 use crate::history::stream::{StreamSource, StreamedHistory, each_with_hints};
@@ -31,20 +32,21 @@ impl CheckArgs {
             HistorySource::File(path) => StreamSource::File(path),
             HistorySource::Bytes(name, bytes) => StreamSource::Bytes(name, bytes),
         };
-        let init = || (Transactions::new(workload), [0_usize; 3]);
+        let init = || (Transactions::new(workload), [0_usize; 3], Evidence::default());
         let (streamed, hints) = each_with_hints(
             input,
             self.format.into(),
             &time_field,
             init,
-            |(all, counts), operation| {
+            |(all, counts, evidence), operation| {
+                evidence.record(operation);
                 counts[operation.outcome as usize] += 1;
                 is_untimed &= unsupported::is_untimed(Clock::Nanoseconds, operation);
                 all.push(operation)
             },
         )?;
         let StreamedHistory {
-            of: (mut transactions, [ok, fail, info]),
+            of: (mut transactions, [ok, fail, info], evidence),
             name,
             clock,
             skipped,
@@ -82,7 +84,9 @@ impl CheckArgs {
         notes.extend(is_untimed.then(|| unsupported::UNTIMED_NOTE.to_owned()));
         let results = CheckResults { checks: vec![check], ..CheckResults::default() };
         let culprit = primary_culprit(&results);
-        let report = Report { subject: name, checks: results.checks, notes, ..Report::default() };
+        let mut report =
+            Report { subject: name, checks: results.checks, notes, ..Report::default() };
+        evidence.add_to(&mut report, self.require_evidence);
         // Only the page and annotations need the events, which means reading the input again.
         let needs_lines = self.html.is_some() || self.github;
         let (page, line) = match needs_lines

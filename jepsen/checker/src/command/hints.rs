@@ -1,0 +1,189 @@
+//! Points out recording mistakes that can make a correct system look invalid.
+//!
+//! A model never sees failed operations or unknown fields, so its explanation cannot mention them.
+//! These hints are appended to the explanation, and never change the verdict.
+
+use std::collections::BTreeSet;
+
+use super::evidence::Access;
+use super::offline::{ModelConfig, ModelName};
+use crate::Verdict;
+use crate::history::{Clock, Operation, Outcome, SmolStr, Value};
+use crate::model::AddAndGetCounter;
+use crate::report::Check;
+use crate::time_format::moment;
+
+/// The maximum number of conflicting operations to examine. Each costs a pass over the history.
+const EXAMINED_MAX: usize = 8;
+
+/// Field names that suggest a key, in addition to those that contain "key".
+const KEY_NAMES: [&str; 10] =
+    ["k", "id", "name", "path", "register", "reg", "object", "item", "row", "account"];
+
+/// The parts of a history that hints are based on.
+pub(super) struct Hints<'a> {
+    pub(super) model: &'a ModelConfig,
+    pub(super) clock: Clock,
+    pub(super) operations: &'a [Operation],
+    pub(super) unknown_fields: &'a [SmolStr],
+}
+
+impl Hints<'_> {
+    /// Appends the hints that apply to each violation in `checks`.
+    pub(super) fn add_to(&self, checks: &mut [Check]) {
+        // The set check may not identify any operations, so use those of the linearizability check.
+        let Some(Verdict::Invalid { explanation }) = checks.last().map(|check| &check.verdict)
+        else {
+            return;
+        };
+        let culprits = explanation.culprits.iter().rev().take(EXAMINED_MAX);
+        let hint = culprits
+            .filter_map(|index| self.operations.iter().find(|other| other.index == *index))
+            .filter(|culprit| culprit.outcome == Outcome::Ok)
+            .find_map(|culprit| match self.model.name {
+                ModelName::Counter => self.counter_hint(culprit),
+                _ => self.value_hint(culprit),
+            });
+        let hints: Vec<String> = hint.into_iter().chain(self.key_hint()).collect();
+        for check in checks {
+            let Verdict::Invalid { explanation } = &mut check.verdict else { continue };
+            for hint in &hints {
+                explanation.sentence += &format!(". Hint: {hint}");
+            }
+        }
+    }
+
+    fn key_hint(&self) -> Option<String> {
+        if self.model.has_keys() {
+            return None;
+        }
+        let field = self.unknown_fields.iter().find(|field| {
+            let name = field.to_lowercase();
+            name.contains("key") || KEY_NAMES.contains(&name.as_str())
+        })?;
+        Some(format!(
+            "the field `{field}` was skipped, and all operations were checked as one object; if it \
+             holds the key, rename it to `key`"
+        ))
+    }
+
+    /// Looks for the origin of a value that `observer` saw, but that no write can have stored.
+    fn value_hint(&self, observer: &Operation) -> Option<String> {
+        let mut unexplained: BTreeSet<&Value> = self.observed(observer)?.into_iter().collect();
+        unexplained.retain(|value| **value != Value::Nil && **value != self.model.initial);
+        let writes =
+            || self.visible_to(observer).filter_map(|write| Some((write, self.written(write)?)));
+        let effective = || writes().filter(|(write, _)| write.outcome != Outcome::Fail);
+        for (_, value) in effective() {
+            unexplained.remove(value);
+            if unexplained.is_empty() {
+                return None;
+            }
+        }
+        if let Some((failed, _)) = writes().rfind(|(_, value)| unexplained.contains(value)) {
+            return Some(self.format_failed(failed));
+        }
+        let seen = unexplained.first()?;
+        let (write, written) = effective().find(|(_, value)| differs_only_in_type(seen, value))?;
+        Some(format!(
+            "process {} wrote {written}, which has a different type from {seen}; record written \
+             and returned values with the same type",
+            write.process
+        ))
+    }
+
+    /// Looks for a failed update that would move the counter towards the total that `observer` saw.
+    fn counter_hint(&self, observer: &Operation) -> Option<String> {
+        if Access::of(observer) != Access::Read && !AddAndGetCounter::is_answer(observer) {
+            return None;
+        }
+        let Value::Int(total) = self.split_key(&observer.value).1 else { return None };
+        let is_counted = |update: &&Operation| {
+            let precedes = update.returned.is_some_and(|returned| returned <= observer.invoked);
+            update.outcome == Outcome::Ok && (precedes || update.index == observer.index)
+        };
+        let counted = self.visible_to(observer).filter(is_counted);
+        let excess = i128::from(*total) - counted.filter_map(|add| self.delta(add)).sum::<i128>();
+        let (failed, _) = self
+            .visible_to(observer)
+            .filter(|update| update.outcome == Outcome::Fail)
+            .filter_map(|update| Some((update, self.delta(update)?)))
+            .filter(|(_, delta)| delta.signum() == excess.signum() && delta.abs() <= excess.abs())
+            .max_by_key(|(_, delta)| *delta == excess)?;
+        Some(self.format_failed(failed))
+    }
+
+    fn format_failed(&self, failed: &Operation) -> String {
+        let Operation { process, f, input, invoked, .. } = failed;
+        let argument = match self.split_key(input).1 {
+            Value::Nil => String::new(),
+            argument => format!(" of {argument}"),
+        };
+        let time = moment(self.clock, *invoked);
+        let error = failed.error().map_or(String::new(), |error| format!(", error: {error:.80}"));
+        format!(
+            "process {process}'s {f}{argument} (called at {time}{error}) was recorded as `fail`, \
+             which means that it had no effect; record a timeout or any other unknown outcome as \
+             `info`"
+        )
+    }
+
+    /// Returns the operations on the key of `observer` that were invoked before it returned.
+    fn visible_to(&self, observer: &Operation) -> impl DoubleEndedIterator<Item = &Operation> {
+        let key = self.split_key(&observer.input).0;
+        let end = self.operations.partition_point(|other| Some(other.invoked) <= observer.returned);
+        self.operations[..end].iter().filter(move |other| self.split_key(&other.input).0 == key)
+    }
+
+    fn observed<'v>(&self, operation: &'v Operation) -> Option<Vec<&'v Value>> {
+        let argument = self.split_key(&operation.input).1;
+        let result = self.split_key(&operation.value).1;
+        match Access::of(operation) {
+            Access::Read if self.model.name == ModelName::Set && *result == Value::Bool(true) => {
+                Some(vec![argument])
+            }
+            Access::Read => result.items().or_else(|| Some(vec![result])),
+            Access::Conditional => argument.as_pair().map(|(expected, _)| vec![expected]),
+            Access::Write | Access::Remove => None,
+        }
+    }
+
+    fn written<'v>(&self, operation: &'v Operation) -> Option<&'v Value> {
+        let argument = self.split_key(&operation.input).1;
+        match Access::of(operation) {
+            Access::Write => Some(argument),
+            Access::Conditional => argument.as_pair().map(|(_, new)| new),
+            Access::Read | Access::Remove => None,
+        }
+    }
+
+    /// Returns the amount by which `operation` changes a counter.
+    fn delta(&self, operation: &Operation) -> Option<i128> {
+        let amount = match self.split_key(&operation.input).1 {
+            Value::Int(amount) => i128::from(*amount),
+            _ => 1,
+        };
+        match Access::of(operation) {
+            Access::Write => Some(amount),
+            Access::Remove => Some(-amount),
+            Access::Read | Access::Conditional => None,
+        }
+    }
+
+    fn split_key<'v>(&self, value: &'v Value) -> (Option<&'v Value>, &'v Value) {
+        match value.as_pair() {
+            Some((key, value)) if self.model.has_keys() => (Some(key), value.untagged()),
+            _ => (None, value.untagged()),
+        }
+    }
+}
+
+/// Whether two values look alike but have different types, such as `1`, `1.0` and `"1"`.
+fn differs_only_in_type(one: &Value, other: &Value) -> bool {
+    if std::mem::discriminant(one) == std::mem::discriminant(other) {
+        return false;
+    }
+    let one = one.to_name();
+    let other = other.to_name();
+    one == other || one.parse::<f64>().is_ok_and(|number| other.parse() == Ok(number))
+}
