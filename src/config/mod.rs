@@ -61,6 +61,10 @@ pub struct Config {
     /// chunk before resending it. Default: 2 s.
     ///
     /// This includes the time the follower needs to fsync the batch and any batches ahead of it.
+    ///
+    /// After a timeout, batches shrink to fit the link's bandwidth, in both consistency modes. An
+    /// entry that is too large to arrive in time gets a longer timeout, up to
+    /// [`snapshot_timeout`](Self::snapshot_timeout).
     pub append_timeout: Duration,
 
     /// How long a snapshot transfer may stall, and how long `Node::add` waits for a new member to

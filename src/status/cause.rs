@@ -99,6 +99,9 @@ causes! {
     /// A member lags far behind the leader, or is catching up from a snapshot.
     #[doc(alias = "replication lag")]
     MemberBehind "member-behind";
+    /// A member responds to heartbeats, but log entries take seconds to reach it.
+    #[doc(alias = "bandwidth")]
+    SlowReplication "slow-replication";
     /// A running node is not a member of the cluster.
     NotAMember "not-a-member";
     /// The members' wall clocks disagree.

@@ -10,7 +10,7 @@ use openraft::async_runtime::Instant;
 
 use super::{
     Strong,
-    health::{connectivity::OneWayLink, metrics, stats},
+    health::{connectivity::OneWayLink, metrics, replication::ReplicationMonitor, stats},
     leader::{clock_sync::SkewTrend, liveness::leader_timeout, preference::LeaderPreference},
 };
 use crate::runtime::{Runtime, spawn};
@@ -49,9 +49,11 @@ impl<R: Runtime> Strong<R> {
     async fn run_loops(self: Arc<Self>) {
         // Separate from the heartbeat loop, which blocks whenever openraft waits for the disk.
         let stats_loop = async {
+            let mut replication = ReplicationMonitor::default();
             loop {
                 self.health.sample_stats();
                 self.snapshots.update_nesting_limit();
+                replication.sample(&self.ctx);
                 R::sleep(stats::SAMPLE_POLL_INTERVAL).await;
             }
         };

@@ -191,6 +191,8 @@ pub enum Bug {
     ChangesForgotten,
     /// Members with the same application version are assumed to have the same schema.
     TypesUnasked,
+    /// Replication batches and their timeouts do not adapt to a slow link.
+    FixedAppendSize,
 }
 
 #[cfg(any(test, feature = "plant"))]

@@ -39,6 +39,11 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Split the work into smaller commands, queries or ticks, so that each \
              call returns quickly."
         }
+        Cause::SlowReplication => {
+            "If the node has just started, let it catch up. Otherwise, check that the bandwidth \
+             from the leader to that node exceeds the write rate. Until the node has caught up, \
+             stopping another voter can stall writes."
+        }
         Cause::Connections => {
             "Identify the source of the connections. If they come from your clients, share one \
              `Client` per process, or raise the connection limit. Otherwise, block the \

@@ -333,7 +333,8 @@ fn finality_blockers(
                     blocked.ms / 1_000,
                     replica.tentative
                 )],
-                "Check the network and firewalls between these nodes.",
+                "Check the network and firewalls between these nodes. Also check that the \
+                 bandwidth between them exceeds the write rate.",
             )
         })
     });

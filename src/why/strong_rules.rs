@@ -671,6 +671,7 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
         Cause::BrokenLink => existing
             .iter()
             .any(|finding| matches!(finding.cause, Cause::BrokenLink | Cause::Certificates)),
+        Cause::SlowReplication => existing.iter().any(|finding| finding.cause == Cause::SlowDisk),
         // An expiring certificate is a separate problem from a rejected one.
         Cause::Certificates => false,
         cause => existing.iter().any(|finding| finding.cause == cause),

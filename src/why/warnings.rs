@@ -49,6 +49,8 @@ pub(crate) enum WarningKind {
     SplitBrain,
     /// This member is not responding to the leader.
     Unresponsive(u64),
+    /// This member responds to the leader, but its log is seconds behind.
+    SlowReplication(u64),
     /// The application's `apply`, `tick` or `query` was slow.
     SlowCode,
     /// This node receives from the leader, but cannot send requests to it.
@@ -75,6 +77,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::CopiedDisk(_) | WarningKind::LostEntries(_) => Self::CopiedDisk,
             WarningKind::SplitBrain => Self::TwoClusters,
             WarningKind::Unresponsive(_) => Self::MemberDown,
+            WarningKind::SlowReplication(_) => Self::SlowReplication,
             WarningKind::SlowCode => Self::SlowCode,
             WarningKind::LeaderUnreachable => Self::BrokenLink,
             WarningKind::DiskStalled => Self::SlowDisk,

@@ -24,6 +24,8 @@ pub(crate) struct Ledger(BTreeMap<u64, i64>);
 pub(crate) enum Command {
     Add(u64, i64),
     Panic,
+    /// Takes up space in the log, and has no effect.
+    Padding(String),
 }
 
 impl StateMachine for Ledger {
@@ -40,6 +42,7 @@ impl StateMachine for Ledger {
                 *value
             }
             Command::Panic => panic!("the state machine panics as the test requested"),
+            Command::Padding(_) => 0,
         }
     }
 

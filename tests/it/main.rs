@@ -50,6 +50,7 @@ mod sharding;
 mod slow_code;
 mod slow_disks;
 mod slow_link;
+mod slow_members;
 mod slow_network;
 mod smoke;
 mod snapshot_transfer;

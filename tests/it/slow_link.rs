@@ -18,9 +18,15 @@ pub(crate) struct SlowLink {
     bandwidth: Arc<Mutex<Option<(String, u64)>>>,
     send_lock: Arc<tokio::sync::Mutex<()>>,
     latency: Arc<Mutex<Option<(String, Duration)>>>,
+    has_timeouts: bool,
 }
 
 impl SlowLink {
+    /// Creates a link whose delays count towards a request's timeout. By default, they do not.
+    pub(crate) fn with_timeouts() -> Self {
+        Self { has_timeouts: true, ..Self::default() }
+    }
+
     /// Limits traffic to the address `to` to `bytes_per_sec` bytes per second.
     pub(crate) fn set_bandwidth(&self, to: String, bytes_per_sec: u64) {
         *self.bandwidth.lock().unwrap() = Some((to, bytes_per_sec));
@@ -59,7 +65,12 @@ impl Transport for SlowTransport {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
         Box::pin(async move {
-            self.1.delay_request(to, lane, &request).await;
+            let delay = self.1.delay_request(to, lane, &request);
+            if !self.1.has_timeouts {
+                delay.await;
+            } else if TokioRuntime::timeout(timeout, delay).await.is_err() {
+                return Err(CallError::Lost { to: to.to_string(), reason: "timed out".into() });
+            }
             self.0.call(to, lane, request, timeout).await
         })
     }

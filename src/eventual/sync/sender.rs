@@ -33,9 +33,10 @@ use crate::{
         snapshots::compaction::SnapshotService,
         store::ReplicaStore,
     },
-    runtime::{self, Runtime, sync::Mutex},
+    runtime::{self, Instant, Runtime, sync::Mutex},
     status::eventual::VersionVector,
     test_hooks::buggify::{self, BuggifyPoint, buggify},
+    transfer::send_window::SendWindow,
     transport::{Peer, rpc},
 };
 
@@ -67,9 +68,10 @@ impl<R: Runtime> SyncSender<R> {
         // unreachable peer on every attempt would cost more than the writes themselves.
         let mut is_connected = false;
         let mut retried_mismatch = false;
+        let mut window = SendWindow::new(&self.context.config);
         let mut errors = PeerErrorLog::<R>::default();
         while self.context.check_running().is_ok() && self.is_current_replicator(&replicator) {
-            let result = self.replicate_once(node, peer, is_connected).await;
+            let result = self.replicate_once(node, peer, is_connected, &mut window).await;
             // The memberships differ. Retry once with a handshake, which reconciles them, before
             // marking the peer as unreachable.
             if is_connected
@@ -130,6 +132,7 @@ impl<R: Runtime> SyncSender<R> {
         node: u64,
         peer: &Peer,
         is_connected: bool,
+        window: &mut SendWindow,
     ) -> Result<bool, Error> {
         if !is_connected {
             self.handshakes.handshake(node, peer).await?;
@@ -137,7 +140,8 @@ impl<R: Runtime> SyncSender<R> {
         if is_connected && self.store.with_replica(|replica| Ok(replica.needs_snapshot(node)))? {
             self.snapshots.send_snapshot(peer).await?;
         }
-        let bytes_max = usize::try_from(self.context.config.append_bytes_max).unwrap_or(usize::MAX);
+        let bytes_max = self.context.config.append_bytes_max.min(window.bytes());
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
         let sent_uptime_ms = self.context.wall_clock.uptime_ms();
         let (sync_request, ext, is_draining) = self.store.with_replica(|replica| {
@@ -167,11 +171,14 @@ impl<R: Runtime> SyncSender<R> {
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;
         }
-        let timeout = buggify::maybe_shorten::<R>(
-            BuggifyPoint::MemberGivesUp,
-            self.context.config.append_timeout,
-        );
-        let reply = self.context.call_peer(peer, request, timeout).await?;
+        // A digest alone only tests the connection, so it must not affect the window.
+        let bytes = if sent { request.body.len() as u64 } else { 0 };
+        let timeout =
+            buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, window.timeout(bytes));
+        let sent_at = R::Instant::now();
+        let reply = self.context.call_peer(peer, request, timeout).await;
+        window.record(bytes, sent_at.elapsed(), reply.is_ok());
+        let reply = reply?;
         let received_uptime_ms = self.context.wall_clock.uptime_ms();
         let digest: SyncDigest = rpc::read_reply(&reply)?;
         if self

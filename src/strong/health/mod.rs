@@ -10,6 +10,7 @@ pub(super) mod fail_stop;
 pub(super) mod flight_recorder;
 mod lag;
 pub(crate) mod metrics;
+pub(super) mod replication;
 pub(crate) mod report;
 pub(super) mod report_cache;
 pub(super) mod slow_code;

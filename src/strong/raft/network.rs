@@ -76,12 +76,7 @@ impl<R: Runtime> RaftClientFactory<R> {
     }
 
     fn client(&self, target: u64, member: &Member, append_lane: Lane) -> RaftPeerClient<R> {
-        RaftPeerClient {
-            target_id: target,
-            peer: to_peer(target, member),
-            append_lane,
-            shared: self.0.clone(),
-        }
+        RaftPeerClient::new(target, to_peer(target, member), append_lane, self.0.clone())
     }
 }
 
@@ -105,7 +100,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         request: AppendEntriesRequest<TypeConfig<R>>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        self.append(&request).await
+        self.append(&request, self.shared.config.append_timeout).await
     }
 
     fn stream_append<'s, S>(

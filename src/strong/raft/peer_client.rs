@@ -22,7 +22,7 @@ use crate::{
     config::Config,
     encoding::codec,
     error::Error,
-    runtime::Runtime,
+    runtime::{Instant, Runtime, sync::Mutex},
     storage::ClusterMeta,
     strong::{
         health::{flight_recorder::EntryStep, stats::NodeStats},
@@ -32,6 +32,7 @@ use crate::{
         buggify::{self, BuggifyPoint},
         injected_bugs::{Bug, bug_injected},
     },
+    transfer::send_window::SendWindow,
     transport::{CallError, Kind, Lane, Message, Peer, RaftHeader, Transport, rpc},
     types::ids::LogId,
 };
@@ -55,12 +56,45 @@ pub(crate) struct RaftPeerClient<R: Runtime> {
     pub(super) peer: Peer,
     /// `Lane::Log` for replication, or `Lane::Control` for heartbeats.
     pub(super) append_lane: Lane,
+    pub(super) window: Mutex<SendWindow>,
     pub(super) shared: Arc<RaftNetworkContext<R>>,
 }
 
 impl<R: Runtime> RaftPeerClient<R> {
+    pub(super) fn new(
+        target_id: u64,
+        peer: Peer,
+        append_lane: Lane,
+        shared: Arc<RaftNetworkContext<R>>,
+    ) -> Self {
+        let window = Mutex::new(SendWindow::new(&shared.config));
+        Self { target_id, peer, append_lane, window, shared }
+    }
+
     pub(super) fn append_bytes_max(&self) -> u64 {
         self.shared.config.append_bytes_max
+    }
+
+    /// Like [`append`](Self::append), but uses and updates the send window. `queued_bytes` covers
+    /// this request and the unacknowledged ones ahead of it.
+    pub(super) async fn append_large(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig<R>>,
+        window: SendWindow,
+        queued_bytes: u64,
+    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+        if window.has_timed_out() {
+            // Rule out a partition, and wait for the abandoned requests to clear the link.
+            let empty = AppendEntriesRequest { entries: Vec::new(), ..*request };
+            let reply = self.append(&empty, self.shared.config.append_timeout).await?;
+            if !matches!(reply, AppendEntriesResponse::Success) {
+                return Ok(reply);
+            }
+        }
+        let sent_at = R::Instant::now();
+        let reply = self.append(request, window.timeout(queued_bytes)).await;
+        self.window.lock().record(queued_bytes, sent_at.elapsed(), reply.is_ok());
+        reply
     }
 
     /// Sends `AppendEntries` and records the follower's progress. Also fails if the follower has
@@ -68,9 +102,9 @@ impl<R: Runtime> RaftPeerClient<R> {
     pub(in crate::strong) async fn append(
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,
+        timeout: Duration,
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        let RaftNetworkContext { config, match_guard, stats, .. } = &*self.shared;
-        let timeout = config.append_timeout;
+        let RaftNetworkContext { match_guard, stats, .. } = &*self.shared;
         let acked_prev = match_guard.acked_prev(self.target_id, request);
         let (first, last) = (request.entries.first(), request.entries.last());
         let sent = first

@@ -8,6 +8,10 @@
 //! case a request with entries can carry the index instead. Otherwise every write would cost two
 //! messages per follower. It is sent immediately if its reply may be needed to commit an entry.
 //!
+//! On a slow link, a request is truncated to the [send window](crate::transfer::send_window), and
+//! ends the stream. openraft treats the reply as a partial success, and starts a new stream with
+//! the remaining entries.
+//!
 //! # Invariants
 //!
 //! - Requests are sent, and results are returned, in openraft's order.
@@ -29,7 +33,7 @@ use std::{
 use futures_util::{FutureExt, StreamExt, stream::FuturesOrdered};
 use openraft::{
     EntryPayload, Instant as _,
-    alias::LogIdOf,
+    alias::{EntryOf, LogIdOf},
     errors::RPCError,
     raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
 };
@@ -38,6 +42,7 @@ use super::{log::DISK_BATCH_BYTES, peer_client::RaftPeerClient, types::TypeConfi
 use crate::{
     runtime::{BoxFuture, Runtime},
     test_hooks::injected_bugs::{Bug, bug_injected},
+    transfer::send_window::WINDOW_BYTES_MIN,
 };
 
 /// The pipeline depth. Entries that arrive while the pipeline is full are combined into one
@@ -74,7 +79,7 @@ struct Timer<R: Runtime> {
 /// The replication pipeline to one follower.
 pub(super) struct ReplicationPipeline<'a, R: Runtime, S> {
     client: &'a RaftPeerClient<R>,
-    /// The requests from openraft. `None` once they end or a request fails.
+    /// The requests from openraft. `None` once they end, or the stream is to end early.
     input: Option<S>,
     deferred: Option<DeferredAppend<R>>,
     commit_update_delay: Duration,
@@ -136,19 +141,29 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.deferred = Some(DeferredAppend { request, deadline });
     }
 
-    fn send(&mut self, request: Request<R>) {
+    fn send(&mut self, mut request: Request<R>) {
         let client = self.client;
-        let bytes = request.entries.iter().map(|entry| match &entry.payload {
-            EntryPayload::Normal(batch) => batch.bytes().len() as u64,
-            EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-        });
-        let bytes = bytes.sum();
+        let mut bytes: u64 = request.entries.iter().map(payload_bytes::<R>).sum();
+        let is_large = bytes > 0 && self.bytes_in_flight + bytes > WINDOW_BYTES_MIN;
+        let window = is_large.then(|| *client.window.lock());
+        if let Some(window) = window
+            && (self.bytes_in_flight + bytes > window.bytes() || window.has_timed_out())
+        {
+            bytes = truncate(&mut request, window.bytes().saturating_sub(self.bytes_in_flight));
+            // A later request would leave a gap in the log, or overtake this one.
+            self.input = None;
+        }
         self.bytes_in_flight += bytes;
+        let queued_bytes = self.bytes_in_flight;
         let prev_log_id = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev_log_id);
         self.in_flight_meta.push_back((last, false));
         self.in_flight.push_back(Box::pin(async move {
-            let reply = client.append(&request).await;
+            let reply = match window {
+                None => client.append(&request, client.shared.config.append_timeout).await,
+                // Boxed to keep the common case small.
+                Some(window) => Box::pin(client.append_large(&request, window, queued_bytes)).await,
+            };
             CompletedAppend { prev_log_id, last_log_id: last, bytes, reply }
         }));
     }
@@ -195,6 +210,26 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.close();
         Some(result)
     }
+}
+
+fn payload_bytes<R: Runtime>(entry: &EntryOf<TypeConfig<R>>) -> u64 {
+    match &entry.payload {
+        EntryPayload::Normal(batch) => batch.bytes().len() as u64,
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    }
+}
+
+/// Ends a request with the first entry that exceeds `bytes_max`, and returns its new size.
+fn truncate<R: Runtime>(request: &mut Request<R>, bytes_max: u64) -> u64 {
+    let mut bytes = 0;
+    request.entries.retain(|entry| {
+        let is_kept = bytes <= bytes_max;
+        if is_kept {
+            bytes += payload_bytes::<R>(entry);
+        }
+        is_kept
+    });
+    bytes
 }
 
 impl<R, S> futures_util::Stream for ReplicationPipeline<'_, R, S>

@@ -128,7 +128,7 @@ impl<R: Runtime> SlowDiskElection<R> {
             .map(async |(target, peer)| {
                 let append_lane = Lane::Control;
                 let shared = self.shared.clone();
-                let voter = RaftPeerClient { target_id: target, peer, append_lane, shared };
+                let voter = RaftPeerClient::new(target, peer, append_lane, shared);
                 let response = voter.call(Lane::Control, Kind::Vote, request, timeout).await;
                 response
                     .is_ok_and(|response: VoteResponse<TypeConfig<R>>| response.vote_granted)
