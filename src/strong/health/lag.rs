@@ -1,14 +1,15 @@
 //! Tracks how far this node's applied index lags the leader's commit index, for readiness checks.
 //!
 //! The commit index is taken from `AppendEntries` requests, because openraft hides it from a
-//! follower whose log does not reach it. A small lag is acceptable only while the node makes
-//! progress, since one entry can hold thousands of commands.
+//! follower whose log does not reach it. A small lag is acceptable only while those entries
+//! are recent, since one entry can hold thousands of commands.
 
 use std::sync::{
     OnceLock,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use super::timeline::IndexTimeline;
 use crate::runtime::sync::Mutex;
 
 /// The largest lag, in entries, at which a node is still ready.
@@ -26,8 +27,8 @@ pub(in crate::strong) struct LagTracker {
     first_commit_index: OnceLock<u64>,
     /// The number of `AppendEntries` requests accepted.
     appends: AtomicU64,
-    /// A committed index that was found unapplied, and the uptime in microseconds at that moment.
-    unapplied_since: Mutex<Option<(u64, u64)>>,
+    /// When this node learned that each unapplied entry was committed.
+    unapplied: Mutex<IndexTimeline>,
 }
 
 /// Why a member has not caught up.
@@ -67,13 +68,10 @@ impl LagTracker {
         };
         let commit_index = self.commit_index.load(Relaxed);
         let lag = commit_index.saturating_sub(applied_index);
-        let mut unapplied_since = self.unapplied_since.lock();
-        unapplied_since.take_if(|(index, _)| *index <= applied_index);
-        if lag == 0 {
-            return None;
-        }
-        let (_, since_us) = *unapplied_since.get_or_insert((commit_index, now_us));
-        let is_stuck = now_us.saturating_sub(since_us) >= STUCK_TIMEOUT_US;
+        let mut unapplied = self.unapplied.lock();
+        unapplied.record(commit_index, now_us);
+        let is_stuck =
+            unapplied.advance(applied_index, now_us).as_micros() >= STUCK_TIMEOUT_US.into();
         (lag > READY_LAG_MAX || applied_index < *first_commit_index || is_stuck)
             .then_some(NotCaughtUp::Lagging(lag))
     }
@@ -92,6 +90,20 @@ mod tests {
         assert_eq!(tracker.check(40, 0), Some(NotCaughtUp::Lagging(10)));
         tracker.on_append(55);
         assert_eq!(tracker.check(50, 0), None);
+    }
+
+    #[test]
+    fn node_that_falls_further_behind_stays_unready() {
+        let tracker = LagTracker::default();
+        tracker.on_local_commit(0);
+        for second in 0..60 {
+            tracker.on_append(2 * second);
+            assert_eq!(
+                tracker.check(second, second * 1_000_000).is_some(),
+                second > 10,
+                "{second}"
+            );
+        }
     }
 
     #[test]

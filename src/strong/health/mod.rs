@@ -16,6 +16,7 @@ pub(super) mod report_cache;
 pub(super) mod slow_code;
 pub(super) mod stats;
 mod status;
+mod timeline;
 mod trace;
 
 use std::sync::Arc;

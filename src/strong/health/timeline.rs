@@ -1,0 +1,49 @@
+//! Remembers when a growing log index reached each value, to measure lag in time.
+//!
+//! A lag in entries says little, because an entry can take microseconds or minutes to apply. The
+//! index is only sampled, so every age is a lower bound.
+
+use std::{collections::VecDeque, time::Duration};
+
+/// The number of samples at which every second one is dropped.
+const SAMPLES_MAX: usize = 256;
+
+/// Increasing log indexes, each with the uptime in microseconds at which it was first seen.
+#[derive(Debug, Default)]
+pub(super) struct IndexTimeline(VecDeque<(u64, u64)>);
+
+impl IndexTimeline {
+    /// Records that the index has reached `index`.
+    pub(super) fn record(&mut self, index: u64, now_us: u64) {
+        if self.0.back().is_some_and(|(last, _)| *last >= index) {
+            return;
+        }
+        if self.0.len() == SAMPLES_MAX {
+            self.0 = self.0.iter().copied().step_by(2).collect();
+        }
+        self.0.push_back((index, now_us));
+    }
+
+    /// Forgets the entries up to `done_index`. Returns the age of the oldest remaining entry, or
+    /// zero if there is none.
+    pub(super) fn advance(&mut self, done_index: u64, now_us: u64) -> Duration {
+        while self.0.front().is_some_and(|(index, _)| *index <= done_index) {
+            self.0.pop_front();
+        }
+        Duration::from_micros(self.0.front().map_or(0, |(_, at_us)| now_us.saturating_sub(*at_us)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_timeline_keeps_the_oldest_sample() {
+        let mut timeline = IndexTimeline::default();
+        (1..=10_000).for_each(|index| timeline.record(index, index));
+        assert!(timeline.0.len() <= SAMPLES_MAX);
+        assert_eq!(timeline.advance(0, 10_001), Duration::from_millis(10));
+        assert_eq!(timeline.advance(10_000, 10_001), Duration::ZERO);
+    }
+}
