@@ -131,11 +131,17 @@ impl BlockingWatchdog {
             );
             self.recently_blocked.store(true, Ordering::Relaxed);
             self.saw_slow_call.store(true, Ordering::Relaxed);
-            while self.saw_slow_call.swap(false, Ordering::Relaxed) {
+            // The call that caused the stall may still occupy its worker.
+            while self.saw_slow_call.swap(false, Ordering::Relaxed) || self.has_inline_call() {
                 TokioRuntime::sleep(COOLDOWN).await;
             }
             self.recently_blocked.store(false, Ordering::Relaxed);
         }
+    }
+
+    /// Whether user code is running directly on a worker.
+    fn has_inline_call(&self) -> bool {
+        self.calls_finished.load(Ordering::Relaxed) != self.calls_started.load(Ordering::Relaxed)
     }
 
     /// Advances the tick counter until the runtime shuts down, showing that tasks still run.

@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
+    executor::watchdog::run_user_code,
     runtime::{
         Instant, Runtime,
         sync::{Mutex, MutexGuard},
@@ -175,16 +176,20 @@ impl<R: Runtime> Warnings<R> {
             raised_at: now,
             logged_at: logged_at.unwrap_or(now),
         };
-        if logged_at.is_none() {
-            tracing::warn!("{}", warning.full_message());
-        }
+        let message = logged_at.is_none().then(|| warning.full_message());
         warnings.insert(kind, warning);
+        // The application's log writer may block, and health checks need the lock.
+        drop(warnings);
+        if let Some(message) = message {
+            run_user_code(|| tracing::warn!("{message}"));
+        }
     }
 
     /// Clears a warning and logs that it is resolved.
     pub(crate) fn clear(&self, kind: WarningKind) {
-        if let Some(ActiveWarning { text, .. }) = self.lock().remove(&kind) {
-            tracing::info!("resolved: {text}");
+        let removed = self.lock().remove(&kind);
+        if let Some(ActiveWarning { text, .. }) = removed {
+            run_user_code(|| tracing::info!("resolved: {text}"));
         }
     }
 

@@ -15,6 +15,7 @@ use openraft::{
 };
 
 use crate::{
+    executor::watchdog::run_user_code,
     runtime::Runtime,
     strong::{
         leader::liveness::{LeaderLiveness, last_quorum_ack},
@@ -64,7 +65,8 @@ pub(crate) async fn metrics_loop<R: Runtime>(
             publish_raft_gauges::<R>(&metrics, liveness.live_leader(&metrics))
         };
         if previous.as_ref() != Some(&current) {
-            log_state_change(node_id, previous.as_ref(), &current);
+            // The application's log writer may block.
+            run_user_code(|| log_state_change(node_id, previous.as_ref(), &current));
             previous = Some(current);
         }
         if matches!(
