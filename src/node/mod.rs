@@ -103,8 +103,11 @@ impl<S: StateMachine> Node<S> {
         self.running.control.status()
     }
 
-    /// Runs the liveness check, which does not depend on other nodes. Exit the process if the
-    /// result is not [ok](Health::is_ok).
+    /// Runs the liveness check. Exit the process if the result is not [ok](Health::is_ok).
+    ///
+    /// The check fails if the node has stopped, or if one fsync has been pending for 60 s. It also
+    /// fails if one `apply` call has run for 60 s, although another member applied that entry in half
+    /// the time. The failure of another node never makes it fail.
     #[doc(alias = "liveness", alias = "health")]
     pub fn alive(&self) -> Health {
         self.running.control.liveness()
@@ -196,7 +199,8 @@ impl<S: StateMachine> Node<S> {
     /// Transfers leadership to the voter `to`, and waits until it is the leader.
     ///
     /// # Errors
-    /// - `Refused` if the target is not a voter, is unreachable or is lagging.
+    /// - `Refused` if the target is not a voter, is unreachable, or lags in replicating or applying
+    ///   the log.
     /// - `Unknown` if the target did not become leader within `Config::request_timeout`, or another
     ///   node was elected. No data is lost, and the cluster elects a leader as usual.
     #[doc(alias = "move_leader")]

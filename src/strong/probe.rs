@@ -1,7 +1,7 @@
 //! The sending side of the probe RPC, which asks a node for its identity, versions and progress.
 //!
-//! Every response also updates the estimate of the peer's wall clock, the split-brain evidence and
-//! the peer's known schema, whatever the purpose of the probe.
+//! Every response also updates the estimate of the peer's wall clock, the split-brain evidence, and
+//! the peer's applied index and schema, whatever the purpose of the probe.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     runtime::Runtime,
     transport::{
-        Kind, Lane, Message, Peer, Transport,
+        Kind, Lane, Message, Peer, Transport, cluster_ids_compatible,
         rpc::{NodeInfo, ProbeRequest},
         versioned,
     },
@@ -85,6 +85,7 @@ impl<R: Runtime> Prober<R> {
             body: body.into(),
         };
         let timeout = self.ctx.config.append_timeout;
+        let committed = self.ctx.log_indexes().committed;
         let sent_us = self.ctx.stats.now_us();
         let reply = self.ctx.transport.call(&peer, Lane::Control, request, timeout).await;
         let probe: NodeInfo =
@@ -92,9 +93,24 @@ impl<R: Runtime> Prober<R> {
         if let Some(wall_ms) = probe.wall_time_ms {
             self.ctx.clock.record_sample(node_id, wall_ms, sent_us, self.ctx.stats.now_us());
         }
+        self.record_applied_index(node_id, &probe, committed);
         self.split_brain_guard.update_split_brain_evidence(node_id, &probe).await;
         self.schema_checker.record_peer_app_version(node_id, probe.app_version);
         self.schema_checker.update_peer_schema(node_id, addr, &probe).await;
         Ok(probe)
+    }
+
+    /// Records a member's applied index. The index of a node from another cluster is meaningless.
+    fn record_applied_index(&self, node_id: u64, probe: &NodeInfo, committed: u64) {
+        let membership = self.ctx.membership();
+        let progress = &self.ctx.stats.apply_progress;
+        progress.retain_peers(|node| membership.get_node(&node).is_some());
+        if node_id != self.ctx.identity.node
+            && cluster_ids_compatible(probe.cluster_id, self.ctx.cluster_meta.cluster_id())
+            && membership.get_node(&node_id).is_some_and(|member| member.disk == probe.disk_id)
+        {
+            let applied = probe.applied.map_or(0, |id| id.index);
+            progress.record_peer(node_id, applied, committed, self.ctx.stats.now_us());
+        }
     }
 }

@@ -5,8 +5,9 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::{join3, join5};
+use futures_util::future::{join3, join4, join5};
 use openraft::async_runtime::Instant;
+use tokio::sync::oneshot;
 
 use super::{
     Strong,
@@ -18,6 +19,17 @@ use crate::runtime::{Runtime, spawn};
 /// How long after startup a node keeps checking whether it was removed, even though it has a
 /// leader. A forced recovery may have removed it together with enough other members to elect one.
 const STARTUP_REMOVAL_CHECK: Duration = Duration::from_secs(60);
+
+/// Runs `work` in its own task, until the returned guard is dropped.
+fn spawn_scoped<R: Runtime>(
+    work: impl Future<Output = ()> + Send + 'static,
+) -> oneshot::Sender<()> {
+    let (guard, dropped) = oneshot::channel();
+    spawn::<R>(async move {
+        R::select2(pin!(dropped), pin!(work)).await;
+    });
+    guard
+}
 
 impl<R: Runtime> Strong<R> {
     /// Spawns the background tasks.
@@ -44,9 +56,15 @@ impl<R: Runtime> Strong<R> {
         });
     }
 
-    /// Runs the loops that never return. They share one task, which drops them when the node
-    /// closes.
+    /// Runs the loops that never return. Most share one task. All are dropped when the node closes.
     async fn run_loops(self: Arc<Self>) {
+        // Watches wait for the state lock, which a blocked `apply` holds.
+        let node = self.clone();
+        let _watches = spawn_scoped::<R>(async move { node.watch_service.watch_loop().await });
+        // This must keep running even if another loop is blocked in the application's log writer.
+        let node = self.clone();
+        let _stalled_apply =
+            spawn_scoped::<R>(async move { node.leadership.stalled_apply_loop().await });
         // Separate from the heartbeat loop, which blocks whenever openraft waits for the disk.
         let stats_loop = async {
             let mut replication = ReplicationMonitor::default();
@@ -64,10 +82,9 @@ impl<R: Runtime> Strong<R> {
             self.health.disk_space_loop(),
             stats_loop,
         );
-        let loops = join5(
+        let loops = join4(
             loops,
             self.leadership.timer_loop(),
-            self.watch_service.watch_loop(),
             self.split_brain_detector.split_brain_loop(),
             self.change_feed.backfill_loop(),
         );

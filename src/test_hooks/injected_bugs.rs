@@ -193,6 +193,10 @@ pub enum Bug {
     TypesUnasked,
     /// Replication batches and their timeouts do not adapt to a slow link.
     FixedAppendSize,
+    /// Leadership transfers ignore a member's backlog of unapplied entries.
+    IgnoreApplyBacklog,
+    /// A leader whose `apply` is blocked or far behind keeps the leadership.
+    NoStalledHandover,
 }
 
 #[cfg(any(test, feature = "plant"))]

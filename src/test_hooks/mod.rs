@@ -4,5 +4,7 @@
 //! [`buggify`] point takes a legal but unusual path. Both are compiled out without the `plant`
 //! feature.
 
+#[cfg(any(test, feature = "plant"))]
+pub(crate) mod apply_cost;
 pub(crate) mod buggify;
 pub(crate) mod injected_bugs;

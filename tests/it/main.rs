@@ -47,6 +47,7 @@ mod repair;
 mod schema_evolution;
 mod sessions;
 mod sharding;
+mod slow_apply;
 mod slow_code;
 mod slow_disks;
 mod slow_link;

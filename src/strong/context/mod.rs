@@ -21,7 +21,10 @@ use tokio::sync::oneshot;
 
 use super::{
     Raft,
-    health::stats::NodeStats,
+    health::{
+        apply_progress::{ApplyLag, LogIndexes},
+        stats::NodeStats,
+    },
     leader::{clock::ClusterClock, liveness::LeaderLiveness},
     membership::redirect::RedirectingTransport,
     raft::{errors, state::SharedState},
@@ -117,6 +120,29 @@ impl<R: Runtime> NodeContext<R> {
     /// How long the log has been waiting for the disk without progress.
     pub(crate) fn log_stall_time(&self) -> Duration {
         Duration::from_micros(self.stats.log_stall_us())
+    }
+
+    /// This node's log indexes, or zeros if its state has failed. Never waits for user code.
+    pub(super) fn log_indexes(&self) -> LogIndexes {
+        let Ok(applied) = self.state.with_summary(|state| state.applied()) else {
+            return LogIndexes::default();
+        };
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        LogIndexes {
+            proposed: metrics.last_log_index.filter(|_| metrics.state.is_leader()),
+            committed: metrics.local_committed.as_ref().map_or(0, |id| id.index),
+            applied: applied.map_or(0, |id| id.index),
+            running_position: self.state.running_call.position(),
+        }
+    }
+
+    /// Samples the apply lag of this node and its peers. A stopped node has none.
+    pub(super) fn apply_lag(&self) -> ApplyLag {
+        if self.ensure_running().is_err() {
+            return ApplyLag::default();
+        }
+        self.stats.apply_progress.sample(self.log_indexes(), self.stats.now_us())
     }
 
     /// Awaits disk-bound work, or returns `None` once the disk has stalled.

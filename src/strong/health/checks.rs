@@ -39,17 +39,20 @@ impl<R: Runtime> HealthMonitor<R> {
         });
     }
 
-    /// The liveness check. It does not depend on other nodes.
+    /// The liveness check. The failure of another node never makes it fail.
     pub(crate) fn alive(&self) -> Health {
         self.node_health(DISK_LIVENESS_TIMEOUT)
     }
 
-    /// Checks that the node is running and that its disk has not been stalled for `stall_timeout`.
+    /// Checks that the node is running, that its disk has not been stalled for `stall_timeout`, and
+    /// that `apply` is not blocked.
     fn node_health(&self, stall_timeout: Duration) -> Health {
         let stopped = self.ctx.ensure_running().err().map(|error| error.to_string());
         Health::default().with_check(
             "node",
-            stopped.or_else(|| disk_stall_message(self.ctx.log_stall_time(), stall_timeout)),
+            stopped
+                .or_else(|| disk_stall_message(self.ctx.log_stall_time(), stall_timeout))
+                .or_else(|| self.ctx.apply_lag().liveness_problem()),
         )
     }
 

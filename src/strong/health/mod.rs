@@ -3,6 +3,7 @@
 //!
 //! These modules collect the data. The `why` module turns it into a diagnosis.
 
+pub(super) mod apply_progress;
 mod checks;
 pub(super) mod connectivity;
 pub(super) mod consistency_check;

@@ -23,6 +23,7 @@ use std::{
 };
 
 use super::{
+    apply_progress::ApplyProgress,
     flight_recorder::{EntrySpan, EntryStep, FlightRecorder},
     lag::LagTracker,
 };
@@ -81,6 +82,7 @@ pub(crate) struct NodeStats<R: Runtime> {
     disk_free_bytes: AtomicU64,
     pub(in crate::strong) flight_recorder: FlightRecorder,
     pub(in crate::strong) lag: LagTracker,
+    pub(in crate::strong) apply_progress: ApplyProgress,
 }
 
 /// The recent samples, oldest first.
@@ -139,6 +141,7 @@ impl<R: Runtime> NodeStats<R> {
             disk_free_bytes: AtomicU64::new(DISK_FREE_UNKNOWN),
             flight_recorder: FlightRecorder::default(),
             lag: LagTracker::default(),
+            apply_progress: ApplyProgress::default(),
         }
     }
 

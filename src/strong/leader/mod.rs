@@ -12,6 +12,7 @@ pub(super) mod heartbeat;
 pub(super) mod leader_task;
 pub(super) mod liveness;
 pub(in crate::strong) mod preference;
+mod stalled_apply;
 mod tick;
 pub(super) mod timers;
 pub(super) mod transfer;

@@ -7,14 +7,16 @@
 //! *fencing token* is higher than those of earlier tasks, so other systems can reject a stale task.
 
 use std::{
+    cmp::Reverse,
     pin::pin,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::Duration,
 };
 
 use futures_util::future::{Either, select};
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::LeaderService;
+use super::{LeaderService, liveness::leader_timeout};
 use crate::{
     error::Error,
     error_code::ErrorCode,
@@ -76,6 +78,42 @@ impl<R: Runtime> LeaderService<R> {
             return Ok(());
         }
         self.check_transfer_target(to).await?;
+        // Injected bug `IgnoreApplyBacklog`: accept a target with any backlog.
+        if !bug_injected(Bug::IgnoreApplyBacklog) {
+            self.check_apply_backlog(to).await?;
+        }
+        self.run_transfer(to, deadline).await
+    }
+
+    /// Checks that `node` has applied as much as this leader, or does so soon. A leader cannot
+    /// respond to any write until it has worked off its backlog.
+    async fn check_apply_backlog(&self, node: u64) -> Result<(), Error> {
+        let Some(member) = self.ctx.voter(node) else {
+            return Err(Error::invalid(format!("node {node} is not a voter")));
+        };
+        let required = self.ctx.log_indexes().applied;
+        let deadline = R::Instant::now() + leader_timeout(&self.ctx.config);
+        loop {
+            let reason = match self.prober.probe_node(node, &member.addr).await {
+                Ok(info) => match required.saturating_sub(info.applied.map_or(0, |id| id.index)) {
+                    0 => return Ok(()),
+                    lag => format!(
+                        "node {node} has an apply backlog of {lag} log entries. Wait until it has \
+                         caught up, or choose another voter"
+                    ),
+                },
+                Err(error) => {
+                    format!("cannot get the applied index of node {node}: {}", error.to_coded())
+                }
+            };
+            if !self.ctx.back_off(deadline).await {
+                return Err(Error::refused(ErrorCode::NotNow, reason));
+            }
+        }
+    }
+
+    /// Starts a transfer, and waits until node `to` is the leader.
+    async fn run_transfer(&self, to: u64, deadline: R::Instant) -> Result<(), Error> {
         // Injected bug `TransferForgotten`: never start the transfer.
         if !bug_injected(Bug::TransferForgotten) {
             let transfer = self.end_leader_tasks().await;
@@ -175,6 +213,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Transfers leadership to the most up-to-date voter that can take over, before a shutdown.
+    /// A voter with an apply backlog is the last choice, but is still better than no leader.
     pub(crate) async fn transfer_leader_before_shutdown(&self) {
         let deadline = R::Instant::now() + self.ctx.config.election_timeout.end;
         let mut targets: Vec<u64> = {
@@ -187,8 +226,20 @@ impl<R: Runtime> LeaderService<R> {
             voters
         };
         targets.retain(|node| *node != self.ctx.identity.node);
+        // Injected bug `IgnoreApplyBacklog`: choose by the log alone.
+        if !bug_injected(Bug::IgnoreApplyBacklog) {
+            let peers = self.ctx.apply_lag().peers;
+            // The sort is stable, so the log still decides between voters without a backlog.
+            targets.sort_by_key(|node| {
+                Reverse(peers.get(node).map_or(Duration::ZERO, |peer| peer.delay))
+            });
+        }
         while let (Leader::Local, Some(to)) = (self.ctx.leader(), targets.pop()) {
-            match self.transfer_leader(to, deadline).await {
+            let transfer = async {
+                self.check_transfer_target(to).await?;
+                self.run_transfer(to, deadline).await
+            };
+            match transfer.await {
                 Err(error @ Error::Refused(_)) if R::Instant::now() < deadline => {
                     tracing::debug!(
                         error = error.nested_message(),

@@ -109,9 +109,17 @@ impl<R: Runtime> MembershipService<R> {
             return Err(Error::NotLeader { leader: None });
         }
         let step_deadline = self.ctx.request_deadline(deadline);
-        // A new leader may not have applied the latest removals, and a deposed leader may not know
-        // that it was replaced.
-        self.barrier.read_barrier(random_request_id::<R>(), step_deadline).await?;
+        // Injected bug `IgnoreApplyBacklog`: make a transfer wait for `apply` too.
+        if is_transfer(&order) && !bug_injected(Bug::IgnoreApplyBacklog) {
+            // Only confirm leadership. A transfer does not read the state, and must work while
+            // `apply` is behind.
+            self.ctx.ensure_running()?;
+            self.barrier.read_index(step_deadline).await?;
+        } else {
+            // A new leader may not have applied the latest removals, and a deposed leader may not
+            // know that it was replaced.
+            self.barrier.read_barrier(random_request_id::<R>(), step_deadline).await?;
+        }
         tracing::info!(?order, "executing admin operation");
         let (precondition, order) = MembershipPrecondition::split(order);
         let registered_addr =
@@ -344,6 +352,12 @@ impl<R: Runtime> MembershipService<R> {
             }
         }
     }
+}
+
+/// Whether `op` is a leadership transfer, with or without a precondition.
+fn is_transfer(op: &AdminRequest) -> bool {
+    let op = if let AdminRequest::IfMembers { op, .. } = op { &**op } else { op };
+    matches!(op, AdminRequest::TransferLeadership { .. })
 }
 
 /// Whether the change failed because of a concurrent one, and should be retried.

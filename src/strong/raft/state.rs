@@ -70,7 +70,8 @@ use crate::{
         SnapshotState,
     },
     strong::{
-        health::slow_code::ApplyTiming, leader::clock::wall_clock_ms,
+        health::{apply_progress::RunningCall, slow_code::ApplyTiming},
+        leader::clock::wall_clock_ms,
         requests::change_buffer::end_position,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -190,6 +191,8 @@ pub(crate) struct SharedState<R: Runtime> {
     uses_tables: AtomicBool,
     /// How long the last clone of the state took.
     clone_duration_us: AtomicU64,
+    /// The call into the state machine that holds the write lock, if any.
+    pub(in crate::strong) running_call: RunningCall,
 }
 
 /// Queries run on a clone of the state only if cloning takes at most this long.
@@ -291,6 +294,7 @@ impl<R: Runtime> SharedState<R> {
             checkpointer,
             uses_tables: AtomicBool::new(false),
             clone_duration_us: AtomicU64::new(0),
+            running_call: RunningCall::default(),
         })
     }
 
@@ -520,7 +524,7 @@ impl<R: Runtime> SharedState<R> {
         payload: RaftPayload,
         after_apply: impl FnOnce(&mut Applier, ApplyTiming) -> T,
     ) -> io::Result<Result<(Vec<Outcome>, T), UndecodableEntry>> {
-        self.mutate(|state| match state.apply(id, payload) {
+        self.mutate(|state| match state.apply(id, payload, &self.running_call) {
             Ok(outcomes) => Ok(Ok((outcomes, after_apply(&mut state.applier, state.timing)))),
             Err(error) => {
                 let is_undecodable = matches!(
@@ -716,12 +720,13 @@ impl<R: Runtime> ReplicatedState<R> {
         &mut self,
         id: LogId,
         payload: RaftPayload,
+        running_call: &RunningCall,
     ) -> io::Result<Vec<Outcome>> {
         let last = self.applied;
         assert!(last < Some(id), "no entry is applied twice: {id} comes after {last:?}");
         let outcomes = match payload {
             EntryPayload::Blank => Vec::new(),
-            EntryPayload::Normal(batch) => self.apply_batch(id, &batch)?,
+            EntryPayload::Normal(batch) => self.apply_batch(id, &batch, running_call)?,
             EntryPayload::Membership(membership) => {
                 let removed = self.membership.nodes().map(|(node, _)| *node);
                 let removed = removed.filter(|node| membership.get_node(node).is_none());
@@ -738,21 +743,29 @@ impl<R: Runtime> ReplicatedState<R> {
     }
 
     /// Advances cluster time, which fires the timers that are due, and then applies the proposals.
-    fn apply_batch(&mut self, id: LogId, batch: &ProposalBatch) -> io::Result<Vec<Outcome>> {
+    fn apply_batch(
+        &mut self,
+        id: LogId,
+        batch: &ProposalBatch,
+        running_call: &RunningCall,
+    ) -> io::Result<Vec<Outcome>> {
         let entry_time = |time| {
             // Injected bug `OwnTime`: use the local wall clock instead of the entry's timestamp.
             if !bug_injected(Bug::OwnTime) { time } else { Time::from_millis(wall_clock_ms::<R>()) }
         };
         let started = R::Instant::now();
+        running_call.begin(position(id.index, 0));
         let advance = |time| self.applier.advance_time(position(id.index, 0), time);
         let has_ticked = batch.time().map(entry_time).is_some_and(advance);
         let tick_ended = if has_ticked { R::Instant::now() } else { started };
         let results = batch.proposals().enumerate().map(|(nth, proposal)| {
+            running_call.begin(position(id.index, nth));
             let request = proposal.request_id();
             tracing::trace!(request = format_args!("{request:032x}"), %id, nth, "apply");
             Ok(self.applier.apply(position(id.index, nth), &proposal)?)
         });
         let outcomes = results.collect();
+        running_call.end();
         self.timing =
             ApplyTiming { tick: tick_ended - started, apply: R::Instant::now() - tick_ended };
         outcomes

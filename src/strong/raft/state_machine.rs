@@ -429,6 +429,24 @@ impl<R: Runtime> StateMachineStore<R> {
         }
     }
 
+    /// Waits for the time that the simulator charges for the commands in `batch`.
+    #[cfg(any(test, feature = "plant"))]
+    async fn simulate_apply_cost(&self, id: LogId, batch: Option<&ProposalBatch>) {
+        use crate::test_hooks::apply_cost::{apply_cost, simulate_call};
+
+        let node_id = self.fetcher.as_ref().map(|fetcher| fetcher.node_id);
+        let (Some(node_id), Some(batch)) = (node_id, batch) else { return };
+        if apply_cost(node_id).is_zero() {
+            return;
+        }
+        let mut timing = slow_code::ApplyTiming::default();
+        for nth in 0..batch.proposals().filter(|proposal| !proposal.command().is_empty()).count() {
+            self.state.running_call.begin(position(id.index, nth));
+            timing.apply += simulate_call::<R>(node_id).await;
+        }
+        slow_code::check_apply(&self.warnings, batch, timing);
+    }
+
     /// Rebuilds a corrupt snapshot in the background from the state, which is intact.
     pub(in crate::strong) fn spawn_snapshot_rebuild(&self, corruption: &CodedError) {
         if !self.rebuild_throttle.try_start_rebuild(&self.warnings, corruption) {
@@ -611,6 +629,8 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 buggify::random_delay::<R>().await;
             }
             self.checkpoint_if_over_dirty_limit().await?;
+            #[cfg(any(test, feature = "plant"))]
+            self.simulate_apply_cost(id, batch.as_ref()).await;
             let applied = self.state.apply(id, entry.payload, |applier, timing| {
                 let state_to_hash =
                     self.state_hashes.try_claim(id.index).then(|| applier.capture());

@@ -91,7 +91,7 @@ impl<R: Runtime> ReadBarrier<R> {
     }
 
     /// Confirms with a majority that this node is the leader, and returns the read index.
-    pub(super) async fn read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
+    pub(in crate::strong) async fn read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
         self.fence.check_read()?;
         // Injected bug `LeaseRead`: trust the lease instead of confirming leadership.
         let policy = if !bug_injected(Bug::LeaseRead) {

@@ -240,7 +240,7 @@ fn apply_remaining_log<R: Runtime>(
         }
         for record in entries {
             let id = record.id;
-            state.apply(id, to_entry::<R>(record)?.payload)?;
+            state.apply(id, to_entry::<R>(record)?.payload, &Default::default())?;
         }
     }
 }

@@ -103,7 +103,7 @@ async fn reads_do_not_wait_for_replaced_state_to_drop() {
     let once =
         Proposal::new(1, ProposalKind::Keyed { key: b"k", keys_max: 9 }, &codec::encode(&()));
     let batch = EntryPayload::Normal(ProposalBatch::new(&[&once], None));
-    other.apply(LogId { term: 1, index: 1 }, batch).unwrap();
+    other.apply(LogId { term: 1, index: 1 }, batch, &Default::default()).unwrap();
     let file = snapshots.build(other.meta(), other).unwrap();
     let state = Arc::new(SharedState::<R>::open(large(WATCHED), None).unwrap());
     let log = Arc::new(MemoryLog::new());

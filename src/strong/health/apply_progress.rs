@@ -1,0 +1,201 @@
+//! Tracks how far `apply` lags the committed log, on this node and on its peers.
+//!
+//! Raft itself does not notice a slow `apply`, because the member still replicates and votes. The
+//! apply task only publishes which call it is in. Everything else is sampled from other tasks,
+//! without the state lock, so it keeps working while a call is blocked.
+//!
+//! A peer's applied index comes from the probes that all members exchange on each tick. Comparing
+//! with the peers distinguishes a slow node from a command that is slow on every member.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use super::timeline::IndexTimeline;
+use crate::runtime::sync::Mutex;
+
+/// How long a peer's applied index counts as current, in microseconds.
+const PEER_TTL_US: u64 = 5_000_000;
+
+/// How long one call must run before the node can fail its liveness check.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The log position of the command that is being applied, or 0 if there is none.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct RunningCall(AtomicU64);
+
+impl RunningCall {
+    pub(in crate::strong) fn begin(&self, position: u64) {
+        self.0.store(position, Relaxed);
+    }
+
+    pub(in crate::strong) fn end(&self) {
+        self.0.store(0, Relaxed);
+    }
+
+    pub(in crate::strong) fn position(&self) -> Option<u64> {
+        Some(self.0.load(Relaxed)).filter(|position| *position != 0)
+    }
+}
+
+/// This node's log indexes at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::strong) struct LogIndexes {
+    /// The end of the log, if this node is the leader.
+    pub(in crate::strong) proposed: Option<u64>,
+    pub(in crate::strong) committed: u64,
+    pub(in crate::strong) applied: u64,
+    /// See [`RunningCall`].
+    pub(in crate::strong) running_position: Option<u64>,
+}
+
+/// The apply lag of this node and its peers.
+#[derive(Clone, Debug, Default)]
+pub(in crate::strong) struct ApplyLag {
+    /// The number of committed entries that this node has received but not applied.
+    pub(in crate::strong) entries: u64,
+    /// How long the oldest of those entries has waited.
+    pub(in crate::strong) delay: Duration,
+    /// How long the current call has been running.
+    pub(in crate::strong) running_for: Duration,
+    /// On the leader, how long the oldest proposed entry has waited to be committed and applied.
+    pub(in crate::strong) write_delay: Duration,
+    pub(in crate::strong) peers: BTreeMap<u64, PeerLag>,
+}
+
+/// A peer's apply lag as of its last response.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::strong) struct PeerLag {
+    pub(in crate::strong) applied: u64,
+    /// The number of committed entries that the peer had not applied.
+    pub(in crate::strong) entries: u64,
+    /// How long the oldest of those entries had been committed.
+    pub(in crate::strong) delay: Duration,
+    /// How long ago the peer applied the entry that this node must apply next.
+    pub(in crate::strong) ahead_for: Duration,
+    /// Whether the response is recent.
+    pub(in crate::strong) is_current: bool,
+}
+
+impl ApplyLag {
+    /// Returns why the node should be restarted: one call has not returned for a minute, although a
+    /// peer needed at most half as long. A restart would not speed up a call that is slow everywhere.
+    pub(super) fn liveness_problem(&self) -> Option<String> {
+        if self.running_for < LIVENESS_TIMEOUT {
+            return None;
+        }
+        let (node, _) =
+            self.peers.iter().find(|(_, peer)| peer.ahead_for >= self.running_for / 2)?;
+        Some(format!(
+            "`apply` has been blocked for {} s on a log entry that node {node} has already applied",
+            self.running_for.as_secs()
+        ))
+    }
+}
+
+/// Turns samples of log indexes into an [`ApplyLag`]. Times are microseconds of uptime.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct ApplyProgress(Mutex<History>);
+
+#[derive(Debug, Default)]
+struct History {
+    proposed: IndexTimeline,
+    committed: IndexTimeline,
+    /// The position of the running call, and when it was first seen.
+    running: Option<(u64, u64)>,
+    peers: BTreeMap<u64, PeerHistory>,
+}
+
+#[derive(Debug, Default)]
+struct PeerHistory {
+    lag: PeerLag,
+    responded_us: u64,
+    /// The entries that the peer has applied, but this node has not.
+    ahead: IndexTimeline,
+    /// The committed entries that the peer has not applied.
+    behind: IndexTimeline,
+}
+
+impl ApplyProgress {
+    /// Records a peer's applied index. `committed` is this node's commit index from before it asked.
+    pub(in crate::strong) fn record_peer(
+        &self,
+        node_id: u64,
+        applied: u64,
+        committed: u64,
+        now_us: u64,
+    ) {
+        let mut history = self.0.lock();
+        let peer = history.peers.entry(node_id).or_default();
+        peer.responded_us = now_us;
+        peer.ahead.record(applied, now_us);
+        peer.behind.record(committed, now_us);
+        peer.lag.applied = applied;
+        peer.lag.entries = committed.saturating_sub(applied);
+        peer.lag.delay = peer.behind.advance(applied, now_us);
+    }
+
+    /// Forgets the peers that are no longer members.
+    pub(in crate::strong) fn retain_peers(&self, is_member: impl Fn(u64) -> bool) {
+        self.0.lock().peers.retain(|node, _| is_member(*node));
+    }
+
+    /// Records this node's indexes, and returns the current lag. Must be called regularly.
+    pub(in crate::strong) fn sample(&self, indexes: LogIndexes, now_us: u64) -> ApplyLag {
+        let LogIndexes { proposed, committed, applied, running_position } = indexes;
+        let history = &mut *self.0.lock();
+        match proposed {
+            Some(index) => history.proposed.record(index, now_us),
+            // A former leader's entries may be truncated.
+            None => history.proposed = IndexTimeline::default(),
+        }
+        history.committed.record(committed, now_us);
+        if history.running.map(|(position, _)| position) != running_position {
+            history.running = running_position.map(|position| (position, now_us));
+        }
+        let running_us = history.running.map_or(0, |(_, since_us)| now_us.saturating_sub(since_us));
+        let peers = history.peers.iter_mut().map(|(node, peer)| {
+            peer.lag.ahead_for = peer.ahead.advance(applied, now_us);
+            peer.lag.is_current = now_us.saturating_sub(peer.responded_us) < PEER_TTL_US;
+            (*node, peer.lag)
+        });
+        ApplyLag {
+            entries: committed.saturating_sub(applied),
+            delay: history.committed.advance(applied, now_us),
+            running_for: Duration::from_micros(running_us),
+            write_delay: history.proposed.advance(applied, now_us),
+            peers: peers.collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the second at which liveness fails while this node is applying entry 8.
+    fn fails_at(position: fn(u64) -> u64, peer_finishes_at: u64) -> Option<u64> {
+        let progress = ApplyProgress::default();
+        (0..200).find(|second| {
+            let now_us = second * 1_000_000;
+            progress.record_peer(2, 7 + u64::from(*second >= peer_finishes_at), 8, now_us);
+            let running_position = Some(position(*second));
+            let indexes = LogIndexes { proposed: None, committed: 8, applied: 7, running_position };
+            progress.sample(indexes, now_us).liveness_problem().is_some()
+        })
+    }
+
+    #[test]
+    fn liveness_fails_only_if_a_peer_was_much_faster() {
+        assert_eq!(fails_at(|_| 1, 1), Some(60));
+        assert_eq!(fails_at(|_| 1, 70), Some(140));
+        assert_eq!(fails_at(|_| 1, u64::MAX), None);
+    }
+
+    #[test]
+    fn many_slow_calls_in_one_entry_pass_liveness() {
+        assert_eq!(fails_at(|second| second / 30, 1), None);
+    }
+}

@@ -1,0 +1,151 @@
+//! Transfers leadership away from a leader whose `apply` is blocked or far behind.
+//!
+//! The leader responds to a write only after applying it, but keeps sending heartbeats meanwhile, so
+//! no election would end the outage. Elections themselves ignore the backlog, because a member with
+//! a backlog may be the only one that can win.
+//!
+//! A voter must be well ahead to take over, so a command that is slow on every member causes no
+//! transfer.
+
+use std::{cmp::Reverse, time::Duration};
+
+use futures_util::future::join_all;
+
+use super::LeaderService;
+use crate::{
+    error::Error,
+    executor::watchdog::run_user_code,
+    runtime::{Instant, Runtime, spawn},
+    strong::{context::cluster_view::Leader, health::apply_progress::ApplyLag},
+    test_hooks::injected_bugs::{Bug, bug_injected},
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The bounds on how long a voter must have been ahead. Between them, it is half the leader's delay.
+const AHEAD_MIN: Duration = Duration::from_secs(2);
+const AHEAD_MAX: Duration = Duration::from_secs(10);
+
+/// The bounds on the wait between two transfers by this node.
+const BACKOFF_MIN: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(20);
+
+/// Returns the members that are far enough ahead to take over, the furthest first.
+fn successors(lag: &ApplyLag) -> Vec<u64> {
+    let required = (lag.delay / 2).clamp(AHEAD_MIN, AHEAD_MAX);
+    let mut peers: Vec<_> = lag
+        .peers
+        .iter()
+        .filter(|(_, peer)| peer.is_current && peer.ahead_for >= required)
+        .collect();
+    peers.sort_by_key(|(_, peer)| Reverse(peer.applied));
+    peers.into_iter().map(|(node, _)| *node).collect()
+}
+
+/// Returns the wait after a transfer that came `quiet_for` after the `previous` wait had ended.
+fn next_backoff(previous: Duration, quiet_for: Duration) -> Duration {
+    if quiet_for > BACKOFF_MAX {
+        BACKOFF_MIN
+    } else {
+        (2 * previous).clamp(BACKOFF_MIN, BACKOFF_MAX)
+    }
+}
+
+impl<R: Runtime> LeaderService<R> {
+    /// Samples this node's apply lag, and gives up leadership if a voter is well ahead.
+    pub(in crate::strong) async fn stalled_apply_loop(&self) {
+        let mut backoff = Duration::ZERO;
+        let mut allowed_at = R::Instant::now();
+        loop {
+            R::sleep(CHECK_INTERVAL).await;
+            let lag = self.ctx.apply_lag();
+            if lag.delay < CHECK_INTERVAL
+                || !matches!(self.ctx.leader(), Leader::Local)
+                || R::Instant::now() < allowed_at
+                // Injected bugs: never give up leadership, or only if a single call is blocked.
+                || bug_injected(Bug::NoStalledHandover)
+                || (bug_injected(Bug::IgnoreApplyBacklog) && lag.running_for < AHEAD_MIN)
+            {
+                continue;
+            }
+            self.probe_voters().await;
+            if self.transfer_to_successor().await {
+                backoff = next_backoff(backoff, R::Instant::now() - allowed_at);
+                allowed_at = R::Instant::now() + backoff;
+            }
+        }
+    }
+
+    /// Refreshes the voters' applied indexes, because the leader's tick may be waiting for `apply`.
+    async fn probe_voters(&self) {
+        let membership = self.ctx.membership();
+        let voters = membership.voter_ids().filter(|node| *node != self.ctx.identity.node);
+        let probes = voters.filter_map(|node| {
+            Some(self.prober.probe_node(node, &membership.get_node(&node)?.addr))
+        });
+        let probes = join_all(probes);
+        drop(R::timeout(self.ctx.config.election_timeout.end, probes).await);
+    }
+
+    /// Transfers leadership to the first successor that can take over. Returns whether a transfer
+    /// was started.
+    async fn transfer_to_successor(&self) -> bool {
+        let lag = self.ctx.apply_lag();
+        let delay = lag.delay;
+        for to in successors(&lag) {
+            let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+            let result = self.transfer_leader(to, deadline).await;
+            if matches!(result, Err(Error::Refused(_))) {
+                continue;
+            }
+            let log = move || match result {
+                Ok(()) => {
+                    tracing::warn!(to, ?delay, "transferred leadership because `apply` is behind")
+                }
+                Err(error) => {
+                    let error = error.nested_message();
+                    tracing::warn!(
+                        to,
+                        error,
+                        "`apply` is behind, but a leadership transfer failed"
+                    );
+                }
+            };
+            // The log writer may be what blocks `apply`, and it must not block this loop too.
+            spawn::<R>(async move { run_user_code(log) });
+            return true;
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::strong::health::apply_progress::PeerLag;
+
+    /// Each peer is its ID, which is also its applied index, and the seconds that it has been ahead.
+    fn successors_at(delay_secs: u64, peers: &[(u64, u64)]) -> Vec<u64> {
+        let peers = peers.iter().map(|&(node, secs)| {
+            let ahead_for = Duration::from_secs(secs);
+            (node, PeerLag { applied: node, ahead_for, is_current: true, ..PeerLag::default() })
+        });
+        let delay = Duration::from_secs(delay_secs);
+        successors(&ApplyLag { delay, peers: peers.collect(), ..ApplyLag::default() })
+    }
+
+    #[test]
+    fn successor_must_be_well_ahead() {
+        assert_eq!(successors_at(3, &[(2, 2), (3, 2), (4, 1)]), [3, 2]);
+        assert!(successors_at(12, &[(2, 3), (3, 0)]).is_empty());
+        assert_eq!(successors_at(600, &[(2, 10), (3, 9)]), [2]);
+    }
+
+    #[test]
+    fn backoff_doubles_and_resets() {
+        let next = |previous, quiet_for| {
+            next_backoff(Duration::from_secs(previous), Duration::from_secs(quiet_for)).as_secs()
+        };
+        assert_eq!([next(0, 1), next(5, 1), next(20, 1), next(20, 21)], [5, 10, 20, 5]);
+    }
+}

@@ -1,0 +1,45 @@
+//! Gives `apply` a cost in simulated time.
+//!
+//! A simulation runs all nodes on one thread, so its state machine cannot block. The node sleeps
+//! before the call instead, and counts that time as part of the call. Unlike a real call, the sleep
+//! does not hold the state lock.
+
+use std::time::Duration;
+
+use crate::runtime::{Instant, Runtime};
+
+/// How often a running call checks whether its cost has changed.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns the cost of one `apply` call on the node with the given ID.
+type ApplyCostHook = fn(u64) -> Duration;
+
+thread_local! {
+    static APPLY_COST_HOOK: std::cell::Cell<Option<ApplyCostHook>> = const { std::cell::Cell::new(None) };
+}
+
+/// Installs a hook that maps a node ID to the duration of one `apply` call, for the strong-mode
+/// nodes on this thread. `None` makes all calls free.
+///
+/// The hook is polled during a call, so `Duration::MAX` blocks the call until the cost is lowered.
+pub fn set_apply_cost_hook(hook: Option<ApplyCostHook>) {
+    APPLY_COST_HOOK.set(hook);
+}
+
+/// The current cost of one `apply` call on `node_id`.
+pub(crate) fn apply_cost(node_id: u64) -> Duration {
+    APPLY_COST_HOOK.get().map_or(Duration::ZERO, |hook| hook(node_id))
+}
+
+/// Sleeps for one `apply` call on `node_id`, and returns how long that took.
+pub(crate) async fn simulate_call<R: Runtime>(node_id: u64) -> Duration {
+    let started = R::Instant::now();
+    loop {
+        let elapsed = R::Instant::now() - started;
+        let remaining = apply_cost(node_id).saturating_sub(elapsed);
+        if remaining.is_zero() {
+            return elapsed;
+        }
+        R::sleep(remaining.min(POLL_INTERVAL)).await;
+    }
+}

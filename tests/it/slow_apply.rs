@@ -1,0 +1,127 @@
+//! Tests members whose `apply` is slow or blocked, with a simulated cost on the paused clock.
+
+use std::{cell::RefCell, collections::BTreeMap, time::Duration};
+
+use sixbells::{
+    Config, Error,
+    plant::{Bug, inject_bug, set_apply_cost_hook},
+};
+
+use crate::cluster::{Cluster, eventually, sleep_secs};
+
+thread_local! {
+    static COSTS: RefCell<BTreeMap<u64, Duration>> = RefCell::default();
+}
+
+/// Sets the duration of each `apply` call on `node`.
+fn set_cost(node: u64, cost: Duration) {
+    COSTS.with_borrow_mut(|costs| costs.insert(node, cost));
+    set_apply_cost_hook(Some(|node| {
+        COSTS.with_borrow(|costs| costs.get(&node).copied().unwrap_or_default())
+    }));
+}
+
+/// Starts three nodes with node 1 as the leader. Counter 0 has the value 1.
+async fn start() -> Cluster {
+    let cluster = Cluster::start(3, Config::default()).await;
+    cluster.increment(2, 0, 1).await.unwrap();
+    cluster.node(1).transfer_leadership(1).await.unwrap();
+    sleep_secs(2).await;
+    cluster
+}
+
+/// Starts a cluster in which node 3 needs about 100 s to work off its backlog.
+async fn start_with_backlog() -> Cluster {
+    let cluster = start().await;
+    set_cost(3, Duration::from_secs(1));
+    for _ in 0..100 {
+        cluster.increment(1, 0, 1).await.unwrap();
+    }
+    sleep_secs(7).await;
+    cluster
+}
+
+/// Makes node 3 the leader despite its backlog, as an election could.
+async fn elect_slow_node(cluster: &Cluster) {
+    inject_bug(Some(Bug::IgnoreApplyBacklog));
+    cluster.node(1).transfer_leadership(3).await.unwrap();
+    inject_bug(None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_to_member_with_backlog_is_rejected() {
+    let cluster = start_with_backlog().await;
+    let result = cluster.node(1).transfer_leadership(3).await;
+    assert!(
+        matches!(&result, Err(Error::Refused(text)) if text.contains("apply backlog")),
+        "{result:?}"
+    );
+    set_cost(3, Duration::ZERO);
+    cluster.node(1).transfer_leadership(3).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_prefers_member_without_backlog() {
+    let cluster = start_with_backlog().await;
+    let term = cluster.status(1).term;
+    cluster.node(1).shutdown().await;
+    assert_eq!((cluster.leader().await, cluster.status(2).term), (2, term + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_transfer_skips_the_leaders_backlog() {
+    let cluster = start_with_backlog().await;
+    elect_slow_node(&cluster).await;
+    inject_bug(Some(Bug::NoStalledHandover));
+    assert!(matches!(cluster.node(3).remove(1).await, Err(Error::Unavailable(_))));
+    cluster.node(3).transfer_leadership(2).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_with_backlog_transfers_leadership() {
+    let cluster = start_with_backlog().await;
+    elect_slow_node(&cluster).await;
+    assert_eq!(cluster.increment(2, 0, 1).await, Ok(102));
+    sleep_secs(65).await;
+    assert!(cluster.node(3).alive().is_ok(), "a node that makes progress needs no restart");
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_leader_transfers_leadership_and_later_fails_liveness() {
+    let cluster = start().await;
+    set_cost(1, Duration::MAX);
+    assert_eq!(cluster.increment(2, 0, 1).await, Ok(2));
+    sleep_secs(50).await;
+    assert!(cluster.node(1).alive().is_ok() && !cluster.node(1).ready().is_ok());
+    sleep_secs(11).await;
+    assert!(cluster.node(1).alive().to_string().contains("`apply` has been blocked"));
+    set_cost(1, Duration::ZERO);
+    assert_eq!(cluster.converged_value(0).await, 2);
+    eventually("node 1 is ready", || cluster.node(1).ready().is_ok()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn command_that_is_slow_everywhere_causes_no_transfer_or_restart() {
+    let cluster = start().await;
+    let term = cluster.status(1).term;
+    for (node, seconds) in [(1, 70), (2, 63), (3, 66)] {
+        set_cost(node, Duration::from_secs(seconds));
+    }
+    assert!(matches!(cluster.increment(1, 0, 1).await, Err(Error::Unknown(_))));
+    for _ in 0..70 {
+        sleep_secs(1).await;
+        assert!(cluster.nodes.values().all(|node| node.alive().is_ok()));
+    }
+    assert_eq!((cluster.converged_value(0).await, cluster.status(1).term), (2, term));
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_falls_further_behind_stays_unready() {
+    let cluster = start().await;
+    set_cost(3, Duration::from_secs(2));
+    for second in 0..40 {
+        cluster.increment(1, 0, 1).await.unwrap();
+        sleep_secs(1).await;
+        assert!(second < 14 || !cluster.node(3).ready().is_ok(), "ready after {second} s");
+    }
+}
