@@ -9,8 +9,17 @@ use std::{
 
 use sixbells::{Role, Why, storage::LogId, why::Report};
 
-const HEAD: [&str; 8] =
-    ["node", "address", "role", "term", "applied", "lag (entries)", "writes/s", "disk p99"];
+const HEAD: [&str; 9] = [
+    "node",
+    "address",
+    "role",
+    "term",
+    "applied",
+    "lag (entries)",
+    "apply lag",
+    "writes/s",
+    "disk p99",
+];
 
 /// Renders `sixbells status`: one row per member, then a summary line.
 pub(crate) fn status(why: &Why) -> String {
@@ -18,13 +27,22 @@ pub(crate) fn status(why: &Why) -> String {
         return replicas(why);
     }
     let leader = why.reports.iter().find(|report| Some(report.status.id) == why.leader());
-    let mut rows: Vec<(u64, [String; 8])> =
+    let mut rows: Vec<(u64, [String; 9])> =
         why.reports.iter().map(|report| (report.status.id, row(report, leader))).collect();
     rows.extend(why.silent.iter().map(|(node, silent)| {
         let role = "unreachable".to_owned();
         let dash = || "-".to_owned();
-        let row =
-            [node.to_string(), silent.addr.clone(), role, dash(), dash(), dash(), dash(), dash()];
+        let row = [
+            node.to_string(),
+            silent.addr.clone(),
+            role,
+            dash(),
+            dash(),
+            dash(),
+            dash(),
+            dash(),
+            dash(),
+        ];
         (*node, row)
     }));
     let mut out = table(HEAD, rows);
@@ -130,12 +148,13 @@ fn replicas(why: &Why) -> String {
     out
 }
 
-fn row(report: &Report, leader: Option<&Report>) -> [String; 8] {
+fn row(report: &Report, leader: Option<&Report>) -> [String; 9] {
     let status = &report.status;
     let member = status.voters.get(&status.id).or_else(|| status.learners.get(&status.id));
     let addr = member.map(|member| member.addr.clone());
     let addr = addr.or_else(|| report.peers.get(&status.id).cloned());
     let lag = leader.and_then(|leader| leader.status.lag.get(&status.id));
+    let apply_lag = leader.and_then(|leader| leader.status.apply_lag.get(&status.id));
     let last = report.seconds.last();
     let sync = last.and_then(|second| second.sync_p99_us);
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
@@ -153,6 +172,7 @@ fn row(report: &Report, leader: Option<&Report>) -> [String; 8] {
         status.term.to_string(),
         or_dash(status.applied.map(|LogId { index, .. }| index.to_string())),
         or_dash(lag.map(u64::to_string)),
+        or_dash(apply_lag.map(u64::to_string)),
         or_dash(last.map(|second| second.commands.to_string())),
         #[expect(clippy::cast_precision_loss, reason = "it is shown with one digit")]
         or_dash(sync.map(|us| format!("{:.1} ms", us as f64 / 1e3))),
@@ -222,6 +242,15 @@ mod tests {
         assert!(lost.contains("leader (no quorum)") && lost.contains("has no leader"), "{lost}");
         let healthy = status(&diagnosis(10));
         assert!(!healthy.contains("no quorum"), "{healthy}");
+    }
+
+    #[test]
+    fn status_shows_apply_lag() {
+        let mut why = diagnosis(10);
+        why.reports[0].status.apply_lag.insert(1, 1081);
+        let text = status(&why);
+        let column = |line, cell| text.lines().nth(line).unwrap().find(cell).unwrap();
+        assert_eq!(column(0, "apply lag"), column(1, "1081"));
     }
 
     #[test]

@@ -127,6 +127,7 @@ function buildMembers(primaryReport, localReport, reportsById, silent, leader) {
       unreachableReason: report ? null : silent[id]?.reason ?? "",
       leaderPing: leader?.ways?.[id],
       lag: report && report === leader ? 0 : leader?.status.lag?.[id],
+      applyLag: leader?.status.apply_lag?.[id],
     };
   });
 }
@@ -371,6 +372,7 @@ const STRONG_COLUMNS = [
   ["Term", "number", ({ status }) => formatInteger(status?.term)],
   ["Applied", "number", ({ status }) => formatInteger(status?.applied?.index)],
   ["Lag", "number", ({ lag }) => (isNumber(lag) ? integerFormat.format(lag) : null)],
+  ["Apply lag", "number", ({ applyLag }) => (isNumber(applyLag) ? integerFormat.format(applyLag) : null)],
   ["Round trip", "number", ({ leaderPing }) => (isNumber(leaderPing?.Ok) ? formatLatency(leaderPing.Ok) : leaderPing?.Err ? "none" : null)],
   ["fsync p99", "number", ({ report }) => formatFsyncP99(report)],
   ["Free disk space", "number", ({ report }) => (isNumber(report?.disk_free_bytes) ? formatBytes(report.disk_free_bytes) : null)],

@@ -49,7 +49,7 @@ use crate::{
     },
     strong::{
         PendingRestore, Raft, RaftClientFactory, RaftLog, RedirectingTransport, SharedState,
-        SnapshotFetcher, StateMachineStore, Strong, StrongService, describe_fatal,
+        SnapshotFetcher, StateMachineStore, Strong, StrongService, announce_replay, describe_fatal,
         forced_recovery::{Survivor, finish_recovery, force_new_cluster, is_already_recovered},
         raft_config,
         repair::Repair,
@@ -402,6 +402,7 @@ impl NodeSetup {
             store.clone(),
         );
         let storage = StorageHandles::new(log, disk);
+        let replay_notices = announce_replay(node, &store, transport.clone());
         let raft = match raft.await {
             Ok(raft) => raft,
             Err(fatal) => {
@@ -412,6 +413,7 @@ impl NodeSetup {
                 return Err(StartError::io("start Raft", error));
             }
         };
+        drop(replay_notices);
         election.upgrade().inspect(|election| election.set_metrics(raft.metrics()));
         // Assemble the node, and start serving.
         let strong = Strong::new(

@@ -79,6 +79,11 @@ causes! {
     MemberDown "member-down";
     /// A member's disk is slow or stalled.
     SlowDisk "slow-disk";
+    /// A call to the application's `apply` or `tick` has been running for seconds.
+    ApplyBlocked "apply-blocked";
+    /// A member has received committed entries, but is seconds behind in applying them.
+    #[doc(alias = "apply lag")]
+    ApplyBacklog "apply-backlog";
     /// The application's `apply`, `tick` or `query` is slow.
     SlowCode "slow-code";
     /// Network latency between members is high relative to the election timeout.
@@ -110,6 +115,8 @@ causes! {
     /// Cluster time, the replicated clock that commands see, is ahead of the members' wall clocks.
     /// It runs at half speed until they catch up.
     TimeAhead "time-ahead";
+    /// A member fails a health check, or writes are waiting, and no other finding explains it.
+    Unexplained "unexplained";
     /// Any other problem, including causes that this sixbells build does not recognize.
     #[serde(other)]
     Other "other";

@@ -17,6 +17,12 @@ pub(crate) const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// migrated recovers sooner.
 pub(crate) const DISK_LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A call to `apply` is reported as blocked once it has been running this long.
+pub(crate) const APPLY_BLOCKED_AFTER: Duration = Duration::from_secs(2);
+
+/// An apply backlog is reported once its oldest entry has waited this long.
+pub(crate) const APPLY_BACKLOG_AFTER: Duration = Duration::from_secs(3);
+
 /// A disk with less free space than this is reported as nearly full.
 pub(crate) const LOW_DISK_BYTES: u64 = 256 << 20;
 

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use super::{cause::Cause, strong::Status};
+use super::{cause::Cause, health::Health, strong::Status};
 use crate::{
     compat::legacy_messages,
     error_code::{CodedError, ErrorCode},
@@ -105,6 +105,24 @@ pub struct Report {
     /// unreachable voters may be lost.
     #[serde(default)]
     pub recovery: Option<Recovery>,
+    /// How long the oldest committed entry has been waiting for `apply`, in microseconds.
+    #[serde(default)]
+    pub apply_delay_us: u64,
+    /// How long the current call to `apply` or `tick` has been running, in microseconds.
+    #[serde(default)]
+    pub apply_running_us: u64,
+    /// On the leader, how long the oldest unfinished write has been in the log, in microseconds.
+    #[serde(default)]
+    pub write_delay_us: u64,
+    /// The result of the member's readiness check, which includes the liveness check.
+    #[serde(default)]
+    pub readiness: Health,
+    /// The member's [preferred leader](crate::Builder::prefer_leader).
+    #[serde(default)]
+    pub preferred_leader: Option<u64>,
+    /// The peers that are replaying their log at startup, each with the number of entries left.
+    #[serde(default)]
+    pub replaying: BTreeMap<u64, u64>,
 }
 
 /// The parameters for a forced recovery after quorum loss.
@@ -247,6 +265,12 @@ impl Report {
             follows: None,
             is_misplaced: false,
             recovery: None,
+            apply_delay_us: 0,
+            apply_running_us: 0,
+            write_delay_us: 0,
+            readiness: Health::default(),
+            preferred_leader: None,
+            replaying: BTreeMap::new(),
         }
     }
 

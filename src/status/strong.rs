@@ -119,6 +119,11 @@ pub struct Status {
     /// [`Node::add_reader`](crate::Node::add_reader).
     #[serde(default)]
     pub readers: BTreeSet<u64>,
+    /// On the leader, the number of committed log entries that each member has not applied yet,
+    /// including the leader itself. Unlike [`lag`](Self::lag), this reveals a slow `apply`. It is
+    /// measured about once per second. Members that have not responded recently are omitted.
+    #[serde(default)]
+    pub apply_lag: BTreeMap<u64, u64>,
 }
 
 impl Status {

@@ -88,7 +88,7 @@ use crate::{
 
 pub(crate) use self::{
     bootstrap::restore::PendingRestore,
-    health::metrics,
+    health::{metrics, replay::announce_replay},
     membership::{admin::ignore_never_member, redirect::RedirectingTransport},
     raft::{
         config::raft_config,
@@ -239,7 +239,14 @@ impl<R: Runtime> Strong<R> {
         );
         let snapshots = SnapshotService::new(&ctx, &barrier, snapshots);
         let bootstrap = Bootstrap::new(&ctx, &prober, &addresses, &snapshots, &fence);
-        let health = HealthMonitor::new(&ctx, &lifecycle, &bootstrap, &admission, &state_hashes);
+        let health = HealthMonitor::new(
+            &ctx,
+            &lifecycle,
+            &bootstrap,
+            &leadership,
+            &admission,
+            &state_hashes,
+        );
         let consistency = ConsistencyChecker::new(&ctx, &prober, &lifecycle, &state_hashes);
         let raft_rpc = RaftRpcHandler::new(&ctx, &lifecycle, &snapshots, &pre_vote_guard);
 

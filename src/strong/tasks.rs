@@ -20,10 +20,13 @@ use crate::runtime::{Runtime, spawn};
 /// leader. A forced recovery may have removed it together with enough other members to elect one.
 const STARTUP_REMOVAL_CHECK: Duration = Duration::from_secs(60);
 
+/// Cancels a task when dropped.
+pub(super) type TaskGuard = oneshot::Sender<()>;
+
 /// Runs `work` in its own task, until the returned guard is dropped.
-fn spawn_scoped<R: Runtime>(
+pub(super) fn spawn_scoped<R: Runtime>(
     work: impl Future<Output = ()> + Send + 'static,
-) -> oneshot::Sender<()> {
+) -> TaskGuard {
     let (guard, dropped) = oneshot::channel();
     spawn::<R>(async move {
         R::select2(pin!(dropped), pin!(work)).await;
@@ -65,6 +68,10 @@ impl<R: Runtime> Strong<R> {
         let node = self.clone();
         let _stalled_apply =
             spawn_scoped::<R>(async move { node.leadership.stalled_apply_loop().await });
+        // If `apply` is blocked in the log writer, logging the warning blocks too.
+        let node = self.clone();
+        let _apply_warnings =
+            spawn_scoped::<R>(async move { node.health.apply_warning_loop().await });
         // Separate from the heartbeat loop, which blocks whenever openraft waits for the disk.
         let stats_loop = async {
             let mut replication = ReplicationMonitor::default();

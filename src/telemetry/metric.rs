@@ -328,6 +328,8 @@ table! {
     QUORUM_ACK_AGE Gauge "sixbells_raft_quorum_ack_age_seconds" "Time since a majority last acknowledged the leader; -1 if this node is not the leader";
     REPLICATION_LAG Gauge "sixbells_raft_replication_lag_entries" "Number of log entries by which each peer lags the leader; -1 if this node is not the \
          leader";
+    APPLY_LAG Gauge "sixbells_raft_apply_lag_entries" "Number of committed log entries that this node has received but not applied";
+    APPLY_DELAY Gauge "sixbells_raft_apply_lag_seconds" "How long the oldest committed log entry has been waiting for `apply` on this node";
     LEADER_CHANGES Counter "sixbells_raft_leader_changes_total" "Number of leader changes seen by this node";
     SLOW_CODE Counter "sixbells_slow_code_total" "Calls to the state machine's `apply` or `query` that took over 200 ms, by `op`";
     PROPOSALS Counter "sixbells_raft_proposals_total" "Commands proposed by this node";

@@ -267,6 +267,8 @@ pub(crate) enum StatusRequest {
     /// Returns consecutive log entries as `Vec<(LogId, RawBytes)>`, to repair a member's corrupt
     /// log.
     Entries { cluster: u64, range: Range<u64> },
+    /// Reports that `node` is replaying its log at startup. Returns `()`.
+    Replaying { node: u64, entries_left: u64 },
 }
 
 /// The error for a request that only the other mode supports.

@@ -52,6 +52,7 @@ added_fields! {
         5 restoring = None;
         8 time = None;
         11 readers = std::collections::BTreeSet::new();
+        13 apply_lag = std::collections::BTreeMap::new();
     }
     NodeInfo {
         2 cluster_id = 0;

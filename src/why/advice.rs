@@ -35,6 +35,15 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Run the same application version on all members; see docs/upgrades.md."
         }
         Cause::SlowDisk => "Check the disk for competing I/O and hardware faults.",
+        Cause::ApplyBlocked => {
+            "Take a stack dump of the process to see what `apply` is waiting for, such as a lock \
+             or a full stdout pipe. If other members have applied the entry, restart the node. If \
+             none has, wait: a restart would run the same command again."
+        }
+        Cause::ApplyBacklog => {
+            "Check that node's CPU, and look for slow commands or queries. If the backlog keeps \
+             growing, reduce the write load. A restart does not skip the backlog."
+        }
         Cause::SlowCode => {
             "Split the work into smaller commands, queries or ticks, so that each \
              call returns quickly."
@@ -53,6 +62,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Make sure that all machines synchronize their clocks with NTP, then \
              wait. Leases and timers last twice as long until the wall clocks \
              catch up with cluster time."
+        }
+        Cause::Unexplained => {
+            "If the node has just started or joined, check again in a few seconds. Otherwise, \
+             check its log, CPU, disk and network."
         }
         _ => "See the runbook.",
     }

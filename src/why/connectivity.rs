@@ -314,6 +314,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         // If other members have changed their address, this one may have too.
         let may_have_moved = view.leader_id.is_none() && !view.moved.is_empty();
         may_have_moved
+            || view.replay_entries_left(node).is_some()
             || view.lost_disks.contains_key(&node)
             || view.stopped.contains_key(&node)
             || has_tls_failure(view, node)
@@ -378,8 +379,8 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                  replace`."
             }
             code => advice::for_rpc_error(code).unwrap_or(
-                "Check that the machine is up and reachable. If the process is \
-                 running, it is hung or paused: resume or restart it.",
+                "Check that the machine is up and reachable. If the process is still starting, \
+                 wait for it. Otherwise, it is hung or paused: resume or restart it.",
             ),
         };
         Some(finding(Cause::MemberDown, summary, evidence, next_step))

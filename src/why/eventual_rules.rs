@@ -46,8 +46,26 @@ pub(super) fn diagnose(
     ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rule| rule(replicas)).collect();
     findings.extend(finality_blockers(replicas, unreachable));
+    if findings.is_empty() {
+        findings = unexplained(replicas);
+    }
     findings.sort_by_key(|finding| finding.cause);
     findings
+}
+
+/// The fallback for nodes that reject writes, if no rule explains it.
+fn unexplained(replicas: &[EventualStatus]) -> Vec<Finding> {
+    let rejecting = replicas.iter().filter(|replica| !replica.accepts_writes());
+    let findings = rejecting.map(|replica| {
+        let summary = format!("Node {} is not ready.", replica.id);
+        finding(
+            Cause::Unexplained,
+            summary,
+            vec![replica.to_string()],
+            advice::for_cause(Cause::Unexplained),
+        )
+    });
+    findings.collect()
 }
 
 /// Finds nodes that were restored from different backups or have different cluster IDs.

@@ -13,6 +13,7 @@ mod advice;
 mod connectivity;
 mod eventual_rules;
 pub(crate) mod finding;
+mod progress;
 mod strong_rules;
 mod view;
 pub(crate) mod warnings;

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     advice, connectivity,
     finding::{Finding, UnreachableMember},
+    progress,
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
@@ -51,7 +52,7 @@ const RECENT_SECONDS: usize = 10;
 
 type Rule = fn(&ClusterView<'_>) -> Vec<Finding>;
 
-const RULES: [Rule; 18] = [
+const RULES: [Rule; 20] = [
     node_stopped,
     lost_disk,
     full_disk,
@@ -62,6 +63,8 @@ const RULES: [Rule; 18] = [
     connectivity::broken_links,
     connectivity::member_down,
     slow_disk,
+    progress::slow_apply,
+    progress::replaying,
     slow_network,
     election_storm,
     snapshot_stuck,
@@ -85,6 +88,9 @@ pub(super) fn diagnose(
     findings.extend(member_warnings(&view, &findings));
     if findings.is_empty() && view.leader_id.is_none() {
         findings.push(no_leader(&view));
+    }
+    if findings.is_empty() {
+        findings = progress::unexplained(&view);
     }
     findings.sort_by_key(|finding| finding.cause);
     findings
@@ -298,8 +304,12 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
                 false => format!("The disk of node {id} is slow."),
             },
             evidence,
-            "Check the disk for competing I/O and hardware faults. If the node is the leader, \
-             move leadership to a node with a faster disk using `sixbells members transfer`.",
+            &progress::advice_for_slow_node(
+                view,
+                id,
+                "Check the disk for competing I/O and hardware faults. If the node is the leader, \
+                 move leadership to a node with a faster disk using `sixbells members transfer`.",
+            ),
         )
     });
     findings.collect()
@@ -682,7 +692,11 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
             let id = report.status.id;
             let summary = match warning.cause {
                 // These warnings do not name their node.
-                Cause::DamagedDisk | Cause::Connections | Cause::ReleasesDiffer => {
+                Cause::ApplyBlocked
+                | Cause::ApplyBacklog
+                | Cause::DamagedDisk
+                | Cause::Connections
+                | Cause::ReleasesDiffer => {
                     format!("Node {id} warns: {}.", warning.text)
                 }
                 _ => format!("{}.", capitalize(&warning.text)),

@@ -111,6 +111,11 @@ impl<'a> ClusterView<'a> {
         self.unreachable.get(&node_id).map_or(ErrorCode::Unknown, UnreachableMember::code)
     }
 
+    /// If `node_id` is replaying its log at startup, returns the number of entries left.
+    pub(super) fn replay_entries_left(&self, node_id: u64) -> Option<u64> {
+        self.reports.iter().filter_map(|report| report.replaying.get(&node_id).copied()).min()
+    }
+
     /// Counts the voters that are reachable, running and still have their data.
     pub(super) fn live_voter_count(&self) -> usize {
         let is_live = |node: &&u64| {

@@ -54,6 +54,10 @@ pub(crate) enum WarningKind {
     SlowReplication(u64),
     /// The application's `apply`, `tick` or `query` was slow.
     SlowCode,
+    /// A call to `apply` is still running after seconds.
+    ApplyBlocked,
+    /// Committed entries have been waiting seconds for `apply`.
+    SlowApply,
     /// This node receives from the leader, but cannot send requests to it.
     LeaderUnreachable,
     /// A log fsync has stalled.
@@ -80,6 +84,8 @@ impl From<WarningKind> for why::Cause {
             WarningKind::Unresponsive(_) => Self::MemberDown,
             WarningKind::SlowReplication(_) => Self::SlowReplication,
             WarningKind::SlowCode => Self::SlowCode,
+            WarningKind::ApplyBlocked => Self::ApplyBlocked,
+            WarningKind::SlowApply => Self::ApplyBacklog,
             WarningKind::LeaderUnreachable => Self::BrokenLink,
             WarningKind::DiskStalled => Self::SlowDisk,
             WarningKind::Corruption => Self::DamagedDisk,

@@ -5,6 +5,7 @@ use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 use sixbells::{
     Config, Error,
     plant::{Bug, inject_bug, set_apply_cost_hook},
+    why::Cause,
 };
 
 use crate::cluster::{Cluster, eventually, sleep_secs};
@@ -124,4 +125,34 @@ async fn member_that_falls_further_behind_stays_unready() {
         sleep_secs(1).await;
         assert!(second < 14 || !cluster.node(3).ready().is_ok(), "ready after {second} s");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_and_diagnosis_name_the_slow_member() {
+    let cluster = start_with_backlog().await;
+    let status = cluster.status(1);
+    assert_eq!((status.lag[&3], status.apply_lag[&1], status.apply_lag[&2]), (0, 0, 0));
+    assert!(status.apply_lag[&3] > 90, "{status:?}");
+    for cause in [Cause::ApplyBacklog, Cause::ApplyBlocked] {
+        let why = cluster.node(2).why().await;
+        let first = &why.findings[0];
+        assert!(first.cause == cause && first.summary.starts_with("Node 3"), "{why}");
+        set_cost(3, Duration::MAX);
+        sleep_secs(3).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_replay_is_not_diagnosed_as_a_hang() {
+    let mut cluster = start_with_backlog().await;
+    cluster.crash(3).await;
+    let observer = cluster.nodes.remove(&1).unwrap();
+    let diagnose = async {
+        sleep_secs(5).await;
+        let why = observer.why().await;
+        set_cost(3, Duration::ZERO);
+        why
+    };
+    let ((), why) = tokio::join!(cluster.start_node(3), diagnose);
+    assert!(matches!(&why.findings[..], [only] if only.summary.contains("replaying")), "{why}");
 }

@@ -165,6 +165,7 @@ fn status(addr: &str) -> Status {
         learners: BTreeMap::default(),
         readers: [].into(),
         lag: BTreeMap::default(),
+        apply_lag: [].into(),
         quorum_ack_age_ms: None,
         sessions: 0,
         idempotency_keys: 0,

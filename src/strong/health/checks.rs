@@ -9,10 +9,16 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{HealthMonitor, stats::SampleInputs};
+use super::{
+    HealthMonitor,
+    stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
+};
 use crate::{
     runtime::Runtime,
-    status::health::{DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT, Health, disk_stall_message},
+    status::health::{
+        APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER, DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT,
+        Health, disk_stall_message,
+    },
     telemetry::{metric, process},
     why::warnings::WarningKind,
 };
@@ -94,7 +100,25 @@ impl<R: Runtime> HealthMonitor<R> {
         metric::ALIVE.set(flag(self.alive().is_ok()));
         metric::READY.set(flag(self.ready().is_ok()));
         metric::LOG_WAITS.set(self.ctx.log_stall_time().as_secs_f64());
+        let lag = self.ctx.apply_lag();
+        metric::APPLY_LAG.set(lag.entries as f64);
+        metric::APPLY_DELAY.set(lag.delay.as_secs_f64());
         metric::WARNINGS.set(self.status().warnings.len() as f64);
+    }
+
+    /// Warns while `apply` is blocked or behind.
+    pub(in crate::strong) async fn apply_warning_loop(&self) {
+        loop {
+            R::sleep(SAMPLE_POLL_INTERVAL).await;
+            let lag = self.ctx.apply_lag();
+            let blocked = (lag.running_for >= APPLY_BLOCKED_AFTER).then(|| {
+                format!("a call to `apply` has not returned for {} s", lag.running_for.as_secs())
+            });
+            let backlog = (lag.delay >= APPLY_BACKLOG_AFTER && blocked.is_none())
+                .then(|| format!("`apply` is {} s behind the committed log", lag.delay.as_secs()));
+            self.ctx.warnings.set(WarningKind::ApplyBlocked, blocked);
+            self.ctx.warnings.set(WarningKind::SlowApply, backlog);
+        }
     }
 
     /// Polls free disk space. This has its own loop, so that a hung file system blocks nothing

@@ -11,6 +11,7 @@ pub(super) mod fail_stop;
 pub(super) mod flight_recorder;
 mod lag;
 pub(crate) mod metrics;
+pub(super) mod replay;
 pub(super) mod replication;
 pub(crate) mod report;
 pub(super) mod report_cache;
@@ -23,7 +24,7 @@ mod trace;
 use std::sync::Arc;
 
 use self::{fail_stop::Lifecycle, report_cache::ReportCache};
-use super::{bootstrap::Bootstrap, context::NodeContext};
+use super::{bootstrap::Bootstrap, context::NodeContext, leader::LeaderService};
 use crate::{admission::Admission, command::state_hash::StateHashes, runtime::Runtime};
 
 /// Reports the node's status, health and diagnostics.
@@ -31,6 +32,7 @@ pub(crate) struct HealthMonitor<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     lifecycle: Arc<Lifecycle<R>>,
     bootstrap: Arc<Bootstrap<R>>,
+    leadership: Arc<LeaderService<R>>,
     admission: Arc<Admission>,
     state_hashes: Arc<StateHashes>,
     report_cache: ReportCache<R>,
@@ -41,6 +43,7 @@ impl<R: Runtime> HealthMonitor<R> {
         ctx: &Arc<NodeContext<R>>,
         lifecycle: &Arc<Lifecycle<R>>,
         bootstrap: &Arc<Bootstrap<R>>,
+        leadership: &Arc<LeaderService<R>>,
         admission: &Arc<Admission>,
         state_hashes: &Arc<StateHashes>,
     ) -> Arc<Self> {
@@ -48,6 +51,7 @@ impl<R: Runtime> HealthMonitor<R> {
             ctx: ctx.clone(),
             lifecycle: lifecycle.clone(),
             bootstrap: bootstrap.clone(),
+            leadership: leadership.clone(),
             admission: admission.clone(),
             state_hashes: state_hashes.clone(),
             report_cache: ReportCache::default(),

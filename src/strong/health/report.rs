@@ -100,6 +100,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let is_leaderless =
             self.ctx.warnings.message(crate::why::warnings::WarningKind::NoLeader).is_some();
         let status = self.status();
+        let apply_lag = self.ctx.apply_lag();
         let report = Report {
             date_ms: wall_clock_ms::<R>(),
             up_ms: self.ctx.stats.now_us() / 1_000,
@@ -120,6 +121,12 @@ impl<R: Runtime> HealthMonitor<R> {
             in_flight_max: self.ctx.config.in_flight_max as u64,
             round_trip_max_us: micros(round_trip_max(&self.ctx.config)),
             troubles: warnings.map(|(cause, text)| MemberWarning { cause, text }).collect(),
+            apply_delay_us: micros(apply_lag.delay),
+            apply_running_us: micros(apply_lag.running_for),
+            write_delay_us: micros(apply_lag.write_delay),
+            readiness: self.ready(),
+            preferred_leader: self.leadership.preferred_leader(),
+            replaying: self.ctx.stats.replaying_peers.current(self.ctx.stats.now_us()),
             ..Report::from_status(status)
         };
         report.with_peers(rtts, self.ctx.stats.peer_stop_reasons())

@@ -26,6 +26,7 @@ use super::{
     apply_progress::ApplyProgress,
     flight_recorder::{EntrySpan, EntryStep, FlightRecorder},
     lag::LagTracker,
+    replay::ReplayingPeers,
 };
 use crate::{
     error_code::{CodedError, ErrorCode},
@@ -82,6 +83,7 @@ pub(crate) struct NodeStats<R: Runtime> {
     disk_free_bytes: AtomicU64,
     pub(in crate::strong) flight_recorder: FlightRecorder,
     pub(in crate::strong) lag: LagTracker,
+    pub(in crate::strong) replaying_peers: ReplayingPeers,
     pub(in crate::strong) apply_progress: ApplyProgress,
 }
 
@@ -141,6 +143,7 @@ impl<R: Runtime> NodeStats<R> {
             disk_free_bytes: AtomicU64::new(DISK_FREE_UNKNOWN),
             flight_recorder: FlightRecorder::default(),
             lag: LagTracker::default(),
+            replaying_peers: ReplayingPeers::default(),
             apply_progress: ApplyProgress::default(),
         }
     }

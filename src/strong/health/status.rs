@@ -22,6 +22,7 @@ use crate::{
     runtime::Runtime,
     status::strong::{Role, Status},
     strong::{
+        context::cluster_view::Leader,
         leader::liveness::last_quorum_ack,
         raft::{
             errors,
@@ -32,6 +33,17 @@ use crate::{
 };
 
 impl<R: Runtime> HealthMonitor<R> {
+    /// Returns [`Status::apply_lag`].
+    fn members_apply_lag(&self) -> BTreeMap<u64, u64> {
+        if !matches!(self.ctx.leader(), Leader::Local) {
+            return BTreeMap::new();
+        }
+        let lag = self.ctx.apply_lag();
+        let peers = lag.peers.iter().filter(|(_, peer)| peer.is_current);
+        let peers = peers.map(|(node, peer)| (*node, peer.entries));
+        peers.chain([(self.ctx.identity.node, lag.entries)]).collect()
+    }
+
     /// Returns this node's status.
     pub(crate) fn status(&self) -> Status {
         let summary = self.ctx.state.with_summary(|state| {
@@ -41,6 +53,7 @@ impl<R: Runtime> HealthMonitor<R> {
             self.ctx.warnings.messages().into_iter().chain(self.ctx.transport.warnings());
         let warnings = warnings.collect();
         let read_replicas = self.ctx.read_replica_ids();
+        let apply_lag = self.members_apply_lag();
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -72,6 +85,7 @@ impl<R: Runtime> HealthMonitor<R> {
             voters,
             learners,
             readers: read_replicas,
+            apply_lag,
             lag: replication
                 .filter(|(node, _)| **node != self.ctx.identity.node)
                 // The lag is unknown until a member has responded to this leader.

@@ -256,6 +256,16 @@ impl<R: Runtime> Strong<R> {
                 }
                 rpc::reply(id, &Ok(()))
             }
+            PeerRpc::Replaying { from, entries_left } => {
+                if self.ctx.membership().get_node(&from).is_some() {
+                    self.ctx.stats.replaying_peers.record(
+                        from,
+                        entries_left,
+                        self.ctx.stats.now_us(),
+                    );
+                }
+                rpc::reply(id, &Ok(()))
+            }
             PeerRpc::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
             PeerRpc::SchemaSummary => rpc::reply(id, &self.consistency.state_schema().await),
             PeerRpc::ChangeBackfill { last_position: upto } => {

@@ -88,6 +88,7 @@ pub(super) enum OperatorRpc {
 /// identify the sender as a node, expose internal state or speak for a cluster.
 pub(super) enum PeerRpc {
     Ping { from: u64 },
+    Replaying { from: u64, entries_left: u64 },
     Schemas,
     SchemaSummary,
     ChangeBackfill { last_position: u64 },
@@ -164,6 +165,9 @@ impl StrongRequest {
             Wire::Trace(id, entry) => Self::Diagnostic(DiagnosticRpc::Trace(id, entry)),
             Wire::TraceAll(id) => Self::Diagnostic(DiagnosticRpc::TraceAll(id)),
             Wire::Ping(from) => Self::Peer(PeerRpc::Ping { from }),
+            Wire::Replaying { node, entries_left } => {
+                Self::Peer(PeerRpc::Replaying { from: node, entries_left })
+            }
             Wire::Schemas => Self::Peer(PeerRpc::Schemas),
             Wire::SchemaSummary => Self::Peer(PeerRpc::SchemaSummary),
             Wire::ChangeBackfill { upto } => {

@@ -99,6 +99,7 @@ fn status_is_compatible_with_all_versions() {
         restoring: Some(24),
         time: Some(Time::from_millis(25)),
         readers: [26].into(),
+        apply_lag: [(27, 28)].into(),
     };
     type Id = Option<(u64, u64)>;
     type Members = Vec<(u64, (&'static str, u64))>;
@@ -125,6 +126,7 @@ fn status_is_compatible_with_all_versions() {
             row(5, Some(24_u8), None),
             row(8, Some(25_u64), None),
             row(11, vec![26_u64], vec![]),
+            row(13, vec![(27_u64, 28_u64)], vec![]),
         ],
     );
 }

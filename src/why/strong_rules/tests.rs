@@ -36,6 +36,7 @@ fn report(id: u64) -> Report {
         learners: BTreeMap::new(),
         readers: [].into(),
         lag: if id == 1 { BTreeMap::from([(2, 0), (3, 1)]) } else { BTreeMap::new() },
+        apply_lag: [].into(),
         quorum_ack_age_ms: (id == 1).then_some(40),
         sessions: 3,
         idempotency_keys: 0,
@@ -116,6 +117,30 @@ fn top_finding(reports: &[Report], unreachable: &[(u64, UnreachableMember)]) -> 
 fn healthy_cluster_has_no_findings() {
     assert_eq!(causes(&healthy(), &[]), []);
     assert_eq!(why(&healthy(), &[]).leader(), Some(1));
+}
+
+#[test]
+fn failing_check_or_waiting_write_is_never_healthy() {
+    let symptoms: [fn(&mut Report); 4] = [
+        |report| report.readiness = report.readiness.clone().with_check("new", Some("no".into())),
+        |report| report.write_delay_us = 3_000_000,
+        |report| report.seconds[59].commit_p99_us = Some(3_000_000),
+        |report| report.seconds.fill(StatsSample { failed: 1, ..StatsSample::default() }),
+    ];
+    for add_symptom in symptoms {
+        let mut reports = healthy();
+        add_symptom(&mut reports[0]);
+        assert_eq!(causes(&reports, &[]), [Cause::Unexplained]);
+    }
+}
+
+#[test]
+fn advice_for_slow_preferred_leader_mentions_the_preference() {
+    let mut reports = healthy();
+    reports[0].log_waits_us = 2_000_000;
+    assert!(!top_finding(&reports, &[]).next.contains("prefer_leader"));
+    reports[1].preferred_leader = Some(1);
+    assert!(top_finding(&reports, &[]).next.contains("prefer_leader"));
 }
 
 #[test]

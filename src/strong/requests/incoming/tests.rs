@@ -66,6 +66,7 @@ fn required_access_of_requests_sent_as_status() {
         (READ, StatusRequest::Changes { from: 1 }),
         (READ, StatusRequest::ChangesFromPeers { from: 1 }),
         (MEMBER, StatusRequest::Ping(1)),
+        (MEMBER, StatusRequest::Replaying { node: 1, entries_left: 2 }),
         (MEMBER, StatusRequest::Schemas),
         (MEMBER, StatusRequest::SchemaSummary),
         (MEMBER, StatusRequest::ChangeBackfill { upto: 9 }),

@@ -1,0 +1,78 @@
+//! Tells the other members that this node is replaying its log at startup.
+//!
+//! A node accepts no connections until it has applied the entries that it knows to be committed. To
+//! its peers, that looks like a hung process, but a restart would only start the replay again.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::{join, join_all};
+
+use crate::{
+    compat::protocol_version::REQUEST_HEADER,
+    encoding::codec,
+    runtime::{Runtime, sync::Mutex},
+    strong::{
+        StateMachineStore,
+        tasks::{TaskGuard, spawn_scoped},
+    },
+    transport::{Kind, Lane, Message, Peer, Transport, rpc::StatusRequest},
+};
+
+const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a notice stays valid, in microseconds.
+const NOTICE_TTL_US: u64 = 4_000_000;
+
+/// Each peer's last notice: the entries left, and this node's uptime when the notice arrived.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct ReplayingPeers(Mutex<BTreeMap<u64, (u64, u64)>>);
+
+impl ReplayingPeers {
+    pub(in crate::strong) fn record(&self, node_id: u64, entries_left: u64, now_us: u64) {
+        self.0.lock().insert(node_id, (entries_left, now_us));
+    }
+
+    /// Returns the number of entries left for each peer that is still replaying.
+    pub(super) fn current(&self, now_us: u64) -> BTreeMap<u64, u64> {
+        let mut notices = self.0.lock();
+        notices.retain(|_, (_, at_us)| now_us.saturating_sub(*at_us) < NOTICE_TTL_US);
+        notices.iter().map(|(node, (entries_left, _))| (*node, *entries_left)).collect()
+    }
+}
+
+/// Reports the replay's progress to the other members, until the guard is dropped.
+pub(crate) fn announce_replay<R: Runtime>(
+    node: u64,
+    store: &StateMachineStore<R>,
+    transport: Arc<dyn Transport>,
+) -> TaskGuard {
+    let committed = store.log.state().committed.map_or(0, |id| id.index);
+    // The task may briefly outlive a failed startup, and must not keep the table files open.
+    let state = Arc::downgrade(&store.state);
+    let progress = move || {
+        let state = state.upgrade()?;
+        state.with_summary(|state| (state.applied(), state.membership().clone())).ok()
+    };
+    spawn_scoped::<R>(async move {
+        R::sleep(NOTICE_INTERVAL).await;
+        tracing::info!(committed, "replaying the log; requests are served once it is applied");
+        while let Some((applied, membership)) = progress() {
+            let entries_left = committed.saturating_sub(applied.map_or(0, |id| id.index));
+            let body = codec::encode(&StatusRequest::Replaying { node, entries_left }).into();
+            let notice = Message { kind: Kind::Status, request: REQUEST_HEADER, body };
+            // Omit the disk ID, so that Raft does not reuse a connection from before startup ended.
+            let peers: Vec<Peer> = membership
+                .nodes()
+                .filter(|(id, _)| **id != node)
+                .map(|(id, member)| Peer { addr: member.addr.clone(), node: Some(*id), disk: None })
+                .collect();
+            // Older builds reject the notice, which is harmless.
+            let calls = join_all(
+                peers
+                    .iter()
+                    .map(|to| transport.call(to, Lane::Client, notice.clone(), NOTICE_INTERVAL)),
+            );
+            join(calls, R::sleep(NOTICE_INTERVAL)).await;
+        }
+    })
+}

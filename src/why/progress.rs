@@ -1,0 +1,119 @@
+//! Diagnostic rules for members that are running but not keeping up, in strong mode.
+
+use std::time::Duration;
+
+use super::{
+    advice,
+    finding::Finding,
+    view::{ClusterView, finding, format_micros},
+};
+use crate::status::{
+    cause::Cause,
+    health::{APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER},
+    report::Report,
+};
+
+/// The write latency at which a cluster is not healthy, in microseconds.
+const SLOW_WRITE_US: u64 = 2_000_000;
+
+/// The number of one-second samples in which a slow or failed write still counts.
+const RECENT_SECONDS: usize = 3;
+
+/// Finds members whose `apply` is blocked, or is seconds behind the committed log.
+pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
+    let applied = |report: &Report| report.status.applied.map_or(0, |id| id.index);
+    let findings = view.reports.iter().filter_map(|report| {
+        let id = report.status.id;
+        let running_for = Duration::from_micros(report.apply_running_us);
+        let delay = Duration::from_micros(report.apply_delay_us);
+        let (cause, summary) = if running_for >= APPLY_BLOCKED_AFTER {
+            let seconds = running_for.as_secs();
+            (
+                Cause::ApplyBlocked,
+                format!("Node {id} has been in one `apply` call for {seconds} s."),
+            )
+        } else if delay >= APPLY_BACKLOG_AFTER {
+            let seconds = delay.as_secs();
+            (Cause::ApplyBacklog, format!("Node {id} is {seconds} s behind in applying the log."))
+        } else {
+            return None;
+        };
+        let committed = report.status.committed.map_or(0, |id| id.index);
+        let mut evidence = vec![format!(
+            "node {id} has applied {} of {committed} committed entries",
+            applied(report)
+        )];
+        let furthest = view.reports.iter().max_by_key(|other| applied(other))?;
+        evidence.push(if applied(furthest) > applied(report) {
+            format!("node {} has applied {}", furthest.status.id, applied(furthest))
+        } else {
+            "no reachable member has applied more".into()
+        });
+        if view.leader_id == Some(id) {
+            evidence.push(format!("node {id} is the leader, so all writes wait for it"));
+        }
+        Some(finding(
+            cause,
+            summary,
+            evidence,
+            &advice_for_slow_node(view, id, advice::for_cause(cause)),
+        ))
+    });
+    findings.collect()
+}
+
+/// Extends `advice` if `prefer_leader` would move leadership back to the slow node `id`.
+pub(super) fn advice_for_slow_node(view: &ClusterView<'_>, id: u64, advice: &str) -> String {
+    if view.reports.iter().all(|report| report.preferred_leader != Some(id)) {
+        return advice.to_owned();
+    }
+    format!(
+        "{advice} Node {id} is the preferred leader, so leadership returns to it after a transfer. \
+         To prevent that, change `prefer_leader` on every member."
+    )
+}
+
+/// Finds members that do not respond because they are still replaying their log.
+pub(super) fn replaying(view: &ClusterView<'_>) -> Vec<Finding> {
+    let findings = view.unreachable.keys().filter_map(|id| {
+        let entries_left = view.replay_entries_left(*id)?;
+        Some(finding(
+            Cause::ApplyBacklog,
+            format!("Node {id} is starting, and is still replaying its log."),
+            vec![format!("log entries left to apply: {entries_left}")],
+            "Wait, because a restart would start the replay again. If the number of entries does \
+             not shrink, take a stack dump to see what `apply` is waiting for.",
+        ))
+    });
+    findings.collect()
+}
+
+/// The fallback for symptoms that no rule explains: failing health checks and waiting writes.
+pub(super) fn unexplained(view: &ClusterView<'_>) -> Vec<Finding> {
+    let findings = view.reports.iter().filter_map(|report| {
+        let id = report.status.id;
+        let checks = report.readiness.checks.iter();
+        let problems: Vec<String> = checks.filter_map(|check| check.problem.clone()).collect();
+        let (summary, evidence) = if problems.is_empty() {
+            (format!("Writes on node {id} are slow or failing."), vec![write_problem(report)?])
+        } else {
+            (format!("Node {id} is not ready."), problems)
+        };
+        Some(finding(Cause::Unexplained, summary, evidence, advice::for_cause(Cause::Unexplained)))
+    });
+    findings.collect()
+}
+
+/// Describes how writes are waiting or timing out on a member, if they are.
+fn write_problem(report: &Report) -> Option<String> {
+    let recent = || report.recent_samples(RECENT_SECONDS);
+    let latencies = recent().filter_map(|sample| sample.commit_p99_us);
+    let worst_us = latencies.fold(report.write_delay_us, u64::max);
+    if worst_us >= SLOW_WRITE_US {
+        return Some(format!("a write has waited for {}", format_micros(worst_us)));
+    }
+    // Callers with short deadlines give up before their writes count as slow.
+    let only_failures =
+        recent().any(|sample| sample.failed > 0) && recent().all(|sample| sample.commands == 0);
+    only_failures.then(|| format!("every write in the last {RECENT_SECONDS} s has failed"))
+}
