@@ -75,6 +75,16 @@ impl NodeRuntime {
         Box::pin(async { drop(task.await) })
     }
 
+    /// Runs `log` on a thread that neither the node's tasks nor process exit wait for. It inherits
+    /// the caller's tracing subscriber.
+    pub(crate) fn spawn_log(&self, log: fn()) -> BoxFuture<'static, ()> {
+        let dispatch = tracing::dispatcher::get_default(Clone::clone);
+        let task = self
+            .runtime()
+            .spawn_blocking(move || tracing::dispatcher::with_default(&dispatch, log));
+        Box::pin(async { drop(task.await) })
+    }
+
     fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime().block_on(work)
     }

@@ -18,12 +18,15 @@ use crate::{
     error::{Error, StartError},
     executor::NodeRuntime,
     handle::backend::Backend,
-    runtime::{BoxFuture, Instant, Runtime, TokioRuntime, sync::Mutex},
+    runtime::{BoxFuture, Instant, Runtime, Stopwatch, TokioRuntime, sync::Mutex},
     status::health::DISK_STALL_TIMEOUT,
     storage::{Backup, Disk, LogStore},
     transfer::backup::Progress,
     transport::{audit, rpc::AdminRequest},
 };
+
+/// How long shutdown waits for its last log message to be written.
+const LOG_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often shutdown checks for a stalled disk.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -124,12 +127,13 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
             Some(threads) => threads.spawn(work),
             None => work,
         };
+        let started = Stopwatch::start();
+        let timeout = SHUTDOWN_POLL_INTERVAL * SHUTDOWN_POLLS_MAX;
         for _ in 0..SHUTDOWN_POLLS_MAX {
             let tick = match &self.threads {
-                // Use real time, because a test may have paused the caller's clock.
-                Some(_) => Box::pin(async {
-                    drop(TokioRuntime::blocking(|| park_timeout(SHUTDOWN_POLL_INTERVAL)).await);
-                }),
+                // On a busy machine, each poll takes longer than its interval.
+                Some(_) if started.elapsed_secs() >= timeout.as_secs_f64() => break,
+                Some(_) => real_sleep(SHUTDOWN_POLL_INTERVAL),
                 None => self.control.sleep(SHUTDOWN_POLL_INTERVAL),
             };
             if let Either::Left(_) = select(&mut work, tick).await {
@@ -140,11 +144,13 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
             }
         }
         self.control.close();
-        tracing::warn!(
-            "shutdown timed out waiting for a stalled disk or slow application code. No \
-             acknowledged write is lost. The data directory stays locked until the pending work \
-             finishes or the process exits"
-        );
+        match &self.threads {
+            // The application's log writer may be what is blocked.
+            Some(threads) => drop(
+                select(threads.spawn_log(warn_shutdown_timed_out), real_sleep(LOG_TIMEOUT)).await,
+            ),
+            None => warn_shutdown_timed_out(),
+        }
     }
 
     /// Executes an admin operation for the local application, and records it in the audit log.
@@ -171,4 +177,17 @@ impl<C: NodeControl + ?Sized, H> Drop for RunningNode<C, H> {
     fn drop(&mut self) {
         self.control.close();
     }
+}
+
+/// Sleeps in real time, because a test may have paused the caller's clock.
+fn real_sleep(time: Duration) -> BoxFuture<'static, ()> {
+    Box::pin(async move { drop(TokioRuntime::blocking(move || park_timeout(time)).await) })
+}
+
+fn warn_shutdown_timed_out() {
+    tracing::warn!(
+        "shutdown timed out waiting for a stalled disk or slow application code. No \
+         acknowledged write is lost. The data directory stays locked until the pending work \
+         finishes or the process exits"
+    );
 }

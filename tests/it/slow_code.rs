@@ -1,7 +1,10 @@
 //! Tests state machines whose `apply`, `query` or `tick` takes longer than the election timeout.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -9,6 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use sixbells::{At, Client, ClientConfig, Node, StateMachine, Table, Time, why::Cause};
 use tempfile::TempDir;
+use tracing::instrument::WithSubscriber;
 
 use crate::cluster::{eventually, free_ports, with_retries};
 
@@ -200,4 +204,70 @@ async fn slow_tick_warning_names_tick() {
     let slow = || node.status().warnings.into_iter().find(|warning| warning.contains("took"));
     eventually("the node warns", || slow().is_some()).await;
     assert!(slow().unwrap().starts_with("`tick` took"), "{}", node.status());
+}
+
+/// A state machine whose `apply` blocks on each node that has run the query `true`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Gated {
+    /// With a table, shutdown waits for the state lock.
+    rows: Table<u64, ()>,
+    #[serde(skip)]
+    is_gated: Arc<AtomicBool>,
+}
+
+static IS_GATE_OPEN: AtomicBool = AtomicBool::new(false);
+
+/// Blocks until the gate is open. Opens it after a minute, so that a failing test ends.
+fn wait_at_gate() {
+    for _ in (0..600).take_while(|_| !IS_GATE_OPEN.load(Ordering::Relaxed)) {
+        block_thread(100);
+    }
+    IS_GATE_OPEN.store(true, Ordering::Relaxed);
+}
+
+impl StateMachine for Gated {
+    type Command = u64;
+    type Response = ();
+    type Query = bool;
+    type Answer = ();
+
+    fn apply(&mut self, key: u64) {
+        if self.is_gated.load(Ordering::Relaxed) {
+            wait_at_gate();
+        }
+        self.rows.insert(key, ());
+    }
+
+    fn query(&self, is_gated: bool) {
+        self.is_gated.store(is_gated, Ordering::Relaxed);
+    }
+}
+
+/// Unlike a simulated cost, a real call holds the state lock and a worker thread.
+#[tokio::test]
+#[ignore = "slow: run by .ci/run"]
+async fn blocked_leader_steps_down_and_shuts_down_despite_blocked_log() {
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        let builder = Node::<Gated>::builder(id).peers((1..).zip(addrs.iter().cloned()));
+        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
+    }
+    with_retries(async || nodes[0].handle().write(1).await).await;
+    let leader = with_retries(async || {
+        let leader =
+            nodes.iter().position(|node| node.status().leads_a_quorum(Duration::from_secs(1)));
+        leader.ok_or(sixbells::Error::NotLeader { leader: None })
+    })
+    .await;
+    let blocked = nodes.remove(leader);
+    blocked.snapshot().await.unwrap();
+    blocked.handle().read_local(true).await.unwrap();
+    with_retries(async || nodes[0].handle().write(2).await).await;
+    let blocked_log = tracing_subscriber::fmt().with_writer(|| {
+        wait_at_gate();
+        std::io::sink()
+    });
+    blocked.shutdown().with_subscriber(blocked_log.finish()).await;
+    assert!(!IS_GATE_OPEN.swap(true, Ordering::Relaxed), "the write or the shutdown waited");
 }
