@@ -79,6 +79,25 @@ async fn slow_command_or_query_causes_no_election() {
     assert!(found.is_some_and(|found| found.summary.contains("took")), "{why}");
 }
 
+#[tokio::test]
+async fn query_that_waits_for_slow_apply_is_not_reported() {
+    let dir = TempDir::new().unwrap();
+    let builder = Node::<Slow>::builder(1).peers([(1, "127.0.0.1:0")]);
+    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    let handle = node.handle();
+    with_retries(async || handle.write(Command::Add).await).await;
+    let before = handle.read_local(0).await;
+    let read = async {
+        // The query takes a moment, so that its warning would replace the one about `apply`.
+        while handle.read_local(10).await == before {
+            block_thread(10);
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::join!(handle.write(Command::Rebuild { ms: 500 }), read).0.unwrap();
+    assert!(!node.status().to_string().contains("`query` took"), "{}", node.status());
+}
+
 /// A state machine with slow queries that return how many queries have started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Scans;

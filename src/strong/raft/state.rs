@@ -440,9 +440,15 @@ impl<R: Runtime> SharedState<R> {
         })
     }
 
-    /// Runs an encoded query on the local state, and returns the encoded result.
-    pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, Error> {
-        let result = catch_panic(|| self.try_with_applier(|_, applier| applier.query(query)));
+    /// Runs an encoded query on the local state, and returns the encoded result. Calls `on_start`
+    /// after any wait for the state lock.
+    pub(crate) fn query(&self, query: &[u8], on_start: impl FnOnce()) -> Result<Bytes, Error> {
+        let result = catch_panic(|| {
+            self.try_with_applier(|_, applier| {
+                on_start();
+                applier.query(query)
+            })
+        });
         let result = result.map_err(Error::invalid)??;
         result.map_err(|e| Error::refused(ErrorCode::Unreadable, format!("not a query: {e}")))
     }

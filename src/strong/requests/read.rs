@@ -262,10 +262,11 @@ impl<R: Runtime> ReadService<R> {
 
     /// Like [`run_query`](Self::run_query), but also returns the end time, to save a clock read.
     fn run_query_timed(&self, query: &[u8]) -> (Result<Bytes, Error>, R::Instant) {
-        let started = R::Instant::now();
-        let result = self.ctx.state.query(query);
+        // Exclude the wait for the state lock, or a slow `apply` would be blamed on the query.
+        let mut started = None;
+        let result = self.ctx.state.query(query, || started = Some(R::Instant::now()));
         let ended = R::Instant::now();
-        let elapsed = ended - started;
+        let elapsed = ended - started.unwrap_or(ended);
         if elapsed >= slow_code::SLOW_CALL_THRESHOLD {
             slow_code::report_query(&self.ctx.warnings, query, elapsed);
         }
