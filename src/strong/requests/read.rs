@@ -25,7 +25,6 @@ use bytes::Bytes;
 use openraft::async_runtime::Instant;
 
 use super::{
-    propose::timeout_not_proposed,
     read_barrier::ReadBarrier,
     staleness::{ClockPair, StalenessBound},
 };
@@ -35,7 +34,7 @@ use crate::{
         pending::{self, AdmittedRequest},
     },
     encoding::payload::Payload,
-    error::Error,
+    error::{Error, overloaded},
     executor::watchdog::SlowQueryPermit,
     handle::backend::{Aged, encode_query},
     runtime::{Runtime, spawn, yield_now},
@@ -178,7 +177,7 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<(Bytes, Option<Duration>), Error> {
         let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
-        let _permit = permit.map_err(|_elapsed| super::propose::timeout_not_proposed())?;
+        let _permit = permit.map_err(|_elapsed| query_expired())?;
         self.admission.validate_query(query, self.ctx.state.version())?;
         self.stale_read_with_age(query).map(|aged| (aged.answer, aged.age))
     }
@@ -299,7 +298,7 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Message {
         let Ok(_permit) = R::timeout_at(deadline, self.ctx.state.query_permit()).await else {
-            return rpc::reply::<()>(id, &Err(timeout_not_proposed()));
+            return rpc::reply::<()>(id, &Err(query_expired()));
         };
         let valid = self.admission.validate_query(query, self.ctx.state.version());
         rpc::reply(id, &valid.and_then(|()| self.stale_read(query)))
@@ -341,11 +340,8 @@ impl<R: Runtime> ReadService<R> {
                 self.spawn_query(caller, query);
                 continue;
             }
-            let can_run = if now < caller.deadline {
-                barrier_result.clone()
-            } else {
-                Err(timeout_not_proposed())
-            };
+            let can_run =
+                if now < caller.deadline { barrier_result.clone() } else { Err(query_expired()) };
             let result;
             (result, now) = match can_run {
                 Ok(()) => self.run_query_timed(&query),
@@ -380,10 +376,15 @@ impl<R: Runtime> ReadService<R> {
                 let _permit = reads.admission.admit(query.len())?;
                 let _query_permit = R::timeout_at(deadline, reads.ctx.state.query_permit())
                     .await
-                    .map_err(|_elapsed| timeout_not_proposed())?;
+                    .map_err(|_elapsed| query_expired())?;
                 reads.run_query(&query)
             };
             respond(rpc::reply(id, &result.await));
         });
     }
+}
+
+/// The error for a caller whose deadline passed before its query could run.
+fn query_expired() -> Error {
+    overloaded("expired", "the deadline passed before the query could run")
 }
