@@ -131,9 +131,9 @@ impl<R: Runtime> MembershipService<R> {
             AdminRequest::Add { node, addr } => {
                 if self.add_learner((node, &addr), JoinRole::Voter, precondition, deadline).await? {
                     let voters = ChangeMembers::AddVoterIds([node].into());
-                    self.change_membership(voters, true, precondition, deadline)
-                        .await
-                        .map_err(|e| precondition.promotion_error(e, node))?;
+                    self.change_membership(voters, true, precondition, deadline).await.map_err(
+                        |e| precondition.promotion_error(e, node, self.ctx.is_voter(node)),
+                    )?;
                 }
                 Ok(())
             }
@@ -213,7 +213,7 @@ impl<R: Runtime> MembershipService<R> {
                     deadline,
                 )
                 .await
-                .map_err(|e| precondition.promotion_error(e, node))
+                .map_err(|e| precondition.promotion_error(e, node, self.ctx.is_voter(node)))
             }
             AdminRequest::TransferLeadership { to } => {
                 self.leadership.transfer_leader(to, step_deadline).await

@@ -60,14 +60,21 @@ impl MembershipPrecondition {
 
     /// Makes an error indefinite when a conditional operation has added `node` as a learner but
     /// failed to promote it. A definite error would wrongly claim that nothing changed.
-    pub(super) fn promotion_error(&self, error: Error, node: u64) -> Error {
-        if error.is_definite() && !self.is_unconditional() {
+    /// `is_voter` is whether the node was promoted anyway, for example by a concurrent operation.
+    pub(super) fn promotion_error(&self, error: Error, node: u64, is_voter: bool) -> Error {
+        if !error.is_definite() || self.is_unconditional() {
+            return error;
+        }
+        if is_voter {
+            Error::Unknown(format!(
+                "node {node} is now a voter, but this membership change did not complete: {}",
+                error.to_coded()
+            ))
+        } else {
             Error::Unknown(format!(
                 "node {node} has caught up, but has not been promoted to voter: {}",
                 error.to_coded()
             ))
-        } else {
-            error
         }
     }
 }
@@ -88,6 +95,14 @@ mod tests {
             assert!(allows(replace(), current), "{current:?}");
         }
         assert!(allows(AdminRequest::Remove { node: 3 }, &[1, 2]));
+    }
+
+    #[test]
+    fn loser_of_a_race_is_told_that_the_node_is_a_voter() {
+        let precondition = MembershipPrecondition(Some(Default::default()));
+        let error = precondition.check([1, 2, 4].into_iter()).unwrap_err();
+        let text = |is_voter| precondition.promotion_error(error.clone(), 4, is_voter).to_string();
+        assert!(text(true).contains("is now a voter") && text(false).contains("not been promoted"));
     }
 
     #[test]
