@@ -65,6 +65,9 @@ const ADMIN_OP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const LEADER_LOOKUP_ATTEMPTS: usize = 20;
 const LEADER_LOOKUP_DELAY: Duration = Duration::from_millis(300);
 
+/// How long to wait for an election while the reported leader is unreachable.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The number of retries of a read-only request, and the delay before each. The delay is needed
 /// because the transport does not reconnect immediately after a failure.
 const QUERY_RETRIES: usize = 2;
@@ -322,12 +325,22 @@ impl AdminClient {
     /// Finds the leader and sends it an admin operation, retrying while leadership changes.
     async fn send_to_leader(&self, op: &AdminRequest) -> Result<(), Error> {
         let mut last_error = Error::Unavailable("no member can be reached".into());
+        let failover_deadline = Instant::now() + FAILOVER_TIMEOUT;
         for _ in 0..LEADER_LOOKUP_ATTEMPTS {
             match self.find_leader().await {
-                Ok(addr) => match self.send_op(&addr, op).await {
-                    Err(error @ Error::NotLeader { .. }) => last_error = error,
-                    result => return result,
-                },
+                Ok(addr) => {
+                    let reply = self.call_op(&addr, op).await;
+                    // The members name a dead leader until they have elected a new one.
+                    let may_be_failover = reply.as_ref().is_err_and(|error| !error.was_sent())
+                        && Instant::now() < failover_deadline;
+                    match op_result(reply) {
+                        Err(error @ Error::NotLeader { .. }) => last_error = error,
+                        Err(error) if may_be_failover && error.refusal().is_none() => {
+                            last_error = error
+                        }
+                        result => return result,
+                    }
+                }
                 Err(error @ Error::Refused(_)) => {
                     // The cluster may be in eventual mode, where any member accepts the operation.
                     return match self.find_eventual_node().await {
@@ -368,6 +381,11 @@ impl AdminClient {
 
     /// Sends an admin operation to the node at `addr`, without retrying.
     async fn send_op(&self, addr: &str, op: &AdminRequest) -> Result<(), Error> {
+        op_result(self.call_op(addr, op).await)
+    }
+
+    /// Like [`send_op`](Self::send_op), but returns the raw reply or transport error.
+    async fn call_op(&self, addr: &str, op: &AdminRequest) -> Result<Message, RpcError> {
         // A snapshot does not depend on the membership, so it needs no precondition.
         let op = match self.expected_members.clone().filter(|_| *op != AdminRequest::Snapshot) {
             Some(members) => &AdminRequest::IfMembers { members, op: Box::new(op.clone()) },
@@ -376,21 +394,7 @@ impl AdminClient {
         // An admin operation has no request ID (0), and is sent regardless of the cluster ID (0).
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         let to = peer_at(addr);
-        let rpc_error = match self
-            .transport
-            .call_explained(0, &to, Lane::Client, message, ADMIN_OP_TIMEOUT)
-            .await
-        {
-            Ok(reply) => return rpc::read_reply(&reply),
-            Err(rpc_error) => rpc_error,
-        };
-        let text = rpc_error.error.to_string();
-        Err(match rpc_error.error {
-            CallError::NotSent { .. } => {
-                Error::from_coded(Error::Unavailable, rpc_error.reason().fact.because(text))
-            }
-            CallError::Lost { .. } => Error::Unknown(text),
-        })
+        self.transport.call_explained(0, &to, Lane::Client, message, ADMIN_OP_TIMEOUT).await
     }
 
     /// Returns the leader's address. The report with the highest term wins, and within a term, the
@@ -489,6 +493,21 @@ fn more_informative<T>(
 /// Returns a peer that matches any node at `addr`.
 fn peer_at(addr: &str) -> Peer {
     Peer { addr: addr.to_owned(), node: None, disk: None }
+}
+
+/// Decodes the reply to an admin operation. A transport error is definite only if nothing was sent.
+fn op_result(reply: Result<Message, RpcError>) -> Result<(), Error> {
+    let rpc_error = match reply {
+        Ok(reply) => return rpc::read_reply(&reply),
+        Err(rpc_error) => rpc_error,
+    };
+    let text = rpc_error.error.to_string();
+    Err(match rpc_error.error {
+        CallError::NotSent { .. } => {
+            Error::from_coded(Error::Unavailable, rpc_error.reason().fact.because(text))
+        }
+        CallError::Lost { .. } => Error::Unknown(text),
+    })
 }
 
 #[cfg(test)]

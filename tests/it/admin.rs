@@ -208,3 +208,19 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     );
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn admin_operation_waits_for_failover() {
+    let dir = TempDir::new().unwrap();
+    let mut nodes = start(&dir, 3).await;
+    let mut leader = None;
+    eventually("a leader", || {
+        leader = nodes[0].node.status().leader;
+        leader.is_some()
+    })
+    .await;
+    nodes.retain(|server| Some(server.node.status().id) != leader);
+    let admin = AdminClient::connect(nodes.iter().map(|server| &server.addr), "").unwrap();
+    // Node 9 was never a member, so this only has to reach a leader.
+    admin.remove(9).await.unwrap();
+}
