@@ -31,9 +31,13 @@
 )]
 
 mod bank;
+mod log_writer;
 mod web;
 
-use std::{collections::BTreeMap, env, fs, future::pending, io::IsTerminal, time::Duration};
+use std::{
+    collections::BTreeMap, env, fs, future::pending, io::IsTerminal, process::ExitCode,
+    time::Duration,
+};
 
 use anyhow::{Context, bail, ensure};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -45,13 +49,26 @@ use tokio::{
 };
 use tracing_subscriber::{filter::Targets, layer::SubscriberExt, util::SubscriberInitExt};
 
-use self::bank::{Answer, Bank, Command, Query};
+use self::{
+    bank::{Answer, Bank, Command, Query},
+    log_writer::LogWriter,
+};
 
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> ExitCode {
+    let log = LogWriter::start();
+    let result = run(log.clone()).await;
+    let code = if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    log.finish(result.err());
+    code
+}
+
+async fn run(log: LogWriter) -> anyhow::Result<()> {
     let filter = env_var("SIXBELLS_LOG")?.unwrap_or_else(|| "info,openraft=off".into());
     let filter: Targets = filter.parse().context("SIXBELLS_LOG")?;
-    let log_layer = tracing_subscriber::fmt::layer().with_ansi(std::io::stdout().is_terminal());
+    let log_layer = tracing_subscriber::fmt::layer()
+        .with_writer(move || log.clone())
+        .with_ansi(std::io::stdout().is_terminal());
     tracing_subscriber::registry().with(log_layer).with(filter).init();
     // Install the recorder before starting the node, so that it receives the node's metrics.
     let metrics = PrometheusBuilder::new().install_recorder()?;
