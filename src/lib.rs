@@ -73,11 +73,11 @@
 //! | Accept writes during a partition | [`Builder::start_eventual`], [`EventualNode`] |
 //! | Test with deterministic simulation | `sim::Test` in the `sixbells-jepsen` crate |
 //!
-//! The manual is in the repository. Start with `docs/tutorial.md`.
+//! The package includes a manual. Start with [`docs/tutorial.md`].
 //!
 //! # Guarantees
 //!
-//! These apply to strong mode, the default. `docs/consistency.md` compares the two modes.
+//! These apply to strong mode, the default. [`docs/consistency.md`] compares the two modes.
 //!
 //! - **Durability.** An acknowledged write has been fsynced on a majority of the voters.
 //! - **Linearizability.** A [`read`](Handle::read) reflects every write that was acknowledged
@@ -96,8 +96,15 @@
 //! # Cargo features
 //!
 //! - `tls`: encryption, mutual authentication and access control. Without TLS, anyone who can
-//!   connect to a node can read and write. See `docs/security.md`.
+//!   connect to a node can read and write. See [`docs/security.md`].
 //! - `otel`: OpenTelemetry trace propagation.
+//!
+//! [`docs/compatibility.md`] lists the features of every package, and the supported platforms.
+//!
+//! [`docs/compatibility.md`]: https://docs.rs/crate/sixbells/latest/source/docs/compatibility.md
+//! [`docs/consistency.md`]: https://docs.rs/crate/sixbells/latest/source/docs/consistency.md
+//! [`docs/security.md`]: https://docs.rs/crate/sixbells/latest/source/docs/security.md
+//! [`docs/tutorial.md`]: https://docs.rs/crate/sixbells/latest/source/docs/tutorial.md
 
 // On other systems, report one error and compile nothing else, so that import errors do not bury
 // it. The error is in an attribute, because `cfg` removes everything that follows it.

@@ -46,8 +46,8 @@
 //! - [`contrast`] runs the same workload in strong and eventual mode and compares the results.
 //!
 //! To record and check the history of another system, use [`sixbells_checker`]. The kit's other
-//! modules implement its command line and are hidden here; `jepsen/README.md` in the repository
-//! describes them.
+//! modules implement its command line and are hidden here; the
+//! [README](https://docs.rs/crate/sixbells-jepsen/latest) describes them.
 //!
 //! # Guarantees
 //!

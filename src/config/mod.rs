@@ -18,7 +18,9 @@ use crate::error::StartError;
 /// Limits and timeouts for a node.
 ///
 /// The defaults suit three to seven nodes in one region, with disks that fsync within a few
-/// milliseconds. See `docs/configuration.md` for an overview.
+/// milliseconds. See [`docs/configuration.md`] for an overview.
+///
+/// [`docs/configuration.md`]: https://docs.rs/crate/sixbells/latest/source/docs/configuration.md
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The number of worker threads, not counting the log's writer threads. Default: 1.
@@ -40,12 +42,14 @@ pub struct Config {
     ///
     /// The timeout starts when the leader's lease expires, `election_timeout.end` after the last
     /// heartbeat. The random wait is skipped if the leader's process is known to have exited. See
-    /// `docs/performance.md` for measured failover times.
+    /// [`docs/performance.md`] for measured failover times.
     ///
     /// A short timeout lets a slow disk or a busy machine cause unnecessary elections. A long one
     /// delays failover. Keep both bounds well above one round trip plus one fsync. If a round trip
     /// to a majority takes longer than `start`, no leader can be elected, and `Status::warnings`
     /// reports the problem.
+    ///
+    /// [`docs/performance.md`]: https://docs.rs/crate/sixbells/latest/source/docs/performance.md
     pub election_timeout: Range<Duration>,
 
     /// The time limit for a request. Default: 5 s.
@@ -103,12 +107,14 @@ pub struct Config {
     ///
     /// If the limit is too low, a client that pauses may find its session expired, and cannot learn
     /// the outcome of its last command. Each session, with its unacknowledged responses, takes
-    /// space in memory and in snapshots; see `docs/performance.md`.
+    /// space in memory and in snapshots; see [`docs/performance.md`].
     ///
     /// **In eventual mode, exceeding this limit can lose acknowledged writes.** A session expires
     /// at a position in the final order, and its later writes are discarded, even if a partitioned
     /// node has already acknowledged them. Allow for all sessions that may be opened on any node
     /// during a partition.
+    ///
+    /// [`docs/performance.md`]: https://docs.rs/crate/sixbells/latest/source/docs/performance.md
     pub sessions_max: u64,
 
     /// The number of `write_once` idempotency keys to retain. When it is exceeded, the oldest key

@@ -6,7 +6,9 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// The consistency mode of a cluster. See `docs/consistency.md`.
+/// The consistency mode of a cluster. See [`docs/consistency.md`].
+///
+/// [`docs/consistency.md`]: https://docs.rs/crate/sixbells/latest/source/docs/consistency.md
 #[doc(alias = "consistency")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

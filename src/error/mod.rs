@@ -23,7 +23,9 @@ use crate::{
 /// An error returned by a request.
 ///
 /// Before retrying a write, check [`is_definite`](Self::is_definite): after some errors, the
-/// command may still have been applied. See `docs/retries.md`.
+/// command may still have been applied. See [`docs/retries.md`].
+///
+/// [`docs/retries.md`]: https://docs.rs/crate/sixbells/latest/source/docs/retries.md
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Error {

@@ -20,7 +20,7 @@ use crate::{
 ///
 /// Each shard is an independent Raft cluster. A request goes to the shard that owns its key, and
 /// has the guarantees of the corresponding [`Handle`] method within that shard. Clones are cheap.
-/// See `docs/groups.md` for the setup.
+/// See [`docs/groups.md`] for the setup.
 ///
 /// ```no_run
 /// # use sixbells::{Client, ClientConfig, Grouped, Groups};
@@ -34,6 +34,8 @@ use crate::{
 /// # Ok(())
 /// # }
 /// ```
+///
+/// [`docs/groups.md`]: https://docs.rs/crate/sixbells/latest/source/docs/groups.md
 #[doc(alias = "shards", alias = "sharding", alias = "multi-raft")]
 pub struct Groups<S> {
     shards: Arc<[Handle<S>]>,

@@ -160,12 +160,14 @@ impl<S: StateMachine> Handle<S> {
     /// key space, so prefix user-supplied keys with the user's identity.
     ///
     /// [`Config::keys_max`] and [`Config::keys_time`] control how long keys are retained. See
-    /// `docs/retries.md`.
+    /// [`docs/retries.md`].
     ///
     /// # Errors
     /// Fails like [`write`](Self::write), but it is safe to retry with the same key while the
     /// cluster retains it. Returns [`Error::TooLarge`] if the key exceeds
     /// [`Config::KEY_BYTES_MAX`].
+    ///
+    /// [`docs/retries.md`]: https://docs.rs/crate/sixbells/latest/source/docs/retries.md
     #[doc(alias = "idempotency", alias = "exactly-once", alias = "deduplicate")]
     pub fn write_once<K: AsRef<[u8]>>(
         &self,
@@ -332,7 +334,9 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// An idle watch does no work. After a state change, each distinct query is evaluated once,
     /// regardless of how many watchers it has. Evaluation is capped at 10% of the node's time, so
-    /// thousands of distinct queries delay notifications. See `docs/watches.md`.
+    /// thousands of distinct queries delay notifications. See [`docs/watches.md`].
+    ///
+    /// [`docs/watches.md`]: https://docs.rs/crate/sixbells/latest/source/docs/watches.md
     #[doc(alias = "subscribe")]
     pub fn watch(&self, query: S::Query) -> Watch<S> {
         Watch::new(self.backend.clone(), query)

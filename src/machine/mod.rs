@@ -105,7 +105,9 @@ impl At {
     /// certificate. The value is identical on every member.
     ///
     /// Returns `None` if the command was submitted in a node's own process, or if the client did
-    /// not use a certificate from your own CA. See `docs/security.md`.
+    /// not use a certificate from your own CA. See [`docs/security.md`].
+    ///
+    /// [`docs/security.md`]: https://docs.rs/crate/sixbells/latest/source/docs/security.md
     pub fn client(&self) -> Option<&str> {
         self.client
     }
@@ -181,7 +183,7 @@ impl Default for At {
 ///   because the first write after a clone copies a whole leaf.
 /// - **New versions must be able to read old data** from the log and snapshots. With
 ///   [`Encoding::MessagePack`], schema evolution works as with JSON: add `#[serde(default)]` to new
-///   fields. See `docs/upgrades.md`.
+///   fields. See [`docs/upgrades.md`].
 ///
 /// # Execution
 /// `apply` has exclusive access to the state, and commands are applied one at a time.
@@ -194,6 +196,8 @@ impl Default for At {
 /// reaches it and stops, and does so again after a restart. The only remedy is to deploy a version
 /// that handles the command. Report invalid commands through the response, and panic only if
 /// continuing would be worse than an outage.
+///
+/// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
 #[doc(alias = "fsm", alias = "rsm")]
 pub trait StateMachine:
     Clone + Default + Serialize + DeserializeOwned + Send + Sync + 'static
@@ -226,7 +230,9 @@ pub trait StateMachine:
     const ENCODING: Encoding = Encoding::MessagePack;
 
     /// The application version. Increment it when the behaviour of `apply` changes. See
-    /// `docs/upgrades.md` for rolling upgrades.
+    /// [`docs/upgrades.md`] for rolling upgrades.
+    ///
+    /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
     #[doc(alias = "version")]
     const RELEASE: u32 = 0;
 
@@ -298,7 +304,9 @@ pub trait StateMachine:
     /// Return `true` only if, from every state, both orders produce the same state and the same
     /// response to each command. A command that arrives late can then be applied without rolling
     /// back and reapplying later commands. The simulator detects incorrect implementations; see
-    /// `docs/testing.md`.
+    /// [`docs/testing.md`].
+    ///
+    /// [`docs/testing.md`]: https://docs.rs/crate/sixbells/latest/source/docs/testing.md
     fn commutes(one: &Self::Command, other: &Self::Command) -> bool {
         let _ = (one, other);
         false

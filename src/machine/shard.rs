@@ -12,7 +12,7 @@ use crate::{config::shard_name, encoding::payload, error::Error, error_code::Err
 
 /// A state machine that is sharded by key across several clusters (groups).
 ///
-/// See `docs/groups.md` for when sharding helps.
+/// See [`docs/groups.md`] for when sharding helps.
 ///
 /// ```
 /// # use serde::{Deserialize, Serialize};
@@ -38,6 +38,8 @@ use crate::{config::shard_name, encoding::payload, error::Error, error_code::Err
 ///     }
 /// }
 /// ```
+///
+/// [`docs/groups.md`]: https://docs.rs/crate/sixbells/latest/source/docs/groups.md
 #[doc(alias = "sharded")]
 pub trait Grouped: StateMachine {
     /// The shard key, such as an account number or a name.

@@ -229,7 +229,7 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Serves the admin HTTP endpoints at `addr`: `/livez`, `/readyz`, `/metrics`, `/status`,
-    /// `/why`, and a dashboard at `/`. See `docs/monitoring.md`.
+    /// `/why`, and a dashboard at `/`. See [`docs/monitoring.md`].
     ///
     /// The endpoints are read-only but **unauthenticated**, so bind them to loopback or a trusted
     /// network. The server keeps responding after a shutdown, and releases the address shortly
@@ -237,6 +237,8 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// To serve this information from your own HTTP server, use [`Node::ready`], [`Node::alive`],
     /// [`Node::metrics`] and [`Node::why`].
+    ///
+    /// [`docs/monitoring.md`]: https://docs.rs/crate/sixbells/latest/source/docs/monitoring.md
     pub fn admin(mut self, addr: impl Into<String>) -> Self {
         self.setup.admin_addr = Some(addr.into());
         self
@@ -285,7 +287,7 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Forces recovery from quorum loss, when the data of the `lost` members is permanently gone.
-    /// **Writes that only those members had are lost.** Read `docs/recovery.md` first.
+    /// **Writes that only those members had are lost.** Read [`docs/recovery.md`] first.
     ///
     /// 1. Choose the survivor with the most up-to-date log: the highest last term, then the highest
     ///    index. [`Status::warnings`](crate::Status::warnings) reports the last entry as
@@ -299,6 +301,8 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// To recover without rebuilding your application, set the environment variable
     /// `SIXBELLS_RECOVER=2,3@5.160`. It takes effect only if this node's log ends at that entry.
+    ///
+    /// [`docs/recovery.md`]: https://docs.rs/crate/sixbells/latest/source/docs/recovery.md
     #[doc(alias = "force_new_cluster", alias = "disaster recovery")]
     pub fn recover(mut self, lost: impl IntoIterator<Item = u64>) -> Self {
         self.setup.force_recovery.lost_node_ids.extend(lost);

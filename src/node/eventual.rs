@@ -141,7 +141,9 @@ impl<R: Runtime> AdminSource for Eventual<R> {
 /// - Retries are still deduplicated.
 ///
 /// Watches, change feeds, `read_within`, timers and leader tasks are not available. See
-/// `docs/eventual.md`.
+/// [`docs/eventual.md`].
+///
+/// [`docs/eventual.md`]: https://docs.rs/crate/sixbells/latest/source/docs/eventual.md
 #[doc(alias = "eventual consistency")]
 pub struct EventualNode<S> {
     handle: Handle<S>,

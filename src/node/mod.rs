@@ -121,7 +121,9 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Returns this process's sixbells metrics in the Prometheus text format. No metrics recorder
-    /// is required. See `docs/monitoring.md`.
+    /// is required. See [`docs/monitoring.md`].
+    ///
+    /// [`docs/monitoring.md`]: https://docs.rs/crate/sixbells/latest/source/docs/monitoring.md
     #[doc(alias = "prometheus")]
     pub fn metrics(&self) -> String {
         self.running.control.metrics()

@@ -14,7 +14,9 @@ macro_rules! causes {
         /// The category of a problem found by a cluster diagnosis ([`Why`](crate::Why)).
         ///
         /// Variants are ordered so that root causes sort before their symptoms. Each one has a
-        /// section in `docs/runbook.md`, whose anchor is the variant's `Display` output.
+        /// section in [`docs/runbook.md`], whose anchor is the variant's `Display` output.
+        ///
+        /// [`docs/runbook.md`]: https://docs.rs/crate/sixbells/latest/source/docs/runbook.md
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         #[non_exhaustive]

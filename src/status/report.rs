@@ -128,7 +128,9 @@ pub struct Report {
 /// The parameters for a forced recovery after quorum loss.
 ///
 /// `Display` gives the value for `SIXBELLS_RECOVER`. Forced recovery can lose acknowledged writes,
-/// and a node cannot tell a lost member from a partitioned one. Read `docs/recovery.md` first.
+/// and a node cannot tell a lost member from a partitioned one. Read [`docs/recovery.md`] first.
+///
+/// [`docs/recovery.md`]: https://docs.rs/crate/sixbells/latest/source/docs/recovery.md
 #[doc(alias("forced recovery", "disaster recovery"))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]

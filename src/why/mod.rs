@@ -3,11 +3,13 @@
 //! [`Node::why`](crate::Node::why), [`AdminClient::why`](crate::AdminClient::why) and the
 //! `sixbells why` command collect data from every reachable member and return a [`Why`]. It lists
 //! [`Finding`]s, most likely cause first, each with evidence and a next step. A healthy cluster has
-//! no findings. `docs/runbook.md` has a section for each [`Cause`].
+//! no findings. [`docs/runbook.md`] has a section for each [`Cause`].
 //!
 //! Diagnosis does not change the cluster. The findings are a pure function of the collected data,
 //! and are based on error codes ([`ErrorCode`](crate::facts::ErrorCode)) rather than on message
 //! text.
+//!
+//! [`docs/runbook.md`]: https://docs.rs/crate/sixbells/latest/source/docs/runbook.md
 
 mod advice;
 mod connectivity;

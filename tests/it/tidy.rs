@@ -577,6 +577,19 @@ fn manual_has_no_broken_links() {
     assert!(broken.is_empty(), "broken links:\n  {}", broken.join("\n  "));
 }
 
+/// The rustdoc links to the packaged manual, because its readers may have no checkout.
+#[test]
+fn rustdoc_links_to_the_manual_exist() {
+    assert_no_violations("link to an existing page of the manual", |source| {
+        let links = source.text.lines().filter(|line| line.trim_start().starts_with("//"));
+        links
+            .filter_map(|line| line.split_once("]: https://docs.rs/crate/sixbells/latest/source/"))
+            .filter(|(_, page)| !root().join(page).exists())
+            .map(|(_, page)| format!("there is no {page}"))
+            .collect()
+    });
+}
+
 #[test]
 fn ignored_tests_have_a_reason_and_run_in_ci() {
     assert_no_violations(

@@ -73,7 +73,7 @@ pub use self::{
     iter::Iter,
 };
 
-/// A disk-backed ordered map, for state that is too large for a `BTreeMap`. See `docs/tables.md`.
+/// A disk-backed ordered map, for state that is too large for a `BTreeMap`. See [`docs/tables.md`].
 ///
 /// ```
 /// # use serde::{Deserialize, Serialize};
@@ -144,6 +144,8 @@ pub use self::{
 /// # Panics
 /// Reads panic on a disk error or a corrupt row, which stops the node. The node also scrubs all
 /// rows in the background, to detect corruption in data that is rarely read.
+///
+/// [`docs/tables.md`]: https://docs.rs/crate/sixbells/latest/source/docs/tables.md
 pub struct Table<K, V> {
     layers: Arc<RwLock<TableLayers>>,
     types: PhantomData<fn() -> (K, V)>,

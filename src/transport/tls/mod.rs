@@ -70,7 +70,7 @@ type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
 /// Mutual TLS (mTLS) and access control, based on a shared [`Secret`] or on your own certificates.
 ///
-/// See `docs/security.md` for both setups, and for rotating a secret without downtime.
+/// See [`docs/security.md`] for both setups, and for rotating a secret without downtime.
 ///
 /// ```no_run
 /// # use sixbells::{Node, Rights, StateMachine, Tls};
@@ -79,6 +79,8 @@ type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 /// let builder = Node::<S>::builder(1).tls(tls);
 /// # }
 /// ```
+///
+/// [`docs/security.md`]: https://docs.rs/crate/sixbells/latest/source/docs/security.md
 #[doc(alias = "mTLS")]
 #[derive(Clone, Debug)]
 pub struct Tls {

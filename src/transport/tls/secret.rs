@@ -44,7 +44,7 @@ const RIGHTS_NAMES: [(&str, Rights); 3] =
 /// offline. Credentials work in every cluster that has the secret, so give each cluster its own.
 ///
 /// During a rotation, a file holds several secrets, one per line. The first is used to
-/// authenticate, and all are trusted. See `docs/security.md`.
+/// authenticate, and all are trusted. See [`docs/security.md`].
 ///
 /// ```
 /// use sixbells::{Rights, Secret};
@@ -54,6 +54,8 @@ const RIGHTS_NAMES: [(&str, Rights); 3] =
 /// let client: Secret = credential.parse()?;
 /// # Ok::<(), sixbells::StartError>(())
 /// ```
+///
+/// [`docs/security.md`]: https://docs.rs/crate/sixbells/latest/source/docs/security.md
 #[doc(alias = "credential")]
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
