@@ -154,10 +154,9 @@ impl ModelVisitor for OnlineCheckerFactory {
 /// Registers handlers for termination signals, and returns the flag that they set.
 fn register_signal_handlers() -> io::Result<Arc<AtomicBool>> {
     let interrupted = Arc::new(AtomicBool::new(false));
-    let mut signals = TERM_SIGNALS.to_vec();
     #[cfg(unix)]
-    signals.push(signal_hook::consts::SIGHUP);
-    for signal in signals {
+    signal_hook::flag::register(signal_hook::consts::SIGHUP, Arc::clone(&interrupted))?;
+    for &signal in TERM_SIGNALS {
         signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
     }
     Ok(interrupted)
