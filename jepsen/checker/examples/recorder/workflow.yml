@@ -10,12 +10,12 @@ jobs:
   linearizable:
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
+      - uses: actions/checkout@v7
         with: { repository: your-organisation/sixbells, path: sixbells }
       - run: cargo install --locked --path sixbells/jepsen/checker
       - run: bash tests/consistency/run.sh
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: consistency
