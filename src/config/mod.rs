@@ -154,10 +154,17 @@ pub struct Config {
     /// times as many are retained for a follower that is lagging but responsive. While a follower
     /// is receiving a snapshot, all later entries are retained, provided the disk has space for two
     /// snapshots plus 1 GiB. Retained entries are also read at startup.
+    ///
+    /// The larger of this setting and [`snapshot_entries`](Self::snapshot_entries) also limits a
+    /// follower's unapplied entries. Beyond the limit, the leader pauses replication to that
+    /// follower, unless the majority depends on it.
     pub log_keep_entries: u64,
 
     /// The maximum total size of the entries retained for
     /// [`log_keep_entries`](Self::log_keep_entries). Default: 256 MiB.
+    ///
+    /// The larger of this setting and [`snapshot_bytes`](Self::snapshot_bytes) also limits the size
+    /// of a follower's unapplied entries.
     ///
     /// In eventual mode, this limits how much of the log is retained after a [forced
     /// recovery](crate::EventualNode::recover).

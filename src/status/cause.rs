@@ -109,6 +109,10 @@ causes! {
     /// A member responds to heartbeats, but log entries take seconds to reach it.
     #[doc(alias = "bandwidth")]
     SlowReplication "slow-replication";
+    /// A member has reached its limit of unapplied log entries. The leader pauses replication to
+    /// it, unless the majority depends on it.
+    #[doc(alias = "backpressure")]
+    UnappliedLog "unapplied-log";
     /// A running node is not a member of the cluster.
     NotAMember "not-a-member";
     /// The members' wall clocks disagree.

@@ -79,6 +79,7 @@ impl<R: Runtime> Strong<R> {
                 self.health.sample_stats();
                 self.snapshots.update_nesting_limit();
                 replication.sample(&self.ctx);
+                self.ctx.update_unapplied_log();
                 R::sleep(stats::SAMPLE_POLL_INTERVAL).await;
             }
         };

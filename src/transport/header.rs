@@ -10,11 +10,16 @@
 //! | `Refused` | [`Message::rejection_code`] |
 //! | A request for a [versioned](super::versioned) reply, and that reply | [`Message::versions`] |
 //! | A Raft RPC | [`Message::raft_header`] |
+//! | The reply to `AppendEntries` | [`Message::reports_full_log`] |
 //!
-//! The oldest builds send 0 in place of the last four, so 0 always means "not specified".
+//! The oldest builds send 0 in place of the last five, so 0 always means "not specified".
 
 use super::{HandshakeInfo, Message};
 use crate::{compat::protocol_version::Versions, error_code::ErrorCode, types::ids::RequestId};
+
+/// The flag for [`Message::reports_full_log`]. It is outside the bits of [`RaftHeader`], which a
+/// rejection may echo.
+const FULL_LOG_FLAG: u128 = 1 << 127;
 
 impl Message {
     /// Returns the ID of the client request that this message belongs to.
@@ -42,6 +47,17 @@ impl Message {
     /// Returns the protocol versions of a versioned request or reply.
     pub(super) fn versions(&self) -> Versions {
         Versions::from_header(self.request)
+    }
+
+    /// Whether the follower that sent this reply has too many unapplied entries. Older builds
+    /// neither set nor read the flag.
+    pub(crate) fn reports_full_log(&self) -> bool {
+        self.request & FULL_LOG_FLAG != 0
+    }
+
+    /// Sets the header of a reply to `AppendEntries`.
+    pub(crate) fn with_full_log(self, is_full: bool) -> Self {
+        Self { request: if is_full { FULL_LOG_FLAG } else { 0 }, ..self }
     }
 
     /// Returns the metadata of a Raft RPC.

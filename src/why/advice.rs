@@ -53,6 +53,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              from the leader to that node exceeds the write rate. Until the node has caught up, \
              stopping another voter can stall writes."
         }
+        Cause::UnappliedLog => {
+            "Find out why `apply` is slow on that node, or reduce the write load. Keep the other \
+             voters running, and start any that are down."
+        }
         Cause::Connections => {
             "Identify the source of the connections. If they come from your clients, share one \
              `Client` per process, or raise the connection limit. Otherwise, block the \

@@ -52,6 +52,8 @@ pub(crate) enum WarningKind {
     Unresponsive(u64),
     /// This member responds to the leader, but its log is seconds behind.
     SlowReplication(u64),
+    /// This member has reported to the leader that it has too many unapplied entries.
+    UnappliedLog(u64),
     /// The application's `apply`, `tick` or `query` was slow.
     SlowCode,
     /// A call to `apply` is still running after seconds.
@@ -83,6 +85,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::SplitBrain => Self::TwoClusters,
             WarningKind::Unresponsive(_) => Self::MemberDown,
             WarningKind::SlowReplication(_) => Self::SlowReplication,
+            WarningKind::UnappliedLog(_) => Self::UnappliedLog,
             WarningKind::SlowCode => Self::SlowCode,
             WarningKind::ApplyBlocked => Self::ApplyBlocked,
             WarningKind::SlowApply => Self::ApplyBacklog,

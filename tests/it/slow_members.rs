@@ -1,10 +1,10 @@
 //! Tests replication to a member that has a slow link or a slow `apply`.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use sixbells::{
     Config, Environment, Node,
-    plant::{Bug, inject_bug},
+    plant::{Bug, inject_bug, set_apply_cost_hook},
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     transport::memory::MemoryNetwork,
     why::Cause,
@@ -156,4 +156,78 @@ async fn eventual_member_catches_up_over_slow_link() {
         nodes[0].handle().write(padding(bytes)).await.unwrap();
     }
     eventually("node 2 catches up", || nodes[0].status().have == nodes[1].status().have).await;
+}
+
+thread_local! {
+    /// The node whose `apply` takes a second per command, or 0 for none.
+    static SLOW_NODE: Cell<u64> = const { Cell::new(0) };
+}
+
+impl Scenario {
+    /// Writes `count` commands, 20 per second, while one voter applies one per second. Members may
+    /// have 40 unapplied entries, and the leader retains 160 for a lagging member.
+    async fn with_slow_apply(count: usize) -> Self {
+        let config = Config { snapshot_entries: 40, log_keep_entries: 40, ..Config::default() };
+        let this = Self::start(config).await;
+        SLOW_NODE.set(this.slow);
+        set_apply_cost_hook(Some(|node| Duration::from_secs(u64::from(node == SLOW_NODE.get()))));
+        for _ in 0..count {
+            let started = TokioInstant::now();
+            this.cluster.increment(this.leader, 1, 1).await.unwrap();
+            assert!(started.elapsed() < Duration::from_millis(50), "the majority is not slowed");
+            TokioRuntime::sleep(Duration::from_millis(50)).await;
+        }
+        this
+    }
+
+    fn log_length(&self, node: u64) -> u64 {
+        let status = self.cluster.status(node);
+        status.last_log_index.unwrap() - status.purged.map_or(0, |id| id.index)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_apply_does_not_cause_unbounded_log_growth() {
+    let scenario = Scenario::with_slow_apply(260).await;
+    let Scenario { cluster, leader, slow, .. } = &scenario;
+    for node in [*slow, *leader] {
+        assert!(scenario.log_length(node) < 100, "node {node}: {}", scenario.log_length(node));
+    }
+    assert_eq!(cluster.status(*slow).leader, Some(*leader), "heartbeats continue");
+    scenario.assert_finding(Cause::UnappliedLog, &format!("to node {slow} is paused")).await;
+    SLOW_NODE.set(0);
+    assert_eq!(cluster.converged_value(1).await, 260);
+    scenario.wait_until_warnings_clear().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_voter_gets_entries_when_quorum_needs_it() {
+    let mut scenario = Scenario::with_slow_apply(70).await;
+    scenario.wait_for_warning("is paused").await;
+    scenario.cluster.crash(scenario.healthy).await;
+    assert_eq!(scenario.cluster.increment(scenario.leader, 1, 1).await, Ok(71));
+    scenario.assert_finding(Cause::UnappliedLog, "the majority depends on it").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_voter_helps_elect_new_leader() {
+    let mut scenario = Scenario::with_slow_apply(70).await;
+    scenario.wait_for_warning("is paused").await;
+    scenario.cluster.crash(scenario.leader).await;
+    assert_eq!(scenario.cluster.increment(scenario.healthy, 1, 1).await, Ok(71));
+}
+
+/// The leader has compacted the entries that the voter is missing. Writes must not wait the 30 s
+/// that the voter would need to apply its backlog before it installs the snapshot.
+#[tokio::test(start_paused = true)]
+async fn snapshot_replaces_backlog_when_quorum_needs_voter() {
+    let Scenario { mut cluster, leader, healthy, slow, .. } = Scenario::with_slow_apply(260).await;
+    cluster.crash(healthy).await;
+    assert_eq!(cluster.increment(leader, 1, 1).await, Ok(261));
+    SLOW_NODE.set(0);
+    assert_eq!(cluster.converged_value(1).await, 261);
+    cluster.node(slow).snapshot().await.unwrap();
+    cluster.crash(slow).await;
+    cluster.start_node(slow).await;
+    assert_eq!(cluster.converged_value(1).await, 261);
 }

@@ -145,6 +145,12 @@ impl<R: Runtime> NodeContext<R> {
         self.stats.apply_progress.sample(self.log_indexes(), self.stats.now_us())
     }
 
+    /// Rechecks whether this node has too many unapplied entries.
+    pub(super) fn update_unapplied_log(&self) {
+        let LogIndexes { applied, committed, .. } = self.log_indexes();
+        self.compaction.unapplied.update(applied, committed, self.stats.now_us());
+    }
+
     /// Awaits disk-bound work, or returns `None` once the disk has stalled.
     pub(crate) async fn unless_disk_stalls<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let stalled = async {

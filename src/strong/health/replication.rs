@@ -2,6 +2,8 @@
 //!
 //! Lag is measured in time, because a few large entries can take minutes to cross a slow link. A
 //! member that is down or needs a snapshot has its own diagnosis, and is not reported here.
+//!
+//! The samples also decide whether the quorum can do without a member that has an apply backlog.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,7 +13,11 @@ use std::{
 
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use crate::{runtime::Runtime, strong::context::NodeContext, why::warnings::WarningKind};
+use crate::{
+    runtime::Runtime,
+    strong::{context::NodeContext, leader::liveness::leader_timeout},
+    why::warnings::WarningKind,
+};
 
 /// How long a member may be missing an entry before it is reported.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
@@ -19,6 +25,9 @@ const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// How recently a member must have responded to be reported. This is less than [`SLOW_AFTER`], so
 /// that a member that has just crashed is not called slow.
 const RESPONSIVE_WITHIN: Duration = Duration::from_secs(3);
+
+/// How promptly the other voters must acknowledge entries for a voter to be paused.
+const KEEPING_UP_WITHIN: Duration = Duration::from_secs(1);
 
 /// A member's progress, as the leader sees it.
 struct MemberProgress {
@@ -46,8 +55,11 @@ impl ReplicationMonitor {
         let now = Duration::from_micros(ctx.stats.now_us());
         let (last_index, mut members) = read_progress(ctx);
         self.record_log_end(now, last_index);
-        let mut warnings = BTreeMap::new();
-        members.retain(|member| member.node_id != ctx.identity.node);
+        let mut warnings = self.update_backpressure(ctx, now, &members);
+        members.retain(|member| {
+            member.node_id != ctx.identity.node
+                && !ctx.compaction.backpressure.is_paused(member.node_id)
+        });
         for MemberProgress { node_id, match_index, .. } in self.find_slow(now, members) {
             let text = format!(
                 "replication to node {node_id} is slow. The node responds to heartbeats, but its \
@@ -64,6 +76,54 @@ impl ReplicationMonitor {
             }
         }
         warnings.into_iter().for_each(|(kind, text)| ctx.warnings.raise(kind, text));
+    }
+
+    /// Updates which members may be paused. Returns a warning for each that has too many unapplied
+    /// entries.
+    fn update_backpressure<R: Runtime>(
+        &self,
+        ctx: &NodeContext<R>,
+        now: Duration,
+        members: &[MemberProgress],
+    ) -> BTreeMap<WarningKind, String> {
+        let responsive = |within: Duration| {
+            members.iter().filter(move |member| {
+                member.node_id == ctx.identity.node || member.silence <= within
+            })
+        };
+        let timeout = leader_timeout(&ctx.config);
+        let due_index = self.last_index_older_than(now, KEEPING_UP_WITHIN);
+        let keeping_up = responsive(timeout).filter(|member| member.match_index >= due_index);
+        let voter_sets = ctx
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .clone();
+        let backpressure = &ctx.compaction.backpressure;
+        let full = backpressure.update(
+            voter_sets,
+            keeping_up.map(|member| member.node_id).collect(),
+            |node| responsive(4 * timeout).any(|member| member.node_id == *node),
+        );
+        let warnings = full.into_iter().map(|node| {
+            let text = if backpressure.is_paused(node) {
+                format!(
+                    "replication to node {node} is paused, because the node has too many \
+                     unapplied log entries. Replication resumes when the node has applied them"
+                )
+            } else {
+                format!(
+                    "node {node} has too many unapplied log entries, and its log keeps growing. \
+                     The leader cannot pause replication to the node, because the majority \
+                     depends on it"
+                )
+            };
+            (WarningKind::UnappliedLog(node), text)
+        });
+        warnings.collect()
     }
 
     fn record_log_end(&mut self, now: Duration, last_index: Option<u64>) {

@@ -160,6 +160,19 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig<R>>, StreamingError<TypeConfig<R>>> {
         let shared = &self.shared;
+        if self.is_paused() {
+            let resumed = async {
+                while self.is_paused() {
+                    R::sleep(shared.config.heartbeat).await;
+                }
+            };
+            if let Select2::First(closed) = R::select2(cancel, resumed).await {
+                return Err(StreamingError::Closed(closed));
+            }
+            // Make openraft retry with the latest snapshot.
+            let outdated = AnyError::error("the snapshot was delayed by the follower's backlog");
+            return Err(StreamingError::Network(NetworkError::new(&outdated)));
+        }
         let sender_info = snapshot_sender::SnapshotSenderInfo {
             node_id: shared.node_id,
             vote: codec::encode(&vote).into(),

@@ -75,6 +75,27 @@ impl<R: Runtime> RaftPeerClient<R> {
         self.shared.config.append_bytes_max
     }
 
+    /// Whether the follower must apply its backlog before it gets more entries or a snapshot.
+    pub(super) fn is_paused(&self) -> bool {
+        self.shared.compaction.backpressure.is_paused(self.target_id)
+    }
+
+    /// Holds back a request while the follower is paused. openraft retains the log in the meantime,
+    /// so this fails once the follower is too far behind.
+    pub(super) async fn wait_while_paused(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig<R>>,
+    ) -> Result<(), RPCError<TypeConfig<R>>> {
+        let prev_index = request.prev_log_id.map_or(0, |id| id.index);
+        while self.is_paused() {
+            R::sleep(self.shared.config.heartbeat).await;
+            if self.shared.compaction.retention.record_pause(self.target_id, prev_index) {
+                return Err(needs_snapshot());
+            }
+        }
+        Ok(())
+    }
+
     /// Like [`append`](Self::append), but uses and updates the send window. `queued_bytes` covers
     /// this request and the unacknowledged ones ahead of it.
     pub(super) async fn append_large(
@@ -121,13 +142,7 @@ impl<R: Runtime> RaftPeerClient<R> {
             .await
         {
             Ok(reply) => match match_guard.on_reply(self.target_id, request, acked_prev, &reply) {
-                Ok(Some(last)) if self.record_progress(last) => {
-                    let compacted = AnyError::error(
-                        "the follower needs a snapshot: the entries it is missing are being \
-                         compacted",
-                    );
-                    Err(RPCError::Network(NetworkError::new(&compacted)))
-                }
+                Ok(Some(last)) if self.record_progress(last) => Err(needs_snapshot()),
                 Ok(_) => {
                     if let Some((entries, start_us)) = sent {
                         let end_us = stats.now_us();
@@ -186,16 +201,33 @@ impl<R: Runtime> RaftPeerClient<R> {
         // In simulation, sometimes time out early.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
-            Ok(reply) => rpc::read_reply(&reply).map_err(|error| {
-                if matches!(error, Error::Stopped(_)) {
-                    self.shared.stats.record_peer_stopped(self.target_id, error.to_coded());
+            Ok(reply) => {
+                if kind == Kind::Append {
+                    self.shared
+                        .compaction
+                        .backpressure
+                        .set_full(self.target_id, reply.reports_full_log());
                 }
-                unreachable(&error)
-            }),
+                rpc::read_reply(&reply).map_err(|error| {
+                    if matches!(error, Error::Stopped(_)) {
+                        self.shared.stats.record_peer_stopped(self.target_id, error.to_coded());
+                    }
+                    unreachable(&error)
+                })
+            }
             Err(e @ CallError::NotSent { .. }) => Err(unreachable(&e)),
             Err(e @ CallError::Lost { .. }) => Err(RPCError::Network(NetworkError::new(&e))),
         }
     }
+}
+
+/// The error that ends a replication stream, so that openraft can purge the log and send a
+/// snapshot.
+fn needs_snapshot<R: Runtime>() -> RPCError<TypeConfig<R>> {
+    let compacted = AnyError::error(
+        "the follower needs a snapshot: the entries it is missing are being compacted",
+    );
+    RPCError::Network(NetworkError::new(&compacted))
 }
 
 /// Whether the request contains a joint configuration.

@@ -10,7 +10,8 @@
 //!
 //! On a slow link, a request is truncated to the [send window](crate::transfer::send_window), and
 //! ends the stream. openraft treats the reply as a partial success, and starts a new stream with
-//! the remaining entries.
+//! the remaining entries. A request that is held back for a follower with an apply backlog also
+//! ends the stream.
 //!
 //! # Invariants
 //!
@@ -125,13 +126,18 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         let superseded = self.deferred.take();
         if let Some(last) = request.entries.last() {
             self.is_lagging = Some(last.log_id) <= request.leader_commit;
-            return self.send(request);
+            let is_paused = self.client.is_paused();
+            if is_paused && let Some(deferred) = superseded {
+                // Its reply may stand in for a suppressed one, which must not wait out the pause.
+                self.send(deferred.request, false);
+            }
+            return self.send(request, is_paused);
         }
         if let Some((last, next_is_empty)) = self.in_flight_meta.back_mut() {
             *next_is_empty = true;
             // The suppressed reply might have committed an entry, so do not delay its replacement.
             if *last > request.leader_commit {
-                return self.send(request);
+                return self.send(request, false);
             }
         }
         // Keep the earlier deadline, so that a series of empty requests cannot delay the update
@@ -141,13 +147,16 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.deferred = Some(DeferredAppend { request, deadline });
     }
 
-    fn send(&mut self, mut request: Request<R>) {
+    /// Queues a request. If `is_paused`, the request is held back until the pause ends.
+    fn send(&mut self, mut request: Request<R>, is_paused: bool) {
         let client = self.client;
         let mut bytes: u64 = request.entries.iter().map(payload_bytes::<R>).sum();
         let is_large = bytes > 0 && self.bytes_in_flight + bytes > WINDOW_BYTES_MIN;
-        let window = is_large.then(|| *client.window.lock());
+        let window = (is_large || is_paused).then(|| *client.window.lock());
         if let Some(window) = window
-            && (self.bytes_in_flight + bytes > window.bytes() || window.has_timed_out())
+            && (self.bytes_in_flight + bytes > window.bytes()
+                || window.has_timed_out()
+                || is_paused)
         {
             bytes = truncate(&mut request, window.bytes().saturating_sub(self.bytes_in_flight));
             // A later request would leave a gap in the log, or overtake this one.
@@ -162,7 +171,15 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             let reply = match window {
                 None => client.append(&request, client.shared.config.append_timeout).await,
                 // Boxed to keep the common case small.
-                Some(window) => Box::pin(client.append_large(&request, window, queued_bytes)).await,
+                Some(window) => {
+                    Box::pin(async {
+                        if is_paused {
+                            client.wait_while_paused(&request).await?;
+                        }
+                        client.append_large(&request, window, queued_bytes).await
+                    })
+                    .await
+                }
             };
             CompletedAppend { prev_log_id, last_log_id: last, bytes, reply }
         }));
@@ -171,7 +188,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
     /// Sends the deferred request, if any.
     fn send_deferred(&mut self) {
         if let Some(DeferredAppend { request, .. }) = self.deferred.take() {
-            self.send(request);
+            self.send(request, false);
         }
     }
 

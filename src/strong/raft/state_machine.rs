@@ -21,6 +21,8 @@
 //! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
 //!   sixbells *build*, the version of this library.
 
+pub(in crate::strong) mod skip_backlog;
+
 use std::{io, sync::Arc, time::Duration};
 
 use futures_util::{Stream, TryStreamExt};
@@ -674,6 +676,9 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 );
                 let time = self.state.cluster_time().unwrap_or_default();
                 self.change_buffer.push(id.index, time, batch, outcomes, duplicates);
+                if self.compaction.unapplied.is_full() {
+                    Box::pin(self.load_offered_snapshot(id)).await?;
+                }
                 if R::Instant::now() - slice_start >= TIME_SLICE {
                     yield_now().await;
                     slice_start = R::Instant::now();
@@ -728,6 +733,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         if let Some(new_state) = new_state {
             self.replace_state(&file, new_state, 0)?;
         }
+        self.finish_skipping(&file);
         self.on_new_snapshot(&file);
         Ok(())
     }

@@ -69,7 +69,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
     }
 
     /// Dispatches a Raft RPC. The rare kinds are boxed to keep this future small for appends. Raft
-    /// RPCs have no request ID, so the replies carry 0.
+    /// RPCs have no request ID, so the replies carry 0 or a flag.
     pub(super) async fn handle_raft_rpc(
         &self,
         kind: Kind,
@@ -83,7 +83,8 @@ impl<R: Runtime> RaftRpcHandler<R> {
             return rpc::reply::<()>(0, &Err(error));
         }
         match kind {
-            Kind::Append => rpc::reply(0, &self.handle_append_entries(body, prev_acked).await),
+            Kind::Append => rpc::reply(0, &self.handle_append_entries(body, prev_acked).await)
+                .with_full_log(self.ctx.compaction.unapplied.is_full()),
             Kind::Vote | Kind::PreVote => {
                 rpc::reply(0, &Box::pin(self.handle_vote(kind, body)).await)
             }
@@ -179,6 +180,14 @@ impl<R: Runtime> RaftRpcHandler<R> {
         match (&reply, prev_log_id.filter(|_| prev_acked)) {
             (AppendEntriesResponse::Success, _) => {
                 self.heartbeat_fast_path.record_ack(leader_vote, last_log_id.or(prev_log_id));
+                let NodeContext { compaction, stats, .. } = &*self.ctx;
+                if let Some(last) = last_log_id
+                    && compaction
+                        .unapplied
+                        .on_append(last.index, body.len() as u64, || stats.now_us())
+                {
+                    self.ctx.update_unapplied_log();
+                }
             }
             (AppendEntriesResponse::Conflict, Some(entry)) => {
                 // This node has lost an entry that it acknowledged, so it must not count towards a

@@ -22,10 +22,14 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
 
-use super::{retention::LogRetention, write_throttle::WriteThrottle};
+use super::{
+    backpressure::Backpressure, retention::LogRetention, unapplied_log::UnappliedLog,
+    write_throttle::WriteThrottle,
+};
 use crate::{
     config::Config,
     runtime::sync::{Mutex, MutexGuard},
+    strong::raft::state_machine::skip_backlog::SnapshotOffer,
 };
 
 /// A snapshot is due once the replay time exceeds this plus the estimated time to write it.
@@ -33,11 +37,14 @@ const REPLAY_TIME_MAX: Duration = Duration::from_secs(10);
 /// The assumed snapshot throughput for that estimate.
 const SNAPSHOT_BYTES_PER_SEC: u64 = 10 << 20;
 
-/// The policies for snapshots, log retention and write throttling.
+/// The policies for snapshots, log retention, write throttling and backpressure.
 #[derive(Debug)]
 pub(crate) struct Compaction {
     pub(in crate::strong) retention: LogRetention,
     pub(in crate::strong) throttle: WriteThrottle,
+    pub(in crate::strong) unapplied: UnappliedLog,
+    pub(in crate::strong) backpressure: Backpressure,
+    pub(in crate::strong) snapshot_offer: SnapshotOffer,
     counters: Mutex<CompactionCounters>,
     /// Notified when a snapshot or a purge may be due.
     pub(super) changed: Notify,
@@ -74,6 +81,9 @@ impl Compaction {
         Arc::new(Self {
             retention,
             throttle: WriteThrottle::default(),
+            unapplied: UnappliedLog::new(config),
+            backpressure: Backpressure::default(),
+            snapshot_offer: SnapshotOffer::default(),
             counters: Mutex::new(counters),
             changed: Notify::new(),
         })

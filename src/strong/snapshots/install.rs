@@ -87,6 +87,10 @@ impl<R: Runtime> SnapshotService<R> {
             Err(next_offset) => Ok(SnapshotReply::Next(next_offset)),
             Ok(file) => {
                 let file = self.prepare_install(from, file).await.map_err(reject)?;
+                let compaction = &self.ctx.compaction;
+                let has_backlog =
+                    || compaction.unapplied.is_full() && self.ctx.ensure_running().is_ok();
+                let file = compaction.snapshot_offer.offer::<R>(file, has_backlog).await;
                 let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
                 // In simulation, delay the install to expose races.
                 if buggify(BuggifyPoint::InstallWaits) {

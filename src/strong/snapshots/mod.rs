@@ -1,5 +1,6 @@
 //! Snapshots and what builds on them: log compaction, backups and forced recovery.
 
+mod backpressure;
 pub(crate) mod backup;
 pub(super) mod compaction;
 pub(crate) mod forced_recovery;
@@ -9,6 +10,7 @@ pub(crate) mod peer_fetch;
 pub(super) mod retention;
 mod scrub;
 mod trigger;
+mod unapplied_log;
 pub(in crate::strong) mod write_throttle;
 
 use std::{sync::Arc, time::Duration};

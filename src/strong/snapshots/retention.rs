@@ -10,6 +10,7 @@
 //! - The log after a snapshot is pinned while that snapshot is sent, and until the follower has
 //!   caught up. If disk space is low, the pin is also limited to [`LAGGING_FACTOR`] times the
 //!   normal retention.
+//! - A follower loses its pin if it falls further behind while it is paused for an apply backlog.
 //!
 //! A *window* is the normal retention, in entries or bytes. Instead of storing every entry's size,
 //! the policy records a few *marks* per window, each an index with the total bytes up to it.
@@ -74,6 +75,10 @@ struct PinnedTransfer {
     is_delivered: bool,
     /// Since when the follower has made no progress after receiving the snapshot.
     stalled_since_us: Option<u64>,
+    /// The last entry that the snapshot covers.
+    snapshot_index: u64,
+    /// The number of entries after the snapshot when the follower was first paused.
+    initial_lag: Option<u64>,
 }
 
 /// Pins the log during a snapshot transfer. Dropping it before delivery releases the pin.
@@ -96,7 +101,10 @@ impl LogPin<'_> {
 
     /// Pins the entries after `index`, which the snapshot covers.
     pub(in crate::strong) fn pin_after(&self, index: u64) {
-        self.update(|transfer| transfer.pinned_after_index = Some(index));
+        self.update(|transfer| {
+            transfer.pinned_after_index = Some(index);
+            transfer.snapshot_index = index;
+        });
     }
 
     pub(in crate::strong) fn record_progress(&self, bytes: u64, total: u64) {
@@ -226,6 +234,8 @@ impl LogRetention {
             sent_and_total_bytes: None,
             is_delivered: false,
             stalled_since_us: None,
+            snapshot_index: 0,
+            initial_lag: None,
         };
         self.lock().transfers.insert(member_id, transfer);
         LogPin { retention: self, member_id, started_us }
@@ -262,6 +272,27 @@ impl LogRetention {
                 (transfer.pinned_after_index, transfer.stalled_since_us) = (Some(index), None);
             }
             _ => {}
+        }
+        index < inner.extended_cutoff_index.min(inner.purge_index)
+    }
+
+    /// Records that a follower is paused after `index`. Returns whether it needs a snapshot.
+    ///
+    /// A follower that applies faster than the leader writes keeps its pin, or it might need one
+    /// snapshot after another. A slower one loses its pin, or the leader's log would grow forever.
+    pub(in crate::strong) fn record_pause(&self, member_id: u64, index: u64) -> bool {
+        let mut inner = self.lock();
+        let last_index = inner.last_applied.index;
+        if let Some(transfer) = inner.transfers.get_mut(&member_id)
+            && transfer.is_delivered
+        {
+            transfer.stalled_since_us = None;
+            let since_snapshot = last_index.saturating_sub(transfer.snapshot_index);
+            if last_index.saturating_sub(index)
+                > *transfer.initial_lag.get_or_insert(since_snapshot)
+            {
+                inner.transfers.remove(&member_id);
+            }
         }
         index < inner.extended_cutoff_index.min(inner.purge_index)
     }
@@ -417,5 +448,21 @@ mod tests {
         assert!(
             has_spare_space(Some(3 << 30), 1 << 20) && !has_spare_space(Some(3 << 30), 1 << 30)
         );
+    }
+
+    #[test]
+    fn paused_follower_keeps_pin_only_while_gaining() {
+        let retention = LogRetention::new(&Config { log_keep_entries: 10, ..Config::default() }, 0);
+        let pin = retention.start_transfer(2, 0);
+        pin.pin_after(100);
+        pin.mark_delivered();
+        let is_pinned = |last_index, match_index| {
+            retention.on_applied(last_index, 20);
+            retention.record_pause(2, match_index);
+            pin.has_started()
+        };
+        assert!(is_pinned(1_000, 200));
+        assert!(is_pinned(1_150, 300));
+        assert!(!is_pinned(1_250, 300));
     }
 }

@@ -1,0 +1,93 @@
+//! Lets a received snapshot replace a long apply backlog.
+//!
+//! openraft installs a snapshot only after all queued entries have been applied, and responds to no
+//! RPC in the meantime. If the quorum needs this node, that would stall writes for minutes. So the
+//! snapshot is first offered to the apply loop, which loads it between two entries and skips the
+//! rest, as it does for a [`PendingPeerSnapshot`]. This is safe even if openraft then rejects the
+//! sender, because a snapshot contains only committed entries.
+
+use std::{io, time::Duration};
+
+use tokio::sync::oneshot;
+
+use super::{PendingPeerSnapshot, StateMachineStore};
+use crate::{
+    runtime::{Runtime, sync::Mutex},
+    storage::SnapshotFile,
+    types::ids::LogId,
+};
+
+/// How often to check whether the backlog has ended before the offer was taken.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A staged snapshot that is waiting for the apply loop, and the channel that returns its file.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct SnapshotOffer(
+    Mutex<Option<(SnapshotFile, oneshot::Sender<SnapshotFile>)>>,
+);
+
+impl SnapshotOffer {
+    /// Offers a staged snapshot while `has_backlog` holds. Returns the file, which has its final
+    /// name if the apply loop loaded it.
+    pub(in crate::strong) async fn offer<R: Runtime>(
+        &self,
+        file: SnapshotFile,
+        has_backlog: impl Fn() -> bool,
+    ) -> SnapshotFile {
+        if !has_backlog() {
+            return file;
+        }
+        let (sender, mut receiver) = oneshot::channel();
+        *self.0.lock() = Some((file.clone(), sender));
+        loop {
+            if let Ok(published) = R::timeout(POLL_INTERVAL, &mut receiver).await {
+                return published.unwrap_or(file);
+            }
+            if !has_backlog() {
+                // This closes the channel, unless the apply loop is already loading the snapshot.
+                *self.0.lock() = None;
+            }
+        }
+    }
+}
+
+impl<R: Runtime> StateMachineStore<R> {
+    /// Loads the offered snapshot, if there is one and it is ahead of the entry just `applied`.
+    pub(super) async fn load_offered_snapshot(&self, applied: LogId) -> io::Result<()> {
+        let Some((file, sender)) = self.compaction.snapshot_offer.0.lock().take() else {
+            return Ok(());
+        };
+        let last_index = file.meta.last.map_or(0, |last| last.index);
+        // The file of an abandoned transfer may already have been replaced.
+        if last_index <= applied.index || sender.is_closed() {
+            return Ok(());
+        }
+        let staged =
+            self.state.lock_staged_state().take_if(|state| state.applied() == file.meta.last);
+        let Some(mut new_state) = staged else { return Ok(()) };
+        let state = self.state.clone();
+        let snapshots = self.snapshots.clone();
+        let published = R::blocking(move || {
+            let file = snapshots.publish(file)?;
+            new_state.install_tables(&state.checkpointer)?;
+            io::Result::Ok((file, new_state))
+        });
+        let (file, new_state) =
+            published.await?.map_err(|error| self.stats.record_disk_error(error))?;
+        let membership = self.state.with_state(|state| state.stored_membership().clone());
+        let membership = membership.map_err(io::Error::other)?;
+        self.replace_state(&file, new_state, last_index)?;
+        *self.pending_peer_snapshot() =
+            Some(PendingPeerSnapshot { file: file.clone(), last_delivered: applied, membership });
+        tracing::info!(last_index, "skipped the apply backlog by loading the leader's snapshot");
+        drop(sender.send(file));
+        Ok(())
+    }
+
+    /// Stops skipping entries if openraft has installed a snapshot that covers them all.
+    pub(super) fn finish_skipping(&self, installed: &SnapshotFile) {
+        let Some(last) = installed.meta.last else { return };
+        self.pending_peer_snapshot().take_if(|pending| pending.file.meta.last <= Some(last));
+        self.state.skip_if_covered(last);
+    }
+}

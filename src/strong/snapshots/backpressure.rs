@@ -1,0 +1,115 @@
+//! Decides, on the leader, which members get no new entries until they have applied their backlog.
+//!
+//! A member is *full* while it reports too many [unapplied entries](super::unapplied_log). The
+//! leader then pauses its entries and snapshots, but not its heartbeats.
+//!
+//! # Invariants
+//!
+//! - A voter is paused only if the remaining voters that keep up form a majority, in both halves of
+//!   a joint configuration.
+//! - A pause only delays messages, so it cannot affect Raft's safety.
+
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use crate::runtime::sync::Mutex;
+
+/// The members that are full, and what is needed to decide whether to pause them.
+#[derive(Debug, Default)]
+pub(in crate::strong) struct Backpressure {
+    /// Whether any member is full. Saves the lock in a healthy cluster.
+    is_active: AtomicBool,
+    members: Mutex<MemberSets>,
+}
+
+#[derive(Debug, Default)]
+struct MemberSets {
+    full: BTreeSet<u64>,
+    /// The members that acknowledge new entries promptly.
+    keeping_up: BTreeSet<u64>,
+    /// The voters. There are two sets during joint consensus.
+    voter_sets: Vec<BTreeSet<u64>>,
+}
+
+impl MemberSets {
+    /// Returns the full members that the quorum can do without, all at the same time.
+    fn paused(&self) -> impl Iterator<Item = u64> {
+        let mut available = self.keeping_up.clone();
+        self.full.iter().copied().filter(move |node| {
+            let is_needed = self.voter_sets.iter().any(|voters| {
+                let others = voters.intersection(&available).filter(|other| *other != node);
+                voters.contains(node) && others.count() <= voters.len() / 2
+            });
+            if !is_needed {
+                available.remove(node);
+            }
+            !is_needed
+        })
+    }
+}
+
+impl Backpressure {
+    /// Records whether a member's latest response reported that it is full.
+    pub(in crate::strong) fn set_full(&self, node_id: u64, is_full: bool) {
+        if !is_full && !self.is_active.load(Relaxed) {
+            return;
+        }
+        let mut members = self.members.lock();
+        if is_full {
+            members.full.insert(node_id);
+        } else {
+            members.full.remove(&node_id);
+        }
+        self.is_active.store(!members.full.is_empty(), Relaxed);
+    }
+
+    /// Updates the quorum, and forgets unresponsive members. Returns the members that are full.
+    pub(in crate::strong) fn update(
+        &self,
+        voter_sets: Vec<BTreeSet<u64>>,
+        keeping_up: BTreeSet<u64>,
+        is_responsive: impl Fn(&u64) -> bool,
+    ) -> BTreeSet<u64> {
+        let mut members = self.members.lock();
+        members.voter_sets = voter_sets;
+        members.keeping_up = keeping_up;
+        members.full.retain(is_responsive);
+        members.full.clone()
+    }
+
+    pub(in crate::strong) fn is_paused(&self, node_id: u64) -> bool {
+        self.is_active.load(Relaxed) && self.members.lock().paused().any(|node| node == node_id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn paused(voter_sets: &[&[u64]], keeping_up: &[u64], full: &[u64]) -> Vec<u64> {
+        let set = |nodes: &[u64]| nodes.iter().copied().collect::<BTreeSet<_>>();
+        let voter_sets = voter_sets.iter().copied().map(set).collect();
+        MemberSets { full: set(full), keeping_up: set(keeping_up), voter_sets }.paused().collect()
+    }
+
+    #[test]
+    fn voter_is_paused_only_if_others_form_majority() {
+        assert_eq!(paused(&[&[1, 2, 3]], &[1, 2], &[3]), [3]);
+        assert!(paused(&[&[1, 2, 3]], &[1, 3], &[3]).is_empty());
+        assert!(paused(&[&[1, 2, 3]], &[1], &[3]).is_empty());
+        assert!(paused(&[&[1, 2, 3], &[1, 3]], &[1, 2], &[3]).is_empty());
+    }
+
+    #[test]
+    fn only_one_of_two_full_followers_is_paused() {
+        assert_eq!(paused(&[&[1, 2, 3]], &[1, 2, 3], &[2, 3]), [2]);
+        assert_eq!(paused(&[&[1, 2, 3]], &[1, 2], &[2, 3]), [3]);
+    }
+
+    #[test]
+    fn learner_is_never_needed() {
+        assert_eq!(paused(&[&[1, 2, 3]], &[1, 4], &[3, 4]), [4]);
+    }
+}

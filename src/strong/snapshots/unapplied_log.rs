@@ -1,0 +1,146 @@
+//! Measures the log that a follower has received but not applied.
+//!
+//! Unapplied entries cannot be compacted, so a slow `apply` would let them fill the disk. Once they
+//! exceed a limit, the log counts as *full* until the follower has applied its backlog. The
+//! follower still accepts every entry, and only flags its responses, because only the leader knows
+//! whether the quorum needs it. See [`backpressure`](super::backpressure).
+
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use crate::{config::Config, runtime::sync::Mutex};
+
+/// The granularity of the accounting: the number of marks within the limit.
+const MARKS_PER_LIMIT: u64 = 16;
+
+/// How long entries may be unapplied regardless of their size, so that a burst is tolerated.
+const GRACE_US: u64 = 1_000_000;
+
+/// Decides whether this follower has too many unapplied entries.
+#[derive(Debug)]
+pub(in crate::strong) struct UnappliedLog {
+    entries_max: u64,
+    bytes_max: u64,
+    is_full: AtomicBool,
+    received: Mutex<ReceivedEntries>,
+}
+
+#[derive(Debug, Default)]
+struct ReceivedEntries {
+    end: LogMark,
+    last_mark: LogMark,
+    /// A sample of the unapplied entries, oldest first, each with the uptime at which it arrived.
+    marks: VecDeque<(LogMark, u64)>,
+    /// The commit index at the previous update.
+    commit_index: u64,
+}
+
+/// A log index, and the total bytes received up to it.
+#[derive(Clone, Copy, Debug, Default)]
+struct LogMark {
+    index: u64,
+    total_bytes: u64,
+}
+
+impl UnappliedLog {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            entries_max: config.snapshot_entries.max(config.log_keep_entries),
+            bytes_max: config.snapshot_bytes.max(config.log_keep_bytes),
+            is_full: AtomicBool::new(false),
+            received: Mutex::default(),
+        }
+    }
+
+    pub(in crate::strong) fn is_full(&self) -> bool {
+        self.is_full.load(Relaxed)
+    }
+
+    /// Records a batch that ends at `index`. Returns whether the log has grown enough to call
+    /// [`update`](Self::update) ahead of schedule.
+    pub(in crate::strong) fn on_append(
+        &self,
+        index: u64,
+        bytes: u64,
+        now_us: impl FnOnce() -> u64,
+    ) -> bool {
+        let mut received = self.received.lock();
+        // A resent batch takes no further space.
+        if index <= received.end.index {
+            return false;
+        }
+        let end = LogMark { index, total_bytes: received.end.total_bytes + bytes };
+        received.end = end;
+        let is_mark = self.exceeds_limit(received.last_mark, end, MARKS_PER_LIMIT);
+        if is_mark {
+            received.last_mark = end;
+            received.marks.push_back((end, now_us()));
+        }
+        is_mark
+    }
+
+    /// Recomputes [`is_full`](Self::is_full). `commit_index` is the last committed entry in the
+    /// local log.
+    pub(in crate::strong) fn update(&self, applied_index: u64, commit_index: u64, now_us: u64) {
+        let mut received = self.received.lock();
+        while received.marks.front().is_some_and(|(mark, _)| mark.index <= applied_index) {
+            received.marks.pop_front();
+        }
+        // Compare with the previous commit index, because a busy node never reaches the current
+        // one. Uncommitted entries do not count, since committing them may take further appends.
+        if applied_index >= received.commit_index {
+            self.is_full.store(false, Relaxed);
+        } else if let Some(&(oldest, arrived_us)) = received.marks.front()
+            && arrived_us + GRACE_US <= now_us
+            && self.exceeds_limit(oldest, received.end, 1)
+        {
+            self.is_full.store(true, Relaxed);
+        }
+        received.commit_index = commit_index;
+    }
+
+    /// Whether the log between two marks exceeds either limit divided by `divisor`.
+    fn exceeds_limit(&self, from: LogMark, to: LogMark, divisor: u64) -> bool {
+        to.index - from.index > self.entries_max / divisor
+            || to.total_bytes - from.total_bytes > self.bytes_max / divisor
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn log_of(entries: u64, entry_bytes: u64) -> UnappliedLog {
+        let log = UnappliedLog::new(&Config::default());
+        for index in 1..=entries {
+            log.on_append(index, entry_bytes, || 0);
+            assert!(!log.on_append(index, entry_bytes, || 0), "a duplicate");
+        }
+        log
+    }
+
+    fn is_full(log: &UnappliedLog, applied_index: u64, commit_index: u64, now_us: u64) -> bool {
+        log.update(applied_index, commit_index, now_us);
+        log.update(applied_index, commit_index, now_us);
+        log.is_full()
+    }
+
+    #[test]
+    fn log_is_full_from_either_limit_until_drained() {
+        for (entries, entry_bytes) in [(300, 1 << 20), (60_000, 1)] {
+            let log = log_of(entries, entry_bytes);
+            assert!(!is_full(&log, 0, entries, GRACE_US - 1));
+            assert!(is_full(&log, 0, entries, GRACE_US));
+            assert!(is_full(&log, entries - 1, entries, GRACE_US));
+            assert!(!is_full(&log, entries, entries, GRACE_US));
+        }
+    }
+
+    #[test]
+    fn applied_and_uncommitted_entries_do_not_fill_log() {
+        assert!(!is_full(&log_of(300, 1 << 20), 100, 300, GRACE_US));
+        assert!(!is_full(&log_of(300, 1 << 20), 1, 1, GRACE_US));
+    }
+}
