@@ -173,7 +173,7 @@ impl NodeSetup {
     /// corrupt, repairs it and retries once.
     pub(crate) fn spawn_strong(mut self, machine: MachineVtable) -> StartFuture<RunningStrong> {
         Box::pin(async move {
-            metric::describe();
+            metric::on_node_start();
             if let Some(lost) =
                 std::env::var(RECOVER_ENV).ok().filter(|lost| !lost.trim().is_empty())
             {
@@ -441,7 +441,7 @@ impl NodeSetup {
     /// Starts an eventual-mode node on its own threads, with the real disk and TCP.
     pub(crate) fn spawn_eventual(mut self, machine: MachineVtable) -> StartFuture<RunningEventual> {
         Box::pin(async move {
-            metric::describe();
+            metric::on_node_start();
             self.check_self_in_peers()?;
             let admin = self.bind_admin()?;
             self.use_staged_backup();

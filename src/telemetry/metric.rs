@@ -370,9 +370,15 @@ table! {
     BUILD_INFO Gauge "sixbells_build_info" "Always 1, labelled with the sixbells version";
 }
 
-/// Registers help texts with any recorders, and sets the start time and build info at startup.
-pub(crate) fn describe() {
+/// Sets the start time, and describes the metrics. A client must not call this, because a new start
+/// time would look like a restart of the node in its process.
+pub(crate) fn on_node_start() {
     STARTED.set(TokioRuntime::wall().as_secs_f64());
+    describe();
+}
+
+/// Registers help texts with any recorders, and sets the build info.
+pub(crate) fn describe() {
     BUILD_INFO.set_labelled(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
     TABLE.iter().for_each(|metric| metric.describe());
 }
