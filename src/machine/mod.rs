@@ -26,7 +26,13 @@ use crate::{
 /// version and the client. See [`StateMachine::apply_at`].
 ///
 /// In unit tests, use `At::default()` for the latest application version, [`At::with_release`] for
-/// an older one, or [`At::with_time`] to set the time.
+/// an older one, or [`At::with_time`] to set the time. The `and_` methods set further values:
+///
+/// ```
+/// # use sixbells::{At, Time};
+/// let at = At::with_time(Time::from_millis(5)).and_client("shop").and_release(2);
+/// assert_eq!((at.time(), at.client(), at.release()), (Time::from_millis(5), Some("shop"), 2));
+/// ```
 #[doc(alias = "context")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
@@ -115,6 +121,24 @@ impl At {
     /// Creates a context with the given application version, for unit tests.
     pub fn with_release(release: u32) -> Self {
         Self { release, ..Self::default() }
+    }
+
+    /// Replaces the cluster time, for unit tests.
+    #[must_use]
+    pub fn and_time(self, time: Time) -> Self {
+        Self { time, ..self }
+    }
+
+    /// Replaces the client name, for unit tests.
+    #[must_use]
+    pub fn and_client(self, name: &str) -> Self {
+        Self { client: Some(intern(name)), ..self }
+    }
+
+    /// Replaces the application version, for unit tests.
+    #[must_use]
+    pub fn and_release(self, release: u32) -> Self {
+        Self { release, ..self }
     }
 
     /// Returns the [application version](StateMachine::RELEASE) that the cluster had agreed on at
