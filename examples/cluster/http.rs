@@ -122,10 +122,7 @@ fn write_response(result: Result<Option<String>, Error>) -> Response {
 }
 
 fn error_response(error: &Error) -> Response {
-    let status = match error {
-        Error::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-        error if error.is_definite() => StatusCode::SERVICE_UNAVAILABLE,
-        _ => StatusCode::GATEWAY_TIMEOUT,
-    };
+    let status =
+        StatusCode::from_u16(error.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     (status, format!("{error}\n")).into_response()
 }

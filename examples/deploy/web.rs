@@ -74,21 +74,7 @@ async fn pay(
 
 /// Maps an error to an HTTP status that tells the caller whether to retry.
 fn http_status(error: &Error) -> StatusCode {
-    match error.refusal() {
-        // Not applied. A valid payment can be rejected temporarily during a rolling upgrade.
-        Some(refusal) if refusal.is_temporary() => StatusCode::SERVICE_UNAVAILABLE,
-        Some(Refusal::Invalid) => StatusCode::BAD_REQUEST,
-        Some(Refusal::Forbidden) => StatusCode::FORBIDDEN,
-        Some(Refusal::Gone) => StatusCode::GONE,
-        Some(Refusal::KeyReused) => StatusCode::UNPROCESSABLE_ENTITY,
-        // The service itself is misconfigured.
-        Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
-        None if matches!(error, Error::TooLarge(_)) => StatusCode::PAYLOAD_TOO_LARGE,
-        // Not applied, so a retry is safe.
-        None if error.is_definite() => StatusCode::SERVICE_UNAVAILABLE,
-        // Possibly applied. A retry is safe only with the same idempotency key.
-        None => StatusCode::GATEWAY_TIMEOUT,
-    }
+    StatusCode::from_u16(error.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 /// Streams balance changes. A browser that reconnects, to any node, resumes from its

@@ -7,6 +7,7 @@
 //! A variant's string may end with an [`ErrorCode`] in brackets, which [`Error::refusal`]
 //! classifies and `Display` omits. Application-level failures are ordinary responses, not errors.
 
+mod handling;
 pub(crate) mod panic;
 
 use std::{fmt, io, path::PathBuf};
@@ -124,23 +125,6 @@ impl Error {
     ///
     /// This is `Some` for every [`Error::Refused`], and for an [`Error::Unavailable`] caused by a
     /// node denying the connection, for example because of a wrong secret.
-    ///
-    /// ```
-    /// # use sixbells::{Error, Refusal};
-    /// fn http_status(error: &Error) -> u16 {
-    ///     match error.refusal() {
-    ///         Some(refusal) if refusal.is_temporary() => 503,
-    ///         Some(Refusal::Invalid) => 400,
-    ///         Some(Refusal::Forbidden) => 403,
-    ///         Some(Refusal::Gone) => 410,
-    ///         Some(Refusal::KeyReused) => 422,
-    ///         Some(_) => 500,
-    ///         None if matches!(error, Error::TooLarge(_)) => 413,
-    ///         None if error.is_definite() => 503,
-    ///         None => 504,
-    ///     }
-    /// }
-    /// ```
     pub fn refusal(&self) -> Option<Refusal> {
         match (self, self.code()) {
             (Error::Refused(_), code) => Some(Refusal::from_code(code)),
@@ -152,8 +136,10 @@ impl Error {
         }
     }
 
-    /// Returns the error code, inferring it from the message if an older build sent none.
-    pub(crate) fn code(&self) -> ErrorCode {
+    /// Returns the machine-readable cause, or [`ErrorCode::Unknown`] if nothing more is known than
+    /// the variant says.
+    pub fn code(&self) -> ErrorCode {
+        // An older build sends no code, so infer the code from its message.
         let coded = self.raw_message().and_then(|string| suffix::split(string).1);
         coded.unwrap_or_else(|| match self {
             Error::Refused(text) => legacy_messages::classify_request(text),
@@ -224,7 +210,7 @@ impl Error {
             _ => return self,
         };
         let CodedError { fact: code, text } = self.to_coded();
-        Error::from_coded(variant, code.because(format!("{text}; request {request_id:032x}")))
+        Error::from_coded(variant, code.because(suffix::join_request_id(&text, request_id)))
     }
 
     /// Reports that a command was applied, but that its response cannot be delivered.

@@ -4,7 +4,8 @@
 //! added. The code is appended in brackets instead: `this client may only read [forbidden]`. Older
 //! members forward it unchanged.
 //!
-//! Only this suffix is parsed. Messages without one are classified by
+//! Only this suffix and the request ID before it are parsed. Messages without a code are classified
+//! by
 //! [`legacy_messages`](crate::compat::legacy_messages).
 
 use super::ErrorCode;
@@ -22,6 +23,17 @@ pub(crate) fn split(coded: &str) -> (&str, Option<ErrorCode>) {
         Some((text, code)) => (text, Some(code)),
         None => (coded, None),
     }
+}
+
+/// Appends a request ID to a message that has no code yet.
+pub(crate) fn join_request_id(text: &str, request_id: u128) -> String {
+    format!("{text}; request {request_id:032x}")
+}
+
+/// Returns the request ID that [`join_request_id`] appended, if any.
+pub(crate) fn request_id(coded: &str) -> Option<&str> {
+    let (_, id) = split(coded).0.rsplit_once("; request ")?;
+    (id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
 }
 
 /// Returns the message without its code. It may come from a peer, so control characters are

@@ -166,8 +166,10 @@ pub(crate) fn decode_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Er
 
 /// Decodes a query result.
 pub(crate) fn decode_query_result<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
-    payload::read(bytes)
-        .map_err(|e| Error::Unknown(format!("failed to decode the query result: {e}")))
+    payload::read(bytes).map_err(|e| {
+        let text = format!("failed to decode the query result: {e}");
+        Error::from_coded(Error::Unknown, ErrorCode::Unreadable.because(text))
+    })
 }
 
 /// Builds the error for a watch or change feed in eventual mode.

@@ -1,0 +1,79 @@
+//! What an application needs to handle an [`Error`] without parsing its message.
+
+use super::{Error, Refusal};
+use crate::error_code::{ErrorCode, suffix};
+
+impl Error {
+    /// Returns `true` if the same request may succeed later, through the same handle or client.
+    ///
+    /// This does not mean that a retry is safe. Unless the error [is definite](Self::is_definite),
+    /// retry a write only with the same idempotency key.
+    #[doc(alias = "transient", alias = "temporary")]
+    pub fn is_retryable(&self) -> bool {
+        if let Some(refusal) = self.refusal() {
+            return refusal.is_temporary();
+        }
+        match self {
+            Error::TooLarge(_) | Error::Refused(_) | Error::Stopped(_) => false,
+            // A result that cannot be delivered or decoded would fail in the same way again.
+            Error::Unknown(_) => {
+                !matches!(self.code(), ErrorCode::CarriedOut | ErrorCode::Unreadable)
+            }
+            Error::NotLeader { .. }
+            | Error::Overloaded(_)
+            | Error::NotYet(_)
+            | Error::SessionExpired
+            | Error::Unavailable(_) => true,
+        }
+    }
+
+    /// Returns whether the command was applied, or `None` if that is not known.
+    ///
+    /// `Some(true)` means that only the response is missing, for example because it could not be
+    /// decoded. `Some(false)` means that the error [is definite](Self::is_definite).
+    pub fn was_applied(&self) -> Option<bool> {
+        if self.is_definite() {
+            return Some(false);
+        }
+        self.is_applied_without_response().then_some(true)
+    }
+
+    /// Returns the ID to pass to `sixbells trace` or
+    /// [`AdminClient::trace`](crate::AdminClient::trace).
+    ///
+    /// In strong mode, a write that timed out or lost its connection has an ID. A command that
+    /// [`write_many`](crate::Handle::write_many) did not send has the ID of the request that failed
+    /// before it.
+    pub fn request_id(&self) -> Option<&str> {
+        match self {
+            Error::Unknown(coded) | Error::Unavailable(coded) => suffix::request_id(coded),
+            _ => None,
+        }
+    }
+
+    /// Returns the status with which an HTTP service should report this error.
+    ///
+    /// | Status | Meaning |
+    /// |---|---|
+    /// | 400, 403, 409, 410, 413, 422 | The request was rejected, and must be changed. |
+    /// | 500 | The service is misconfigured, or cannot deliver the result. |
+    /// | 503 | The request was not executed. Retry it later. |
+    /// | 504 | The outcome is unknown. Retry a write only with the same idempotency key. |
+    pub fn http_status(&self) -> u16 {
+        match self.refusal() {
+            Some(Refusal::Invalid) => 400,
+            Some(Refusal::Forbidden) => 403,
+            Some(Refusal::OtherMembers) => 409,
+            Some(Refusal::Gone) => 410,
+            Some(Refusal::KeyReused) => 422,
+            Some(Refusal::Misconfigured) => 500,
+            Some(Refusal::NotUpgraded | Refusal::NotNow) => 503,
+            None => match self {
+                Error::TooLarge(_) => 413,
+                Error::Unknown(_) if !self.is_retryable() => 500,
+                _ if self.is_definite() => 503,
+                _ => 504,
+            },
+        }
+    }
+}
