@@ -40,6 +40,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use futures_util::StreamExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use sixbells::{Builder, Handle, Lead, Node};
 use tokio::{
@@ -108,9 +109,9 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
 /// Sends receipts while this node is the leader. The task can safely be cancelled at any point,
 /// because the next leader resumes with the first receipt in the outbox.
 async fn send_receipts(bank: Handle<Bank>, lead: Lead<Bank>) {
-    let mut unsent = bank.watch(Query::NextReceipt);
-    loop {
-        match unsent.next().await {
+    let mut unsent = bank.watch(Query::NextReceipt).into_stream();
+    while let Some(next) = unsent.next().await {
+        match next {
             Ok(Answer::NextReceipt(Some(receipt))) => {
                 // A real service would call an external system here. Send it the receipt number to
                 // discard duplicates, and the fencing token to reject a deposed leader.
@@ -121,10 +122,7 @@ async fn send_receipts(bank: Handle<Bank>, lead: Lead<Bank>) {
                 }
             }
             Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(%error, "failed to watch for unsent receipts; retrying");
-                sleep(Duration::from_secs(1)).await;
-            }
+            Err(error) => tracing::warn!(%error, "failed to watch for unsent receipts"),
         }
     }
 }

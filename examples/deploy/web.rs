@@ -87,25 +87,27 @@ async fn changes(
         headers.get("last-event-id").and_then(|position| position.to_str().ok()?.parse().ok());
     let changes = position.map(|position| bank.changes(position));
     let events = unfold((bank, changes), async |(bank, mut changes)| {
-        let event = next_event(&bank, &mut changes).await;
+        let event = next_event(&bank, &mut changes).await?;
         Some((Ok(event), (bank, changes)))
     });
     Sse::new(events).keep_alive(KeepAlive::default())
 }
 
 /// Returns the next event: all balances at the start of a stream, then one event per change.
-async fn next_event(bank: &Handle<Bank>, changes: &mut Option<Changes<Bank>>) -> Event {
+/// Returns `None` after a permanent error, so that the browser reconnects.
+async fn next_event(bank: &Handle<Bank>, changes: &mut Option<Changes<Bank>>) -> Option<Event> {
     loop {
         let result = match changes {
             None => all_balances_event(bank, changes).await,
             Some(changes) => change_event(changes).await,
         };
         match result {
-            Ok(Some(event)) => return event,
+            Ok(Some(event)) => return Some(event),
             Ok(None) => {}
             // The position was compacted away, or the cluster was restored. Resend all balances.
             Err(error) if error.refusal() == Some(Refusal::Gone) => *changes = None,
-            Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+            Err(error) if error.is_retryable() => tokio::time::sleep(Duration::from_secs(1)).await,
+            Err(_) => return None,
         }
     }
 }

@@ -521,6 +521,10 @@ impl<R: Runtime> Backend for ClientCore<R> {
         (self.config.mode == Mode::Strong).then(|| timed::<R>(self.run_request("write_many", work)))
     }
 
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move { R::sleep(time).await })
+    }
+
     fn cluster_name(&self) -> &str {
         &self.config.cluster
     }

@@ -66,6 +66,9 @@ pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
         None
     }
 
+    /// Sleeps on the backend's runtime, whose clock may be simulated.
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
+
     /// Returns the cluster's name.
     fn cluster_name(&self) -> &str;
 

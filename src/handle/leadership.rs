@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::stream::{Stream, StreamExt, unfold};
 
 use super::backend::{decode_response, versioned_command};
 use crate::{encoding::payload::Payload, error::Error, machine::StateMachine, runtime::BoxFuture};
@@ -69,6 +70,13 @@ impl LeadershipChanges {
         let next = self.node.next_leadership(self.last).await?;
         self.last = Some(next);
         self.last
+    }
+
+    /// Converts this into a stream of the results of [`next`](Self::next), which ends when the node
+    /// stops.
+    pub fn into_stream(self) -> impl Stream<Item = Leadership> + Send + Unpin {
+        let changes = unfold(self, |mut feed| async move { Some((feed.next().await?, feed)) });
+        Box::pin(changes.fuse())
     }
 }
 

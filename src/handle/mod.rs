@@ -11,6 +11,7 @@
 pub(crate) mod backend;
 pub(crate) mod groups;
 pub(crate) mod leadership;
+pub(crate) mod stream;
 pub(crate) mod watch;
 mod write_many;
 

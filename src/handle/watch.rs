@@ -15,7 +15,12 @@
 
 use std::{fmt, marker::PhantomData, sync::Arc};
 
-use super::backend::{Backend, decode_query_result, decode_response};
+use futures_util::Stream;
+
+use super::{
+    backend::{Backend, decode_query_result, decode_response},
+    stream,
+};
 use crate::{
     error::Error,
     error_code::ErrorCode,
@@ -47,8 +52,8 @@ impl<S: StateMachine> Watch<S> {
     /// the latest one. This method is cancel safe, so it can be used in `tokio::select!`.
     ///
     /// # Errors
-    /// Returns `Refused` if the watch cannot continue, for example in eventual mode. After other
-    /// errors, call `next` again to resume.
+    /// If the error [is retryable](Error::is_retryable), call `next` again to resume. Otherwise the
+    /// watch cannot continue, for example because the node has stopped or is in eventual mode.
     pub async fn next(&mut self) -> Result<S::Answer, Error> {
         loop {
             let event = match check_same_cluster(self.cluster_id, self.backend.cluster_id()) {
@@ -76,6 +81,14 @@ impl<S: StateMachine> Watch<S> {
                 return Ok(next);
             }
         }
+    }
+
+    /// Converts this into a stream of the results of [`next`](Self::next).
+    ///
+    /// The stream yields every error. It resumes after a short delay if the error [is
+    /// retryable](Error::is_retryable), and otherwise ends.
+    pub fn into_stream(self) -> impl Stream<Item = Result<S::Answer, Error>> + Send + Unpin {
+        stream::from_feed(self.backend.clone(), self, |feed| Box::pin(feed.next()))
     }
 
     /// Returns the position of the latest result in the command sequence, or 0 before the first
@@ -139,12 +152,21 @@ impl<S: StateMachine> Changes<S> {
         }
     }
 
+    /// Converts this into a stream of the results of [`next`](Self::next).
+    ///
+    /// The stream yields every error. It resumes after a short delay if the error [is
+    /// retryable](Error::is_retryable), and otherwise ends.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Change<S>, Error>> + Send + Unpin {
+        stream::from_feed(self.backend.clone(), self, |feed| Box::pin(feed.next()))
+    }
+
     /// Waits for the next applied command. This method is cancel safe.
     ///
     /// # Errors
     /// Returns [`Error::Refused`] with [`Refusal::Gone`](crate::Refusal::Gone) if the next change
     /// is no longer retained, or this application version cannot decode it. Read the current state
-    /// and resume from its position. After other errors, call `next` again.
+    /// and resume from its position. After a [retryable](Error::is_retryable) error, call `next`
+    /// again.
     pub async fn next(&mut self) -> Result<Change<S>, Error> {
         let AppliedCommand { position, time, command, response } = loop {
             match self.buffered.next() {

@@ -94,10 +94,6 @@ impl<R: Runtime> NodeControl for Eventual<R> {
         self.reporter().pending_fsync_duration()
     }
 
-    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(async move { R::sleep(time).await })
-    }
-
     fn close(&self) {
         self.close();
     }

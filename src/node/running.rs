@@ -83,8 +83,7 @@ pub(crate) trait NodeControl: Backend + AdminSource {
     fn stopped(&self) -> BoxFuture<'_, String>;
     /// How long shutdown has been blocked on log I/O.
     fn shutdown_stall_time(&self) -> Duration;
-    /// Sleeps on the node's runtime, whose clock may be simulated.
-    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
+
     /// Stops serving immediately.
     fn close(&self);
 }

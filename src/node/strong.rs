@@ -81,10 +81,6 @@ impl<R: Runtime> NodeControl for Strong<R> {
         if self.ctx.is_closed() { self.ctx.log_stall_time() } else { Duration::ZERO }
     }
 
-    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(async move { R::sleep(time).await })
-    }
-
     fn close(&self) {
         self.lifecycle.close();
     }

@@ -34,6 +34,10 @@ impl<R: Runtime> Backend for Eventual<R> {
         Box::pin(self.writes.write_local(random_request_id::<R>(), key, command))
     }
 
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move { R::sleep(time).await })
+    }
+
     fn cluster_name(&self) -> &str {
         &self.context.identity.cluster
     }

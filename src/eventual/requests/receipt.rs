@@ -18,6 +18,7 @@
 use std::{fmt, marker::PhantomData, sync::Arc};
 
 use bytes::Bytes;
+use futures_util::Stream;
 use serde::{Deserialize, Serialize};
 
 use super::token::Token;
@@ -29,7 +30,10 @@ use crate::{
         log::{Operation, revocation_feed::RevocationNotice},
         replica::hlc::HlcTimestamp,
     },
-    handle::backend::{decode_response, versioned_command},
+    handle::{
+        backend::{Backend, decode_response, versioned_command},
+        stream,
+    },
     machine::StateMachine,
     runtime::BoxFuture,
     status::eventual::ReplicaId,
@@ -84,7 +88,7 @@ pub(crate) enum ReceiptRequest {
 pub(crate) type ReceiptOutcome = Option<Outcome>;
 
 /// The backend for receipts and revocation feeds: a local node or a network client.
-pub(crate) trait ReceiptBackend: Send + Sync {
+pub(crate) trait ReceiptBackend: Backend {
     /// Executes a command, and returns its tentative response and its receipt ID.
     fn write_for_receipt<'a>(
         &'a self,
@@ -214,6 +218,16 @@ impl<S: StateMachine> RevokedAnswers<S> {
             buffered: Vec::new().into_iter(),
             machine: PhantomData,
         }
+    }
+
+    /// Converts this into a stream of the results of [`next`](Self::next).
+    ///
+    /// The stream yields every error. It resumes after a short delay if the error [is
+    /// retryable](Error::is_retryable), and otherwise ends.
+    ///
+    /// Polling for a notice acknowledges the earlier ones, so do not buffer this stream.
+    pub fn into_stream(self) -> impl Stream<Item = Result<RevokedAnswer<S>, Error>> + Send + Unpin {
+        stream::from_feed(self.backend.clone(), self, |feed| Box::pin(feed.next()))
     }
 
     /// Waits for the next revocation notice.

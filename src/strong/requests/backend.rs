@@ -100,6 +100,10 @@ impl<R: Runtime> Backend for Strong<R> {
         ))
     }
 
+    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move { R::sleep(time).await })
+    }
+
     fn cluster_name(&self) -> &str {
         &self.ctx.identity.cluster
     }
