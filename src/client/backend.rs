@@ -55,6 +55,7 @@ use crate::{
     error::{Error, overloaded},
     error_code::ErrorCode,
     eventual::Token,
+    executor::require_runtime,
     handle::backend::{
         Aged, Backend, BatchResults, TimedBatch, bounded_staleness_unsupported, encode_prefix,
         timed,
@@ -147,6 +148,7 @@ impl<R: Runtime> ClientCore<R> {
         op: &'static str,
         work: impl AsyncFnOnce(RequestId, R::Instant) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        require_runtime::<R>()?;
         let (request_id, started) = self.start_request();
         let result = match self.in_flight.try_acquire(1) {
             Some(_permit) => work(request_id, started + self.config.deadline).await,
@@ -164,6 +166,7 @@ impl<R: Runtime> ClientCore<R> {
         op: &'static str,
         work: impl AsyncFnOnce(RequestId, R::Instant) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        require_runtime::<R>()?;
         let (request_id, started) = self.start_request();
         self.finish_request(
             op,

@@ -20,6 +20,7 @@ use crate::{
     encoding::{codec, payload::Payload},
     error::{Error, overloaded},
     error_code::ErrorCode,
+    executor::require_runtime,
     handle::{
         backend::watch_unsupported,
         watch::{check_same_cluster, missing_changes_error},
@@ -47,6 +48,7 @@ impl<R: Runtime> ClientCore<R> {
         query: &dyn Payload,
         cursor: Option<WatchCursor>,
     ) -> Result<WatchEvent, Error> {
+        require_runtime::<R>()?;
         self.require_strong_mode()?;
         let query = self.encode_query(query, R::Instant::now() + self.config.deadline).await?;
         self.long_poll("watch", StatusRequest::Watch { query, seen: cursor }).await

@@ -4,15 +4,34 @@
 
 pub(crate) mod watchdog;
 
-use std::{io, pin::pin, sync::Arc, thread};
+use std::{any::TypeId, io, pin::pin, sync::Arc, thread};
 
 use futures_util::future::{Either, select};
 
 use self::watchdog::BlockingWatchdog;
-use crate::{error::StartError, runtime::BoxFuture};
+use crate::{
+    error::{Error, StartError},
+    error_code::ErrorCode,
+    runtime::{BoxFuture, Runtime, TokioRuntime},
+};
 
 /// The maximum number of threads blocked on slow user code or disk I/O.
 const BLOCKING_THREADS_MAX: usize = 4_096;
+
+/// Rejects a request from a thread without a tokio runtime. A request runs in its caller's task,
+/// where tokio would panic at the first timer, possibly after the command has been proposed.
+pub(crate) fn require_runtime<R: Runtime>() -> Result<(), Error> {
+    if TypeId::of::<R>() != TypeId::of::<TokioRuntime>()
+        || tokio::runtime::Handle::try_current().is_ok()
+    {
+        return Ok(());
+    }
+    Err(Error::refused(
+        ErrorCode::Misconfigured,
+        "this thread has no tokio runtime. Pass the thread a `tokio::runtime::Handle`, and run \
+         the request with its `block_on`",
+    ))
+}
 
 /// The runtime on which a node runs. It is separate from the application's, so that blocking
 /// application tasks cannot delay heartbeats. Dropping it cancels all of its tasks.

@@ -39,6 +39,7 @@ use crate::{
         requests::{propose::Proposer, token::Token},
         store::ReplicaStore,
     },
+    executor::require_runtime,
     runtime::{Instant, Runtime},
     transport::Caller,
     types::ids::random_request_id,
@@ -74,6 +75,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         command: &dyn Payload,
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
+        require_runtime::<R>()?;
         let version = self.ensure_cluster_version(deadline).await?;
         command.encode(version.encoding).map_err(Error::invalid)
     }

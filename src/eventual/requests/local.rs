@@ -20,6 +20,7 @@ use crate::{
     encoding::payload::Payload,
     error::Error,
     eventual::{Eventual, log::revocation_feed::RevocationNotice},
+    executor::require_runtime,
     handle::backend::{Backend, bounded_staleness_unsupported},
     runtime::{BoxFuture, Instant, Runtime},
     types::ids::random_request_id,
@@ -71,6 +72,7 @@ impl<R: Runtime> CausalSessionBackend for Eventual<R> {
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<(Bytes, Token), Error>> {
         Box::pin(async move {
+            require_runtime::<R>()?;
             let deadline = R::Instant::now() + self.context.config.request_timeout;
             self.reads.wait_for_token(&token, deadline).await?;
             let request_id = random_request_id::<R>();

@@ -20,6 +20,7 @@ use crate::{
         replica::{Replica, tentative_log::ReplicaState},
         store::ReplicaStore,
     },
+    executor::require_runtime,
     handle::backend::encode_query,
     machine::erased::catch_panic,
     runtime::{Instant, Runtime},
@@ -170,6 +171,7 @@ impl<R: Runtime> ReadService<R> {
         token: Token,
         query: &dyn Payload,
     ) -> Result<(Bytes, Token), Error> {
+        require_runtime::<R>()?;
         let query = encode_query(query, self.encoding()?)?;
         self.admission.check_size("query", &query)?;
         let deadline = R::Instant::now() + self.context.config.request_timeout;

@@ -35,7 +35,7 @@ use crate::{
     },
     encoding::payload::Payload,
     error::{Error, overloaded},
-    executor::watchdog::SlowQueryPermit,
+    executor::{require_runtime, watchdog::SlowQueryPermit},
     handle::backend::{Aged, encode_query},
     runtime::{Runtime, spawn, yield_now},
     strong::{context::NodeContext, health::slow_code, split_brain::fence::SplitBrainFence},
@@ -95,6 +95,7 @@ impl<R: Runtime> ReadService<R> {
         bytes: usize,
         run_query: impl Fn() -> Result<T, Error> + Send + Sync,
     ) -> Result<T, Error> {
+        require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let _permit = self.admission.admit(bytes)?;
         loop {

@@ -34,6 +34,7 @@ use crate::{
     admission::Admission,
     error::Error,
     error_code::ErrorCode,
+    executor::require_runtime,
     runtime::Runtime,
     status::watch::{WatchCursor, WatchEvent},
     strong::{context::NodeContext, raft::state::StateSummary},
@@ -106,6 +107,7 @@ impl<R: Runtime> WatchService<R> {
         position: u64,
         next_event: impl Fn() -> N + Send + Sync,
     ) -> Result<T, Error> {
+        require_runtime::<R>()?;
         let new_deadline = || R::Instant::now() + self.ctx.config.request_timeout;
         let mut poll_deadline = new_deadline();
         loop {

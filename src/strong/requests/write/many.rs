@@ -12,6 +12,7 @@ use crate::{
     command::client_session::SequenceGuard,
     encoding::{codec, payload::Payload},
     error::Error,
+    executor::require_runtime,
     handle::backend::{BatchResults, encode_prefix},
     runtime::Runtime,
     strong::context::cluster_view::Leader,
@@ -29,6 +30,7 @@ impl<R: Runtime> WriteService<R> {
         request_id: RequestId,
         commands: &[&dyn Payload],
     ) -> Result<BatchResults, Error> {
+        require_runtime::<R>()?;
         let result = async {
             let deadline = R::Instant::now() + self.ctx.config.request_timeout;
             let encode = |command| self.encode_command(command, deadline);

@@ -46,6 +46,7 @@ use crate::{
     },
     encoding::payload::{Encoding, Payload},
     error::Error,
+    executor::require_runtime,
     handle::leadership::TermGuard,
     runtime::{BoxFuture, Runtime},
     strong::{
@@ -116,6 +117,7 @@ impl<R: Runtime> WriteService<R> {
         key: Option<IdempotencyKey>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
+        require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let command = self.encode_command(command, deadline).await?;
         self.admission.check_size("command", &command)?;
@@ -244,6 +246,7 @@ impl<R: Runtime> WriteService<R> {
         term_guard: &TermGuard,
         command: &dyn Payload,
     ) -> Result<bytes::Bytes, Error> {
+        require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let request = random_request_id::<R>();
         let command = self.encode_command(command, deadline).await?;
