@@ -461,6 +461,11 @@ impl Applier {
         self.key_expiry.is_active()
     }
 
+    /// Returns the application's state.
+    pub(crate) fn state(&self) -> &dyn std::any::Any {
+        self.machine.state()
+    }
+
     pub(crate) fn query(&self, query: &[u8]) -> Result<Bytes, CodecError> {
         self.machine.query(query)
     }

@@ -10,7 +10,11 @@
 //! [`At`] is the context in which a command is applied, such as its log index and the cluster time
 //! (the replicated clock). The *application version* is [`StateMachine::RELEASE`].
 
-use std::{any::TypeId, collections::BTreeMap, fmt, io};
+use std::{
+    any::{Any, TypeId},
+    collections::BTreeMap,
+    fmt, io,
+};
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -57,6 +61,9 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     /// Returns the application's schemas.
     fn app_schema(&self) -> &'static AppSchema;
 
+    /// Returns the application's state.
+    fn state(&self) -> &dyn Any;
+
     /// Evaluates an encoded query.
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError>;
 
@@ -100,6 +107,9 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     /// Hashes the state, which is slow. The result does not depend on the encoding.
     fn digest(&self) -> io::Result<u64>;
 }
+
+/// A closure that reads the application's state, whose type is erased.
+pub(crate) type StateReader<'a> = &'a (dyn Fn(&dyn Any) + Sync);
 
 /// Checks that bytes decode as a command, and returns the first application version that supports
 /// it. This runs before proposing, because an undecodable command would stop every node.
@@ -257,6 +267,10 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
         // The command is already applied, so an encoding error has to become its response.
         let encoded = payload::write(&response, payload::encoding_of(command));
         Ok(encoded.unwrap_or_else(|error| payload::error_placeholder(&error)))
+    }
+
+    fn state(&self) -> &dyn Any {
+        &self.0
     }
 
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError> {

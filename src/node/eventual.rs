@@ -29,7 +29,7 @@ use crate::{
         Handle,
         backend::{decode_query_result, encode_query},
     },
-    machine::StateMachine,
+    machine::{StateMachine, erased::StateReader},
     runtime::{BoxFuture, Runtime},
     status::{eventual::EventualStatus, health::Health},
     storage::Backup,
@@ -84,6 +84,10 @@ impl<R: Runtime> NodeControl for Eventual<R> {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>> {
         Box::pin(self.backups().backup(path, progress))
+    }
+
+    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.reads().read_with(read))
     }
 
     fn stopped(&self) -> BoxFuture<'_, String> {
@@ -202,6 +206,15 @@ impl<S: StateMachine> EventualNode<S> {
     #[doc(alias = "revocations")]
     pub fn revoked_answers(&self, after: u64) -> RevokedAnswers<S> {
         RevokedAnswers::new(self.running.control.clone(), None, after)
+    }
+
+    /// Like [`Node::read_with`](crate::Node::read_with), but **not linearizable**: `read` sees this
+    /// node's state, including tentative operations.
+    ///
+    /// # Errors
+    /// Fails like [`Handle::read`], or with `Refused` if `read` panics.
+    pub async fn read_with<T: Send>(&self, read: impl FnOnce(&S) -> T + Send) -> Result<T, Error> {
+        self.running.read_with(read).await
     }
 
     /// Reads the final state, which excludes tentative operations and is never rolled back.

@@ -5,6 +5,7 @@
 //! The sibling modules `strong` and `eventual` implement [`NodeControl`].
 
 use std::{
+    any::Any,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
     thread::park_timeout,
@@ -18,6 +19,7 @@ use crate::{
     error::{Error, StartError},
     executor::NodeRuntime,
     handle::backend::Backend,
+    machine::erased::StateReader,
     runtime::{BoxFuture, Instant, Runtime, Stopwatch, TokioRuntime, sync::Mutex},
     status::health::DISK_STALL_TIMEOUT,
     storage::{Backup, Disk, LogStore},
@@ -79,6 +81,9 @@ pub(crate) trait NodeControl: Backend + AdminSource {
         path: PathBuf,
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>>;
+    /// Calls `read` once on the state, with the consistency of [`Backend::read`].
+    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>>;
+
     /// Waits until the node has stopped, and returns the reason.
     fn stopped(&self) -> BoxFuture<'_, String>;
     /// How long shutdown has been blocked on log I/O.
@@ -150,6 +155,22 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
             ),
             None => warn_shutdown_timed_out(),
         }
+    }
+
+    /// Runs `read` on the state, whose type must be `S`.
+    pub(super) async fn read_with<S: 'static, T: Send>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send,
+    ) -> Result<T, Error> {
+        let read = Mutex::new(Some(read));
+        let output = Mutex::new(None);
+        let erased = |state: &dyn Any| {
+            if let Some((read, state)) = read.lock().take().zip(state.downcast_ref()) {
+                *output.lock() = Some(read(state));
+            }
+        };
+        self.control.read_with(&erased).await.map_err(|e| self.control.annotate_error(e))?;
+        output.lock().take().ok_or_else(|| Error::invalid("the node's state has a different type"))
     }
 
     /// Executes an admin operation for the local application, and records it in the audit log.

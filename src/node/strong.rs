@@ -7,6 +7,7 @@ use crate::{
     admin::{self, AdminSource},
     error::Error,
     handle::leadership::LeadershipBackend,
+    machine::erased::StateReader,
     runtime::{BoxFuture, Instant, Runtime},
     status::{health::Health, strong::Status, trace::Trace},
     storage::Backup,
@@ -63,6 +64,10 @@ impl<R: Runtime> NodeControl for Strong<R> {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>> {
         Box::pin(self.snapshots.backup(path, progress))
+    }
+
+    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.read_state(read))
     }
 
     fn stopped(&self) -> BoxFuture<'_, String> {

@@ -22,8 +22,8 @@ use crate::{
     },
     executor::require_runtime,
     handle::backend::encode_query,
-    machine::erased::catch_panic,
-    runtime::{Instant, Runtime},
+    machine::erased::{StateReader, catch_panic},
+    runtime::{Instant, Runtime, yield_now},
 };
 
 /// Runs queries, and holds requests back until this node has caught up with their tokens.
@@ -69,11 +69,29 @@ impl<R: Runtime> ReadService<R> {
         &self,
         query: &dyn Payload,
     ) -> Result<Bytes, Error> {
+        self.when_ready(|| self.read_local(&encode_query(query, self.encoding()?)?)).await
+    }
+
+    /// Like [`read_when_ready`](Self::read_when_ready), with the application's closure.
+    pub(crate) async fn read_with(&self, read: StateReader<'_>) -> Result<(), Error> {
+        let read_replica = |replica: &Replica| match replica.read_blocker() {
+            Some(reason) => Err(reason),
+            None => catch_panic(|| read(replica.tentative().current().applier.state()))
+                .map_err(Error::invalid),
+        };
+        // A read may complete without waiting, so a loop of reads would starve other tasks.
+        yield_now().await;
+        self.when_ready(|| self.store.with_replica(|replica| Ok(read_replica(replica)))?).await
+    }
+
+    /// Retries `read` after each exchange with a peer, while this node cannot serve reads yet.
+    async fn when_ready<T>(&self, read: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
         let deadline = R::Instant::now() + self.context.config.request_timeout;
         loop {
             let exchanged = self.context.peer_exchanged.notified();
-            let result = self.read_local(&encode_query(query, self.encoding()?)?);
+            let result = read();
             if !matches!(result, Err(Error::Unavailable(_)))
+                || require_runtime::<R>().is_err()
                 || R::timeout_at(deadline, exchanged).await.is_err()
             {
                 return result.map_err(|error| self.context.with_peer_error(error));

@@ -54,6 +54,11 @@ pub(in crate::strong) fn report_query<R: Runtime>(
     report_slow_call(warnings, "query", variant_name(query), elapsed);
 }
 
+/// Reports a slow closure of `Node::read_with`, which delays commands as a query does.
+pub(in crate::strong) fn report_read_with<R: Runtime>(warnings: &Warnings<R>, elapsed: Duration) {
+    report_slow_call(warnings, "query", "read_with", elapsed);
+}
+
 /// Counts and warns of a slow call to `method`. `name` is the command or query, or empty.
 fn report_slow_call<R: Runtime>(
     warnings: &Warnings<R>,

@@ -57,7 +57,7 @@ use crate::{
     error_code::{CodedError, ErrorCode},
     executor::watchdog::{SlowQueryPermit, acquire_query_permit, recently_blocked, run_user_code},
     machine::{
-        erased::catch_panic,
+        erased::{StateReader, catch_panic},
         table::{CheckpointHeader, Checkpointer, FrozenTables, StoredCheckpoint, TableStore},
     },
     runtime::{
@@ -451,6 +451,12 @@ impl<R: Runtime> SharedState<R> {
         });
         let result = result.map_err(Error::invalid)??;
         result.map_err(|e| Error::refused(ErrorCode::Unreadable, format!("not a query: {e}")))
+    }
+
+    /// Runs the application's closure on the local state, under the same rules as a query.
+    pub(in crate::strong) fn read_with(&self, read: StateReader<'_>) -> Result<(), Error> {
+        let result = catch_panic(|| self.try_with_applier(|_, applier| read(applier.state())));
+        result.map_err(Error::invalid)?
     }
 
     /// Evaluates a watched query. Returns its cursor, which is the log position and the hash of the

@@ -20,6 +20,7 @@ use crate::{
         backend::{Aged, Backend, TimedBatch, timed},
         leadership::{LeaderTaskRun, Leadership, LeadershipBackend, TermGuard},
     },
+    machine::erased::StateReader,
     runtime::{BoxFuture, Runtime},
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     strong::Strong,
@@ -29,6 +30,12 @@ use crate::{
 };
 
 impl<R: Runtime> Strong<R> {
+    /// Performs a linearizable read with the application's closure.
+    pub(crate) async fn read_state(&self, read: StateReader<'_>) -> Result<(), Error> {
+        let request = new_request_id::<R>();
+        self.reads.read_with(request, read).instrument(self.request_span("read", request)).await
+    }
+
     /// Creates the tracing span for one request.
     fn request_span(&self, verb: &'static str, request: RequestId) -> tracing::Span {
         let request = format_args!("{request:032x}");

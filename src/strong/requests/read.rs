@@ -17,6 +17,7 @@
 //! may be serving.
 
 use std::{
+    any::Any,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -37,6 +38,7 @@ use crate::{
     error::{Error, overloaded},
     executor::{require_runtime, watchdog::SlowQueryPermit},
     handle::backend::{Aged, encode_query},
+    machine::erased::StateReader,
     runtime::{Runtime, spawn, yield_now},
     strong::{context::NodeContext, health::slow_code, split_brain::fence::SplitBrainFence},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -85,6 +87,24 @@ impl<R: Runtime> ReadService<R> {
         let query = self.prepare_query(query)?;
         self.admission.check_size("query", &query)?;
         self.read_with_retry(request_id, query.len(), || self.run_query(&query)).await
+    }
+
+    /// Performs a linearizable read with the application's closure.
+    pub(super) async fn read_with(
+        &self,
+        request_id: RequestId,
+        read: StateReader<'_>,
+    ) -> Result<(), Error> {
+        // Time only the closure, or a slow `apply` that holds the lock would be blamed on it.
+        let timed_read = |state: &dyn Any| {
+            let started = R::Instant::now();
+            read(state);
+            let elapsed = R::Instant::now() - started;
+            if elapsed >= slow_code::SLOW_CALL_THRESHOLD {
+                slow_code::report_read_with(&self.ctx.warnings, elapsed);
+            }
+        };
+        self.read_with_retry(request_id, 0, || self.ctx.state.read_with(&timed_read)).await
     }
 
     /// Admits a query of `bytes` bytes and runs it after a read barrier. Retries the barrier while
