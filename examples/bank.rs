@@ -84,12 +84,7 @@ impl Bank {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let node = Node::<Bank>::builder(1)
-        .data_dir(dir.path())
-        .peers([(1, "127.0.0.1:7011")])
-        .start()
-        .await?;
+    let node = Node::<Bank>::in_memory().await?;
     let bank = node.handle();
 
     for (account, deposit) in [(1, 10_000), (2, 500)] {

@@ -109,12 +109,7 @@ impl Storage {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let node = Node::<Locks>::builder(1)
-        .data_dir(dir.path())
-        .peers([(1, "127.0.0.1:7021")])
-        .start()
-        .await?;
+    let node = Node::<Locks>::in_memory().await?;
     let locks = node.handle();
     let lease = Duration::from_secs(1);
     let acquire =

@@ -127,12 +127,7 @@ fn json_response<T>(result: Result<T, Error>) -> Result<Json<T>, (StatusCode, St
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let node = Node::<Queue>::builder(1)
-        .data_dir(dir.path())
-        .peers([(1, "127.0.0.1:7031")])
-        .start()
-        .await?;
+    let node = Node::<Queue>::in_memory().await?;
     let queue = node.handle();
     queue.write(Command::Put("paint the fence".into())).await?;
 

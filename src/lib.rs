@@ -71,6 +71,7 @@
 //! | Tune limits and timeouts | [`Config`], [`ClientConfig`] |
 //! | Handle errors | [`Error`], [`Refusal`] |
 //! | Accept writes during a partition | [`Builder::start_eventual`], [`EventualNode`] |
+//! | Test your request handlers | [`Node::in_memory`] |
 //! | Test with deterministic simulation | `sim::Test` in the `sixbells-jepsen` crate |
 //!
 //! The package includes a manual. Start with [`docs/tutorial.md`].

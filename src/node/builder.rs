@@ -99,7 +99,7 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Checks for conflicting options, and returns the settings and the type-erased state machine.
-    fn into_parts(self, mode: Mode) -> Result<(NodeSetup, MachineVtable), StartError> {
+    pub(super) fn into_parts(self, mode: Mode) -> Result<(NodeSetup, MachineVtable), StartError> {
         let Self { mut setup, duplicate_peer_error: duplicate_peer, shard, .. } = self;
         if let Some(duplicate_peer) = duplicate_peer {
             return Err(StartError::Config(duplicate_peer));

@@ -11,6 +11,7 @@
 pub(crate) mod builder;
 pub(crate) mod eventual;
 pub(crate) mod if_members;
+mod in_memory;
 mod recovery;
 pub(crate) mod running;
 pub(crate) mod setup;

@@ -482,6 +482,15 @@ impl NodeSetup {
             .map_err(|e| StartError::Config(format!("invalid `Default` state: {e}")))
     }
 
+    /// Starts an eventual-mode node in `environment`, on the caller's tokio runtime.
+    pub(crate) fn start_eventual_on_tokio(
+        self,
+        machine: MachineVtable,
+        environment: Environment,
+    ) -> LocalStartFuture<RunningEventual> {
+        Box::pin(self.start_eventual::<TokioRuntime>(machine, environment))
+    }
+
     /// Starts an eventual-mode node in `environment`.
     pub(crate) async fn start_eventual<R: Runtime>(
         self,
