@@ -32,7 +32,7 @@ use crate::{
     config::address::is_loopback,
     error::StartError,
     executor::NodeRuntime,
-    runtime::{AsyncRuntime, BoxFuture, Runtime, TokioRuntime},
+    runtime::{AsyncRuntime, BoxFuture, Runtime, Stopwatch, TokioRuntime, yield_thread},
     status::{health::Health, trace::Trace},
     telemetry::trace_context,
     transport::encryption::host,
@@ -106,20 +106,40 @@ pub(crate) fn bind(addr: String, hosts: AllowedHosts) -> Result<AdminListener, S
 /// A bound listener that is not serving yet, and its allowed host names.
 pub(crate) struct AdminListener(std::net::TcpListener, AllowedHosts);
 
+/// A running admin server. Dropping it releases the port shortly afterwards.
+pub(crate) struct AdminServer {
+    accept_task: JoinHandle<()>,
+    _threads: NodeRuntime,
+}
+
+impl AdminServer {
+    /// Stops the server, and waits up to a second until its port is free.
+    pub(crate) async fn close(self) {
+        self.accept_task.abort();
+        // Wait in real time, because a test may have paused the caller's clock.
+        let wait = move || {
+            let started = Stopwatch::start();
+            while !self.accept_task.is_finished() && started.elapsed_secs() < 1.0 {
+                yield_thread();
+            }
+        };
+        drop(TokioRuntime::blocking(wait).await);
+    }
+}
+
 /// Starts the server, which runs until the result is dropped. It does not keep the node alive.
 pub(crate) async fn serve(
     AdminListener(listener, hosts): AdminListener,
     node: Weak<dyn AdminSource>,
-) -> Result<NodeRuntime, StartError> {
+) -> Result<AdminServer, StartError> {
     // One worker thread is enough for probes and scrapes.
-    let ((), runtime) = NodeRuntime::launch(1, async move || {
+    let (accept_task, threads) = NodeRuntime::launch(1, async move || {
         let listener = TcpListener::from_std(listener);
         let listener = listener.map_err(|error| StartError::io("serve HTTP", error))?;
-        drop(TokioRuntime::spawn(accept_loop(listener, Arc::new(hosts), node)));
-        Ok(())
+        Ok(TokioRuntime::spawn(accept_loop(listener, Arc::new(hosts), node)))
     })
     .await?;
-    Ok(runtime)
+    Ok(AdminServer { accept_task, _threads: threads })
 }
 
 /// Accepts connections, and serves each in its own task.

@@ -232,8 +232,7 @@ impl<S: StateMachine> Builder<S> {
     /// `/why`, and a dashboard at `/`. See [`docs/monitoring.md`].
     ///
     /// The endpoints are read-only but **unauthenticated**, so bind them to loopback or a trusted
-    /// network. The server keeps responding after a shutdown, and releases the address shortly
-    /// after the node is dropped.
+    /// network. The server keeps responding after a fault, until the node is shut down or dropped.
     ///
     /// To serve this information from your own HTTP server, use [`Node::ready`], [`Node::alive`],
     /// [`Node::metrics`] and [`Node::why`].

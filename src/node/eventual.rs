@@ -334,7 +334,7 @@ impl<S: StateMachine> EventualNode<S> {
         self.running.control.drain_for_removal(time).await
     }
 
-    /// Shuts the node down and releases its port and data directory. Remaining handles return
+    /// Shuts the node down and releases its ports and data directory. Remaining handles return
     /// [`Error::Stopped`].
     ///
     /// The node first tries to [`hand_over`](Self::hand_over) its writes, for up to

@@ -314,7 +314,7 @@ impl<S: StateMachine> Node<S> {
         self.running.control.stopped().await
     }
 
-    /// Shuts the node down gracefully and releases its port and data directory. A leader transfers
+    /// Shuts the node down gracefully and releases its ports and data directory. A leader transfers
     /// leadership first. Remaining handles return [`Error::Stopped`].
     ///
     /// Shutdown stops waiting once the disk has stalled for 5 s, or after 20 s in total. In that

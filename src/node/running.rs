@@ -15,7 +15,7 @@ use std::{
 use futures_util::future::{Either, select};
 
 use crate::{
-    admin::{self, AdminListener, AdminSource},
+    admin::{self, AdminListener, AdminServer, AdminSource},
     error::{Error, StartError},
     executor::NodeRuntime,
     handle::backend::Backend,
@@ -101,13 +101,14 @@ pub(crate) struct RunningNode<C: NodeControl + ?Sized, H> {
     pub(super) storage: H,
     /// The node's own threads, or `None` if it runs on the caller's runtime.
     threads: Option<NodeRuntime>,
-    /// The threads of the admin HTTP server.
-    admin_threads: Option<NodeRuntime>,
+    /// The admin HTTP server, until shutdown. The lock also makes a second call to `shutdown` wait
+    /// for the first.
+    admin_server: tokio::sync::Mutex<Option<AdminServer>>,
 }
 
 impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
     pub(crate) fn new(control: Arc<C>, storage: H) -> Self {
-        Self { control, storage, threads: None, admin_threads: None }
+        Self { control, storage, threads: None, admin_server: tokio::sync::Mutex::default() }
     }
 
     /// Takes ownership of the node's threads, and starts the admin server if one is configured. The
@@ -119,13 +120,22 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
     ) -> Result<Self, StartError> {
         self.threads = Some(threads);
         if let Some((listener, node)) = admin_server {
-            self.admin_threads = Some(admin::serve(listener, node).await?);
+            *self.admin_server.get_mut() = Some(admin::serve(listener, node).await?);
         }
         Ok(self)
     }
 
-    /// Runs the shutdown future `work` until it completes, times out or stalls on the disk.
+    /// Stops the node by running `work`, and then stops the admin server.
     pub(super) async fn shut_down(&self, work: BoxFuture<'static, ()>) {
+        let mut admin_server = self.admin_server.lock().await;
+        self.stop_node(work).await;
+        if let Some(server) = admin_server.take() {
+            server.close().await;
+        }
+    }
+
+    /// Runs the shutdown future `work` until it completes, times out or stalls on the disk.
+    async fn stop_node(&self, work: BoxFuture<'static, ()>) {
         // Avoid the caller's runtime, which would wait for blocked threads at process exit.
         let mut work = match &self.threads {
             Some(threads) => threads.spawn(work),

@@ -103,10 +103,7 @@ async fn serves_health_checks_metrics_and_status_page() {
         assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{response}");
     }
     server.node.shutdown().await;
-    assert!(TcpStream::connect(&server.http).is_ok(), "the admin server outlives the node");
-    let (status, _, body) = get(&server.http, "/livez");
-    assert_eq!(status, 503, "{body}");
-    drop(server.node);
+    assert!(TcpStream::connect(&server.http).is_err(), "shutdown releases the admin port");
 }
 
 /// In eventual mode, the host allow-list includes members that were added after startup.
