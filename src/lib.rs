@@ -61,6 +61,7 @@
 //! |---|---|
 //! | Define the state and its commands | [`StateMachine`] |
 //! | Start a node | [`Node::builder`], [`Builder`] |
+//! | Serve until a signal or a fault | [`Node::run_until`] |
 //! | Read and write in the node's process | [`Handle`] |
 //! | Read and write from another process | [`Client`] |
 //! | Subscribe to changes | [`Handle::watch`], [`Handle::changes`] |
@@ -152,7 +153,7 @@ pub use config::mode::Mode;
 pub use encoding::payload::Encoding;
 #[doc(hidden)]
 pub use encoding::payload::encode;
-pub use error::{Corruption, Error, Refusal, StartError};
+pub use error::{Corruption, Error, Refusal, StartError, stop_reason::StopReason};
 pub use eventual::{
     EventualSession, Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled, Token,
     UnreplicatedWrite, unreplicated_writes,

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc};
 
 use clap::Args;
-use sixbells::{Error, EventualNode, Handle, LogEngine, Mode, Node};
+use sixbells::{Error, EventualNode, Handle, LogEngine, Mode, Node, StopReason};
 
 use crate::{
     http,
@@ -101,17 +101,10 @@ impl RunningNode {
         }
     }
 
-    async fn stopped(&self) -> String {
+    async fn run_until(&self, signal: impl Future) -> Result<(), StopReason> {
         match self {
-            Self::Strong(node) => node.stopped().await,
-            Self::Eventual(node) => node.stopped().await,
-        }
-    }
-
-    async fn shutdown(&self) {
-        match self {
-            Self::Strong(node) => node.shutdown().await,
-            Self::Eventual(node) => node.shutdown().await,
+            Self::Strong(node) => node.run_until(signal).await,
+            Self::Eventual(node) => node.run_until(signal).await,
         }
     }
 }
@@ -130,16 +123,14 @@ async fn wait_for_parent_exit() -> anyhow::Result<()> {
 
 pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
     let node = Arc::new(RunningNode::start(&options).await?);
+    let mut outcome = Ok(());
     let stop = async {
-        tokio::select! {
-            biased;
-            reason = node.stopped() => anyhow::bail!("node {} stopped: {reason}", options.id),
-            result = tokio::signal::ctrl_c() => Ok(result?),
+        outcome = tokio::select! {
+            result = tokio::signal::ctrl_c() => result.map_err(Into::into),
             result = wait_for_parent_exit() => result,
             served = http::serve(&options.http, node.clone()) => served,
-        }
+        };
     };
-    let outcome = stop.await;
-    node.shutdown().await;
+    node.run_until(stop).await?;
     outcome
 }

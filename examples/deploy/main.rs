@@ -34,12 +34,9 @@ mod bank;
 mod log_writer;
 mod web;
 
-use std::{
-    collections::BTreeMap, env, fs, future::pending, io::IsTerminal, process::ExitCode,
-    time::Duration,
-};
+use std::{collections::BTreeMap, env, fs, io::IsTerminal, process::ExitCode, time::Duration};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use futures_util::StreamExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use sixbells::{Builder, Handle, Lead, Node};
@@ -74,7 +71,7 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
     // Install the recorder before starting the node, so that it receives the node's metrics.
     let metrics = PrometheusBuilder::new().install_recorder()?;
 
-    let (id, builder) = builder_from_env()?;
+    let builder = builder_from_env()?;
     let http = env_var("HTTP")?.unwrap_or_else(|| "127.0.0.1:8080".into());
     let http = TcpListener::bind(&http).await.with_context(|| format!("HTTP is {http}"))?;
 
@@ -83,27 +80,19 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut shutdown_signal = std::pin::pin!(async {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        tracing::info!("received a signal; shutting down");
     });
     let node = tokio::select! {
         started = builder.start() => started?,
         () = &mut shutdown_signal => return Ok(()),
     };
     let routes = web::routes(node.handle(), metrics.clone());
-    let work = async {
-        node.while_leading(|lead| send_receipts(node.handle(), lead)).await;
-        // The node has stopped. Let `node.stopped()` below report the reason.
-        pending::<()>().await;
-    };
-    tokio::select! {
-        // Exit with an error, so that the supervisor restarts the process.
-        reason = node.stopped() => bail!("node {id} has stopped: {reason}"),
-        served = axum::serve(http, routes).into_future() => served?,
-        () = work => {}
-        () = metrics_upkeep_loop(metrics) => {}
-        () = shutdown_signal => tracing::info!("received a signal; shutting down"),
-    }
-    node.shutdown().await;
-    Ok(())
+    tokio::spawn(axum::serve(http, routes).into_future());
+    tokio::spawn(metrics_upkeep_loop(metrics));
+    let receipts = node.while_leading(|lead| send_receipts(node.handle(), lead));
+    // After a fault, exit with an error, so that the supervisor restarts the process.
+    let (result, ()) = tokio::join!(node.run_until(shutdown_signal), receipts);
+    Ok(result?)
 }
 
 /// Sends receipts while this node is the leader. The task can safely be cancelled at any point,
@@ -136,7 +125,7 @@ async fn metrics_upkeep_loop(metrics: PrometheusHandle) {
 }
 
 /// Reads the node's ID and settings from the environment.
-fn builder_from_env() -> anyhow::Result<(u64, Builder<Bank>)> {
+fn builder_from_env() -> anyhow::Result<Builder<Bank>> {
     let (id, peers) = (node_id_from_env()?, peers_from_env()?);
     let dir = env_var("DATA_DIR")?.context("DATA_DIR is not set; set it to the data directory")?;
     let listen = env_var("LISTEN")?.unwrap_or_else(|| "0.0.0.0:7001".into());
@@ -156,14 +145,16 @@ fn builder_from_env() -> anyhow::Result<(u64, Builder<Bank>)> {
         {
             // Do not print the value: it may be the secret itself.
             drop(file);
-            bail!("SECRET is set, but TLS is not compiled in; rebuild with `--features tls`");
+            anyhow::bail!(
+                "SECRET is set, but TLS is not compiled in; rebuild with `--features tls`"
+            );
         }
     }
     builder = builder.admin(env_var("ADMIN")?.unwrap_or_else(|| "127.0.0.1:9001".into()));
     if let Some(name) = env_var("ADMIN_NAME")? {
         builder = builder.admin_name(name);
     }
-    Ok((id, builder))
+    Ok(builder)
 }
 
 /// Reads an environment variable. An empty value is treated as unset, because Compose passes unset

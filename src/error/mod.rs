@@ -9,6 +9,7 @@
 
 mod handling;
 pub(crate) mod panic;
+pub(crate) mod stop_reason;
 
 use std::{fmt, io, path::PathBuf};
 

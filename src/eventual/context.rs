@@ -160,6 +160,13 @@ impl<R: Runtime> EventualContext<R> {
         self.stop_reason.get()
     }
 
+    /// Like [`stop_reason`](Self::stop_reason), with any panic message. Never send the result over
+    /// the network.
+    pub(crate) fn local_stop_reason(&self) -> Option<CodedError> {
+        let reason = self.stop_reason.get()?;
+        Some(reason.fact.because(self.panic.append_to(reason.text.clone())))
+    }
+
     /// Keeps the message of a state machine panic for [`stopped`](Self::stopped).
     pub(super) fn record_panic(&self, payload: &(dyn Any + Send)) {
         self.panic.record(payload);

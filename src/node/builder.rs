@@ -55,8 +55,8 @@ use crate::{
 ///     .await?;
 ///
 /// // Keep the process running until the node stops because of a fault.
-/// let reason = node.stopped().await;
-/// anyhow::bail!("the node has stopped: {reason}")
+/// node.run_until(std::future::pending::<()>()).await?;
+/// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, Debug)]

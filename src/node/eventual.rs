@@ -16,7 +16,8 @@ use super::running::{NodeControl, RunningNode};
 use crate::{
     admin::{self, AdminSource},
     encoding::payload::Payload,
-    error::Error,
+    error::{Error, stop_reason::StopReason},
+    error_code::CodedError,
     eventual::{
         Eventual,
         requests::{
@@ -92,6 +93,14 @@ impl<R: Runtime> NodeControl for Eventual<R> {
 
     fn stopped(&self) -> BoxFuture<'_, String> {
         Box::pin(self.context().stopped())
+    }
+
+    fn fault(&self) -> Option<CodedError> {
+        self.context().local_stop_reason()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.reads().is_busy()
     }
 
     fn shutdown_stall_time(&self) -> Duration {
@@ -310,6 +319,15 @@ impl<S: StateMachine> EventualNode<S> {
     /// Returns [`Error::Refused`] if one of the `lost` members is still running.
     pub async fn recover(&self, lost: impl IntoIterator<Item = u64>) -> Result<(), Error> {
         self.running.execute_admin(AdminRequest::Recover { lost: lost.into_iter().collect() }).await
+    }
+
+    /// Serves until `signal` completes or a fault stops the node, then shuts down. See
+    /// [`Node::run_until`](crate::Node::run_until).
+    ///
+    /// # Errors
+    /// Returns the fault, if one stopped the node before the shutdown started.
+    pub async fn run_until(&self, signal: impl Future) -> Result<(), StopReason> {
+        self.running.run_until(signal, self.shutdown()).await
     }
 
     /// Waits until the node is shut down or stops after a fault, and returns the reason.

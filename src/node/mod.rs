@@ -24,7 +24,7 @@ use futures_util::future::{Either, select};
 
 use self::strong::RunningStrong;
 use crate::{
-    error::Error,
+    error::{Error, stop_reason::StopReason},
     handle::{
         Handle,
         leadership::{Lead, LeadershipChanges},
@@ -304,12 +304,27 @@ impl<S: StateMachine> Node<S> {
         LeadershipChanges::new(self.running.control.clone())
     }
 
+    /// Serves until `signal` completes or a fault stops the node, then shuts down. End `main` with
+    /// this call, so that the process exits with an error after a fault.
+    ///
+    /// `signal` is any future, such as `tokio::signal::ctrl_c()`. Its output is ignored. Requests
+    /// in flight get up to a second to finish. Then the node performs a
+    /// [`shutdown`](Self::shutdown), which ends its watches and releases its ports and data
+    /// directory. A call to `shutdown` from another task has the same result as the signal.
+    ///
+    /// # Errors
+    /// Returns the fault, if one stopped the node before the shutdown started.
+    #[doc(alias = "graceful shutdown", alias = "sigterm", alias = "serve")]
+    pub async fn run_until(&self, signal: impl Future) -> Result<(), StopReason> {
+        self.running.run_until(signal, self.shutdown()).await
+    }
+
     /// Waits until the node stops after a fault, such as a failed fsync, corruption or a panic in
     /// the state machine, and returns the reason.
     ///
     /// This returns after a short delay (one to two seconds with the default timeouts), so that
-    /// peers can fetch the reason for their diagnostics. If your process runs a single node, exit
-    /// with an error when this returns.
+    /// peers can fetch the reason for their diagnostics. It also returns after a shutdown. Prefer
+    /// [`run_until`](Self::run_until), which distinguishes the two cases.
     pub async fn stopped(&self) -> String {
         self.running.control.stopped().await
     }

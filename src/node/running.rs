@@ -7,7 +7,8 @@
 use std::{
     any::Any,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    pin::pin,
+    sync::{Arc, OnceLock, Weak},
     thread::park_timeout,
     time::Duration,
 };
@@ -16,7 +17,8 @@ use futures_util::future::{Either, select};
 
 use crate::{
     admin::{self, AdminListener, AdminServer, AdminSource},
-    error::{Error, StartError},
+    error::{Error, StartError, stop_reason::StopReason},
+    error_code::CodedError,
     executor::NodeRuntime,
     handle::backend::Backend,
     machine::erased::StateReader,
@@ -35,6 +37,9 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// 850 polls take about 17 s. This keeps shutdown under 20 s, because Kubernetes kills a process
 /// after 30 s by default.
 const SHUTDOWN_POLLS_MAX: u32 = 850;
+
+/// 50 polls give the requests in flight about a second to finish before a shutdown.
+const DRAIN_POLLS_MAX: u32 = 50;
 
 /// The last references to the log and disk. Dropping them unlocks the data directory.
 ///
@@ -86,6 +91,13 @@ pub(crate) trait NodeControl: Backend + AdminSource {
 
     /// Waits until the node has stopped, and returns the reason.
     fn stopped(&self) -> BoxFuture<'_, String>;
+    /// Returns the fault that has stopped the node, if any. Call this only before a shutdown, which
+    /// looks like a fault too.
+    fn fault(&self) -> Option<CodedError>;
+
+    /// Whether any write or read is in flight.
+    fn is_busy(&self) -> bool;
+
     /// How long shutdown has been blocked on log I/O.
     fn shutdown_stall_time(&self) -> Duration;
 
@@ -104,11 +116,19 @@ pub(crate) struct RunningNode<C: NodeControl + ?Sized, H> {
     /// The admin HTTP server, until shutdown. The lock also makes a second call to `shutdown` wait
     /// for the first.
     admin_server: tokio::sync::Mutex<Option<AdminServer>>,
+    /// Set when the first shutdown starts, to the fault that preceded it.
+    fault_before_shutdown: OnceLock<Option<CodedError>>,
 }
 
 impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
     pub(crate) fn new(control: Arc<C>, storage: H) -> Self {
-        Self { control, storage, threads: None, admin_server: tokio::sync::Mutex::default() }
+        Self {
+            control,
+            storage,
+            threads: None,
+            admin_server: tokio::sync::Mutex::default(),
+            fault_before_shutdown: OnceLock::new(),
+        }
     }
 
     /// Takes ownership of the node's threads, and starts the admin server if one is configured. The
@@ -125,8 +145,30 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
         Ok(self)
     }
 
+    /// Waits for `signal` or for the node to stop, then runs `shutdown`.
+    pub(super) async fn run_until(
+        &self,
+        signal: impl Future,
+        shutdown: impl Future<Output = ()>,
+    ) -> Result<(), StopReason> {
+        // Drop `signal` before draining, because it may own requests that would never finish.
+        select(self.control.stopped(), pin!(signal)).await;
+        for _ in 0..DRAIN_POLLS_MAX {
+            if !self.control.is_busy() {
+                break;
+            }
+            self.control.sleep(SHUTDOWN_POLL_INTERVAL).await;
+        }
+        shutdown.await;
+        match self.fault_before_shutdown.get() {
+            Some(Some(fault)) => Err(StopReason(fault.clone())),
+            _ => Ok(()),
+        }
+    }
+
     /// Stops the node by running `work`, and then stops the admin server.
     pub(super) async fn shut_down(&self, work: BoxFuture<'static, ()>) {
+        self.fault_before_shutdown.get_or_init(|| self.control.fault());
         let mut admin_server = self.admin_server.lock().await;
         self.stop_node(work).await;
         if let Some(server) = admin_server.take() {

@@ -6,6 +6,7 @@ use super::running::{NodeControl, RunningNode, StorageHandles};
 use crate::{
     admin::{self, AdminSource},
     error::Error,
+    error_code::CodedError,
     handle::leadership::LeadershipBackend,
     machine::erased::StateReader,
     runtime::{BoxFuture, Instant, Runtime},
@@ -79,6 +80,15 @@ impl<R: Runtime> NodeControl for Strong<R> {
             }
             self.ctx.state.panic.append_to(self.ctx.state.fault().unwrap_or(stopped))
         })
+    }
+
+    fn fault(&self) -> Option<CodedError> {
+        let text = self.ctx.state.panic.append_to(self.health.status().fault?);
+        Some(self.lifecycle.fault_code().because(text))
+    }
+
+    fn is_busy(&self) -> bool {
+        self.is_busy()
     }
 
     fn shutdown_stall_time(&self) -> Duration {

@@ -42,6 +42,11 @@ impl<R: Runtime> ReadService<R> {
         Self { context, store, admission }
     }
 
+    /// Whether any write or waiting read is in flight.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.admission.in_flight() > 0
+    }
+
     /// Returns the encoding for local queries.
     pub(crate) fn encoding(&self) -> Result<Encoding, Error> {
         let version = self.store.with_replica(|replica| Ok(replica.cluster_version()))?;

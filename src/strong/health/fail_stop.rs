@@ -100,7 +100,7 @@ impl<R: Runtime> Lifecycle<R> {
 
     /// The code of the error that stopped this node. It is tracked separately because openraft
     /// keeps only the message.
-    pub(super) fn fault_code(&self) -> ErrorCode {
+    pub(crate) fn fault_code(&self) -> ErrorCode {
         let table_fault = self.ctx.state.checkpointer.fatal_error().map(|reason| reason.fact);
         let mut codes = [self.ctx.state.fault_code(), table_fault, self.ctx.stats.disk_fault()]
             .into_iter()

@@ -36,6 +36,11 @@ impl<R: Runtime> Strong<R> {
         self.reads.read_with(request, read).instrument(self.request_span("read", request)).await
     }
 
+    /// Whether any write or read is in flight.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.writes.is_busy()
+    }
+
     /// Creates the tracing span for one request.
     fn request_span(&self, verb: &'static str, request: RequestId) -> tracing::Span {
         let request = format_args!("{request:032x}");

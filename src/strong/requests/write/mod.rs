@@ -97,6 +97,11 @@ impl<R: Runtime> WriteService<R> {
         })
     }
 
+    /// Whether this node is executing or forwarding any request.
+    pub(super) fn is_busy(&self) -> bool {
+        self.local_admission.in_flight() + self.admission.in_flight() > 0
+    }
+
     /// Performs a write and records it in the audit log. Errors carry the request ID for tracing.
     pub(super) async fn write_audited(
         &self,
