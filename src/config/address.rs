@@ -71,6 +71,12 @@ pub(crate) fn port(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
 }
 
+/// Whether the host is `0.0.0.0` or `[::]`, which a node can listen on, but other machines cannot
+/// connect to.
+pub(crate) fn is_wildcard(address: &str) -> bool {
+    address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
+}
+
 /// Whether a normalized address is reachable only from this machine.
 pub(crate) fn is_loopback(normalized: &str) -> bool {
     match normalized.parse::<SocketAddr>() {

@@ -94,8 +94,14 @@ impl<S: StateMachine> Builder<S> {
             admin_host_names: Vec::new(),
             preferred_leader: None,
             repaired_corruption: None,
+            has_custom_environment: false,
         };
         Self { setup, duplicate_peer_error: None, shard: None, machine: PhantomData }
+    }
+
+    fn with_custom_environment(mut self) -> Self {
+        self.setup.has_custom_environment = true;
+        self
     }
 
     /// Checks for conflicting options, and returns the settings and the type-erased state machine.
@@ -325,12 +331,14 @@ impl<S: StateMachine> Builder<S> {
     /// Starts the node in strong mode with custom storage and transport, on the current tokio
     /// runtime.
     ///
+    /// The [`Environment`] replaces several of this builder's settings, including TLS.
+    ///
     /// The future is not `Send`, so await it in the calling task.
     ///
     /// # Errors
     /// See [`start`](Self::start).
     pub async fn start_on(self, environment: Environment) -> Result<Node<S>, StartError> {
-        let (setup, machine) = self.into_parts(Mode::Strong)?;
+        let (setup, machine) = self.with_custom_environment().into_parts(Mode::Strong)?;
         Ok(Node::from_running(setup.start_strong_on_tokio(machine, environment).await?))
     }
 
@@ -345,7 +353,7 @@ impl<S: StateMachine> Builder<S> {
         self,
         environment: Environment,
     ) -> Result<Node<S>, StartError> {
-        let (setup, machine) = self.into_parts(Mode::Strong)?;
+        let (setup, machine) = self.with_custom_environment().into_parts(Mode::Strong)?;
         Ok(Node::from_running(setup.start_strong::<R>(machine, environment).await?))
     }
 
@@ -374,7 +382,7 @@ impl<S: StateMachine> Builder<S> {
         self,
         environment: Environment,
     ) -> Result<EventualNode<S>, StartError> {
-        let (setup, machine) = self.into_parts(Mode::Eventual)?;
+        let (setup, machine) = self.with_custom_environment().into_parts(Mode::Eventual)?;
         Ok(EventualNode::from_running(setup.start_eventual::<R>(machine, environment).await?))
     }
 }

@@ -14,6 +14,7 @@ pub(crate) mod if_members;
 mod in_memory;
 mod recovery;
 pub(crate) mod running;
+mod settings_warning;
 pub(crate) mod setup;
 mod strong;
 mod validate;

@@ -21,7 +21,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -32,6 +31,7 @@ use super::{
     eventual::RunningEventual,
     recovery::{self, Recovered},
     running::StorageHandles,
+    settings_warning::warn_if_panics_abort,
     strong::RunningStrong,
 };
 use crate::{
@@ -72,6 +72,11 @@ pub type MakeTransport = Box<dyn FnOnce(&Identity) -> Arc<dyn Transport> + Send>
 /// [`Builder::start`](crate::Builder::start) uses the real disk and TCP. Tests can pass simulated
 /// implementations to [`Builder::start_on`](crate::Builder::start_on) or
 /// [`Builder::start_with`](crate::Builder::start_with).
+///
+/// An environment replaces the builder's `data_dir`, `route`, `secret` and `tls`, and the node
+/// starts no `admin` server. If you set any of these, the node warns in its log and in
+/// [`Status::warnings`](crate::Status::warnings). The transport also decides where to listen, and
+/// `log` decides the log engine.
 pub struct Environment {
     /// Storage for the node's identity and snapshots.
     pub disk: Arc<dyn Disk>,
@@ -122,6 +127,8 @@ pub(crate) struct NodeSetup {
     pub(crate) preferred_leader: Option<u64>,
     /// Corruption that was found and repaired earlier in this startup.
     pub(crate) repaired_corruption: Option<Corruption>,
+    /// Whether the application provides the storage and the transport.
+    pub(crate) has_custom_environment: bool,
 }
 
 /// A request for forced recovery after the permanent loss of `nodes`.
@@ -249,6 +256,8 @@ impl NodeSetup {
         environment: Environment,
     ) -> Result<RunningStrong, StartError> {
         self.config.check()?;
+        warn_if_panics_abort();
+        let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;
         // Load the data directory, and check that it fits the requested restore or recovery.
         let Recovered { identity, is_new, snapshots, mut snapshot, mut state, schema_check } = {
@@ -380,6 +389,7 @@ impl NodeSetup {
             transport: fetch_transport,
             config: config.clone(),
         });
+        store.warnings.set(WarningKind::Settings, settings_warning);
         if let Some(corruption) = &self.repaired_corruption {
             let text =
                 format!("corrupt data was repaired at startup. The node had found {corruption}");
@@ -504,6 +514,8 @@ impl NodeSetup {
                  a running node";
             return Err(StartError::Config(reason.into()));
         }
+        warn_if_panics_abort();
+        let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;
         // With a custom log store, the engine is only a label in the identity file. Existing
         // directories have the label for sled.
@@ -562,6 +574,7 @@ impl NodeSetup {
             return Err(duplicate_error);
         }
         tracing::info!(eventual.identity = %eventual.context().identity, "starting in eventual mode");
+        eventual.reporter().set_settings_warning(settings_warning);
         eventual.start_background_tasks(local_addr);
         Ok(RunningEventual::new(eventual, ()))
     }
@@ -579,10 +592,7 @@ impl NodeSetup {
 
     /// Returns the address at which peers can reach this node, if known.
     fn advertised_addr(&self) -> Option<String> {
-        let is_wildcard = |addr: &&String| {
-            addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified())
-        };
-        let listen = self.listen.as_ref().filter(|addr| !is_wildcard(addr));
+        let listen = self.listen.as_ref().filter(|addr| !address::is_wildcard(addr));
         self.peers.get(&self.id).or(listen).cloned()
     }
 
@@ -620,11 +630,8 @@ impl NodeSetup {
         match &self.encryption {
             Some(encryption) => {
                 encryption.load_credentials(Some(member_name(&self.cluster, self.id)))?;
-                let is_wildcard = listen
-                    .parse()
-                    .is_ok_and(|addr: std::net::SocketAddr| addr.ip().is_unspecified());
-                if let Some(addr) = self.peers.get(&self.id).or((!is_wildcard).then_some(&listen)) {
-                    encryption.set_advertised_addr(addr);
+                if let Some(addr) = self.advertised_addr() {
+                    encryption.set_advertised_addr(&addr);
                 }
             }
             None if !address::is_loopback(&listen) => tracing::warn!(

@@ -132,6 +132,7 @@ mod tests {
             admin_addr: None,
             admin_host_names: Vec::new(),
             repaired_corruption: None,
+            has_custom_environment: false,
         }
     }
 

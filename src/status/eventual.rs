@@ -100,7 +100,9 @@ impl EventualStatus {
     /// its writes, or may have been removed from the cluster.
     pub fn accepts_writes(&self) -> bool {
         let is_running = self.fault.is_none() && self.outdated.is_none();
-        is_running && self.waits_for.is_none() && !self.warning_facts.contains(&ErrorCode::Removed)
+        let blocks_writes =
+            |code: &ErrorCode| matches!(code, ErrorCode::Removed | ErrorCode::Misconfigured);
+        is_running && self.waits_for.is_none() && !self.warning_facts.iter().any(blocks_writes)
     }
 }
 

@@ -165,6 +165,20 @@ impl DiskFile for File {
     }
 }
 
+/// Whether `dir` is on a file system that keeps its files only in memory.
+#[cfg(target_os = "linux")]
+pub(crate) fn is_volatile(dir: &Path) -> bool {
+    /// The type of tmpfs in `statfs(2)`.
+    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+    rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == TMPFS_MAGIC)
+}
+
+/// Only Linux commonly mounts directories in memory.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn is_volatile(_dir: &Path) -> bool {
+    false
+}
+
 impl Disk for OsDisk {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         Ok(Box::new(create_private_file(&self.dir.join(name))?))

@@ -70,6 +70,10 @@ pub(crate) enum WarningKind {
     TimeAhead,
     /// Leadership cannot be transferred to the preferred leader.
     PreferredLeader,
+    /// The node was started with settings that are ignored or unsafe.
+    Settings,
+    /// In eventual mode, the state machine has set a timer, so the node rejects writes.
+    UnsupportedTimer,
 }
 
 impl From<WarningKind> for why::Cause {
@@ -77,6 +81,7 @@ impl From<WarningKind> for why::Cause {
         match kind {
             WarningKind::DiskFull | WarningKind::LowDiskSpace => Self::FullDisk,
             WarningKind::StateRoundTrip | WarningKind::PreferredLeader => Self::Other,
+            WarningKind::Settings | WarningKind::UnsupportedTimer => Self::Other,
             WarningKind::Undecodable => Self::ReleasesDiffer,
             WarningKind::NoLeader => Self::NoMajority,
             WarningKind::HighLatency => Self::SlowNetwork,

@@ -148,6 +148,10 @@ async fn timers_are_rejected_in_eventual_mode() {
     );
     let error = node.handle().write(acquire("b", 50)).await.unwrap_err();
     assert!(error.to_string().contains("only strong mode"), "{error}");
+    let why = node.why().await;
+    assert_eq!(why.who_leads(), "Not every node accepts writes");
+    assert!(why.to_string().contains("has set a timer"), "{why}");
+    assert!(!node.ready().is_ok());
     node.shutdown().await;
 }
 

@@ -13,7 +13,10 @@ use std::sync::Arc;
 
 use self::monitor::EventualHealth;
 use super::{context::EventualContext, store::ReplicaStore};
-use crate::runtime::Runtime;
+use crate::{machine::erased::catch_panic, runtime::Runtime, why::warnings::WarningKind};
+
+const UNSUPPORTED_TIMER: &str = "writes are rejected, because the state machine has set a timer. \
+    Only strong mode supports timers. Deploy a version whose `StateMachine::due` returns `None`";
 
 /// Produces this node's status, health checks and metrics.
 pub(crate) struct HealthReporter<R: Runtime> {
@@ -29,5 +32,21 @@ impl<R: Runtime> HealthReporter<R> {
         health: Arc<EventualHealth<R>>,
     ) -> Self {
         Self { context, store, health }
+    }
+
+    /// Raises the permanent warning about the node's settings, if there is one.
+    pub(crate) fn set_settings_warning(&self, text: Option<String>) {
+        self.health.warnings.set(WarningKind::Settings, text);
+    }
+
+    /// Warns while a pending timer makes this node reject writes.
+    fn update_timer_warning(&self) {
+        // `due` is the application's code. After a fault, the state may be inconsistent.
+        let has_timer =
+            || self.store.replica().tentative().current().applier.next_timer_at().is_some();
+        let is_blocked = self.context.check_running().is_ok() && catch_panic(has_timer) == Ok(true);
+        self.health
+            .warnings
+            .set(WarningKind::UnsupportedTimer, is_blocked.then(|| UNSUPPORTED_TIMER.into()));
     }
 }

@@ -99,6 +99,8 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::LowDiskSpace, ErrorCode::DiskFull),
             (WarningKind::StateRoundTrip, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),
+            (WarningKind::Settings, ErrorCode::Unknown),
+            (WarningKind::UnsupportedTimer, ErrorCode::Misconfigured),
         ];
         codes_by_kind
             .into_iter()

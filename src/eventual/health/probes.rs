@@ -15,6 +15,7 @@ use crate::{
         health::{DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT, Health, disk_stall_message},
     },
     telemetry::{metric, process},
+    why::warnings::WarningKind,
 };
 
 impl<R: Runtime> HealthReporter<R> {
@@ -51,6 +52,8 @@ impl<R: Runtime> HealthReporter<R> {
         let write_rejection = write_rejection.or(fence_message).or(is_draining.then(|| {
             "rejecting writes while handing over this node's writes to the other members".into()
         }));
+        let write_rejection =
+            write_rejection.or_else(|| self.health.warnings.message(WarningKind::UnsupportedTimer));
         let blocked_on = blocked_on.map(|BlockedOn { node, ms }| {
             format!(
                 "{tentative} tentative operations are waiting for node {node}, last heard from \

@@ -103,6 +103,7 @@ impl BlockedOn {
 
 impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn status(&self) -> EventualStatus {
+        self.update_timer_warning();
         let status = {
             let replica = self.store.replica();
             let stall_times = self.health.update_stall_times(replica.peer_progress());

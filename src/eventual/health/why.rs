@@ -65,6 +65,7 @@ impl<R: Runtime> HealthReporter<R> {
     /// Updates the gauges. Called every second.
     #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
     pub(in crate::eventual) fn update_gauges(&self) {
+        self.update_timer_warning();
         metric::LOG_WAITS.set(self.health.pending_fsync_duration().as_secs_f64());
         let warnings = self.health.warnings().count() + self.context.transport.warnings().len();
         metric::WARNINGS.set(warnings as f64);
