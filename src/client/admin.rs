@@ -131,7 +131,7 @@ impl AdminClient {
         Self::new(&addrs, cluster.into(), Some(encryption))
     }
 
-    fn new(
+    pub(crate) fn new(
         addrs: &[String],
         cluster_name: String,
         encryption: Option<Arc<dyn Encryption>>,

@@ -372,6 +372,11 @@ pub enum StartError {
         /// The underlying I/O error.
         source: io::Error,
     },
+
+    /// The node could not [join](crate::Builder::join) the cluster. If the error [is
+    /// retryable](Error::is_retryable), start the node again.
+    #[error("cannot join the cluster: {}", .0.nested_message())]
+    Join(Error),
 }
 
 impl StartError {

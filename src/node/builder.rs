@@ -95,6 +95,8 @@ impl<S: StateMachine> Builder<S> {
             preferred_leader: None,
             repaired_corruption: None,
             has_custom_environment: false,
+            seeds: None,
+            advertise: None,
         };
         Self { setup, duplicate_peer_error: None, shard: None, machine: PhantomData }
     }
@@ -115,6 +117,7 @@ impl<S: StateMachine> Builder<S> {
                 "only strong mode supports groups and a preferred leader".into(),
             ));
         }
+        setup.check_join(mode).map_err(|problem| StartError::Config(problem.into()))?;
         if let Some(Shard { index, count, .. }) = shard {
             if index >= count {
                 return Err(StartError::Config(format!(
@@ -140,7 +143,7 @@ impl<S: StateMachine> Builder<S> {
     /// cluster; after that, a majority is enough. If the lists differ, the cluster does not form,
     /// and [`Status::warnings`](crate::Status::warnings) reports the mismatch.
     ///
-    /// To join an existing cluster, omit `peers` and call [`Node::add`] on a member. In eventual
+    /// To join an existing cluster, omit `peers` and use [`join`](Self::join). In eventual
     /// mode, a joining node must list all members; see [`EventualNode::add`].
     ///
     /// A node with an empty data directory first checks with the other initial members, and is
@@ -162,6 +165,34 @@ impl<S: StateMachine> Builder<S> {
                 ));
             }
         }
+        self
+    }
+
+    /// Joins an existing cluster as a voter, through any of the members at `seeds`. Use this
+    /// instead of [`peers`](Self::peers), together with [`listen`](Self::listen). Strong mode only.
+    ///
+    /// On an empty data directory, [`start`](Self::start) returns once the node has caught up and
+    /// is a voter. The node never bootstraps a cluster. It fails with [`StartError::Join`] if its
+    /// ID was removed or belongs to another data directory, or if no leader accepts it for a
+    /// minute.
+    ///
+    /// A node that has data starts without contacting the seeds, so leave this option set. If it
+    /// was interrupted while catching up, it finishes joining in the background.
+    ///
+    /// With TLS, the node needs [admin rights](crate::Rights::Administer). The cluster secret
+    /// includes them. With your own certificates, the members must grant them to the first name in
+    /// this node's certificate.
+    #[doc(alias = "seeds")]
+    pub fn join(mut self, seeds: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.setup.seeds.get_or_insert_default().extend(seeds.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets the address at which the members can reach a node that has no [`peers`](Self::peers).
+    /// Defaults to the [`listen`](Self::listen) address, unless that is a wildcard such as
+    /// `0.0.0.0`.
+    pub fn advertise(mut self, addr: impl Into<String>) -> Self {
+        self.setup.advertise = Some(addr.into());
         self
     }
 

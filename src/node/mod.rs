@@ -12,6 +12,7 @@ pub(crate) mod builder;
 pub(crate) mod eventual;
 pub(crate) mod if_members;
 mod in_memory;
+mod join;
 mod recovery;
 pub(crate) mod running;
 mod settings_warning;

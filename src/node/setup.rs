@@ -29,6 +29,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::{
     eventual::RunningEventual,
+    join::Join,
     recovery::{self, Recovered},
     running::StorageHandles,
     settings_warning::warn_if_panics_abort,
@@ -110,6 +111,10 @@ pub(crate) struct NodeSetup {
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) peers: BTreeMap<u64, String>,
     pub(crate) listen: Option<String>,
+    /// This node's address for the other members, if it has no `peers`.
+    pub(crate) advertise: Option<String>,
+    /// The members through which this node joins a cluster, if it should.
+    pub(crate) seeds: Option<Vec<String>>,
     /// Addresses to connect to instead of the peers' advertised ones, by node ID.
     pub(crate) routes: BTreeMap<u64, String>,
     pub(crate) config: Config,
@@ -187,13 +192,15 @@ impl NodeSetup {
                 self.force_recovery = ForceRecovery::parse(&lost)?;
             }
             self.config.check()?;
+            let join = Join::from_setup(&self)?;
             let admin = self.bind_admin()?;
             self.use_staged_backup();
             let started = NodeRuntime::launch(self.config.threads, async move || {
                 let start = async |setup: Self| {
                     let engine = setup.strong_engine();
                     let environment = setup.open_environment(engine, engine.to_string()).await?;
-                    setup.start_strong::<TokioRuntime>(machine, environment).await
+                    let has_log = environment.log.state().last.is_some();
+                    Ok((setup.start_strong::<TokioRuntime>(machine, environment).await?, has_log))
                 };
                 match start(self.clone()).await {
                     Err(StartError::Damaged(corruption)) => {
@@ -204,9 +211,21 @@ impl NodeSetup {
                 }
                 start(self).await
             });
-            let (running, threads) = started.await?;
+            let ((running, has_log), threads) = started.await?;
             let node = Arc::downgrade(&running.control);
-            running.with_threads(threads, admin.map(|listener| (listener, node as _))).await
+            if join.is_some() && has_log {
+                drop(threads.spawn(Box::pin(Join::resume(running.control.clone()))));
+            }
+            let running =
+                running.with_threads(threads, admin.map(|listener| (listener, node as _))).await?;
+            if let Some(join) = join
+                && !has_log
+                && let Err(error) = join.run().await
+            {
+                running.shut_down(running.control.clone().shutdown(running.storage.clone())).await;
+                return Err(StartError::Join(error));
+            }
+            Ok(running)
         })
     }
 
@@ -591,9 +610,9 @@ impl NodeSetup {
     }
 
     /// Returns the address at which peers can reach this node, if known.
-    fn advertised_addr(&self) -> Option<String> {
+    pub(super) fn advertised_addr(&self) -> Option<String> {
         let listen = self.listen.as_ref().filter(|addr| !address::is_wildcard(addr));
-        self.peers.get(&self.id).or(listen).cloned()
+        self.peers.get(&self.id).or(self.advertise.as_ref()).or(listen).cloned()
     }
 
     /// Returns the identity for a new data directory. Its random disk ID is never 0, which means

@@ -72,6 +72,12 @@ impl NodeSetup {
         {
             return Err(format!("listen: the address {addr:?} {port_zero_error}"));
         }
+        for addr in self.seeds.iter_mut().flatten() {
+            normalize("join", addr)?;
+        }
+        if let Some(addr) = &mut self.advertise {
+            normalize("advertise", addr)?;
+        }
         for (peer, addr) in &mut self.routes {
             if normalize(&format!("route to node {peer}"), addr)? == 0 {
                 return Err(format!(
@@ -133,6 +139,8 @@ mod tests {
             admin_host_names: Vec::new(),
             repaired_corruption: None,
             has_custom_environment: false,
+            seeds: None,
+            advertise: None,
         }
     }
 
