@@ -324,6 +324,19 @@ fn invariant_violation_is_attributed_to_the_tick() {
     );
 }
 
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn invariants_are_checked_on_ticks_after_the_last_command() {
+    let test = Test::<Forgetful>::new(|_| Op::Read(()))
+        .setup([500])
+        .nodes([1])
+        .clients(1)
+        .invariant("no reminder is lost", |all| all.added == all.waiting.len() as u64)
+        .lasting(Duration::from_secs(2));
+    let message = panic_message(|| test.simulate(0..1));
+    assert!(message.contains("does not hold after the `tick` at"), "{message}");
+}
+
 /// Runs `test`, which must panic, and returns the panic message.
 fn panic_message(test: impl FnOnce()) -> String {
     let panic = catch_unwind(AssertUnwindSafe(test)).expect_err("the test should fail");

@@ -617,20 +617,24 @@ fn check_replay<S: StateMachine>(
     replicas: &[Replica],
 ) -> Result<(), String> {
     let mut machine = S::default();
-    replay(&mut machine, history, order, contexts, |machine, describe_step| {
+    let check_invariants = |machine: &S, describe_step: &dyn Fn() -> String| {
         for (name, invariant) in &suite.invariants {
             invariant(machine).map_err(|error| {
                 format!("{name}: does not hold after {}: {error}", describe_step())
             })?;
         }
         Ok(())
-    })?;
+    };
+    replay(&mut machine, history, order, contexts, check_invariants)?;
     // Skip timer ticks that ran after the replicas' states were sampled.
     let last_applied =
         replicas.iter().filter_map(|replica| replica.applied).map(|id| id.index).max();
     let ticks =
         contexts.ticks_before(order.len()).iter().filter(|tick| tick.index() <= last_applied);
-    ticks.for_each(|tick| machine.tick(tick));
+    for tick in ticks {
+        machine.tick(tick);
+        check_invariants(&machine, &|| format!("the `tick` at {:?}", tick.time()))?;
+    }
     let state = digest(sixbells::encode(&machine));
     match replicas.iter().find(|replica| replica.state != state) {
         Some(Replica { node, .. }) => Err(format!(
