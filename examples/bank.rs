@@ -139,6 +139,9 @@ mod tests {
         .invariant("the total balance is conserved", |bank| {
             bank.balances.values().sum::<Cents>() == 100 * bank.balances.len() as u64
         })
+        .sometimes("an overdraft is rejected", |_, response| {
+            matches!(response, Err(Refusal::InsufficientFunds { .. }))
+        })
         .lasting(Duration::from_secs(5))
         .simulate(0..4);
     }

@@ -55,6 +55,7 @@ pub mod scenarios;
 #[doc(hidden)]
 pub mod world;
 
+mod summary;
 mod workload;
 
 #[doc(inline)]

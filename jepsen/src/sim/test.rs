@@ -98,7 +98,7 @@
 //!   `SIXBELLS_PLAN`.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     env, fmt, fs,
     io::{self, BufWriter, Write},
     ops::Range,
@@ -116,8 +116,9 @@ use super::{
     cluster::upgrade::OldVersion,
     nemesis::fault::Kind,
     plan::{Plan, PlanConstraints, shrink::shrink},
-    run::{RunResult, run_from},
+    run::{RunResult, run_inspected},
     scenarios::rolling_upgrade::check_upgrade,
+    summary::{Condition, Summary},
 };
 use crate::{
     generator::{Generator, Op, Suite},
@@ -134,6 +135,8 @@ pub struct Test<S: StateMachine> {
     suite: Suite<S>,
     constraints: PlanConstraints,
     old_version: Option<OldVersion<S>>,
+    /// The conditions that must each hold at least once, by name.
+    sometimes: BTreeMap<String, Condition<S>>,
 }
 
 impl<S: StateMachine> fmt::Debug for Test<S> {
@@ -167,7 +170,7 @@ impl<S: StateMachine> Test<S> {
         let mut constraints = PlanConstraints::default();
         // These faults are slow, and test only the library rather than the user's state machine.
         constraints.faults.retain(|kind| ![Kind::Order, Kind::RareBranches].contains(kind));
-        Self { suite, constraints, old_version: None }
+        Self { suite, constraints, old_version: None, sometimes: BTreeMap::new() }
     }
 
     /// Adds commands that run in order before the first fault.
@@ -191,6 +194,26 @@ impl<S: StateMachine> Test<S> {
             false => Err("the predicate returned false".to_owned()),
         };
         self.suite.invariants.push((name.to_owned(), Arc::new(check)));
+        self
+    }
+
+    /// Adds a condition that must hold after at least one command, in any seed. It receives the
+    /// state after the command, and the command's response.
+    ///
+    /// Use this to prove that the generator reaches the interesting cases, such as an overdraft.
+    /// The requirement does not apply when you replay a single seed or plan.
+    ///
+    /// # Panics
+    ///
+    /// Panics if another condition has the same `name`.
+    #[doc(alias("coverage", "reachability"))]
+    pub fn sometimes(
+        mut self,
+        name: &str,
+        holds: impl Fn(&S, &S::Response) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let previous = self.sometimes.insert(name.to_owned(), Box::new(holds));
+        assert!(previous.is_none(), "two `sometimes` conditions are named {name:?}");
         self
     }
 
@@ -241,11 +264,13 @@ impl<S: StateMachine> Test<S> {
     /// Runs one simulation per seed, in parallel on all cores. [Environment
     /// variables](self#environment-variables) can override `seeds`.
     ///
+    /// On success, this prints a summary of the operations and faults to standard error.
+    ///
     /// # Panics
     ///
     /// Panics if a seed fails, with the violation, the seed and the command that reproduces it.
     /// Also panics if `seeds` is empty, or if a fault selected with [`nemesis`](Self::nemesis)
-    /// never fired.
+    /// never fired, or if a [`sometimes`](Self::sometimes) condition never held.
     pub fn simulate(self, seeds: Range<u64>) {
         if let Some(plan) = env::var_os("SIXBELLS_PLAN") {
             let plan = fs::read(&plan).map_err(|error| error.to_string()).and_then(|bytes| {
@@ -264,13 +289,27 @@ impl<S: StateMachine> Test<S> {
         }
     }
 
+    /// Runs one plan, and adds it to `summary` if it passes.
+    fn run(
+        &self,
+        plan: &Plan,
+        summary: &Mutex<Summary>,
+        trace: Option<Box<dyn FnMut(String)>>,
+    ) -> RunResult {
+        run_inspected(self.old_version, plan, &self.suite, None, trace, &|run, timeline| {
+            let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
+            summary.add_run(run);
+            summary.add_conditions(&self.sometimes, run, timeline);
+        })
+    }
+
     /// Runs one plan. Writes its trace if `SIXBELLS_TRACE` is set.
     fn replay(&self, plan: &Plan) {
         let trace = env::var_os("SIXBELLS_TRACE").map(|path| {
             let file = fs::File::create(&path).unwrap_or_else(|e| panic!("SIXBELLS_TRACE: {e}"));
             trace_writer(file)
         });
-        let outcome = run_from(self.old_version, plan, &self.suite, None, trace);
+        let outcome = self.run(plan, &Mutex::default(), trace);
         if let Some(violation) = &outcome.violation {
             panic!("{violation}\nwhile replaying seed {}", plan.seed);
         }
@@ -290,8 +329,9 @@ impl<S: StateMachine> Test<S> {
         assert!(!seeds.is_empty(), "the seed range is empty, so nothing was tested");
         let first = seeds.start;
         let fired = Mutex::new(BTreeSet::new());
+        let summary = Mutex::default();
         let failing_oracle = |plan: &Plan| {
-            let outcome = run_from(self.old_version, plan, &self.suite, None, None);
+            let outcome = self.run(plan, &summary, None);
             let mut fired = fired.lock().unwrap_or_else(PoisonError::into_inner);
             fired.extend(outcome.traces.reached.into_keys());
             Some(outcome.violation?.oracle)
@@ -327,6 +367,17 @@ impl<S: StateMachine> Test<S> {
             "requested faults never fired in any seed: {never_fired:?}; run more seeds, or check that \
              the cluster is large enough for these faults"
         );
+        let summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let never_held: Vec<_> =
+            self.sometimes.keys().filter(|name| !summary.has_held(name)).collect();
+        assert!(
+            never_held.is_empty(),
+            "`sometimes` conditions never held in any seed: {never_held:?}; change the generator \
+             so that it reaches them, or run more seeds\n{summary}"
+        );
+        // The test harness would hide the output of `eprint!` for a test that passes.
+        let text = format!("simulated {}\n{summary}", thread::current().name().unwrap_or("a test"));
+        drop(io::stderr().write_all(text.as_bytes()));
     }
 
     /// Reruns a failing plan and saves it with its history and trace. Returns the failure message.
@@ -338,8 +389,7 @@ impl<S: StateMachine> Test<S> {
         let file = |suffix: &str| folder.join(format!("{file_prefix}-{seed}-{suffix}"));
         let trace_file =
             fs::create_dir_all(&folder).and_then(|()| fs::File::create(file("trace.txt")));
-        let outcome =
-            run_from(self.old_version, plan, &self.suite, None, trace_file.ok().map(trace_writer));
+        let outcome = self.run(plan, &Mutex::default(), trace_file.ok().map(trace_writer));
         let violation = match &outcome.violation {
             Some(violation) => violation.to_string(),
             None => "the failure did not recur when the minimized plan was replayed; check the \

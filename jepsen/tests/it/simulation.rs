@@ -362,6 +362,19 @@ fn panic_in_user_code_reports_the_seed() {
 }
 
 #[test]
+fn sometimes_condition_must_hold_at_least_once() {
+    let test = Test::<Counter>::new(|_| Op::Write((NO_BUG, 2)))
+        .nodes([1])
+        .clients(1)
+        .sometimes("the sum is four", |counter, response| (counter.sum, *response) == (4, 4))
+        .sometimes("the sum is odd", |_, response| response % 2 == 1)
+        .lasting(Duration::from_secs(1));
+    let message = panic_message(|| test.simulate(0..1));
+    assert!(message.contains(r#"never held in any seed: ["the sum is odd"]"#), "{message}");
+    assert!(message.contains("sometimes the sum is four: 1\n"), "{message}");
+}
+
+#[test]
 fn vacuous_test_fails() {
     let counter = || Test::<Counter>::new(|_| Op::Write((NO_BUG, 1)));
     assert!(panic_message(|| counter().simulate(5..5)).contains("nothing was tested"));

@@ -245,12 +245,30 @@ pub fn run_from<S: StateMachine>(
     bug: Option<Bug>,
     log: Option<Box<dyn FnMut(String)>>,
 ) -> RunResult {
+    run_inspected(old_version, plan, suite, bug, log, &|_, _| {})
+}
+
+/// Like [`run_from`], but calls `inspect` on a run that has passed all checks.
+pub(super) fn run_inspected<S: StateMachine>(
+    old_version: Option<OldVersion<S>>,
+    plan: &Plan,
+    suite: &Suite<S>,
+    bug: Option<Bug>,
+    log: Option<Box<dyn FnMut(String)>>,
+    inspect: &dyn Fn(&RunRecord<S>, &ApplyTimeline),
+) -> RunResult {
     let (run_record, inputs) = simulate_from(old_version, plan, suite, bug, log);
     let at = run_record.traces.simulated;
     let (violation, check_counts) = match run_record.violation.clone() {
         Some(violation) => (Some(violation), Vec::new()),
         None => {
-            let checked = catch_panic(|| check_run(plan, suite, &run_record, &inputs));
+            let checked = catch_panic(|| {
+                let (failure, check_counts) = check_run(plan, suite, &run_record, &inputs);
+                if failure.is_none() {
+                    inspect(&run_record, &inputs.contexts);
+                }
+                (failure, check_counts)
+            });
             let panicked = |message| (Some(("panic", message)), Vec::new());
             let (failure, check_counts) = checked.unwrap_or_else(panicked);
             (
