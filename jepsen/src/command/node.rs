@@ -109,16 +109,16 @@ async fn serve(args: &NodeArgs) -> anyhow::Result<Exit> {
         connections_max: args.connections_max,
         ..args.timeouts.set_in(Config::default())
     };
-    let mut builder = Node::<Tested>::builder(args.id)
-        .cluster(&args.cluster)
-        .data_dir(&args.dir)
-        .log_engine(args.log)
-        .config(config);
+    let mut builder =
+        Node::<Tested>::builder(args.id).cluster(&args.cluster).log_engine(args.log).config(config);
     let options = args.transport_options()?;
     builder = match args.id == membership::machine_of(args.id) {
         true => builder.peers(args.peers.clone()),
         false => builder.listen(options.listen),
     };
+    // A custom environment replaces the remaining settings, and the node would warn about them.
+    let slow_disk_builder = builder.clone();
+    builder = builder.data_dir(&args.dir);
     for (peer, address) in options.routes {
         builder = builder.route(peer, address);
     }
@@ -138,7 +138,7 @@ async fn serve(args: &NodeArgs) -> anyhow::Result<Exit> {
                         args.transport_options()?,
                         secret,
                     );
-                    builder.start_on(environment?).await?
+                    slow_disk_builder.start_on(environment?).await?
                 }
             };
             tokio::select! {
