@@ -3,7 +3,8 @@
 use std::{fs, path::Path, time::Duration};
 
 use sixbells::{
-    Client, ClientConfig, Config, EventualNode, Mode, Node, Refusal, Rights, Secret, Tls, Token,
+    Client, ClientConfig, Config, EventualNode, Mode, Node, Refusal, Rights, Secret, StartError,
+    Tls, Token,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 use tempfile::TempDir;
@@ -69,6 +70,27 @@ async fn refuse_overrides_grant_and_both_match_any_spelling() {
         assert_eq!(written.map_err(|error| error.refusal()), expected, "{name}");
     }
     node.shutdown().await;
+}
+
+#[tokio::test]
+async fn joining_requires_admin_rights() {
+    let dir = TempDir::new().unwrap();
+    let addrs = free_ports(2);
+    let [founder, denied, granted] =
+        [1, 2, 3].map(|id| certificate(dir.path(), &format!("node-{id}.sixbells")));
+    let builder = |id: u64, tls: Tls| {
+        Node::<Ledger>::builder(id).data_dir(dir.path().join(id.to_string())).tls(tls)
+    };
+    let founder = builder(1, founder.grant("node-3.sixbells", Rights::Administer));
+    let founder = founder.peers([(1, &addrs[0])]).start().await.unwrap();
+
+    let error = builder(2, denied).listen(&addrs[1]).join(&addrs).start().await.unwrap_err();
+    let StartError::Join(error) = error else { panic!("{error}") };
+    assert_eq!(error.refusal(), Some(Refusal::Forbidden), "{error}");
+
+    let joined = builder(3, granted).listen(&addrs[1]).join(&addrs).start().await.unwrap();
+    joined.shutdown().await;
+    founder.shutdown().await;
 }
 
 /// An eventual-mode cluster that uses a shared secret.
