@@ -285,16 +285,12 @@ impl<R: Runtime> AddressTracker<R> {
                 }
                 continue;
             }
-            if self
-                .barrier
-                .wait_for_commit_in_term(R::Instant::now() + self.ctx.config.request_timeout)
-                .await
-                .is_err()
-            {
+            let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+            let Ok(same_term) = self.barrier.wait_for_commit_in_term(deadline).await else {
                 return;
-            }
+            };
             let nodes = ChangeMembers::SetNodes([(node, Member { addr, disk })].into());
-            let change = self.ctx.raft.change_membership(nodes, true);
+            let change = self.ctx.raft.change_membership_if(nodes, true, [same_term]);
             match R::timeout(self.ctx.config.request_timeout, change).await {
                 Ok(Ok(_)) => {}
                 // The next tick retries.

@@ -315,7 +315,7 @@ impl<R: Runtime> MembershipService<R> {
         loop {
             let attempt = async {
                 let _guard = self.ctx.membership_change_lock.lock().await;
-                self.barrier.wait_for_commit_in_term(deadline).await?;
+                let same_term = self.barrier.wait_for_commit_in_term(deadline).await?;
                 let current = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
                 // Injected bug `ExpectedOnce`: do not recheck the precondition at each step.
                 if !bug_injected(Bug::ExpectedOnce) {
@@ -326,10 +326,11 @@ impl<R: Runtime> MembershipService<R> {
                 let unchanged =
                     Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
                 let unchanged = (!precondition.is_unconditional()).then_some(unchanged);
+                let conditions = [same_term].into_iter().chain(unchanged);
                 Ok::<_, Error>(
                     self.ctx
                         .raft
-                        .change_membership_if(change.clone(), retain_as_learner, unchanged)
+                        .change_membership_if(change.clone(), retain_as_learner, conditions)
                         .await,
                 )
             };

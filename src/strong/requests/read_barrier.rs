@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::{
-    ReadPolicy,
+    Precondition, ReadPolicy,
+    alias::CommittedLeaderIdOf,
     async_runtime::watch::WatchReceiver,
     errors::{LinearizableReadError, RaftError},
 };
@@ -125,11 +126,12 @@ impl<R: Runtime> ReadBarrier<R> {
     /// Waits until this leader has committed an entry in its own term. Changing the membership
     /// before that could commit two configurations with disjoint majorities.
     ///
-    /// The caller must hold the membership change lock.
+    /// The caller must hold the membership change lock, and must attach the returned precondition
+    /// to its change. Otherwise openraft could propose a step in a later term, without this check.
     pub(in crate::strong) async fn wait_for_commit_in_term(
         &self,
         deadline: R::Instant,
-    ) -> Result<(), Error> {
+    ) -> Result<Precondition<TypeConfig<R>>, Error> {
         let leader_term = || {
             let term = self.ctx.raft.metrics().borrow_watched().current_term;
             matches!(self.ctx.leader(), Leader::Local).then_some(term)
@@ -138,8 +140,11 @@ impl<R: Runtime> ReadBarrier<R> {
         // A leader's barrier completes only once an entry of its term has committed. No client
         // request is involved, so the request ID is 0.
         self.read_barrier(0, deadline).await?;
-        if term_before.is_some() && term_before == leader_term() {
-            Ok(())
+        if let Some(term) = term_before
+            && term_before == leader_term()
+        {
+            let committed_leader_id = CommittedLeaderIdOf::<TypeConfig<R>>::new(term);
+            Ok(Precondition::CommittedLeaderId { committed_leader_id })
         } else {
             Err(Error::NotLeader { leader: None })
         }
