@@ -4,6 +4,7 @@
 //!
 //! - openraft only gets snapshots that this node has decoded successfully.
 //! - A snapshot is durable before the log is truncated for it.
+//! - A snapshot is acknowledged only once the entries that it covers would survive a crash.
 //! - A resent final chunk gets the original response, so a lost response does not restart the
 //!   transfer.
 
@@ -18,7 +19,7 @@ use crate::{
     runtime::Runtime,
     storage::SnapshotFile,
     strong::{
-        raft::{errors, state_machine::to_snapshot, types::TypeConfig},
+        raft::{errors, log::wait_durable, state_machine::to_snapshot, types::TypeConfig},
         requests::dispatch::decode,
     },
     test_hooks::{
@@ -102,11 +103,19 @@ impl<R: Runtime> SnapshotService<R> {
                 drop(self.ctx.state.lock_staged_state().take());
                 let discarded = R::blocking(move || file.discard()).await;
                 discarded.and_then(|discarded| discarded).map_err(stopped)?;
-                installed
-                    .map(|response| SnapshotReply::Done(response.vote))
-                    .map_err(|e| errors::stopped(&e))
+                let response = installed.map_err(|e| errors::stopped(&e))?;
+                // openraft ignores a snapshot of entries that it knows to be committed, and
+                // responds even if those entries have not been fsynced.
+                self.flush_log().await?;
+                Ok(SnapshotReply::Done(response.vote))
             }
         }
+    }
+
+    /// Waits until all earlier writes to the log are durable.
+    async fn flush_log(&self) -> Result<(), Error> {
+        let log = self.ctx.log.upgrade().ok_or_else(|| stopped(errors::SHUT_DOWN))?;
+        wait_durable(move |done| log.append(Vec::new(), done)).await.map_err(stopped)
     }
 
     /// Decodes a snapshot ahead of openraft, for which a decode error is fatal, and persists it
