@@ -248,6 +248,22 @@ pub(crate) async fn truncate_conflicting_entries<R: Runtime>(
     strong::wait_durable(|done| log.truncate_after(before, done)).await
 }
 
+/// Purges a log that ends before the snapshot, but in a later term.
+///
+/// openraft purges a log that is behind the snapshot at startup, but it compares terms first. It
+/// would keep this log, and the next append would leave a gap.
+pub(crate) async fn purge_superseded_log(
+    log: &dyn LogStore,
+    snapshot_last: LogId,
+) -> io::Result<()> {
+    let is_superseded =
+        |last: LogId| last.index < snapshot_last.index && last.term > snapshot_last.term;
+    if log.state().last.is_some_and(is_superseded) {
+        strong::wait_durable(|done| log.purge(snapshot_last, done)).await?;
+    }
+    Ok(())
+}
+
 /// Checks that an initialized directory still has its log. The log's format file is durable before
 /// the identity is written, so if it is missing, the log and vote were deleted.
 pub(crate) fn require_log(dir: &Path) -> Result<(), StartError> {

@@ -348,6 +348,8 @@ impl NodeSetup {
         if let Some(snapshot_last) = last_included {
             let truncated = recovery::truncate_conflicting_entries::<R>(&log, snapshot_last).await;
             truncated.map_err(|e| StartError::io("truncate the log", e))?;
+            let purged = recovery::purge_superseded_log(&*log, snapshot_last).await;
+            purged.map_err(|e| StartError::io("purge the log", e))?;
         }
         let (addr, config) = (self.advertised_addr(), Arc::new(self.config));
         let cluster_meta = Arc::new(ClusterMeta::open::<R>(disk.clone(), self.peers, addr).await?);
