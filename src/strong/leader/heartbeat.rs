@@ -17,24 +17,26 @@ use std::time::Duration;
 use openraft::{
     LinearizerOption,
     async_runtime::{Instant, watch::WatchReceiver},
+    errors::{ForwardReason, LinearizableReadError, RaftError},
 };
 
-use super::{LeaderService, liveness::last_quorum_ack};
+use super::{LeaderService, liveness::last_quorum_ack, transfer_timeout::ObservedTransfer};
 use crate::runtime::Runtime;
 
 impl<R: Runtime> LeaderService<R> {
     /// Sends heartbeats while this node is the leader, and monitors the leader otherwise.
     pub(in crate::strong) async fn heartbeat_loop(&self) {
+        let mut transfer = None;
         loop {
             let next = R::Instant::now() + self.ctx.config.heartbeat;
-            self.heartbeat_tick().await;
+            self.heartbeat_tick(&mut transfer).await;
             R::sleep_until(next).await;
         }
     }
 
     /// Sends one round of heartbeats or checks on the remote leader, and updates the failure
     /// detector.
-    async fn heartbeat_tick(&self) {
+    async fn heartbeat_tick(&self, transfer: &mut Option<ObservedTransfer<R>>) {
         let (leader, term) = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -42,7 +44,7 @@ impl<R: Runtime> LeaderService<R> {
         };
         let Some(leader) = leader else { return };
         if leader == self.ctx.identity.node {
-            let round_trip = self.broadcast_heartbeat().await;
+            let round_trip = self.broadcast_heartbeat(term, transfer).await;
             let acked = last_quorum_ack(&self.ctx.raft.metrics().borrow_watched());
             self.ctx.liveness.observe(leader, term, acked, round_trip);
         } else {
@@ -58,12 +60,25 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Sends a round of heartbeats. Returns how long a majority took to acknowledge, if it did.
-    async fn broadcast_heartbeat(&self) -> Option<Duration> {
+    ///
+    /// During a leadership transfer, openraft sends none, and this enforces the transfer's timeout.
+    async fn broadcast_heartbeat(
+        &self,
+        term: u64,
+        transfer: &mut Option<ObservedTransfer<R>>,
+    ) -> Option<Duration> {
         let started = R::Instant::now();
         let timeout = self.ctx.config.election_timeout.start;
         // Confirming leadership as for a read makes openraft send heartbeats immediately.
         let options = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
         let result = R::timeout(timeout, self.ctx.raft.get_read_linearizer(options)).await;
+        if let Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) =
+            &result
+            && forward.reason == ForwardReason::LeadershipTransfer
+            && let Some(target) = forward.leader_id
+        {
+            self.enforce_transfer_timeout(transfer, term, target).await;
+        }
         matches!(result, Ok(Ok(_))).then(|| R::Instant::now() - started)
     }
 }

@@ -16,6 +16,7 @@ mod stalled_apply;
 mod tick;
 pub(super) mod timers;
 pub(super) mod transfer;
+mod transfer_timeout;
 
 use std::sync::{Arc, OnceLock};
 
