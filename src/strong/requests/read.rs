@@ -36,7 +36,10 @@ use crate::{
     },
     encoding::payload::Payload,
     error::{Error, overloaded},
-    executor::{require_runtime, watchdog::SlowQueryPermit},
+    executor::{
+        require_runtime,
+        watchdog::{SlowQueryPermit, recently_blocked},
+    },
     handle::backend::{Aged, encode_query},
     machine::erased::StateReader,
     runtime::{Runtime, spawn, yield_now},
@@ -138,7 +141,8 @@ impl<R: Runtime> ReadService<R> {
     ) -> Result<Bytes, Error> {
         let query = self.prepare_query(query)?;
         self.admission.check_size("query", &query)?;
-        if let Some(result) = self.query_if_fresh(max_age, &query)? {
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+        if let Some(result) = self.query_if_fresh(max_age, &query, deadline).await? {
             return Ok(result);
         }
         let started = self.read_clocks();
@@ -158,7 +162,7 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         self.admission.validate_query(query, self.ctx.state.version())?;
-        if let Some(result) = self.query_if_fresh(max_age, query)? {
+        if let Some(result) = self.query_if_fresh(max_age, query, deadline).await? {
             return Ok(result);
         }
         let _permit = self.admission.admit(query.len())?;
@@ -169,10 +173,22 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Runs the query if the local state is within the staleness bound.
-    fn query_if_fresh(&self, max_age: Duration, query: &[u8]) -> Result<Option<Bytes>, Error> {
+    async fn query_if_fresh(
+        &self,
+        max_age: Duration,
+        query: &[u8],
+        deadline: R::Instant,
+    ) -> Result<Option<Bytes>, Error> {
         if !self.staleness.is_within(max_age, self.read_clocks()) {
             return Ok(None);
         }
+        // Permits are needed only while user code is slow, so avoid the timer otherwise.
+        let _permit = if recently_blocked() {
+            let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
+            permit.map_err(|_elapsed| query_expired())?
+        } else {
+            None
+        };
         self.fence.check_read()?;
         let result = self.run_query(query)?;
         // Check again, because the process may have been paused since the first check.
