@@ -103,6 +103,9 @@ causes! {
     Overload "overload";
     /// Clients are retrying many commands because the responses arrive too late.
     RetryStorm "retry-storm";
+    /// Watch notifications are delayed, because a member needs seconds to evaluate all watched
+    /// queries.
+    SlowWatches "slow-watches";
     /// A member lags far behind the leader, or is catching up from a snapshot.
     #[doc(alias = "replication lag")]
     MemberBehind "member-behind";

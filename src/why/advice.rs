@@ -62,6 +62,9 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              `Client` per process, or raise the connection limit. Otherwise, block the \
              connections with a firewall."
         }
+        Cause::SlowWatches => {
+            "Make the watched queries cheaper, watch fewer distinct queries, or use a change feed."
+        }
         Cause::TimeAhead => {
             "Make sure that all machines synchronize their clocks with NTP, then \
              wait. Leases and timers last twice as long until the wall clocks \

@@ -17,7 +17,7 @@ use crate::{
     why,
 };
 
-/// Lifetime of a warning based on a peer's report, unless it is raised again.
+/// Lifetime of a warning about slow watches or a peer's report, unless it is raised again.
 const SHORT_TTL: Duration = Duration::from_secs(10);
 
 /// Lifetime of a warning about slow application code or repaired corruption, unless it is raised
@@ -74,6 +74,8 @@ pub(crate) enum WarningKind {
     Settings,
     /// In eventual mode, the state machine has set a timer, so the node rejects writes.
     UnsupportedTimer,
+    /// Evaluating all watched queries takes seconds.
+    SlowWatches,
 }
 
 impl From<WarningKind> for why::Cause {
@@ -98,6 +100,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::DiskStalled => Self::SlowDisk,
             WarningKind::Corruption => Self::DamagedDisk,
             WarningKind::TimeAhead => Self::TimeAhead,
+            WarningKind::SlowWatches => Self::SlowWatches,
         }
     }
 }
@@ -254,7 +257,9 @@ impl<R: Runtime> Warnings<R> {
         let (mut warnings, now) = (self.lock(), R::Instant::now());
         warnings.retain(|kind, warning| {
             let ttl = match kind {
-                WarningKind::PeerMismatch(_) | WarningKind::CopiedDisk(_) => SHORT_TTL,
+                WarningKind::PeerMismatch(_)
+                | WarningKind::CopiedDisk(_)
+                | WarningKind::SlowWatches => SHORT_TTL,
                 WarningKind::SlowCode | WarningKind::Corruption => LONG_TTL,
                 _ => return true,
             };

@@ -9,6 +9,7 @@
 //! - Identical queries are evaluated once per state change, however many watchers there are and
 //!   however often they poll.
 //! - Every state change is followed by an evaluation, so no watcher misses the final result.
+//! - A query keeps its turn in a round of evaluations when its watchers renew their long polls.
 //! - Evaluation runs in short time slices with proportional sleeps, which limits watches to a small
 //!   share of the CPU.
 //!
@@ -41,6 +42,7 @@ use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::rpc,
     types::ids::RequestId,
+    why::warnings::WarningKind,
 };
 
 /// How long to evaluate queries before sleeping.
@@ -52,6 +54,9 @@ const SLEEP_RATIO: u32 = 15;
 /// The bounds on that sleep, which delays watch events.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
 const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// How long a round of evaluations may sleep in total before the node raises a warning.
+const SLOW_ROUND: Duration = Duration::from_secs(4);
 
 /// Notifies watchers when the result of their query changes.
 pub(in crate::strong) struct WatchService<R: Runtime> {
@@ -232,16 +237,36 @@ impl<R: Runtime> WatchService<R> {
     /// Evaluates the new watchers' queries, or all watched queries if the state has changed.
     async fn evaluate_watches(&self, state_changed: bool) {
         let mut groups = self.watches.take_for_evaluation(state_changed);
+        let query_count = groups.len();
+        // Count only the planned sleeps, so that a paused process does not blame its watches.
+        let mut slept = Duration::ZERO;
         while !groups.is_empty() {
+            if slept >= SLOW_ROUND {
+                self.warn_of_slow_round(query_count);
+            }
             let started = R::Instant::now();
             while R::Instant::now() < started + TIME_SLICE
-                && let Some((query, group)) = groups.pop_first()
+                && let Some((query, mut group)) = groups.pop_first()
             {
+                // In a long round, the original polls have expired and been renewed by now.
+                group.watchers.extend(self.watches.take_pending(&query));
                 self.evaluate_watch(query, group.watchers);
             }
             let elapsed = R::Instant::now() - started;
-            R::sleep((elapsed * SLEEP_RATIO).clamp(SLEEP_MIN, SLEEP_MAX)).await;
+            let sleep = (elapsed * SLEEP_RATIO).clamp(SLEEP_MIN, SLEEP_MAX);
+            slept += sleep;
+            R::sleep(sleep).await;
         }
+    }
+
+    fn warn_of_slow_round(&self, query_count: usize) {
+        let text = format!(
+            "watch notifications are delayed, because node {} needs more than {} s to evaluate \
+             {query_count} distinct watched queries",
+            self.ctx.identity.node,
+            SLOW_ROUND.as_secs()
+        );
+        self.ctx.warnings.raise(WarningKind::SlowWatches, text);
     }
 
     /// Evaluates one query, notifies the watchers whose result is out of date, and parks the rest.

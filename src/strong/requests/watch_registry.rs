@@ -98,6 +98,11 @@ impl WatchRegistry {
         all
     }
 
+    /// Takes the watchers of `query` that have registered since the round of evaluations started.
+    pub(super) fn take_pending(&self, query: &Bytes) -> Vec<Watcher> {
+        self.queries().pending.remove(query).map(|group| group.watchers).unwrap_or_default()
+    }
+
     /// Parks up-to-date watchers until the next state change.
     pub(super) fn park(&self, query: Bytes, latest: WatchCursor, watchers: Vec<Watcher>) {
         let mut queries = self.queries();
