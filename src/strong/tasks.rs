@@ -122,6 +122,7 @@ impl<R: Runtime> Strong<R> {
             R::sleep(leader_timeout(&self.ctx.config)).await;
             self.snapshots.expire_transfers().await;
             self.schema_checker.prune_schemas();
+            self.watch_service.prune_watches();
             let all_support_time = self.clock_sync.sync_clocks(false).await;
             self.clock_sync.update_time_ahead_warning(&mut skew_trend);
             self.health.check_leader_link(appends_before, &mut one_way_link).await;

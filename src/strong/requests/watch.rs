@@ -214,6 +214,11 @@ impl<R: Runtime> WatchService<R> {
         Ok(())
     }
 
+    /// Frees dropped watches. While nothing is written, no evaluation would remove them.
+    pub(in crate::strong) fn prune_watches(&self) {
+        self.watches.prune();
+    }
+
     /// Evaluates watched queries when the state changes or a watcher registers, until Raft stops.
     pub(in crate::strong) async fn watch_loop(&self) {
         let mut applied = self.ctx.raft.watch_apply_progress();

@@ -48,6 +48,8 @@ pub(super) struct WatcherGroup {
     pub(super) watchers: Vec<Watcher>,
     /// The cursor from the last evaluation.
     latest_cursor: Option<WatchCursor>,
+    /// Whether the group has had no watcher since it was last pruned.
+    is_unused: bool,
 }
 
 #[derive(Debug)]
@@ -77,7 +79,7 @@ impl WatchRegistry {
     pub(super) fn register(&self, query: Bytes, watcher: Watcher) {
         let mut queries = self.queries();
         if !queries.closed {
-            queries.pending.entry(query).or_default().watchers.push(watcher);
+            queries.pending.entry(query).or_default().add(vec![watcher]);
             drop(queries);
             self.registered.notify_one();
         }
@@ -129,6 +131,13 @@ impl WatchRegistry {
         outdated
     }
 
+    /// Removes closed watchers, and the queries that are no longer watched.
+    pub(super) fn prune(&self) {
+        let mut queries = self.queries();
+        queries.pending.retain(|_, group| group.prune());
+        queries.parked.retain(|_, group| group.prune());
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         let queries = self.queries();
         queries.pending.is_empty() && queries.parked.is_empty()
@@ -152,18 +161,41 @@ impl WatchRegistry {
 
 impl WatcherGroup {
     fn add(&mut self, watchers: Vec<Watcher>) {
-        // Each long poll leaves a closed watcher behind. Without writes, no evaluation removes
-        // them, so prune before growing.
+        // Each long poll leaves a closed watcher behind. Remove those before growing.
         if self.watchers.len() + watchers.len() > self.watchers.capacity() {
             self.watchers.retain(|watcher| !watcher.sender.is_closed());
         }
+        self.is_unused = false;
         self.watchers.extend(watchers);
+    }
+
+    /// Removes closed watchers, and returns whether to keep the group. An empty group survives one
+    /// call, because its watchers may be between two long polls.
+    fn prune(&mut self) -> bool {
+        self.watchers.retain(|watcher| !watcher.sender.is_closed());
+        let was_unused = mem::replace(&mut self.is_unused, self.watchers.is_empty());
+        !(was_unused && self.is_unused)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn query_is_forgotten_once_it_stays_unwatched() {
+        let watches = WatchRegistry::default();
+        let cursor = WatchCursor { position: 1, result_hash: 1 };
+        let (sender, receiver) = oneshot::channel();
+        watches.park(Bytes::from("q"), cursor, vec![Watcher { cursor, sender }]);
+        watches.prune();
+        watches.prune();
+        drop(receiver);
+        watches.prune();
+        assert!(!watches.is_idle(), "the watcher may be about to poll again");
+        watches.prune();
+        assert!(watches.is_idle());
+    }
 
     /// Closed watchers must not accumulate on a node that receives no writes.
     #[test]
