@@ -28,7 +28,7 @@ use crate::{
     runtime::{Instant, Runtime},
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     transport::{
-        Kind, Message,
+        Kind, LONG_POLLS_MAX, Message,
         rpc::{self, StatusRequest},
     },
     types::ids::random_request_id,
@@ -36,7 +36,7 @@ use crate::{
 
 /// The maximum number of pending watches and change feeds. This is half the number of requests that
 /// a node accepts from one client before it applies backpressure.
-pub(super) const WATCHES_MAX: usize = 512;
+pub(super) const WATCHES_MAX: usize = LONG_POLLS_MAX;
 
 /// A long poll's deadline allows for this many unresponsive nodes.
 const FAILOVER_NODES: u32 = 3;

@@ -57,6 +57,9 @@ pub(crate) use self::header::RaftHeader;
 pub use self::rights::{RequiredAccess, Rights};
 pub use self::wire::Kind;
 
+/// The maximum number of long polls that one client waits for at a time.
+pub(crate) const LONG_POLLS_MAX: usize = 512;
+
 /// A traffic class. Each lane has its own connections, to avoid head-of-line blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
@@ -226,6 +229,19 @@ pub trait Service: Send + Sync + 'static {
         remaining: Duration,
     ) -> BoxFuture<'static, Message> {
         self.serve(request, remaining)
+    }
+
+    /// If `request` is a long poll, returns a future that produces its reply without waiting for an
+    /// event.
+    ///
+    /// To free capacity, a transport may drop the future from [`serve`](Self::serve) and await this
+    /// one instead. This future must have no effect until it is polled.
+    fn interrupt_long_poll(
+        &self,
+        _request: &Message,
+        _remaining: Duration,
+    ) -> Option<BoxFuture<'static, Message>> {
+        None
     }
 
     /// Stamps a request with the authenticated client name, overwriting any name that the client

@@ -58,6 +58,22 @@ impl<R: Runtime> Service for StrongService<R> {
         Box::pin(async move { strong.dispatch(request, deadline).await }.instrument(span))
     }
 
+    fn interrupt_long_poll(
+        &self,
+        request: &Message,
+        remaining: Duration,
+    ) -> Option<BoxFuture<'static, Message>> {
+        if !incoming::is_long_poll(request) {
+            return None;
+        }
+        let watch_service = self.0.watch_service.clone();
+        let id = request.request_id();
+        Some(Box::pin(async move {
+            let fresh = Box::pin(watch_service.confirm_fresh(id, remaining)).await;
+            rpc::reply(id, &fresh.map(|()| None::<()>).map_err(rpc::stopped_as_not_leader))
+        }))
+    }
+
     /// Returns what this node tells a peer about itself in the handshake.
     fn passport(&self) -> HandshakeInfo {
         HandshakeInfo::from_cluster_meta(&self.0.ctx.cluster_meta)

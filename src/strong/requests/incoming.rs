@@ -205,6 +205,17 @@ pub(super) fn required_access(message: &Message) -> RequiredAccess {
     }
 }
 
+/// Whether `message` waits for a change, and can be answered with "no change yet".
+pub(super) fn is_long_poll(message: &Message) -> bool {
+    message.kind == Kind::Status
+        && matches!(
+            StrongRequest::decode(message),
+            Ok(StrongRequest::Query(
+                QueryRpc::Watch { cursor: Some(_), .. } | QueryRpc::Changes { .. }
+            ))
+        )
+}
+
 /// Stamps the proposals in `message` with the client's authenticated name, replacing any name that
 /// the client supplied.
 pub(super) fn attach_client_name(mut message: Message, client: Option<&str>) -> Message {

@@ -177,18 +177,25 @@ impl<R: Runtime> WatchService<R> {
     ) -> Result<Option<T>, Error> {
         self.check_position(request_id, position, deadline).await?;
         // Reserve the last fifth of the time for the freshness check.
-        let wait = deadline.saturating_duration_since(R::Instant::now()) * 4 / 5;
-        match R::timeout(wait, event).await {
+        let poll_time = deadline.saturating_duration_since(R::Instant::now());
+        match R::timeout(poll_time * 4 / 5, event).await {
             Ok(event) => event.map(Some),
-            Err(_elapsed) => {
-                // A busy machine wakes watchers late and all at once. So measure the remaining time
-                // from now, and let one watcher run the barrier for all.
-                let deadline = R::Instant::now() + wait / 4;
-                let _guard = self.watches.barrier_lock.lock().await;
-                self.reads.ensure_fresh(request_id, wait, deadline).await?;
-                Ok(None)
-            }
+            Err(_elapsed) => self.confirm_fresh(request_id, poll_time).await.map(|()| None),
         }
+    }
+
+    /// Confirms that the state is fresh enough for a long poll with a timeout of `poll_time` to
+    /// report no change.
+    pub(super) async fn confirm_fresh(
+        &self,
+        request_id: RequestId,
+        poll_time: Duration,
+    ) -> Result<(), Error> {
+        // A busy machine wakes watchers late and all at once. So measure the remaining time from
+        // now, and let one watcher run the barrier for all.
+        let deadline = R::Instant::now() + poll_time / 5;
+        let _guard = self.watches.barrier_lock.lock().await;
+        self.reads.ensure_fresh(request_id, poll_time * 4 / 5, deadline).await
     }
 
     /// Rejects a position that this cluster has not reached, since the watcher would otherwise hang

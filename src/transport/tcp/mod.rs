@@ -18,6 +18,7 @@ mod dns;
 mod fd_budget;
 pub(crate) mod handshake;
 mod link;
+mod long_polls;
 mod pending;
 mod preauth;
 mod rate_limit;

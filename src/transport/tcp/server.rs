@@ -11,7 +11,7 @@
 //! - Requests on ordered lanes run one at a time. Client requests share a limit of
 //!   [`REQUESTS_MAX`].
 //! - A started request runs to completion even if its connection closes, because handlers are not
-//!   cancellation-safe. Only closing the transport cancels it.
+//!   cancellation-safe. Only closing the transport cancels it. [`LongPolls`] are the exception.
 //! - An oversized request or reply produces an immediate error response.
 //! - Malformed input closes its connection, and is logged and counted.
 
@@ -31,6 +31,7 @@ use tokio::{
 use super::{
     fd_budget::FdBudget,
     handshake::{self, AcceptedHello, ConnectionPermits, EndpointId, HandshakeError},
+    long_polls::LongPolls,
     preauth::{HANDSHAKES_MAX, HandshakeSlot, PendingHandshakes},
     rate_limit::{HandshakeRateLimiter, KNOWN_ADDRESS_TTL},
     rejections::{ConnectionLimit, RejectionStats},
@@ -134,6 +135,7 @@ struct InboundConnection {
     ticket: LaneTicket,
     slots: Arc<Semaphore>,
     replies: Arc<ReplyQueue>,
+    long_polls: LongPolls,
 }
 
 /// Requests that arrived together and are served as a batch.
@@ -400,6 +402,7 @@ impl TcpServer {
             ticket,
             slots,
             replies: Arc::clone(&replies),
+            long_polls: LongPolls::new(),
         };
         tokio::select! {
             biased;
@@ -459,14 +462,14 @@ impl TcpServer {
             let mut frame = match reader.next_buffered() {
                 Ok(Some(frame)) => frame,
                 no_frame => {
-                    self.dispatch(&mut batch);
+                    self.dispatch(connection, &mut batch);
                     return no_frame.map(drop);
                 }
             };
             let is_batchable =
                 connection.lane == Lane::Client && self.service.shares(frame.message.kind);
             if !is_batchable || !batch.can_add(&frame.message) {
-                self.dispatch(&mut batch);
+                self.dispatch(connection, &mut batch);
             }
             let slots =
                 match Arc::clone(&connection.slots).try_acquire_many_owned(slots_needed(&frame)) {
@@ -474,7 +477,8 @@ impl TcpServer {
                     Err(_none) => {
                         // Dispatch the batch before waiting, because it holds slots until it is
                         // served.
-                        self.dispatch(&mut batch);
+                        self.dispatch(connection, &mut batch);
+                        connection.long_polls.on_slots_exhausted();
                         let slots =
                             Arc::clone(&connection.slots).acquire_many_owned(slots_needed(&frame));
                         slots.await.map_err(|_closed| StreamError::Closed)?
@@ -535,7 +539,7 @@ impl TcpServer {
                 match Arc::clone(permits).try_acquire_owned() {
                     Ok(permit) => Ok(Some(permit)),
                     Err(_none) => {
-                        self.dispatch(batch);
+                        self.dispatch(connection, batch);
                         Ok(Arc::clone(permits).acquire_owned().await.ok())
                     }
                 }
@@ -544,7 +548,7 @@ impl TcpServer {
     }
 
     /// Spawns a task to serve the batch, leaving `batch` empty.
-    fn dispatch(self: &Arc<Self>, batch: &mut RequestBatch) {
+    fn dispatch(self: &Arc<Self>, connection: &InboundConnection, batch: &mut RequestBatch) {
         let mut requests = mem::take(&mut batch.requests);
         batch.bytes = 0;
         let waited = batch.arrived_at.elapsed();
@@ -556,6 +560,14 @@ impl TcpServer {
             self.tasks.spawn(async move { service.serve_together(requests).await });
         } else if let Some(Request { message, remaining, answer: respond }) = requests.pop() {
             let serve = if batch.read_only { Service::serve_read_only } else { Service::serve };
+            if connection.client.is_some()
+                && let Some(early_reply) = service.interrupt_long_poll(&message, remaining)
+            {
+                let reply =
+                    connection.long_polls.run(serve(&*service, message, remaining), early_reply);
+                self.tasks.spawn(async move { respond(reply.await) });
+                return;
+            }
             self.tasks.spawn(async move { respond(serve(&*service, message, remaining).await) });
         }
     }
