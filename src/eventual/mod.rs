@@ -417,8 +417,8 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// Runs periodic maintenance until the node stops: checks for a duplicate of this node,
-    /// contacts removed members, settles the cluster ID and application version, and updates the
-    /// gauges.
+    /// contacts removed members, settles the cluster ID and application version, expires
+    /// abandoned backups, and updates the gauges.
     async fn maintenance_loop(self: Arc<Self>, local_addr: String) {
         while self.context.check_running().is_ok() {
             R::sleep(MAINTENANCE_INTERVAL).await;
@@ -428,6 +428,7 @@ impl<R: Runtime> Eventual<R> {
             self.handshakes.contact_removed_members().await;
             self.handshakes.ensure_cluster_id().await;
             self.versions.propose_app_version_upgrade().await;
+            self.backups.expire_idle();
             self.reporter.update_gauges();
         }
     }

@@ -5,16 +5,20 @@
 //!
 //! The latest chunk can be requested again if its response was lost. A download does not survive a
 //! node restart.
+//!
+//! The node is not told when a client dies, and a client may resume on a new connection. An idle
+//! download is therefore kept for [`IDLE_TIMEOUT`], unless a new download needs its permit.
 
-use std::{collections::BTreeMap, io, path::Path};
+use std::{collections::BTreeMap, io, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{
     error::{Error, overloaded},
     error_code::CodedError,
-    runtime::{BoxFuture, Runtime, Stopwatch},
+    runtime::{BoxFuture, Instant, Runtime},
     storage::{Backup, SnapshotReader, backup::BackupWriter},
 };
 
@@ -31,48 +35,75 @@ const CHUNK_BYTES: usize = 1 << 20;
 const STREAMS_MAX: usize = 4;
 
 /// How long an idle download stays open.
-const IDLE_TIMEOUT_SECONDS: f64 = 60.0;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The backup downloads in progress, by download ID.
-#[derive(Debug, Default)]
-pub(crate) struct BackupStreams(tokio::sync::Mutex<BTreeMap<u128, BackupStream>>);
+/// How long a download must be idle, at least, before a new one may replace it.
+const ABANDONED_AFTER: Duration = Duration::from_secs(5);
+
+/// How often a new download checks for a permit.
+const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The backup downloads in progress.
+pub(crate) struct BackupStreams<R: Runtime> {
+    by_id: tokio::sync::Mutex<BTreeMap<u128, BackupStream<R>>>,
+    /// Limits the downloads, including those whose snapshot is still being taken.
+    permits: Arc<Semaphore>,
+}
 
 /// One download in progress.
-struct BackupStream {
-    /// Time since the last request.
-    idle: Stopwatch,
-    reader: SnapshotReader,
+struct BackupStream<R: Runtime> {
+    _permit: OwnedSemaphorePermit,
+    /// When the last request was served.
+    served_at: R::Instant,
+    /// The longest time that the client has taken to request a chunk.
+    longest_gap: Duration,
+    /// `None` after the last chunk, so that a finished download does not pin its file.
+    reader: Option<SnapshotReader>,
     /// The offset of the latest chunk, which is kept in case its response was lost.
     last_offset: u64,
     /// The latest chunk. It is empty until the first one has been read.
     last_chunk: BackupChunk,
 }
 
-impl BackupStream {
-    fn is_done(&self) -> bool {
-        self.last_offset + self.last_chunk.bytes.len() as u64 >= self.last_chunk.meta.bytes
+/// Whether a download's client seems to be gone. A client on a slow link gets more time, so that
+/// slow downloads do not keep replacing each other.
+fn is_abandoned(idle: Duration, longest_gap: Duration) -> bool {
+    idle >= ABANDONED_AFTER.max(3 * longest_gap)
+}
+
+impl<R: Runtime> BackupStream<R> {
+    fn idle_time(&self) -> Duration {
+        R::Instant::now().saturating_duration_since(self.served_at)
+    }
+
+    fn is_replaceable(&self) -> bool {
+        self.reader.is_none() || is_abandoned(self.idle_time(), self.longest_gap)
     }
 
     /// Makes `last_chunk` the chunk at `offset`, which must be either the latest chunk or the next.
-    async fn advance<R: Runtime>(self, offset: u64) -> Result<Self, Error> {
-        let Self { mut reader, last_offset, last_chunk, .. } = self;
-        let idle = Stopwatch::start();
-        if offset == last_offset && !last_chunk.bytes.is_empty() {
-            return Ok(Self { idle, reader, last_offset, last_chunk });
+    async fn advance(&mut self, offset: u64) -> Result<(), Error> {
+        if offset == self.last_offset && !self.last_chunk.bytes.is_empty() {
+            return Ok(());
         }
-        if offset != last_offset + last_chunk.bytes.len() as u64 {
-            return Err(Error::Unavailable("the backup was interrupted; retry it".into()));
+        if offset != self.last_offset + self.last_chunk.bytes.len() as u64 {
+            return Err(interrupted());
         }
-        let read = R::blocking(move || reader.read_chunk(CHUNK_BYTES).map(|bytes| (bytes, reader)));
-        let (bytes, reader) =
+        let mut reader = self.reader.take().ok_or_else(interrupted)?;
+        let total_bytes = self.last_chunk.meta.bytes;
+        let read = R::blocking(move || {
+            let bytes = reader.read_chunk(CHUNK_BYTES)?;
+            let has_more = total_bytes > offset + bytes.len() as u64;
+            Ok((bytes, has_more.then_some(reader)))
+        });
+        (self.last_chunk.bytes, self.reader) =
             read.await.and_then(|read| read).map_err(|error| snapshot_read_error(&error))?;
-        Ok(Self {
-            idle,
-            reader,
-            last_offset: offset,
-            last_chunk: BackupChunk { bytes, ..last_chunk },
-        })
+        self.last_offset = offset;
+        Ok(())
     }
+}
+
+fn interrupted() -> Error {
+    Error::Unavailable("the backup was interrupted; retry it".into())
 }
 
 pub(crate) fn snapshot_read_error(error: &io::Error) -> Error {
@@ -82,52 +113,87 @@ pub(crate) fn snapshot_read_error(error: &io::Error) -> Error {
     )
 }
 
-impl std::fmt::Debug for BackupStream {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} at {}", self.last_chunk.meta, self.last_offset)
+impl<R: Runtime> Default for BackupStreams<R> {
+    fn default() -> Self {
+        Self {
+            by_id: tokio::sync::Mutex::default(),
+            permits: Arc::new(Semaphore::new(STREAMS_MAX)),
+        }
     }
 }
 
-impl BackupStreams {
-    /// Drops downloads that have been idle for [`IDLE_TIMEOUT_SECONDS`], because each pins a snapshot on
+impl<R: Runtime> BackupStreams<R> {
+    /// Drops downloads that have been idle for [`IDLE_TIMEOUT`], because each pins a snapshot on
     /// disk.
-    pub(crate) async fn expire_idle(&self) {
-        self.0.lock().await.retain(|_, stream| stream.idle.elapsed_secs() < IDLE_TIMEOUT_SECONDS);
+    pub(crate) fn expire_idle(&self) {
+        // The lock is held during reads, and a stalled disk must not block the maintenance tick.
+        if let Ok(mut streams) = self.by_id.try_lock() {
+            streams.retain(|_, stream| stream.idle_time() < IDLE_TIMEOUT);
+        }
     }
 
     pub(crate) async fn close(&self) {
-        self.0.lock().await.clear();
+        self.by_id.lock().await.clear();
+    }
+
+    /// Acquires a permit for a new download, replacing a finished or abandoned one if necessary.
+    /// Waits long enough to notice clients that have only just died.
+    async fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let deadline = R::Instant::now() + ABANDONED_AFTER;
+        loop {
+            let mut streams = self.by_id.lock().await;
+            let is_last_attempt = R::Instant::now() >= deadline;
+            if self.permits.available_permits() == 0 {
+                // Prefer a finished download, and then the one that has been idle for longest.
+                let replaced = streams
+                    .iter()
+                    .filter(|(_, stream)| stream.is_replaceable())
+                    .min_by_key(|(_, stream)| (stream.reader.is_some(), stream.served_at));
+                if let Some((&download_id, _)) = replaced {
+                    streams.remove(&download_id);
+                }
+            }
+            if let Ok(permit) = self.permits.clone().try_acquire_owned() {
+                return Ok(permit);
+            }
+            drop(streams);
+            if is_last_attempt {
+                return Err(overloaded("backups", "too many backups are in progress on this node"));
+            }
+            R::sleep(PERMIT_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the chunk at `offset` of download `download_id`. Awaits `open` to open a new download.
-    pub(crate) async fn read_chunk<R: Runtime>(
+    pub(crate) async fn read_chunk(
         &self,
         download_id: u128,
         offset: u64,
         open: impl Future<Output = Result<(Backup, SnapshotReader), Error>>,
     ) -> Result<BackupChunk, Error> {
-        let mut streams = self.0.lock().await;
-        if streams.len() >= STREAMS_MAX {
-            streams.retain(|_, stream| !stream.is_done());
-        }
-        let stream = match streams.remove(&download_id) {
+        let mut streams = self.by_id.lock().await;
+        let mut stream = match streams.remove(&download_id) {
             Some(stream) => stream,
-            None if streams.len() >= STREAMS_MAX => {
-                return Err(overloaded("backups", "too many backups are in progress on this node"));
-            }
             None if offset == 0 => {
                 // Opening may build a snapshot, so do not block other downloads meanwhile.
                 drop(streams);
+                let permit = self.acquire_permit().await?;
                 let (meta, reader) = open.await?;
-                streams = self.0.lock().await;
-                let last_chunk = BackupChunk { meta, bytes: Bytes::new() };
-                BackupStream { idle: Stopwatch::start(), reader, last_offset: 0, last_chunk }
+                streams = self.by_id.lock().await;
+                BackupStream {
+                    _permit: permit,
+                    served_at: R::Instant::now(),
+                    longest_gap: Duration::ZERO,
+                    reader: Some(reader),
+                    last_offset: 0,
+                    last_chunk: BackupChunk { meta, bytes: Bytes::new() },
+                }
             }
-            None => {
-                return Err(Error::Unavailable("the backup was interrupted; retry it".into()));
-            }
+            None => return Err(interrupted()),
         };
-        let stream = stream.advance::<R>(offset).await?;
+        stream.longest_gap = stream.longest_gap.max(stream.idle_time());
+        stream.advance(offset).await?;
+        stream.served_at = R::Instant::now();
         let chunk = stream.last_chunk.clone();
         // Keep the download even after the last chunk, whose response may be lost.
         streams.insert(download_id, stream);
@@ -176,7 +242,21 @@ pub(crate) async fn save<R: Runtime>(
         }
         next = fetch(written_bytes).await?;
         if next.meta != meta || next.bytes.is_empty() {
-            return Err(Error::Unavailable("the backup was interrupted; retry it".into()));
+            return Err(interrupted());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_client_is_given_more_time() {
+        let secs = Duration::from_secs;
+        assert!(!is_abandoned(secs(4), secs(0)));
+        assert!(is_abandoned(secs(5), secs(1)));
+        assert!(!is_abandoned(secs(20), secs(10)));
+        assert!(is_abandoned(secs(30), secs(10)));
     }
 }

@@ -69,7 +69,7 @@ pub(crate) struct BackupService<R: Runtime> {
     context: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Backups that are being downloaded.
-    backup_streams: BackupStreams,
+    backup_streams: BackupStreams<R>,
     /// Serializes backup creation, because all backups use the same temporary file.
     backup_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -104,7 +104,7 @@ impl<R: Runtime> BackupService<R> {
         id: u128,
         offset: u64,
     ) -> Result<BackupChunk, Error> {
-        self.backup_streams.read_chunk::<R>(id, offset, self.create_backup()).await
+        self.backup_streams.read_chunk(id, offset, self.create_backup()).await
     }
 
     /// Writes the final state to a temporary snapshot file, and returns a reader for it.
@@ -131,6 +131,11 @@ impl<R: Runtime> BackupService<R> {
         built.map_err(|error: io::Error| {
             Error::Unavailable(format!("failed to create the backup: {error}"))
         })
+    }
+
+    /// Discards abandoned downloads.
+    pub(in crate::eventual) fn expire_idle(&self) {
+        self.backup_streams.expire_idle();
     }
 
     /// Ends all backup downloads and releases their files.

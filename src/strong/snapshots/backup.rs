@@ -66,7 +66,7 @@ impl<R: Runtime> SnapshotService<R> {
                 Err(stalled())
             }
         };
-        let chunk = self.backup_streams.read_chunk::<R>(download_id, offset, open).await;
+        let chunk = self.backup_streams.read_chunk(download_id, offset, open).await;
         if let Err(error) = &chunk
             && error.code() == ErrorCode::Damaged
         {

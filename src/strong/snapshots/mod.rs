@@ -32,7 +32,7 @@ pub(crate) struct SnapshotService<R: Runtime> {
     barrier: Arc<ReadBarrier<R>>,
     snapshot_receiver: SnapshotReceiver,
     last_install: LastInstall<R>,
-    backup_streams: BackupStreams,
+    backup_streams: BackupStreams<R>,
 }
 
 impl<R: Runtime> SnapshotService<R> {
@@ -57,7 +57,7 @@ impl<R: Runtime> SnapshotService<R> {
 
     /// Discards abandoned backup streams and partially received snapshots.
     pub(super) async fn expire_transfers(&self) {
-        self.backup_streams.expire_idle().await;
+        self.backup_streams.expire_idle();
         self.snapshot_receiver
             .clean_up::<R>(self.ctx.config.snapshot_timeout.max(PARTIAL_SNAPSHOT_TTL))
             .await;

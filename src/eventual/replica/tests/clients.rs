@@ -50,7 +50,8 @@ impl ModelClient {
             Some(session) => {
                 let (sequence, floor) = (self.next_sequence, self.next_sequence);
                 self.next_sequence += 1;
-                let origin = ProposalKind::Session { session_id: session, sequence, retry_floor: floor };
+                let origin =
+                    ProposalKind::Session { session_id: session, sequence, retry_floor: floor };
                 Proposal::new(request, origin, &codec::encode(&history.commands))
             }
         };
