@@ -325,16 +325,19 @@ fn invariant_violation_is_attributed_to_the_tick() {
 }
 
 #[test]
-#[ignore = "slow: run by .ci/run"]
 fn invariants_are_checked_on_ticks_after_the_last_command() {
-    let test = Test::<Forgetful>::new(|_| Op::Read(()))
-        .setup([500])
+    // Each command leaves a reminder waiting, so only a tick can bring this to 0.
+    static LAST_WAITING: AtomicU64 = AtomicU64::new(u64::MAX);
+    Test::<Forgetful>::new(|_| Op::Write(1))
         .nodes([1])
         .clients(1)
-        .invariant("no reminder is lost", |all| all.added == all.waiting.len() as u64)
-        .lasting(Duration::from_secs(2));
-    let message = panic_message(|| test.simulate(0..1));
-    assert!(message.contains("does not hold after the `tick` at"), "{message}");
+        .invariant("records the last state checked", |all| {
+            LAST_WAITING.store(all.waiting.len() as u64, Ordering::Relaxed);
+            true
+        })
+        .lasting(Duration::from_secs(1))
+        .simulate(0..1);
+    assert_eq!(LAST_WAITING.load(Ordering::Relaxed), 0);
 }
 
 /// Runs `test`, which must panic, and returns the panic message.
