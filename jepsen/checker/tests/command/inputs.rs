@@ -228,3 +228,25 @@ fn time_unit_comes_from_flag_field_name_or_magnitude() {
         assert_check(&history, &format!("register{flag}"), 0, expected);
     }
 }
+
+/// JavaScript prints a timestamp without a fraction as an integer, so a history has both kinds.
+#[test]
+fn fractional_unix_time_may_be_in_milliseconds_or_microseconds() {
+    for (epoch, gap) in [("1767000000", "250 ms before"), ("1767000000000", "250 µs before")] {
+        let records = format!(
+            "client,f,value,call,return\n1,read,,{epoch}450.25,{epoch}500\n\
+             1,write,1,{epoch}100,{epoch}200.25\n"
+        );
+        assert_check(&records, "register", 1, gap);
+        assert_check(&records.replace("read,", "read,1"), "register", 0, "2025-12-29T09:20:00");
+        let events = format!(
+            r#"{{"process":0,"type":"invoke","f":"write","value":1,"time":{epoch}100}}
+            {{"process":0,"type":"ok","f":"write","value":1,"time":{epoch}200.25}}
+            {{"process":1,"type":"invoke","f":"read","time":{epoch}450.25}}
+            {{"process":1,"type":"ok","f":"read","value":null,"time":{epoch}500}}"#
+        );
+        assert_check(&events, "register", 1, gap);
+    }
+    let mixed_units = "f,value,call,return\nwrite,1,1767000000.5,1767000000600";
+    assert_check(mixed_units, "register", 254, "too large for their unit");
+}

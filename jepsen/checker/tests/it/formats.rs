@@ -593,9 +593,9 @@ fn timestamps_may_mix_fractional_and_whole_seconds() {
     let whole_first = stale_read_with_field("time", ["-1", "-0.5", "5", "6", "3", "4.5"]);
     let read_whole = Operations::parse("h", &whole_first, Format::Auto).unwrap();
     assert_eq!(read_whole.operations[1].invoked, 4_000_000_000);
-    // Epoch milliseconds overflow when read as seconds. Saturating would make all timestamps equal
-    // and allow any order, so they are rejected.
-    let error = read(&stale_read_with_field("time", ["1734900000100.5"; 6])).unwrap_err();
+    // This is not a Unix time, and overflows when read as seconds. Saturating would make all
+    // timestamps equal and allow any order, so it is rejected.
+    let error = read(&stale_read_with_field("time", ["173490000010.5"; 6])).unwrap_err();
     assert!(error.starts_with("h:1: time") && error.contains("too large for seconds"), "{error}");
 }
 

@@ -5,17 +5,12 @@
 //! conversion preserves the order of timestamps down to a nanosecond, so a wrong guess affects only
 //! the displayed times. A note in the report states any guess.
 
-use std::ops::Range;
-
 use clap::ValueEnum;
 
-use crate::history::{Clock, Event, InputError, InputHints, Operation};
+use crate::history::{Clock, Event, InputError, InputHints, Operation, UNIX_SECONDS};
 use crate::time_format::moment;
 
 const SECOND: u64 = 1_000_000_000;
-
-/// The Unix times that are recognized, in seconds: the years 2010 to 2049.
-const UNIX_SECONDS: Range<u64> = 1_262_304_000..2_524_608_000;
 
 /// A monotonic nanosecond clock can also fall within [`UNIX_SECONDS`] of a coarser unit. To tell
 /// the two apart, Unix time requires an operation that took fewer than this many ticks, which no

@@ -75,8 +75,10 @@ pub(crate) struct Batch {
     pub(crate) unknown_names: Vec<SmolStr>,
     /// Unknown fields, by event position.
     pub(crate) unknown_fields: Vec<(usize, Fields)>,
-    /// The positions of events whose timestamp was written as fractional seconds.
+    /// The positions of events whose timestamp was written as a fraction or a date.
     pub(crate) fractional_times: Vec<usize>,
+    /// The coarsest unit of those timestamps, in nanoseconds.
+    pub(crate) fractional_unit: Option<u64>,
     /// Converts records to events, if the input does not consist of ordinary Jepsen events.
     pub(crate) records: Option<Box<RecordConverter>>,
     /// What the records revealed about their notation.
@@ -161,7 +163,8 @@ impl Batch {
     /// Notes whether the next event's timestamp is fractional, and returns
     /// [`RawTimestamp::split_sign`] of it.
     pub(crate) fn record_time(&mut self, time: RawTimestamp) -> (Option<u64>, Option<u64>) {
-        if time.has_fraction {
+        if time.unit.is_some() {
+            self.fractional_unit = self.fractional_unit.max(time.unit);
             self.fractional_times.push(self.position());
         }
         time.split_sign()

@@ -1,9 +1,12 @@
 //! Parses timestamps: integer nanoseconds, fractional seconds, numeric strings and RFC 3339 dates.
 //!
-//! Many programs print 12.0 as 12, so integers are seconds too if any timestamp in the history has
-//! a fraction. `ChunkMerger` applies that rule, because it sees all timestamps.
+//! Many programs print 12.0 as 12, so integers have the same unit as the history's fractional
+//! timestamps. `ChunkMerger` applies that rule, because it sees all timestamps. Fractions are
+//! seconds, unless their magnitude is that of Unix time in milliseconds or microseconds.
 //!
 //! Conversion never reverses the order of two timestamps. Overflow is an error.
+
+use std::ops::Range;
 
 use super::value::{Float, Value};
 
@@ -12,6 +15,9 @@ pub(crate) const TIME_FIELD: &str = "time";
 
 /// A second, in nanoseconds.
 pub(crate) const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+/// The Unix times that are recognized, in seconds: the years 2010 to 2049.
+pub(crate) const UNIX_SECONDS: Range<u64> = 1_262_304_000..2_524_608_000;
 
 /// A limit on seconds that keeps their nanoseconds within an `i64`.
 const SECONDS_MAX: f64 = 9e9;
@@ -27,8 +33,8 @@ const DAYS_TO_1970: i64 = 719_469;
 pub(crate) struct RawTimestamp {
     /// Nanoseconds if the timestamp was fractional, and otherwise the integer as written.
     number: i64,
-    /// Whether the timestamp was written as fractional seconds or a date.
-    pub(crate) has_fraction: bool,
+    /// The unit, in nanoseconds, of a timestamp that was written as a fraction or a date.
+    pub(crate) unit: Option<u64>,
 }
 
 impl RawTimestamp {
@@ -36,17 +42,17 @@ impl RawTimestamp {
     pub(crate) fn parse(name: &str, value: &Value) -> Result<Option<Self>, String> {
         match value.untagged() {
             Value::Nil => Ok(None),
-            Value::Int(number) => Ok(Some(Self { number: *number, has_fraction: false })),
-            Value::Float(Float(seconds)) if seconds.abs() < SECONDS_MAX => {
-                Ok(Some(Self { number: seconds_to_nanos(*seconds), has_fraction: true }))
-            }
-            Value::Float(_) => Err(format!(
-                "{name} {value} is too large for seconds: use fractional seconds, or integers in \
-                 any unit"
-            )),
+            Value::Int(number) => Ok(Some(Self { number: *number, unit: None })),
+            Value::Float(Float(time)) => match infer_unit(*time) {
+                Some(unit) => Ok(Some(Self { number: to_nanos(*time, unit), unit: Some(unit) })),
+                None => Err(format!(
+                    "{name} {value} is too large for seconds: use fractional seconds, or integers \
+                     in any unit"
+                )),
+            },
             Value::Text(text) => match (parse_number(text), parse_date(text)) {
                 (Some(number), _) => Self::parse(name, &number),
-                (None, Some(number)) => Ok(Some(Self { number, has_fraction: true })),
+                (None, Some(number)) => Ok(Some(Self { number, unit: Some(NANOS_PER_SECOND) })),
                 (None, None) => Err(format!(
                     "{name} {value} is neither a number nor a date such as 2026-01-31T10:00:00.5Z"
                 )),
@@ -63,9 +69,9 @@ impl RawTimestamp {
         }
     }
 
-    /// Returns a sort key that also orders a mix of integer and fractional seconds.
+    /// Returns a sort key that also orders a mix of integers and fractions of the same unit.
     pub(crate) fn sort_key(self) -> i128 {
-        i128::from(self.number) * if self.has_fraction { 1 } else { i128::from(NANOS_PER_SECOND) }
+        i128::from(self.number) * i128::from(NANOS_PER_SECOND / self.unit.unwrap_or(1))
     }
 }
 
@@ -137,11 +143,20 @@ fn parse_components<const N: usize>(
     parts.next().is_none().then_some(numbers)
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "the caller checks against SECONDS_MAX")]
-fn seconds_to_nanos(seconds: f64) -> i64 {
-    let resolution = if seconds.abs() < IMPRECISE_SECONDS { 1.0 } else { 1e3 };
-    let fraction = (seconds.fract() * 1e9 / resolution).round() * resolution;
-    seconds.trunc() as i64 * NANOS_PER_SECOND.cast_signed() + fraction as i64
+/// Returns the unit of a fractional timestamp, in nanoseconds.
+fn infer_unit(time: f64) -> Option<u64> {
+    if time.abs() < SECONDS_MAX {
+        return Some(NANOS_PER_SECOND);
+    }
+    let unix_seconds = UNIX_SECONDS.start as f64..UNIX_SECONDS.end as f64;
+    [1_000_000, 1000].into_iter().find(|unit| unix_seconds.contains(&(time * *unit as f64 / 1e9)))
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "`infer_unit` checks the range")]
+fn to_nanos(time: f64, unit: u64) -> i64 {
+    let resolution = if time.abs() < IMPRECISE_SECONDS { 1.0 } else { 1e3 };
+    let fraction = (time.fract() * unit as f64 / resolution).round() * resolution;
+    time.trunc() as i64 * unit.cast_signed() + fraction as i64
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@
 //! - **Explicit keys** move into the value, as `[key value]`. A completion inherits the key of its
 //!   invocation. Either all operations have a key or none does, because an operation without one
 //!   could not be assigned to an object.
-//! - **Timestamps** are shifted if any is negative, and are all seconds if any is fractional. The
+//! - **Timestamps** are shifted if any is negative, and integers take the unit of fractions. The
 //!   first chunk with timestamps fixes the offset and unit. If a later chunk contradicts them, the
 //!   merge fails and the input must be parsed as a single chunk.
 //!
@@ -46,8 +46,10 @@ pub(super) struct ChunkMerger {
     keys: HashMap<u64, Value, FxBuildHasher>,
     /// The shift that makes all timestamps non-negative, or `None` before the first timestamp.
     time_offset: Option<u64>,
-    /// Whether timestamps are in seconds, or `None` before the first timestamp.
+    /// Whether any timestamp is fractional, or `None` before the first timestamp.
     in_seconds: Option<bool>,
+    /// The coarsest unit of the fractional timestamps so far, in nanoseconds.
+    fractional_unit: Option<u64>,
     time_detector: TimeFieldDetector,
     /// The distinct names of unknown fields.
     pub(super) unknown_names: Vec<SmolStr>,
@@ -221,7 +223,7 @@ impl ChunkMerger {
         Ok(())
     }
 
-    /// Converts integer timestamps to nanoseconds, if the history is in seconds. Fractional
+    /// Converts integer timestamps to nanoseconds, if the history has fractions. Fractional
     /// timestamps were converted during parsing.
     fn normalize_time_unit(&mut self, batch: &mut Batch) -> Result<(), ParseError> {
         let fractions = take(&mut batch.fractional_times);
@@ -237,6 +239,8 @@ impl ChunkMerger {
                           timestamps: check the complete file";
             return fractions.first().map_or(Ok(()), |position| Err(error_at(*position, reason)));
         }
+        self.fractional_unit = self.fractional_unit.max(batch.fractional_unit.take());
+        let unit = self.fractional_unit.unwrap_or(NANOS_PER_SECOND);
         let times = batch.events.iter_mut().enumerate();
         let times = times.filter_map(|(position, event)| Some((position, event.time.as_mut()?)));
         let negative_time = batch
@@ -245,10 +249,9 @@ impl ChunkMerger {
             .map(|(position, negative_time)| (*position, negative_time));
         for (position, time) in times.chain(negative_time) {
             if fractions.binary_search(&position).is_err() {
-                let reason = "other timestamps are fractional seconds, but this one is too large \
-                              for seconds";
-                *time =
-                    time.checked_mul(NANOS_PER_SECOND).ok_or_else(|| error_at(position, reason))?;
+                let reason = "other timestamps are fractional, but this one is too large for \
+                              their unit";
+                *time = time.checked_mul(unit).ok_or_else(|| error_at(position, reason))?;
             }
         }
         Ok(())
