@@ -250,3 +250,24 @@ fn fractional_unix_time_may_be_in_milliseconds_or_microseconds() {
     let mixed_units = "f,value,call,return\nwrite,1,1767000000.5,1767000000600";
     assert_check(mixed_units, "register", 254, "too large for their unit");
 }
+
+#[test]
+fn pandas_and_psql_exports_are_read() {
+    for (rows, model, code, part) in [
+        ("write,1,10:00:00,NaT,\nread,1,10:00:01,10:00:02,", "register", 0, "1 info"),
+        ("read,<NA>,1,2,<NA>\nread,nan,3,4,nan", "register", 0, "2 ok"),
+        ("write,1,5e-05,0.0003,", "register", 0, "max 250 µs"),
+        ("write,1,1767000000123456789,1.7670000001254568e+18,", "register", 254, "Int64"),
+        ("write,1,1,2,f\nwrite,2,1,2,t\nread,,3,4,f", "register", 1, "2 ok, 0 fail, 1 info"),
+        ("write,1,1,2,\nread,,3,4,\n(2 rows)", "register", 1, "2 ok"),
+        ("----+----+----", "register", 254, "psql --csv"),
+        ("write,1,1,2,\ncas,\"{1,2}\",3,4,\nread,2,5,6,", "cas-register", 0, "3 ok"),
+        ("read,{},1,2,\nread,set(),1,2,\nadd,a,3,4,\nread,{a},5,6,", "set", 0, "4 ok"),
+        ("add,1,1,2,\nadd,2,3,4,\nread,{1},5,6,", "set", 1, "3 ok"),
+        // Maps are not lists, and `{}` is how Go writes an error.
+        ("cas,{1 2},1,2,", "cas-register", 254, "not {1 2}"),
+        ("write,1,1,2,{}\nread,,3,4,", "register", 0, "1 info"),
+    ] {
+        assert_check(&format!("f,value,call,return,error\n{rows}\n"), model, code, part);
+    }
+}

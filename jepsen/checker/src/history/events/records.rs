@@ -86,6 +86,8 @@ pub(crate) enum FieldKind {
     Flag,
     /// A boolean or a duration.
     Timeout,
+    /// A description of an error, or a boolean.
+    Error,
     Other,
 }
 
@@ -105,9 +107,10 @@ impl FieldKind {
             Some(Self::Flag)
         } else if is_in(&["timeout", "timedout"]) {
             Some(Self::Timeout)
+        } else if is_in(&ERROR_FIELDS) {
+            Some(Self::Error)
         } else {
-            (is_in(&CLIENT_FIELDS) || is_in(&ERROR_FIELDS) || is_in(&["key", "logindex"]))
-                .then_some(Self::Other)
+            (is_in(&CLIENT_FIELDS) || is_in(&["key", "logindex"])).then_some(Self::Other)
         }
     }
 }

@@ -9,10 +9,12 @@ use crate::history::Value;
 use crate::history::events::flags::parse_flag;
 use crate::history::events::records::FieldKind;
 use crate::history::events::timestamp::is_infinite;
+use crate::history::events::value::Float;
 use crate::history::formats::jsonl::{from_json, parse_embedded_edn};
 
 /// How databases and programming languages export a missing value.
-const NULLS: [&str; 10] = ["", "null", "NULL", "nil", "<nil>", "None", "\\N", "NA", "N/A", "NaN"];
+const NULLS: [&str; 13] =
+    ["", "null", "NULL", "nil", "<nil>", "None", "\\N", "NA", "N/A", "NaN", "nan", "NaT", "<NA>"];
 
 /// Parses a cell. `kind` is `None` for an unknown column. An error is the predicate of a sentence
 /// about the cell.
@@ -22,11 +24,17 @@ pub(super) fn parse(
     delimiter: u8,
 ) -> Result<Value, &'static str> {
     let text = cell.trim();
+    if kind == Some(FieldKind::Value)
+        && let Some(list) = parse_braced_list(text)
+    {
+        return Ok(list);
+    }
     let value = parse_collection(text).unwrap_or_else(|| parse_scalar(text));
     match kind {
         _ if value == Value::Nil => Ok(value),
         Some(FieldKind::Name) => Ok(Value::Text(value.to_name().to_ascii_lowercase())),
         Some(FieldKind::Flag) => Ok(parse_flag(&value).map_or(value, Value::Bool)),
+        Some(FieldKind::Error) if parse_flag(&value) == Some(false) => Ok(Value::Nil),
         // A word such as `WAHR` may mean true, so it cannot be ignored as a setting.
         Some(FieldKind::Timeout)
             if parse_flag(&value).is_none()
@@ -37,6 +45,15 @@ pub(super) fn parse(
         Some(FieldKind::Time) if is_infinite(&value) => Ok(value),
         Some(_) if text.contains("E+") && text.replace(',', ".").parse::<f64>().is_ok() => {
             Err("may have been rounded by a spreadsheet: export the column with all its digits")
+        }
+        // pandas converts a column of integers to floats if it has an empty cell.
+        Some(FieldKind::Time) if text.contains("e+") && text.parse::<f64>().is_ok() => {
+            Err("may have been rounded to a float: export the column with all its digits (in \
+                 pandas, load it with the dtype Int64)")
+        }
+        // Python writes 0.00005 as 5e-05.
+        Some(FieldKind::Time) if text.contains("e-") => {
+            Ok(text.parse().map_or(value, |time| Value::Float(Float(time))))
         }
         // Spreadsheets use semicolons in the locales that have a decimal comma.
         Some(FieldKind::Time) if delimiter == b';' && text.contains(',') => {
@@ -77,6 +94,20 @@ fn parse_number(text: &str) -> Option<Value> {
     let digits = text.strip_suffix(".0").filter(|digits| !digits.contains('.')).unwrap_or(text);
     let number = digits.parse::<Number>().ok().filter(|number| number.to_string() == digits)?;
     from_json(number.into()).ok()
+}
+
+/// Parses a PostgreSQL array or a Python set, such as `{1,2}`.
+fn parse_braced_list(text: &str) -> Option<Value> {
+    if matches!(text, "{}" | "set()") {
+        return parse_collection("[]");
+    }
+    let elements = text.strip_prefix('{')?.strip_suffix('}')?;
+    let list = parse_collection(&format!("[{elements}]"))?;
+    // Unlike a map, a list has a comma after every element but the last.
+    let items = list.items()?;
+    let is_flat = items.iter().all(|item| item.items().is_none() && !matches!(item, Value::Map(_)));
+    let inner_commas: usize = items.iter().map(|item| item.to_name().matches(',').count()).sum();
+    (is_flat && elements.split(',').count() == items.len() + inner_commas).then_some(list)
 }
 
 /// Parses a collection in the notation of JSON, Python or EDN.

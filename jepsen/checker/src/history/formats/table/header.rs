@@ -97,17 +97,25 @@ impl Header {
         Ok(count)
     }
 
-    /// Iterates over the data rows. Concatenated files repeat the header, which is skipped.
+    /// Iterates over the data rows. Skips row counts, and the headers of concatenated files.
     pub(super) fn body(&self, text: &str) -> impl Iterator<Item = Result<Row, ParseError>> {
         let is_header = |row: &Row| {
             row.cells.iter().map(|cell| cell.trim_start_matches('\u{feff}')).eq(&self.cells)
         };
-        rows(&text[self.offset..], self.delimiter, self.line)
-            .filter(move |row| !row.as_ref().is_ok_and(is_header))
+        rows(&text[self.offset..], self.delimiter, self.line).filter(move |row| {
+            !row.as_ref().is_ok_and(|row| is_header(row) || is_row_count(&row.cells))
+        })
     }
 
     /// Converts a row to fields. An empty cell is an absent field, except that the value is nil.
     pub(super) fn fields(&self, cells: &StringRecord) -> Result<Fields, String> {
+        // Padding cannot be told from the spaces in a string value, which are significant.
+        let row = cells.as_slice();
+        if row.contains("---") && row.chars().all(|symbol| "-+: ".contains(symbol)) {
+            return Err("the table is aligned for display: export it as CSV, for example with \
+                        `psql --csv` or `sqlite3 -csv -header`"
+                .to_owned());
+        }
         let has_excess =
             |row: &StringRecord, width| row.iter().skip(width).any(|cell| !cell.trim().is_empty());
         if has_excess(cells, self.cells.len()) || has_excess(&self.cells, cells.len()) {
@@ -135,6 +143,13 @@ impl Header {
         let has_value = || self.names.iter().any(|name| name == "value");
         name == "value" || matches!(name, "output" | "result") && !has_value()
     }
+}
+
+/// Whether `cells` is the footer that psql prints, such as `(2 rows)`.
+fn is_row_count(cells: &StringRecord) -> bool {
+    let words = cells.as_slice().strip_prefix('(').and_then(|rest| rest.split_once(' '));
+    cells.len() == 1
+        && matches!(words, Some((count, "row)" | "rows)")) if count.parse::<u64>().is_ok())
 }
 
 /// Returns the field name and kind of a column. Unknown names keep their spelling.
