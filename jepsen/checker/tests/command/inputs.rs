@@ -271,3 +271,16 @@ fn pandas_and_psql_exports_are_read() {
         assert_check(&format!("f,value,call,return,error\n{rows}\n"), model, code, part);
     }
 }
+
+#[test]
+fn messages_about_outcome_columns_are_accurate() {
+    let table = |column: &str, write: &str, read: &str| {
+        format!("f,value,call,return,{column}\nwrite,1,1,2,{write}\nread,,3,4,{read}\n")
+    };
+    for column in ["timeout", "timed_out"] {
+        let printed = assert_check(&table(column, "True", "False"), "register", 0, "1 info");
+        assert!(!printed.contains("unknown fields"), "{printed}");
+    }
+    assert_check(&table("success", "0", "1"), "register", 254, "(success is false)");
+    assert_check(&table("status", "timeout", "ok"), "register", 254, "as after a timeout");
+}

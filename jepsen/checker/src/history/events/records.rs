@@ -410,12 +410,6 @@ impl RecordConverter {
             return Ok(());
         }
         let is_boolean = self.timeouts.is_boolean();
-        if is_boolean {
-            // The zeros were interpreted too, so do not report them as unknown fields.
-            for record in &mut self.pending {
-                remove_field(&mut record.completion.unknown, &["timeout"]);
-            }
-        }
         for record in std::mem::take(&mut self.deferred) {
             let line = record.line;
             self.convert_operation(record, is_boolean)
@@ -522,7 +516,12 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
             Some(kind) if outcome.is_none_or(|outcome| outcome == kind) => outcome = Some(kind),
             Some(_) => return Err(format!("{name} {value} contradicts the type of the record")),
             None if name == "type" && !has_function => fields.push(("f".into(), value)),
-            None => return Err(format!("{name} {value} is not one of ok, fail, info")),
+            None => {
+                return Err(format!(
+                    "{name} {value} is not one of ok, fail, info: use fail if the operation had no \
+                     effect, and info if it may have had one, as after a timeout"
+                ));
+            }
         }
     }
     let has_error = get_field(fields, &["error"]).is_some_and(is_error);
@@ -535,9 +534,10 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
     {
         return Err(format!("ambiguous outcome ({name} is {flag}): {advice}"));
     }
-    match take_non_nil(fields, &["ok", "success"]) {
+    let name = if get_field(fields, &["ok"]).is_some() { "ok" } else { "success" };
+    match take_non_nil(fields, &[name]) {
         Some(ok) if parse_flag(&ok) != Some(true) && outcome.is_none() && !has_error => {
-            Err(format!("ambiguous outcome (ok is {ok}): {advice}"))
+            Err(format!("ambiguous outcome ({name} is {ok}): {advice}"))
         }
         _ => Ok(outcome),
     }
@@ -570,6 +570,12 @@ fn normalize_error(fields: &mut Fields, timed_out: bool) {
     } else {
         None
     };
+    // A false flag was interpreted too, so do not report it as an unknown field.
+    for name in ["timeout", "timedout"] {
+        if get_field(fields, &[name]).and_then(parse_flag) == Some(false) {
+            remove_field(fields, &[name]);
+        }
+    }
     let timeout = timeout.map(|_| Value::from("timeout"));
     let error = errors.into_iter().flatten().next().or(timeout);
     fields.extend(error.map(|error| ("error".into(), error)));
