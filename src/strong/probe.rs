@@ -85,7 +85,7 @@ impl<R: Runtime> Prober<R> {
             body: body.into(),
         };
         let timeout = self.ctx.config.append_timeout;
-        let committed = self.ctx.log_indexes().committed;
+        let committed = self.ctx.log_indexes().committed.max(self.ctx.stats.lag.commit_index());
         let sent_us = self.ctx.stats.now_us();
         let reply = self.ctx.transport.call(&peer, Lane::Control, request, timeout).await;
         let probe: NodeInfo =

@@ -9,6 +9,7 @@
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
@@ -75,6 +76,8 @@ pub(in crate::strong) struct PeerLag {
     pub(in crate::strong) delay: Duration,
     /// How long ago the peer applied the entry that this node must apply next.
     pub(in crate::strong) ahead_for: Duration,
+    /// How long the peer needed for that entry, or zero unless it was seen to be slow.
+    pub(in crate::strong) next_entry_took: Duration,
     /// Whether the response is recent.
     pub(in crate::strong) is_current: bool,
 }
@@ -86,8 +89,12 @@ impl ApplyLag {
         if self.running_for < LIVENESS_TIMEOUT {
             return None;
         }
-        let (node, _) =
-            self.peers.iter().find(|(_, peer)| peer.ahead_for >= self.running_for / 2)?;
+        let half = self.running_for / 2;
+        // Being ahead is not enough, because the peer may have started the entry earlier.
+        let (node, _) = self
+            .peers
+            .iter()
+            .find(|(_, peer)| peer.ahead_for >= half && peer.next_entry_took <= half)?;
         Some(format!(
             "`apply` has been blocked for {} s on a log entry that node {node} has already applied",
             self.running_for.as_secs()
@@ -116,10 +123,31 @@ struct PeerHistory {
     ahead: IndexTimeline,
     /// The committed entries that the peer has not applied.
     behind: IndexTimeline,
+    /// When the peer was last seen to make progress, or to have nothing to apply.
+    progressed_us: Option<u64>,
+    /// The advances of the peer's applied index that took long enough to matter for liveness.
+    slow_steps: Vec<(Range<u64>, Duration)>,
+}
+
+impl PeerHistory {
+    /// Records how long the peer needed to get from its previous applied index to `applied`.
+    fn record_step(&mut self, applied: u64, now_us: u64) {
+        let since_us = self.progressed_us.replace(now_us).unwrap_or(now_us);
+        let took = Duration::from_micros(now_us.saturating_sub(since_us));
+        if applied > self.lag.applied && took > LIVENESS_TIMEOUT / 2 {
+            self.slow_steps.push((self.lag.applied..applied, took));
+        }
+    }
+
+    /// Forgets the steps up to `applied`, and returns the duration of the slow step after it, if any.
+    fn slow_step_after(&mut self, applied: u64) -> Option<Duration> {
+        self.slow_steps.retain(|(step, _)| step.end > applied);
+        self.slow_steps.iter().find(|(step, _)| step.contains(&applied)).map(|(_, took)| *took)
+    }
 }
 
 impl ApplyProgress {
-    /// Records a peer's applied index. `committed` is this node's commit index from before it asked.
+    /// Records a peer's applied index. `committed` is the commit index from before this node asked.
     pub(in crate::strong) fn record_peer(
         &self,
         node_id: u64,
@@ -132,6 +160,9 @@ impl ApplyProgress {
         peer.responded_us = now_us;
         peer.ahead.record(applied, now_us);
         peer.behind.record(committed, now_us);
+        if applied != peer.lag.applied || applied >= committed {
+            peer.record_step(applied, now_us);
+        }
         peer.lag.applied = applied;
         peer.lag.entries = committed.saturating_sub(applied);
         peer.lag.delay = peer.behind.advance(applied, now_us);
@@ -158,6 +189,7 @@ impl ApplyProgress {
         let running_us = history.running.map_or(0, |(_, since_us)| now_us.saturating_sub(since_us));
         let peers = history.peers.iter_mut().map(|(node, peer)| {
             peer.lag.ahead_for = peer.ahead.advance(applied, now_us);
+            peer.lag.next_entry_took = peer.slow_step_after(applied).unwrap_or_default();
             peer.lag.is_current = now_us.saturating_sub(peer.responded_us) < PEER_TTL_US;
             (*node, peer.lag)
         });
@@ -192,6 +224,24 @@ mod tests {
         assert_eq!(fails_at(|_| 1, 1), Some(60));
         assert_eq!(fails_at(|_| 1, 70), Some(140));
         assert_eq!(fails_at(|_| 1, u64::MAX), None);
+    }
+
+    /// The peer finishes entry 8 at second 70, and this node only starts it at second 100.
+    #[test]
+    fn lagging_node_gets_twice_as_long_as_the_peer_needed() {
+        for (committed_at, expected) in [(0_u64, 240_u64), (69, 160)] {
+            let progress = ApplyProgress::default();
+            let failed_at = (0..300_u64).find(|&second| {
+                let now_us = second * 1_000_000;
+                let committed = 7 + u64::from(second >= committed_at);
+                progress.record_peer(2, 7 + u64::from(second >= 70), committed, now_us);
+                let applied = (2 + second / 20).min(7);
+                let running_position = Some(applied + 1);
+                let indexes = LogIndexes { proposed: None, committed, applied, running_position };
+                progress.sample(indexes, now_us).liveness_problem().is_some()
+            });
+            assert_eq!(failed_at, Some(expected));
+        }
     }
 
     #[test]

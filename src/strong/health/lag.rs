@@ -55,6 +55,11 @@ impl LagTracker {
         self.commit_index.fetch_max(commit_index, Relaxed);
     }
 
+    /// The highest commit index seen, which may be beyond the end of this node's log.
+    pub(in crate::strong) fn commit_index(&self) -> u64 {
+        self.commit_index.load(Relaxed)
+    }
+
     /// The number of `AppendEntries` requests accepted, including heartbeats.
     pub(in crate::strong) fn append_count(&self) -> u64 {
         self.appends.load(Relaxed)
