@@ -392,6 +392,16 @@ mod tests {
         );
     }
 
+    #[test]
+    fn node_that_rejects_writes_is_never_healthy() {
+        let mut replicas = [replica(1), replica(2)];
+        // No other rule reports a code without its warning.
+        replicas[1].warning_facts = vec![ErrorCode::Misconfigured];
+        assert_eq!(causes(&replicas, &[]), [Cause::Unexplained]);
+        replicas[1].fault = Some("the log".into());
+        assert_eq!(causes(&replicas, &[]), [Cause::NodeStopped]);
+    }
+
     /// The advice must be to fix the secret, not to restart or remove the member.
     #[test]
     fn secret_mismatch_is_not_member_down() {
