@@ -34,7 +34,7 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    pub(crate) fn start() -> Self {
+    pub(crate) fn start(mut stdout: impl Write + Send + 'static) -> Self {
         let (queue, messages) = mpsc::sync_channel(QUEUED_LINES_MAX);
         let dropped_lines = Arc::new(AtomicU64::new(0));
         let writer = Self { queue, dropped_lines: dropped_lines.clone() };
@@ -42,12 +42,12 @@ impl LogWriter {
         thread::spawn(move || {
             for message in messages {
                 match message {
-                    Message::Line(line) => _ = io::stdout().write_all(&line),
+                    Message::Line(line) => _ = stdout.write_all(&line),
                     Message::Flush(done) => _ = done.send(()),
                 }
                 let count = dropped_lines.swap(0, Relaxed);
                 if count > 0 {
-                    _ = writeln!(io::stdout(), "dropped {count} log lines because stdout was full");
+                    _ = writeln!(stdout, "dropped {count} log lines because stdout was full");
                 }
             }
         });

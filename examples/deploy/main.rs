@@ -54,7 +54,7 @@ use self::{
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let log = LogWriter::start();
+    let log = LogWriter::start(std::io::stdout());
     let result = run(log.clone()).await;
     let code = if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     log.finish(result.err());

@@ -12,6 +12,7 @@ mod config_docs;
 mod corruption;
 mod crashes;
 mod deploy;
+mod deploy_logging;
 mod deployment;
 mod diagnostics;
 mod disk_rollback;
