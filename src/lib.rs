@@ -166,6 +166,8 @@ pub use handle::backend::Aged;
 pub use handle::groups::Groups;
 pub use handle::leadership::{Lead, Leadership, LeadershipChanges};
 pub use handle::watch::{Change, Changes, Watch};
+#[doc(hidden)]
+pub use machine::content_hash::ContentHash;
 pub use machine::shard::Grouped;
 pub use machine::table::{Entry, Iter, Table, ValueMut};
 pub use machine::{At, StateMachine};

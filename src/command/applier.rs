@@ -22,6 +22,8 @@
 //! optional tagged sections, followed by the session table. A section is written only once its
 //! feature is in use, so that older builds can read the state until then.
 
+mod copies;
+
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use bytes::Bytes;
@@ -42,7 +44,11 @@ use crate::{
     },
     error::{Error, overloaded},
     error_code::ErrorCode,
-    machine::{At, erased::DynStateMachine},
+    machine::{
+        At,
+        clone_check::{CloneCheck, CloneGuard},
+        erased::DynStateMachine,
+    },
     storage::{ChecksumWriter, ReadBackCheck, SnapshotLayout},
     telemetry::metric,
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -171,6 +177,10 @@ pub(crate) struct Applier {
     /// promotion). Node IDs are not reused, so none is removed.
     learner_ids: Arc<BTreeSet<u64>>,
     trailer: StateTrailer,
+    /// Shared with all copies of this state. Not replicated.
+    clones: Arc<CloneCheck>,
+    /// Set on a copy that must be verified after it is saved or hashed.
+    guard: Option<CloneGuard>,
 }
 
 impl Applier {
@@ -199,6 +209,8 @@ impl Applier {
             hlc_offset_ms: 0,
             learner_ids: Arc::default(),
             trailer: StateTrailer::default(),
+            clones: Arc::default(),
+            guard: None,
         }
     }
 
@@ -485,10 +497,14 @@ impl Applier {
         std::mem::take(&mut self.duplicate_positions)
     }
 
-    /// Returns a cheap point-in-time copy, which can be saved or hashed in the background.
+    /// Returns a point-in-time copy, which is normally a cheap clone. Call
+    /// [`guarded`](Self::guarded) on it before saving or hashing it in the background.
     pub(crate) fn capture(&self) -> Self {
+        let (machine, guard) = self.copy_for_capture();
         Self {
-            machine: self.machine.capture(),
+            machine,
+            guard,
+            clones: self.clones.clone(),
             sessions: self.sessions.clone(),
             version: self.version,
             cluster_time: self.cluster_time,
@@ -516,6 +532,7 @@ impl Applier {
             duplicate_count: duplicates,
             initial_app_version,
             trailer: self.trailer.without_row_schemas(),
+            clones: self.clones.successor(),
             ..Self::new(self.machine.initial_state())
         }
     }
@@ -623,6 +640,7 @@ impl Applier {
     pub(crate) fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
         self.save_header(out)?;
         self.machine.save(self.encoding(), out)?;
+        self.verify_copy()?;
         match self.version {
             Some(_) => self.trailer.write(&*self.machine, &self.sessions.fingerprints(), out),
             None => Ok(()),
@@ -658,7 +676,12 @@ impl Applier {
 
     /// Resets the state machine to release its resources, and keeps everything else.
     pub(crate) fn without_machine(self) -> Self {
-        Self { machine: self.machine.initial_state(), ..self }
+        Self {
+            machine: self.machine.initial_state(),
+            clones: self.clones.successor(),
+            guard: None,
+            ..self
+        }
     }
 
     /// Copies a serialized state without its header.
@@ -750,6 +773,8 @@ impl Applier {
         let machine = self.machine.read(encoding, input)?;
         let (trailer, fingerprints) = self.trailer.read(&*machine, encoding, input)?;
         (self.machine, self.trailer) = (machine, trailer);
+        self.clones = self.clones.successor();
+        self.start_clone_check();
         self.learner_ids = Arc::new(learners);
         (self.hlc_offset_ms, self.key_expiry, self.fencing_token, self.cluster_time) =
             (hlc_offset_ms, key_expiry, fencing_token, time);

@@ -308,8 +308,14 @@ mod tests {
         let reserve = || client.reserve::<TokioRuntime, _>(far_deadline(), || open(opened.clone()));
         let (a, b) = tokio::join!(reserve(), reserve());
         let (a, b) = (a.unwrap(), b.unwrap());
-        assert_eq!(a.proposal_kind(), ProposalKind::Session { session_id: 1, sequence: 0, retry_floor: 0 });
-        assert_eq!(b.proposal_kind(), ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 0 });
+        assert_eq!(
+            a.proposal_kind(),
+            ProposalKind::Session { session_id: 1, sequence: 0, retry_floor: 0 }
+        );
+        assert_eq!(
+            b.proposal_kind(),
+            ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 0 }
+        );
         client.on_expired(&a);
         let c = reserve().await.unwrap();
         client.on_expired(&b);

@@ -11,6 +11,7 @@
 //! | [`fencing`] | Fencing tokens for the leader task |
 //! | [`version`] | The encoding and application version that the members have agreed on |
 //! | [`state_hash`] | Periodic state hashes, which detect divergence |
+//! | [`state_monitor`] | Periodic checks for mistakes in the application's state type |
 //! | [`divergence`] | Decides which member is wrong if states diverge |
 //! | [`entry_content`] | The public description of a log entry |
 
@@ -25,6 +26,7 @@ pub(crate) mod proposal;
 pub(crate) mod seq_map;
 pub(crate) mod session;
 pub(crate) mod state_hash;
+pub(crate) mod state_monitor;
 #[cfg(test)]
 pub(crate) mod test_machine;
 pub(crate) mod trailer;

@@ -8,16 +8,30 @@
 //! time, for at most a tenth of the time. If it cannot keep up, the interval doubles. Because the
 //! intervals differ by powers of two, members with different intervals still have indexes in
 //! common.
+//!
+//! Builds before protocol version 13 hash a hash set in iteration order. All other states hash
+//! alike in every build, so only the hash of a state with sets is withheld from those builds.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc};
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::applier::Applier;
-use crate::runtime::{
-    self, Instant, Runtime,
-    sync::{Mutex, MutexGuard},
+use crate::{
+    encoding::payload::{field_hashes::FieldPaths, hasher::ListOrder},
+    machine::table,
+    runtime::{
+        self, Instant, Runtime,
+        sync::{Mutex, MutexGuard},
+    },
 };
+
+/// A flag in a transmitted index, which hides the hash from builds that hash sets in order.
+pub(crate) const UNORDERED_SETS_FLAG: u64 = 1 << 62;
+
+/// The number of field hashes kept with each state hash. A recursive type can have far more.
+const FIELDS_MAX: usize = 1_024;
 
 /// The number of recent hashes kept for comparison with lagging members.
 const RECENT_HASHES_MAX: usize = 16;
@@ -30,6 +44,43 @@ const BACKOFF_SHIFT_MAX: u32 = 10;
 
 /// The interval is halved again after more than this many hashes in a row have kept up.
 const RECOVERY_STREAK: u32 = 8;
+
+/// The hash of a state, with the details that explain a mismatch.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct StateHash {
+    pub(crate) value: u64,
+    /// Whether the state may contain a hash set, for which older builds compute another value.
+    pub(crate) has_sets: bool,
+    pub(crate) fields: FieldPaths,
+}
+
+impl StateHash {
+    /// Hashes a state, which is slow.
+    pub(crate) fn of(state: &Applier) -> io::Result<Self> {
+        let value = state.hash()?;
+        let machine = state.machine();
+        let hashes =
+            table::with_cached_hashes(|| machine.field_hashes(ListOrder::IgnoredInSets, None))?;
+        state.verify_copy()?;
+        // Table rows are not visited, so only the schema can tell whether they contain sets.
+        let has_sets =
+            hashes.has_hash_set || hashes.has_table && machine.app_schema().state.has_set();
+        let mut fields = hashes.paths();
+        // Sort first, so that all members keep the same fields, whatever the order of their maps.
+        fields.sort_by(|(one, _), (other, _)| (one.len(), one).cmp(&(other.len(), other)));
+        fields.truncate(FIELDS_MAX);
+        Ok(Self { value, has_sets, fields })
+    }
+
+    /// Returns the hash at `index` among those that a peer has
+    /// [published](StateHashes::published), provided that it is comparable with this one.
+    pub(crate) fn counterpart(&self, index: u64, published: &BTreeMap<u64, u64>) -> Option<u64> {
+        match published.get(&(index | UNORDERED_SETS_FLAG)) {
+            None if !self.has_sets => published.get(&index).copied(),
+            flagged => flagged.copied(),
+        }
+    }
+}
 
 /// Schedules and stores this member's state hashes.
 #[derive(Debug)]
@@ -44,7 +95,7 @@ pub(crate) struct StateHashes {
 #[derive(Debug, Default)]
 struct StateHashesInner {
     /// Recent hashes by applied index.
-    recent: BTreeMap<u64, u64>,
+    recent: BTreeMap<u64, Arc<StateHash>>,
     /// The last index at which the hash matched another member's.
     last_matched_index: Option<u64>,
     /// Whether a hash, or the pause after it, is in progress.
@@ -108,7 +159,7 @@ impl StateHashes {
         runtime::spawn::<R>(async move {
             let HashingGuard(hashes) = &guard;
             let started = R::Instant::now();
-            match R::aside(move || state.hash()).await.and_then(|hash| hash) {
+            match R::aside(move || StateHash::of(&state)).await.and_then(|hash| hash) {
                 Ok(hash) => hashes.record(index, hash),
                 Err(error) => {
                     tracing::warn!(
@@ -127,13 +178,13 @@ impl StateHashes {
     /// Hashes a state synchronously.
     #[cfg(test)]
     pub(crate) fn hash_blocking(&self, index: u64, state: &Applier) {
-        self.record(index, state.hash().expect("hashing an in-memory state cannot fail"));
+        self.record(index, StateHash::of(state).expect("hashing an in-memory state cannot fail"));
         self.inner().is_busy = false;
     }
 
-    fn record(&self, index: u64, hash: u64) {
+    fn record(&self, index: u64, hash: StateHash) {
         let recent = &mut self.inner().recent;
-        recent.insert(index, hash);
+        recent.insert(index, Arc::new(hash));
         while recent.len() > RECENT_HASHES_MAX {
             recent.pop_first();
         }
@@ -150,7 +201,25 @@ impl StateHashes {
     }
 
     pub(crate) fn recent(&self) -> BTreeMap<u64, u64> {
-        self.inner().recent.clone()
+        self.inner().recent.iter().map(|(index, hash)| (*index, hash.value)).collect()
+    }
+
+    /// Returns the recent hashes for a probe response. Each appears under its flagged index, and
+    /// also under its plain index if older builds compute the same value.
+    pub(crate) fn published(&self) -> BTreeMap<u64, u64> {
+        let mut published = BTreeMap::new();
+        for (index, hash) in &self.inner().recent {
+            published.insert(index | UNORDERED_SETS_FLAG, hash.value);
+            if !hash.has_sets {
+                published.insert(*index, hash.value);
+            }
+        }
+        published
+    }
+
+    /// Returns the hash at `index`, if it is still retained.
+    pub(crate) fn at(&self, index: u64) -> Option<StateHash> {
+        self.inner().recent.get(&index).map(|hash| StateHash::clone(hash))
     }
 
     /// Returns the last index at which the state matched another member's.
@@ -159,8 +228,8 @@ impl StateHashes {
     }
 
     /// Returns the latest hash as `(applied index, hash)`.
-    pub(crate) fn newest(&self) -> Option<(u64, u64)> {
-        self.inner().recent.last_key_value().map(|(index, hash)| (*index, *hash))
+    pub(crate) fn newest(&self) -> Option<(u64, Arc<StateHash>)> {
+        self.inner().recent.last_key_value().map(|(index, hash)| (*index, hash.clone()))
     }
 
     /// Records that the state at `index` matched another member's.
@@ -181,10 +250,26 @@ mod tests {
     #[test]
     fn keeps_only_recent_hashes() {
         let hashes = StateHashes::new(10);
-        (1..=20).for_each(|n| hashes.record(n * 10, n));
-        assert_eq!(hashes.newest(), Some((200, 20)));
+        (1..=20)
+            .for_each(|n| hashes.record(n * 10, StateHash { value: n, ..StateHash::default() }));
+        assert_eq!(hashes.newest().map(|(index, hash)| (index, hash.value)), Some((200, 20)));
         assert_eq!(hashes.recent().len(), RECENT_HASHES_MAX);
         assert!(!StateHashes::new(0).try_claim(0));
+    }
+
+    #[test]
+    fn hash_of_sets_is_not_compared_with_older_builds() {
+        let hash = |has_sets| StateHash { value: 7, has_sets, fields: Vec::new() };
+        let hashes = StateHashes::new(10);
+        hashes.record(10, hash(false));
+        hashes.record(20, hash(true));
+        let new = hashes.published();
+        assert_eq!((new.get(&10), new.get(&20)), (Some(&7), None), "as an older build reads them");
+        assert_eq!(hash(true).counterpart(10, &new), Some(7));
+        assert_eq!(hash(false).counterpart(20, &new), Some(7));
+        let old = BTreeMap::from([(10, 8)]);
+        assert_eq!(hash(false).counterpart(10, &old), Some(8));
+        assert_eq!(hash(true).counterpart(10, &old), None);
     }
 
     /// Hashing a large state under load must not occupy a core, and members that skip different

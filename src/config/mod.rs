@@ -189,7 +189,7 @@ pub struct Config {
     /// the check. Default: 10,000.
     ///
     /// The check detects a nondeterministic `apply`: a member that disagrees with the majority
-    /// stops. Equal states must serialize identically, so do not use a `HashMap` in the state.
+    /// stops, and stays stopped after a restart. The order of maps and hash sets is ignored.
     /// Members with different state schemas, as in a rolling upgrade, are not compared.
     ///
     /// A clone of the state is hashed in the background. This costs about as much CPU as a snapshot

@@ -83,7 +83,7 @@ use self::{
 };
 use crate::{
     admission::{Admission, schema_registry::StartupSchemaCheck},
-    command::{applier::Applier, proposal::Proposal},
+    command::{applier::Applier, proposal::Proposal, state_monitor::StateMonitor},
     compat::legacy_messages::DIVERGED,
     config::Config,
     encoding::payload::Encoding,
@@ -91,7 +91,9 @@ use crate::{
     error_code::ErrorCode,
     machine::erased::MachineVtable,
     runtime::{self, Runtime},
-    storage::{Disk, Identity, LogStore, ReadPacing, SnapshotStore},
+    storage::{
+        Disk, Identity, LogStore, ReadPacing, SnapshotStore, divergence_marker::DivergenceMarker,
+    },
     transfer::snapshot_receiver::SnapshotReceiver,
     transport::Transport,
 };
@@ -188,9 +190,11 @@ impl<R: Runtime> Eventual<R> {
         let opened =
             SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e));
         let (snapshots, snapshot) = opened?;
-        let initial = |initial_app_version| {
-            let applier = schema_check
-                .configure_applier(Applier::new_eventual((machine.create)(), initial_app_version));
+        let mut empty_applier =
+            schema_check.configure_applier(Applier::new_eventual((machine.create)(), 0));
+        let initial = |mut applier: Applier, initial_app_version| {
+            applier.set_initial_app_version(initial_app_version);
+            applier.start_clone_check();
             match &snapshot {
                 Some(file) => snapshot::load(file, ReadPacing::FullSpeed, applier),
                 None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
@@ -209,17 +213,22 @@ impl<R: Runtime> Eventual<R> {
         };
         let (mut initial_app_version, mut first_mismatch) =
             (logged_app_version.unwrap_or(current_app_version), None);
-        // A logged state hash is comparable only if the state's schema is unchanged.
+        let diverged = DivergenceMarker::read(&*disk)?;
+        // A logged state hash is comparable only if the state's schema is unchanged, and the hash is
+        // not that of a diverged state. The fingerprint is inverted if the state has sets.
         let schema_fingerprint = (machine.app_schema)().fingerprints.1;
         let is_comparable = |state_hash: &FinalStateHash| {
-            state_hash.schema_fingerprint == schema_fingerprint && config.state_hash_entries > 0
+            [schema_fingerprint, !schema_fingerprint].contains(&state_hash.schema_fingerprint)
+                && diverged.is_none()
+                && config.state_hash_entries > 0
         };
         let logged_hash = recovered.metadata.state_hash;
         recovered.metadata.state_hash = logged_hash.filter(is_comparable);
         let mut replayed_hash = None;
         let mut replica = loop {
-            let initial =
-                initial(initial_app_version).map_err(|e| StartError::io("load the snapshot", e))?;
+            let initial = initial(empty_applier.to_initial_state(), initial_app_version)
+                .map_err(|e| StartError::io("load the snapshot", e))?;
+            let clones = initial.0.applier.clones().clone();
             match Replica::open(
                 node_and_disk_id,
                 &member_ids,
@@ -228,6 +237,7 @@ impl<R: Runtime> Eventual<R> {
                 recovered.clone(),
             ) {
                 Ok(replica) => break replica,
+                Err(_) if clones.is_tainted() => empty_applier.inherit_clone_check(&clones),
                 Err(fault @ ReplicaError::FinalResponseChanged { .. })
                     if initial_app_version > oldest_app_version =>
                 {
@@ -235,13 +245,14 @@ impl<R: Runtime> Eventual<R> {
                     initial_app_version -= 1;
                 }
                 // Replay again to confirm a hash mismatch. A hash that changes with every replay
-                // proves nothing, because the state may contain a `HashSet`.
+                // proves nothing, because the state may contain an unknown kind of set.
                 Err(ReplicaError::FinalStateChanged { hash, .. })
                     if replayed_hash != Some(hash) =>
                 {
                     if replayed_hash.replace(hash).is_some() {
                         tracing::warn!(
-                            "replaying the log twice produced different states; {DIVERGED}"
+                            "replaying the log twice produced different states; {DIVERGED} that \
+                             `apply` iterates over"
                         );
                         recovered.metadata.state_hash = None;
                     }
@@ -280,6 +291,7 @@ impl<R: Runtime> Eventual<R> {
         {
             schema_check.check(&*disk, None)?;
         }
+        let weak_disk = Arc::downgrade(&disk);
         let schemas = schema_check.into_registry(disk)?;
         if logged_app_version.is_none() {
             log.save_metadata(
@@ -292,7 +304,9 @@ impl<R: Runtime> Eventual<R> {
         ));
         let snapshot_receiver = SnapshotReceiver::new(snapshots.clone());
         let store = Arc::new(ReplicaStore::new(context.clone(), replica, log, snapshots, snapshot));
-        Ok(Arc::new(Self::assemble(context, store, snapshot_receiver)))
+        let divergence =
+            DivergenceDetector::new(context.clone(), store.clone(), weak_disk, diverged);
+        Ok(Arc::new(Self::assemble(context, store, snapshot_receiver, Arc::new(divergence))))
     }
 
     /// Creates the components in dependency order.
@@ -300,6 +314,7 @@ impl<R: Runtime> Eventual<R> {
         context: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         snapshot_receiver: SnapshotReceiver,
+        divergence: Arc<DivergenceDetector<R>>,
     ) -> Self {
         let admission =
             Arc::new(Admission::new(&context.config).with_schemas(context.schemas.clone()));
@@ -337,7 +352,6 @@ impl<R: Runtime> Eventual<R> {
             health.clone(),
             proposer.clone(),
         ));
-        let divergence = Arc::new(DivergenceDetector::new(context.clone(), store.clone()));
         let finalizer =
             Arc::new(Finalizer::new(context.clone(), store.clone(), divergence.clone()));
 
@@ -404,6 +418,11 @@ impl<R: Runtime> Eventual<R> {
         }
     }
 
+    /// Fails if this node had diverged before its restart, and its state still differs.
+    pub(crate) async fn ensure_not_diverged(&self) -> Result<(), StartError> {
+        self.divergence.check_marker().await
+    }
+
     /// Starts replication and the other background tasks. `local_addr` is this node's address.
     pub(crate) fn start_background_tasks(self: &Arc<Self>, local_addr: String) {
         runtime::spawn::<R>(self.clone().maintenance_loop(local_addr));
@@ -420,8 +439,10 @@ impl<R: Runtime> Eventual<R> {
     /// contacts removed members, settles the cluster ID and application version, expires
     /// abandoned backups, and updates the gauges.
     async fn maintenance_loop(self: Arc<Self>, local_addr: String) {
+        let mut state_monitor = StateMonitor::new();
         while self.context.check_running().is_ok() {
             R::sleep(MAINTENANCE_INTERVAL).await;
+            self.reporter.check_state(&mut state_monitor);
             if let Err(error) = self.prober.check_duplicate_node(&local_addr).await {
                 self.context.halt(ErrorCode::Replaced.because(error.to_string()));
             }

@@ -31,6 +31,7 @@ mod finality;
 pub(super) mod hlc;
 pub(super) mod peer;
 mod peer_tracking;
+mod rebuild;
 mod state_hashes;
 pub(super) mod tentative_log;
 #[cfg(test)]
@@ -61,13 +62,11 @@ use crate::{
     command::{
         applier::{Applier, Outcome},
         proposal::Proposal,
-        state_hash::StateHashes,
+        state_hash::{StateHash, StateHashes},
         version::ClusterVersion,
     },
-    compat::legacy_messages::DIVERGED,
     encoding::codec::CodecError,
     error::Error,
-    error_code::{CodedError, ErrorCode},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
@@ -107,13 +106,9 @@ pub(crate) enum ReplicaError {
          the new state, start every member once with `Config::state_hash_entries` set to 0"
     )]
     FinalStateChanged { count: u64, hash: u64, release: u32 },
-}
-
-/// Builds the error for state divergence, which indicates a nondeterministic state machine.
-pub(crate) fn divergence_error(node: u64, count: u64) -> CodedError {
-    ErrorCode::Diverged.because(format!(
-        "after {count} operations, this node's state differs from that of node {node}; {DIVERGED}"
-    ))
+    /// The replay at startup relied on clones that share data, so it must be repeated.
+    #[error("clones of the state share mutable data")]
+    SharedState,
 }
 
 /// The settings that a replica needs.
@@ -247,6 +242,11 @@ impl Replica {
         }
         let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
         replica.insert_operations(operations, true, None)?;
+        let current = &replica.tentative.current().applier;
+        current.clones().check(current.machine());
+        if replica.needs_rebuild() {
+            return Err(ReplicaError::SharedState);
+        }
         for (timestamp, author, sequence) in keys {
             // Injected bug: forgets the logged responses, so their revocation goes unnoticed.
             if let Some(logged) = responses.remove(&(author, sequence))
@@ -296,7 +296,14 @@ impl Replica {
             &replica.responses,
             &revoked,
         );
-        if let Some((author, sequence)) = changed {
+        // A response may have come from a shallow clone before the node detected the sharing. That
+        // must not prevent a restart, because it would affect every member.
+        if changed.is_some() && replica.tentative.current().applier.clones().is_shared() {
+            tracing::warn!(
+                "replaying the log changed a final response. The likely cause is that clones of \
+                 the state share mutable data; see docs/runbook.md#shared-state"
+            );
+        } else if let Some((author, sequence)) = changed {
             let app_version = replica.tentative.current().applier.effective_app_version();
             return Err(ReplicaError::FinalResponseChanged {
                 author,
@@ -313,7 +320,9 @@ impl Replica {
         if let Some(logged_hash) = metadata.state_hash
             && let Some(state) =
                 replica.tentative.state_at(logged_hash.op_count, finality.final_up_to)?
-            && let Ok(hash) = state.applier.hash()
+            && let Ok(StateHash { value: hash, has_sets, .. }) = StateHash::of(&state.applier)
+// An older build may have logged a hash that depends on the order of the sets.
+&& (!has_sets || logged_hash.schema_fingerprint != state.applier.machine().app_schema().fingerprints.1)
             && hash != logged_hash.hash
         {
             let app_version = state.applier.effective_app_version();
@@ -562,7 +571,11 @@ impl Replica {
                 self.author,
                 self.version_vector.get(&self.author).copied().unwrap_or(0),
             ),
-            state_hash: self.tentative.hashes().newest().map(tag_state_hash),
+            state_hash: self
+                .tentative
+                .hashes()
+                .newest()
+                .map(|(count, hash)| tag_state_hash(count, &hash)),
         }
     }
 
@@ -575,6 +588,11 @@ impl Replica {
     pub(crate) fn find_divergence(&mut self) -> Option<(Vec<u64>, u64)> {
         let (local_hashes, members) = (self.tentative.hashes().recent(), self.peers.len() + 1);
         self.peer_hashes.find_divergence(&local_hashes, self.author.node, members)
+    }
+
+    /// Returns the peers' state hashes after `count` operations, by node ID.
+    pub(crate) fn peer_state_hashes(&self, count: u64) -> BTreeMap<u64, u64> {
+        self.peer_hashes.at(count)
     }
 
     /// Ignores a peer's state hashes until it restarts, because it runs another application

@@ -7,7 +7,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -16,7 +16,11 @@ use tokio::sync::oneshot;
 use super::{
     context::EventualContext,
     log::{OperationLog, OperationLogEntry},
-    replica::{Replica, ReplicaError, tentative_log::ReplicaState},
+    replica::{
+        Replica, ReplicaError,
+        tentative_log::{FinalPrefix, ReplicaState},
+    },
+    snapshots::file as snapshot_file,
 };
 use crate::{
     error::{Error, panic::PANICKED},
@@ -25,7 +29,7 @@ use crate::{
         Runtime,
         sync::{Mutex, MutexGuard},
     },
-    storage::{FlushCallback, SnapshotFile, SnapshotStore},
+    storage::{FlushCallback, ReadPacing, SnapshotFile, SnapshotStore},
 };
 
 /// Receives the result of a log fsync.
@@ -51,6 +55,8 @@ pub(super) struct ReplicaStore<R: Runtime> {
     storage: Mutex<Option<EventualStorage>>,
     /// How many operations, in arrival order, are durable. Updated from the log's thread.
     durable_count: Arc<AtomicU64>,
+    /// Whether a rebuild was attempted recently. This limits the rate of attempts that fail.
+    is_rebuild_paused: AtomicBool,
     context: Arc<EventualContext<R>>,
 }
 
@@ -66,6 +72,7 @@ impl<R: Runtime> ReplicaStore<R> {
             context,
             durable_count: Arc::new(AtomicU64::new(replica.arrival_count())),
             replica: Mutex::new(replica),
+            is_rebuild_paused: AtomicBool::new(false),
             storage: Mutex::new(Some(EventualStorage { log: Arc::new(log), snapshots, snapshot })),
         }
     }
@@ -79,7 +86,10 @@ impl<R: Runtime> ReplicaStore<R> {
         self.context.check_running()?;
         let mut replica = self.replica();
         replica.mark_durable(self.durable_count.load(Ordering::Acquire));
-        let result = panic::catch_unwind(AssertUnwindSafe(|| change(&mut replica)));
+        let result = panic::catch_unwind(AssertUnwindSafe(|| {
+            let value = change(&mut replica)?;
+            self.rebuild_if_needed(&mut replica).map(|()| value)
+        }));
         let reason = match result {
             Ok(Ok(value)) => {
                 if let Some(ReplicaState { applier, op_count: count }) =
@@ -98,6 +108,43 @@ impl<R: Runtime> ReplicaStore<R> {
         drop(replica);
         self.context.halt(ErrorCode::Unknown.because(&reason));
         Err(Error::Stopped(reason))
+    }
+
+    /// Rebuilds the replica's states if they are clones that turned out to share data.
+    #[inline]
+    pub(super) fn rebuild_if_needed(&self, replica: &mut Replica) -> Result<(), ReplicaError> {
+        if replica.needs_rebuild() { self.rebuild(replica) } else { Ok(()) }
+    }
+
+    #[cold]
+    fn rebuild(&self, replica: &mut Replica) -> Result<(), ReplicaError> {
+        if self.is_rebuild_paused.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        match self.load_snapshot(replica) {
+            Ok(snapshot) => replica.rebuild(snapshot),
+            Err(error) => {
+                tracing::warn!(%error, "failed to rebuild the state from the snapshot; retrying");
+                Ok(())
+            }
+        }
+    }
+
+    /// Permits another attempt to rebuild the replica's states.
+    pub(super) fn allow_rebuild(&self) {
+        self.is_rebuild_paused.store(false, Ordering::Relaxed);
+    }
+
+    /// Loads the latest snapshot, or returns the initial state if there is none. This blocks.
+    pub(super) fn load_snapshot(
+        &self,
+        replica: &Replica,
+    ) -> std::io::Result<(ReplicaState, FinalPrefix)> {
+        let applier = replica.empty_applier();
+        match self.snapshot() {
+            Some(file) => snapshot_file::load(&file, ReadPacing::FullSpeed, applier),
+            None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
+        }
     }
 
     /// Locks the replica, even if the node has stopped. Use [`with_replica`](Self::with_replica)

@@ -25,6 +25,7 @@ use crate::{
         codec::CodecError,
         payload::{
             self, EncodeError, Encoding,
+            field_hashes::FieldHashes,
             hasher::{self, ListOrder, digest_yielding},
             observed_schema::SchemaSummary,
         },
@@ -49,6 +50,9 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
 
     /// Returns the application version.
     fn app_version(&self) -> u32;
+
+    /// Returns the encoding for a new cluster.
+    fn default_encoding(&self) -> Encoding;
 
     /// Takes encoded commands in order, each with a flag. Returns whether every flagged command
     /// commutes with every unflagged command after it, so that the flagged ones can be applied last
@@ -106,6 +110,10 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
 
     /// Hashes the state, which is slow. The result does not depend on the encoding.
     fn digest(&self) -> io::Result<u64>;
+
+    /// Hashes each field of the state. See [`hasher::state_fields`]. The caller selects how tables
+    /// are represented.
+    fn field_hashes(&self, order: ListOrder, bytes_max: Option<u64>) -> io::Result<FieldHashes>;
 }
 
 /// A closure that reads the application's state, whose type is erased.
@@ -237,6 +245,10 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
         S::RELEASE
     }
 
+    fn default_encoding(&self) -> Encoding {
+        S::ENCODING
+    }
+
     fn commutes(&self, commands: &[(&[u8], bool)]) -> bool {
         // Walk backwards, collecting the unflagged commands that follow the current one.
         let mut later_commands = Vec::new();
@@ -345,8 +357,12 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
         Ok(observed.map_err(io::Error::other)?.summary())
     }
 
+    fn field_hashes(&self, order: ListOrder, bytes_max: Option<u64>) -> io::Result<FieldHashes> {
+        hasher::state_fields(&self.0, order, bytes_max).map_err(io::Error::other)
+    }
+
     fn digest(&self) -> io::Result<u64> {
-        let digest = || digest_yielding(&self.0, ListOrder::Significant, usize::MAX);
+        let digest = || digest_yielding(&self.0, ListOrder::IgnoredInSets, usize::MAX);
         table::with_cached_hashes(digest).map_err(io::Error::other)
     }
 }

@@ -8,6 +8,8 @@
 //! application version, and `Answer` is a query result. *Cluster time* is a replicated clock that
 //! `apply` can read deterministically.
 
+pub(crate) mod clone_check;
+pub(crate) mod content_hash;
 pub(crate) mod erased;
 pub(crate) mod shard;
 pub(crate) mod table;
@@ -195,16 +197,20 @@ impl Default for At {
 /// # Requirements
 /// - **`apply` must be deterministic.** A given sequence of commands must produce the same state
 ///   and responses on every node and in every later application version. Do not read the clock,
-///   generate random numbers, perform I/O or iterate over a `HashMap`. Use [`At::time`] for the
-///   time, and pass random values in the command.
+///   generate random numbers, perform I/O or depend on the iteration order of a `HashMap` or
+///   `HashSet`. Use [`At::time`] for the time, and pass random values in the command.
 /// - **Equal states must serialize identically.** Members [compare state
-///   hashes](crate::Config::state_hash_entries), and a member that diverges stops. Use `BTreeMap`
-///   instead of `HashMap`.
+///   hashes](crate::Config::state_hash_entries), and a member that diverges stops. The order of
+///   maps and hash sets is ignored, so the state may contain a `HashMap` or a `HashSet`.
+/// - **A clone must not change when the original does.** Do not put `Arc<RwLock<T>>`,
+///   `Arc<Mutex<T>>` or a shared atomic in a serialized field; `apply` needs no lock. A node that
+///   detects such a field warns, and from then on pauses commands while it copies the state.
 /// - **`Default` is the initial state**, and must be identical on every node.
 /// - **`Clone` should take less than about a millisecond**, because commands wait while the state
 ///   is cloned for a snapshot. Put large data in a [`Table`](crate::Table), a persistent map (such
-///   as those of `imbl`) or an `Arc`. Wrap large values of a persistent map in an `Arc` too,
-///   because the first write after a clone copies a whole leaf.
+///   as those of `imbl`) or an `Arc` that you modify only through `Arc::make_mut`. Wrap large
+///   values of a persistent map in an `Arc` too, because the first write after a clone copies a
+///   whole leaf.
 /// - **New versions must be able to read old data** from the log and snapshots. With
 ///   [`Encoding::MessagePack`], schema evolution works as with JSON: add `#[serde(default)]` to new
 ///   fields. See [`docs/upgrades.md`].

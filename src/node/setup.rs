@@ -45,17 +45,20 @@ use crate::{
     machine::erased::MachineVtable,
     runtime::{BoxFuture, Runtime, TokioRuntime},
     storage::{
-        ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, markers,
-        open_log,
+        ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP,
+        divergence_marker::DivergenceMarker, markers, open_log,
     },
     strong::{
         PendingRestore, Raft, RaftClientFactory, RaftLog, RedirectingTransport, SharedState,
         SnapshotFetcher, StateMachineStore, Strong, StrongService, announce_replay, describe_fatal,
-        forced_recovery::{Survivor, finish_recovery, force_new_cluster, is_already_recovered},
+        forced_recovery::{
+            Survivor, finish_recovery, force_new_cluster, is_already_recovered, replay_state_hash,
+        },
         raft_config,
         repair::Repair,
     },
     telemetry::{metric, process},
+    transfer::divergence,
     transport::{
         Transport,
         encryption::{Encryption, member_name},
@@ -304,15 +307,18 @@ impl NodeSetup {
             );
             remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
         }
-        let interrupted_restore = {
+        let (interrupted_restore, diverged) = {
             let disk = disk.clone();
-            let found = R::blocking(move || match markers::pending_restore(&*disk)? {
+            let pending_restore = move |disk: &dyn Disk| match markers::pending_restore(disk)? {
                 // The restore finished, but its marker was not removed.
                 Some(_) if !is_empty => {
-                    let removed = markers::end_restore(&*disk);
+                    let removed = markers::end_restore(disk);
                     removed.map(|()| None).map_err(|e| StartError::io("finish the restore", e))
                 }
                 found => Ok(found),
+            };
+            let found = R::blocking(move || {
+                Ok::<_, StartError>((pending_restore(&*disk)?, DivergenceMarker::read(&*disk)?))
             });
             found.await.map_err(|e| StartError::io("check for a pending restore", e))??
         };
@@ -337,6 +343,11 @@ impl NodeSetup {
         self.check_initial_state(machine, is_new)?;
         // Claim the listen address and the data directory.
         let transport = RedirectingTransport::new(transport(&identity));
+        if let Some(marker) = diverged {
+            let (state, log) = (state.clone(), log.clone());
+            let replay = move |index| replay_state_hash(&state, &*log, index);
+            divergence::ensure_resolved::<R>(marker, replay, &*transport, disk.clone()).await?;
+        }
         let restore_from = restore_from.map(|path| path.display().to_string());
         let name = (machine.data_name)();
         recovery::bind_and_init_dir::<R>(&identity, is_new, name, restore_from, &disk, &*transport)
@@ -582,6 +593,11 @@ impl NodeSetup {
             Eventual::<R>::open(machine, identity, config, peers, (log, disk), network)
         });
         let eventual = opened.await.map_err(|e| StartError::io("recover", e))??;
+        if let Err(error) = eventual.ensure_not_diverged().await {
+            eventual.close();
+            eventual.stop().await;
+            return Err(error);
+        }
         if let Err(error) =
             transport.listen(Arc::new(eventual::EventualService(eventual.clone()))).await
         {

@@ -112,7 +112,28 @@ pub struct Schema {
     is_coarse: bool,
 }
 
+impl Type {
+    /// Whether a set occurs in this type, without following references to named types.
+    fn has_set(&self) -> bool {
+        match self {
+            Type::Set(_) => true,
+            Type::Maybe(inner) | Type::List(inner) | Type::Defaulted(inner) => inner.has_set(),
+            Type::Map(_, value) => value.has_set(),
+            Type::Table(one, two, three) => [one, two, three].iter().any(|ty| ty.has_set()),
+            Type::Tuple(types) => types.iter().any(Type::has_set),
+            Type::Fields(fields) => fields.values().any(|field| field.value_type.has_set()),
+            Type::Variants(variants) => variants.values().any(Type::has_set),
+            Type::Any | Type::Plain(_) | Type::Named(_) | Type::Tagged(..) => false,
+        }
+    }
+}
+
 impl Schema {
+    /// Whether a set of any kind occurs anywhere in the schema.
+    pub(crate) fn has_set(&self) -> bool {
+        self.root.has_set() || self.types.values().any(Type::has_set)
+    }
+
     /// Creates a schema from a file written by the test kit's legacy tracer.
     pub fn coarse(root: Type, types: BTreeMap<String, Type>) -> Self {
         Self { root, types, name_indexes: BTreeMap::new(), is_coarse: true }

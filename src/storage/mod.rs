@@ -20,6 +20,7 @@ mod checksum_writer;
 mod cluster_meta;
 mod cooperative_io;
 mod disk;
+pub(crate) mod divergence_marker;
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
 mod identity;

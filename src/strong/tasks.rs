@@ -14,7 +14,10 @@ use super::{
     health::{connectivity::OneWayLink, metrics, replication::ReplicationMonitor, stats},
     leader::{clock_sync::SkewTrend, liveness::leader_timeout, preference::LeaderPreference},
 };
-use crate::runtime::{Runtime, spawn};
+use crate::{
+    command::state_monitor::StateMonitor,
+    runtime::{Runtime, spawn},
+};
 
 /// How long after startup a node keeps checking whether it was removed, even though it has a
 /// leader. A forced recovery may have removed it together with enough other members to elect one.
@@ -111,7 +114,11 @@ impl<R: Runtime> Strong<R> {
         let mut one_way_link = OneWayLink::default();
         let mut skew_trend = SkewTrend::default();
         let mut preference = LeaderPreference::default();
+        let mut state_monitor = StateMonitor::new();
         while !self.lifecycle.stop_if_tables_failed() {
+            self.ctx.state.with_idle_applier(|applier, index| {
+                state_monitor.poll(applier, index, &self.ctx.warnings);
+            });
             // Check before the first sleep: a member that was removed while it was down must not
             // vote.
             let just_started = R::Instant::now() < startup_end;

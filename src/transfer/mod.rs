@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod disk_full_backoff;
+pub(crate) mod divergence;
 pub(crate) mod send_window;
 pub(crate) mod snapshot_receiver;
 pub(crate) mod snapshot_sender;

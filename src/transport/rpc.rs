@@ -269,6 +269,9 @@ pub(crate) enum StatusRequest {
     Entries { cluster: u64, range: Range<u64> },
     /// Reports that `node` is replaying its log at startup. Returns `()`.
     Replaying { node: u64, entries_left: u64 },
+    /// Returns the node's state hash at `index`, as `Option<StateHash>`. Builds before protocol
+    /// version 13 reject this request.
+    StateHash { index: u64 },
 }
 
 /// The error for a request that only the other mode supports.
@@ -319,6 +322,7 @@ pub(crate) fn decode_status_request(local_mode: Mode, body: &[u8]) -> Result<Sta
             StatusRequest::EventualStatus
             | StatusRequest::Diagnose
             | StatusRequest::SchemaSummary
+            | StatusRequest::StateHash { .. }
             | StatusRequest::Schemas,
         )
         | (Mode::Strong, _) => Ok(request),

@@ -33,6 +33,10 @@ pub(crate) enum WarningKind {
     LowDiskSpace,
     /// The state does not survive a snapshot round trip.
     StateRoundTrip,
+    /// Clones of the state share mutable data.
+    SharedState,
+    /// Equal states serialize a sequence in different orders.
+    UnstableOrder,
     /// This application version cannot decode a log entry or a peer's snapshot.
     Undecodable,
     /// There is no leader, because too few members can be reached.
@@ -86,6 +90,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::Settings | WarningKind::UnsupportedTimer => Self::Other,
             WarningKind::Undecodable => Self::ReleasesDiffer,
             WarningKind::NoLeader => Self::NoMajority,
+            WarningKind::SharedState | WarningKind::UnstableOrder => Self::Other,
             WarningKind::HighLatency => Self::SlowNetwork,
             WarningKind::PeerMismatch(_) => Self::PeersDiffer,
             WarningKind::CopiedDisk(_) | WarningKind::LostEntries(_) => Self::CopiedDisk,

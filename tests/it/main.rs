@@ -63,6 +63,7 @@ mod snapshot_transfer;
 mod snapshots;
 mod split_brain;
 mod stale_reads;
+mod state_types;
 mod tables;
 mod tidy;
 mod timers;

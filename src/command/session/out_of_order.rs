@@ -150,8 +150,9 @@ mod tests {
     #[test]
     fn commands_with_same_key_conflict() {
         let proposal = |kind| Proposal::new(1, kind, b"");
-        let session =
-            |session, sequence| proposal(ProposalKind::Session { session_id: session, sequence, retry_floor: 0 });
+        let session = |session, sequence| {
+            proposal(ProposalKind::Session { session_id: session, sequence, retry_floor: 0 })
+        };
         let once = |key: &'static [u8]| proposal(ProposalKind::Keyed { key, keys_max: 2 });
         let mut table = SessionTable::default();
         apply(&mut table, 1, ProposalKind::Keyed { key: b"old", keys_max: 2 });
@@ -177,11 +178,7 @@ mod tests {
     #[test]
     fn late_session_command_must_be_new() {
         let proposal = |sequence, retry_floor| {
-            Proposal::new(
-                1,
-                ProposalKind::Session { session_id: 7, sequence, retry_floor },
-                b"",
-            )
+            Proposal::new(1, ProposalKind::Session { session_id: 7, sequence, retry_floor }, b"")
         };
         let mut before = SessionTable::default();
         before.open(1, 7, 9);

@@ -4,10 +4,23 @@
 //! field. The result is small regardless of the value's size, so two large states can be compared
 //! without holding both in memory.
 
+use serde::ser::Error;
+
+use super::hasher::DigestError;
+
+/// The dotted path and summed hash of each field.
+pub(crate) type FieldPaths = Vec<(String, u64)>;
+
 /// The hash of a value, and a summed hash for each field path in it.
 #[derive(Debug, Default)]
 pub(crate) struct FieldHashes {
-    hash: u64,
+    pub(crate) hash: u64,
+    /// The value's approximate size in memory, without the rows of its tables.
+    pub(crate) bytes: u64,
+    bytes_max: Option<u64>,
+    /// Whether the value contains a hash set outside its tables.
+    pub(crate) has_hash_set: bool,
+    pub(crate) has_table: bool,
     /// The fields in order of first occurrence.
     fields: Vec<FieldHash>,
     /// The index of the field being serialized.
@@ -26,6 +39,19 @@ struct FieldHash {
 }
 
 impl FieldHashes {
+    pub(super) fn with_limit(bytes_max: Option<u64>) -> Self {
+        Self { bytes_max, ..Self::default() }
+    }
+
+    /// Records the size of what has been hashed so far. Fails if that exceeds the limit.
+    pub(super) fn set_size(&mut self, bytes: u64) -> Result<(), DigestError> {
+        self.bytes = bytes;
+        if self.bytes_max.is_some_and(|bytes_max| bytes > bytes_max) {
+            return Err(DigestError::custom("the value exceeds the size limit"));
+        }
+        Ok(())
+    }
+
     pub(super) fn with_hash(self, hash: u64) -> Self {
         Self { hash, ..self }
     }
@@ -56,23 +82,11 @@ impl FieldHashes {
     /// Returns the path of the first differing field, an empty path if the difference is outside
     /// any named field, or `None` if the values are equal.
     pub(crate) fn difference(&self, other: &FieldHashes) -> Option<String> {
-        if self.hash == other.hash {
-            return None;
-        }
-        let (left, right) = (self.paths(), other.paths());
-        let left_only = left.iter().filter(|field| !right.contains(field));
-        let right_only = right.iter().filter(|field| !left.contains(field));
-        let changed: Vec<&String> = left_only.chain(right_only).map(|(path, _)| path).collect();
-        // A change also alters every enclosing field, so report the innermost one.
-        let is_innermost = |path: &&&String| {
-            let is_descendant = |other: &&String| other.starts_with(&format!("{path}."));
-            !changed.iter().any(is_descendant)
-        };
-        Some(changed.iter().find(is_innermost).map(ToString::to_string).unwrap_or_default())
+        (self.hash != other.hash).then(|| differing_field(&self.paths(), &other.paths()))
     }
 
     /// Returns the dotted path and summed hash of every field.
-    fn paths(&self) -> Vec<(String, u64)> {
+    pub(crate) fn paths(&self) -> FieldPaths {
         let mut paths: Vec<(String, u64)> = Vec::new();
         for FieldHash { name, parent_index: parent, sum } in &self.fields {
             let path = match parent.and_then(|parent_position| paths.get(parent_position)) {
@@ -83,6 +97,24 @@ impl FieldHashes {
         }
         paths
     }
+}
+
+/// Returns the path of the first differing field, or an empty path if no named field differs.
+pub(crate) fn differing_field(left: &[(String, u64)], right: &[(String, u64)]) -> String {
+    let left_only = left.iter().filter(|field| !right.contains(field));
+    let right_only = right.iter().filter(|field| !left.contains(field));
+    let changed: Vec<&String> = left_only.chain(right_only).map(|(path, _)| path).collect();
+    // A change also alters every enclosing field, so report the innermost one.
+    let is_innermost = |path: &&&String| {
+        let is_descendant = |other: &&String| other.starts_with(&format!("{path}."));
+        !changed.iter().any(is_descendant)
+    };
+    changed.iter().find(is_innermost).map(ToString::to_string).unwrap_or_default()
+}
+
+/// Returns a phrase that locates a problem, to append to a sentence. Empty if `path` is empty.
+pub(crate) fn in_field(path: &str) -> String {
+    if path.is_empty() { String::new() } else { format!(" in the field `{path}`") }
 }
 
 #[cfg(test)]

@@ -11,14 +11,13 @@
 //!
 //! - Values that serialize identically have the same digest on every machine and in every sixbells
 //!   build, because members compare digests.
-//! - Map order is ignored. List order matters unless [`ListOrder::Ignored`] is given, which is
-//!   needed because equal sets may serialize as lists in different orders.
+//! - Map order is ignored. Whether list order matters depends on the [`ListOrder`].
 
-use std::{cell::Cell, fmt::Display, mem};
+use std::{any::type_name, cell::Cell, fmt::Display, mem};
 
 use serde::{Serialize, ser};
 
-use super::{field_hashes::FieldHashes, observed_schema::ObservedSchema};
+use super::{field_hashes::FieldHashes, hash_sets::is_hash_set, observed_schema::ObservedSchema};
 use crate::{
     encoding::bounded_de::{STACK_BYTES, StackBudget},
     runtime::yield_thread,
@@ -40,6 +39,8 @@ const SEEDS: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListOrder {
     Significant,
+    /// The order is ignored only in hash sets. A value without one hashes as with `Significant`.
+    IgnoredInSets,
     Ignored,
 }
 
@@ -64,7 +65,7 @@ pub(crate) fn digest<T: Serialize + ?Sized>(
     depth_max: usize,
 ) -> Result<u64, DigestError> {
     let mut hasher = HashingSerializer::new(order, depth_max);
-    value.serialize(&mut hasher)?;
+    hasher.visit(value)?;
     Ok(hasher.hash)
 }
 
@@ -79,7 +80,7 @@ pub(crate) fn hash_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(
 ) -> Result<(u64, u64), DigestError> {
     let mut hasher = HashingSerializer::new(order, usize::MAX);
     key.serialize(&mut hasher)?;
-    value.serialize(&mut hasher)?;
+    hasher.visit(value)?;
     Ok((hasher.hash, hasher.estimated_bytes))
 }
 
@@ -160,6 +161,29 @@ pub(crate) fn field_hashes<T: Serialize + ?Sized>(
     }
 }
 
+/// Computes a state's per-field hashes. With `bytes_max`, gives up early on a larger state, and
+/// never yields the CPU, because the caller may hold a lock.
+///
+/// # Errors
+/// Fails if the state's `Serialize` fails, or if the state exceeds `bytes_max`.
+pub(crate) fn state_fields<T: Serialize + ?Sized>(
+    state: &T,
+    order: ListOrder,
+    bytes_max: Option<u64>,
+) -> Result<FieldHashes, DigestError> {
+    let mut hasher = HashingSerializer {
+        should_yield: bytes_max.is_none(),
+        collector: HashCollector::Fields(FieldHashes::with_limit(bytes_max)),
+        ..HashingSerializer::new(order, usize::MAX)
+    };
+    hasher.visit(state)?;
+    let HashCollector::Fields(mut hashes) = hasher.collector else {
+        return Ok(FieldHashes::default());
+    };
+    hashes.set_size(hasher.estimated_bytes)?;
+    Ok(hashes.with_hash(hasher.hash))
+}
+
 /// Collects the fields and variants that occur in a value.
 pub(crate) fn observe_schema<T: Serialize + ?Sized>(
     value: &T,
@@ -184,7 +208,7 @@ pub(crate) fn digest_yielding<T: Serialize + ?Sized>(
 ) -> Result<u64, DigestError> {
     let mut hasher =
         HashingSerializer { should_yield: true, ..HashingSerializer::new(order, depth_max) };
-    value.serialize(&mut hasher)?;
+    hasher.visit(value)?;
     Ok(hasher.hash)
 }
 
@@ -201,6 +225,8 @@ enum HashCollector {
 struct HashingSerializer {
     hash: u64,
     order: ListOrder,
+    /// The type of the value being visited. Tracked only for [`ListOrder::IgnoredInSets`].
+    visited_type: Option<&'static str>,
     stack: StackBudget,
     /// The current nesting depth.
     depth: usize,
@@ -248,6 +274,7 @@ impl HashingSerializer {
         Self {
             hash: 0,
             order,
+            visited_type: None,
             stack: StackBudget::new(STACK_BYTES),
             depth: 0,
             depth_max,
@@ -260,6 +287,24 @@ impl HashingSerializer {
 
     fn with_collector(collector: HashCollector, depth_max: usize) -> Self {
         Self { collector, ..Self::new(ListOrder::Ignored, depth_max) }
+    }
+
+    /// Visits a value, and notes its type in case it turns out to be a sequence.
+    #[inline]
+    fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
+        if self.order == ListOrder::IgnoredInSets {
+            self.visited_type = Some(type_name::<T>());
+        }
+        value.serialize(self)
+    }
+
+    /// Returns whether the sequence that starts now is a hash set, and records it if so.
+    fn detect_hash_set(&mut self) -> bool {
+        let is_set = self.visited_type.is_some_and(is_hash_set);
+        if let HashCollector::Fields(hashes) = &mut self.collector {
+            hashes.has_hash_set |= is_set;
+        }
+        is_set
     }
 
     /// Mixes one token into the hash, or passes it to a collector that needs no hash. `bits` is the
@@ -357,7 +402,7 @@ impl HashingSerializer {
         self.add_token(kind, 0);
         let is_unordered = match kind {
             ValueKind::Map => true,
-            ValueKind::List => self.order == ListOrder::Ignored,
+            ValueKind::List => self.order == ListOrder::Ignored || self.detect_hash_set(),
             _ => false,
         };
         Ok(CompoundHasher {
@@ -379,11 +424,11 @@ impl HashingSerializer {
         value: &T,
     ) -> Result<(), DigestError> {
         match &mut self.collector {
-            HashCollector::HashOnly | HashCollector::Risks(_) => value.serialize(self),
+            HashCollector::HashOnly | HashCollector::Risks(_) => self.visit(value),
             HashCollector::Fields(hashes) => {
                 // Start from zero, so that earlier fields do not affect this field's hash.
                 let (field_slot, outer_hash) = (hashes.enter(name), mem::take(&mut self.hash));
-                value.serialize(&mut *self)?;
+                self.visit(value)?;
                 if let HashCollector::Fields(hashes) = &mut self.collector {
                     hashes.leave(field_slot, self.hash);
                 }
@@ -405,7 +450,10 @@ impl HashingSerializer {
         value: &T,
     ) -> Result<(), DigestError> {
         let HashCollector::Schema(schema) = &mut self.collector else {
-            return value.serialize(self);
+            if let HashCollector::Fields(hashes) = &mut self.collector {
+                hashes.set_size(self.estimated_bytes)?;
+            }
+            return self.visit(value);
         };
         let parent = schema.enter(field);
         value.serialize(&mut *self)?;
@@ -567,7 +615,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), DigestError> {
         self.check_stack()?;
         self.add_token(ValueKind::Some, 0);
-        value.serialize(self)
+        self.visit(value)
     }
 
     fn serialize_unit(self) -> Result<(), DigestError> {
@@ -595,12 +643,15 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
         value: &T,
     ) -> Result<(), DigestError> {
         if name == MAP_DIGEST_NAME {
+            if let HashCollector::Fields(hashes) = &mut self.collector {
+                hashes.has_table = true;
+            }
             let mut map_hasher = self.begin_compound(ValueKind::Map)?;
             MapDigest { sum: map_hasher.sum, count: map_hasher.count } = PENDING_MAP_DIGEST.get();
             map_hasher.finish();
             return Ok(());
         }
-        value.serialize(self)
+        self.visit(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -619,6 +670,17 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
 
     fn serialize_seq(self, _len: Option<usize>) -> Result<CompoundHasher<'a>, DigestError> {
         self.begin_compound(ValueKind::List)
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), DigestError> {
+        // This reveals the collection even behind a lock or a hand-written `Serialize`.
+        if self.order == ListOrder::IgnoredInSets {
+            self.visited_type = Some(type_name::<I>());
+        }
+        let mut list = self.begin_compound(ValueKind::List)?;
+        items.into_iter().try_for_each(|item| list.add_element(&item))?;
+        list.finish();
+        Ok(())
     }
 
     fn serialize_tuple(self, _len: usize) -> Result<CompoundHasher<'a>, DigestError> {
@@ -778,6 +840,7 @@ mod tests {
     #[test]
     fn golden_digests() {
         let value = (7_u16, Some("ab"), BTreeMap::from([(1, 2.5)]), [Ok::<_, ()>(())]);
+        assert_eq!(digest(&value, ListOrder::IgnoredInSets, usize::MAX).unwrap(), GOLDEN);
         assert_eq!(hash(value), GOLDEN);
     }
     const GOLDEN: u64 = 1_844_517_148_362_483_579;

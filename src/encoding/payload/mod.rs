@@ -12,6 +12,7 @@
 pub(crate) mod downgrade;
 mod error_path;
 pub(crate) mod field_hashes;
+mod hash_sets;
 pub(crate) mod hasher;
 mod msgpack;
 pub(crate) mod observed_schema;

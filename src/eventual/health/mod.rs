@@ -13,7 +13,10 @@ use std::sync::Arc;
 
 use self::monitor::EventualHealth;
 use super::{context::EventualContext, store::ReplicaStore};
-use crate::{machine::erased::catch_panic, runtime::Runtime, why::warnings::WarningKind};
+use crate::{
+    command::state_monitor::StateMonitor, machine::erased::catch_panic, runtime::Runtime,
+    why::warnings::WarningKind,
+};
 
 const UNSUPPORTED_TIMER: &str = "writes are rejected, because the state machine has set a timer. \
     Only strong mode supports timers. Deploy a version whose `StateMachine::due` returns `None`";
@@ -48,5 +51,23 @@ impl<R: Runtime> HealthReporter<R> {
         self.health
             .warnings
             .set(WarningKind::UnsupportedTimer, is_blocked.then(|| UNSUPPORTED_TIMER.into()));
+    }
+
+    /// Checks the application's state for mistakes, and warns about them.
+    pub(super) fn check_state(&self, monitor: &mut StateMonitor<R>) {
+        let warnings = &self.health.warnings;
+        let has_warned = || warnings.message(WarningKind::SharedState).is_some();
+        let had_warned = has_warned();
+        self.store.allow_rebuild();
+        // Ignore the error: a stopped node needs no check.
+        let _ = self.store.with_replica(|replica| {
+            let log = replica.tentative();
+            monitor.poll(&log.current().applier, log.stats.applies, warnings);
+            Ok(())
+        });
+        if !had_warned && has_warned() {
+            // The rebuild may have changed final responses, which a fixed version would reject.
+            self.health.request_snapshot();
+        }
     }
 }

@@ -81,6 +81,11 @@ impl<R: Runtime> EventualHealth<R> {
             .fetch_or(self.rebuild_throttle.try_start_rebuild(&self.warnings, corruption), Relaxed);
     }
 
+    /// Requests a snapshot, even if none is due.
+    pub(in crate::eventual) fn request_snapshot(&self) {
+        self.needs_snapshot_rebuild.store(true, Relaxed);
+    }
+
     /// Returns and clears the request to rebuild a corrupt snapshot.
     pub(in crate::eventual) fn take_rebuild_request(&self) -> bool {
         self.needs_snapshot_rebuild.swap(false, Relaxed)
@@ -98,6 +103,8 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::DiskFull, ErrorCode::DiskFull),
             (WarningKind::LowDiskSpace, ErrorCode::DiskFull),
             (WarningKind::StateRoundTrip, ErrorCode::Unknown),
+            (WarningKind::SharedState, ErrorCode::Unknown),
+            (WarningKind::UnstableOrder, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),
             (WarningKind::Settings, ErrorCode::Unknown),
             (WarningKind::UnsupportedTimer, ErrorCode::Misconfigured),

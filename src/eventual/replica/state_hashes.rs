@@ -10,7 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    command::divergence::{outvoted_by, plurality_size},
+    command::{
+        divergence::{outvoted_by, plurality_size},
+        state_hash::{StateHash, UNORDERED_SETS_FLAG},
+    },
     status::eventual::ReplicaId,
 };
 
@@ -19,9 +22,11 @@ use crate::{
 /// never compared.
 const HASH_FORMAT_FLAG: u64 = 1 << 63;
 
-/// Converts a `(count, hash)` pair to the form sent in a digest.
-pub(in crate::eventual) fn tag_state_hash((count, hash): (u64, u64)) -> (u64, u64) {
-    (count | HASH_FORMAT_FLAG, hash)
+/// Returns the `(count, hash)` pair to send in a digest. Builds that hash sets in order ignore a
+/// count without [`HASH_FORMAT_FLAG`].
+pub(in crate::eventual) fn tag_state_hash(count: u64, hash: &StateHash) -> (u64, u64) {
+    let flag = if hash.has_sets { UNORDERED_SETS_FLAG } else { HASH_FORMAT_FLAG };
+    (count | flag, hash.value)
 }
 
 /// The number of operation counts for which hashes are retained.
@@ -45,14 +50,20 @@ impl PeerStateHashes {
         (node, author): (u64, ReplicaId),
         (count, hash): (u64, u64),
     ) {
-        if count < HASH_FORMAT_FLAG || self.ignored.get(&node) == Some(&author) {
+        let flags = HASH_FORMAT_FLAG | UNORDERED_SETS_FLAG;
+        if count & flags == 0 || self.ignored.get(&node) == Some(&author) {
             return;
         }
-        let count = count - HASH_FORMAT_FLAG;
+        let count = count & !flags;
         self.by_count.entry(count).or_default().insert(node, hash);
         while self.by_count.len() > HASH_POINTS_MAX {
             self.by_count.pop_first();
         }
+    }
+
+    /// Returns the peers' hashes after `count` operations, by node ID.
+    pub(in crate::eventual) fn at(&self, count: u64) -> BTreeMap<u64, u64> {
+        self.by_count.get(&count).cloned().unwrap_or_default()
     }
 
     /// Ignores a peer's hashes for the lifetime of the incarnation `author`.
@@ -110,7 +121,8 @@ mod tests {
         let local_hashes = BTreeMap::from([(100, 7)]);
         let mut hashes = PeerStateHashes::default();
         let report = |hashes: &mut PeerStateHashes, node, hash| {
-            hashes.record((node, ReplicaId { node, incarnation: 1 }), tag_state_hash((100, hash)));
+            let hash = StateHash { value: hash, has_sets: node == 3, fields: Vec::new() };
+            hashes.record((node, ReplicaId { node, incarnation: 1 }), tag_state_hash(100, &hash));
         };
         report(&mut hashes, 3, 8);
         assert_eq!(

@@ -69,6 +69,9 @@ const CHECKPOINT_SPACING_MIN: u64 = 64;
 /// Further back, the spacing is the distance from the end divided by this.
 const CHECKPOINT_SPACING_DIVISOR: u64 = 4;
 
+/// The minimum spacing if checkpoints are deep copies, which cost far more than clones.
+const DEEP_COPY_SPACING_MIN: u64 = 1_024;
+
 /// The maximum number of pairs to test for commutativity. Above it, the log replays instead.
 const COMMUTE_PAIRS_MAX: usize = 1 << 14;
 
@@ -160,6 +163,16 @@ impl ReplicaState {
     /// Returns a cheap point-in-time copy.
     pub(crate) fn capture(&self) -> Self {
         Self { applier: self.applier.capture(), op_count: self.op_count }
+    }
+
+    /// Returns a copy to save or hash in the background. See [`Applier::guarded`].
+    pub(crate) fn capture_guarded(&self) -> Self {
+        Self { applier: self.applier.capture().guarded(), op_count: self.op_count }
+    }
+
+    /// Occasionally checks whether the clones of this state share data.
+    fn sample_clones(&self) {
+        self.applier.clones().check_sampled(self.applier.machine());
     }
 }
 
@@ -426,11 +439,18 @@ impl TentativeLog {
             entry.is_retry = self.current.applier.duplicate_count() > duplicates_before;
             if self.current.op_count - last_checkpoint_count
                 >= checkpoint_spacing(end_count - self.current.op_count)
+                && (!self.current.applier.clones().is_isolated()
+                    || self.current.op_count - last_checkpoint_count >= DEEP_COPY_SPACING_MIN)
             {
+                self.current.sample_clones();
                 self.checkpoints.insert(*key, self.current.capture());
                 last_checkpoint_count = self.current.op_count;
                 took_checkpoint = true;
             }
+        }
+        // Shared data usually shows in the first commands, before there is any checkpoint.
+        if self.stats.applies < CHECKPOINT_SPACING_MIN {
+            self.current.sample_clones();
         }
         if took_checkpoint {
             self.thin_checkpoints();
@@ -498,7 +518,7 @@ impl TentativeLog {
         {
             if self.hashes.try_claim(count) {
                 self.advance_base(count)?;
-                self.state_to_hash = Some(self.base_state.capture());
+                self.state_to_hash = Some(self.base_state.capture_guarded());
             }
             scanned_count = count;
         }
@@ -529,6 +549,7 @@ impl TentativeLog {
         if self.undecodable.is_none()
             && self.base_state.op_count < count
             && self.current.op_count == count
+            && !self.current.applier.clones().is_isolated()
         {
             self.base_state = self.current.capture();
             while let Some((key, entry)) = self.entries.pop_first() {
@@ -605,6 +626,19 @@ impl TentativeLog {
         (self.base_state, self.base_prefix) = (base_state, final_prefix);
         self.replay(self.base_prefix.frontier)?;
         Ok(true)
+    }
+
+    /// Returns the number of operations in the base state.
+    pub(super) fn base_count(&self) -> u64 {
+        self.base_state.op_count
+    }
+
+    /// Replaces the base state with a recomputed one, and derives all other states from it again.
+    pub(super) fn replace_base(&mut self, state: ReplicaState) -> Result<(), TentativeLogError> {
+        self.checkpoints.clear();
+        self.current = state.capture();
+        self.base_state = state;
+        self.replay(self.base_prefix.frontier)
     }
 
     /// Returns the hashes of the final state, by operation count.

@@ -147,6 +147,9 @@ impl<R: Runtime> Eventual<R> {
                 self_describing_reply(id, &Box::pin(self.reporter.diagnose()).await)
             }
             EventualRequest::Schemas => rpc::reply(id, &Ok(self.context.schemas.encode_history())),
+            EventualRequest::StateHash { count } => {
+                rpc::reply(id, &self.divergence.state_hash(count))
+            }
             EventualRequest::SchemaSummary => {
                 rpc::reply(id, &Box::pin(self.divergence.schema_summary()).await)
             }

@@ -51,6 +51,10 @@ pub(super) enum EventualRequest<'a> {
     Schemas,
     /// Asks for the fields and variants that occur in the final state.
     SchemaSummary,
+    /// Asks for the hash of the state after `count` final operations.
+    StateHash {
+        count: u64,
+    },
     /// Asks for the chunk of backup download `id` that starts at byte `offset`.
     Backup {
         id: u128,
@@ -89,6 +93,7 @@ impl<'a> EventualRequest<'a> {
             Kind::Status => match rpc::decode_status_request(Mode::Eventual, body)? {
                 StatusRequest::Diagnose => Self::Diagnose,
                 StatusRequest::Schemas => Self::Schemas,
+                StatusRequest::StateHash { index } => Self::StateHash { count: index },
                 StatusRequest::SchemaSummary => Self::SchemaSummary,
                 _ => Self::Status,
             },

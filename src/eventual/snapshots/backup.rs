@@ -109,7 +109,8 @@ impl<R: Runtime> BackupService<R> {
 
     /// Writes the final state to a temporary snapshot file, and returns a reader for it.
     async fn create_backup(&self) -> Result<(Backup, SnapshotReader), Error> {
-        let state = self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture()))?;
+        let state =
+            self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture_guarded()))?;
         let snapshots =
             self.store.snapshots().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         let cluster = self.context.identity.cluster.clone();

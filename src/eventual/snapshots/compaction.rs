@@ -112,7 +112,7 @@ impl<R: Runtime> SnapshotService<R> {
                 return Ok(None);
             }
             let (state, final_prefix) = replica.final_state()?;
-            Ok(Some((state.capture(), final_prefix.clone())))
+            Ok(Some((state.capture_guarded(), final_prefix.clone())))
         })?;
         if let (Some((state, final_prefix)), Some(snapshots)) =
             (state_to_snapshot, self.store.snapshots())
@@ -120,10 +120,10 @@ impl<R: Runtime> SnapshotService<R> {
             *last_attempt_count = state.op_count;
             self.take_snapshot(snapshots, state, final_prefix).await?;
         }
-        if let Some(state_hash) =
+        if let Some((count, hash)) =
             self.store.with_replica(|replica| Ok(replica.tentative().hashes().newest()))?
         {
-            self.state_hashes.log_state_hash(state_hash);
+            self.state_hashes.log_state_hash(count, &hash);
         }
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         let may_be_overruled =

@@ -8,16 +8,23 @@
 //! The *final state* includes only the writes whose position in the order can no longer change. A
 //! hash is *outvoted* if more members report another hash after the same writes.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use crate::{
+    command::{divergence::outvoted_by, state_hash::StateHash},
     encoding::{
         codec,
         payload::observed_schema::{SchemaSummary, first_conflict},
     },
-    error::Error,
-    eventual::{context::EventualContext, replica::divergence_error, store::ReplicaStore},
+    error::{Error, StartError},
+    eventual::{context::EventualContext, store::ReplicaStore},
     runtime::Runtime,
+    storage::{Disk, divergence_marker::DivergenceMarker},
+    transfer::divergence::{Divergence, ensure_resolved, fetch_state_hash},
     transport::{
         Kind, Message, Peer,
         rpc::{self, StatusRequest},
@@ -31,14 +38,39 @@ const SCHEMA_TIMEOUT: Duration = Duration::from_secs(5);
 pub(in crate::eventual) struct DivergenceDetector<R: Runtime> {
     context: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
+    /// Weak, so that handles do not keep the data directory open after shutdown.
+    disk: Weak<dyn Disk>,
+    /// The divergence that stopped this node before its restart, if any.
+    marker: Option<DivergenceMarker>,
 }
 
 impl<R: Runtime> DivergenceDetector<R> {
     pub(in crate::eventual) fn new(
         context: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
+        disk: Weak<dyn Disk>,
+        marker: Option<DivergenceMarker>,
     ) -> Self {
-        Self { context, store }
+        Self { context, store, disk, marker }
+    }
+
+    /// Fails if this node had diverged before its restart, and its state still differs.
+    pub(in crate::eventual) async fn check_marker(&self) -> Result<(), StartError> {
+        let (Some(marker), Some(disk)) = (self.marker.clone(), self.disk.upgrade()) else {
+            return Ok(());
+        };
+        let store = self.store.clone();
+        let replay = move |count| {
+            let replica = store.replica();
+            let state = replica.replay_from(store.load_snapshot(&replica)?, count);
+            state.map_err(io::Error::other)?.map(|state| state.applier.hash()).transpose()
+        };
+        ensure_resolved::<R>(marker, replay, &*self.context.transport, disk).await
+    }
+
+    /// Returns the local hash after `count` final operations, if it is still retained.
+    pub(in crate::eventual) fn state_hash(&self, count: u64) -> Result<Option<StateHash>, Error> {
+        self.store.with_replica(|replica| Ok(replica.tentative().hashes().at(count)))
     }
 
     /// Stops this node if peers with the same application version and schema outvote its state
@@ -49,15 +81,21 @@ impl<R: Runtime> DivergenceDetector<R> {
         else {
             return Ok(());
         };
+        let Some(local) = self.state_hash(count)? else { return Ok(()) };
+        let peer_hashes = self.store.replica().peer_state_hashes(count);
         for node in &disagreeing {
-            match self.peer_runs_same_app(*node).await {
+            let is_comparable = match self.peer_runs_same_app(*node).await {
+                Some(true) if local.has_sets => self.peer_ignores_set_order(*node, count).await,
+                is_same_app => is_same_app,
+            };
+            match is_comparable {
                 Some(true) => {}
                 Some(false) => {
                     tracing::info!(
                         node,
                         count,
                         "state hash differs from that of a peer running a different application \
-                         version"
+                         version or sixbells build"
                     );
                     // The next check recounts the votes without this peer.
                     return self.store.with_replica(|replica| {
@@ -69,9 +107,30 @@ impl<R: Runtime> DivergenceDetector<R> {
                 None => return Ok(()),
             }
         }
-        let reason = divergence_error(disagreeing[0], count);
+        let Some(winner) = outvoted_by(local.value, &peer_hashes, false) else { return Ok(()) };
+        let mut peers = self.context.membership().members.nodes.clone();
+        peers.retain(|node, _| disagreeing.contains(node));
+        let divergence = Divergence {
+            index: count,
+            position: format!("{count} operations"),
+            local: &local,
+            winner: (winner, peer_hashes[&winner]),
+            peers,
+        };
+        let reason = divergence.record::<R>(&*self.context.transport, &self.disk).await;
         self.context.halt(reason.clone());
         Err(Error::Stopped(reason.text))
+    }
+
+    /// Returns whether a peer's build hashes sets as this one does, or `None` if the peer does not
+    /// respond.
+    async fn peer_ignores_set_order(&self, node: u64, count: u64) -> Option<bool> {
+        let addr = self.context.membership().members.nodes.get(&node)?.clone();
+        match fetch_state_hash(&*self.context.transport, node, &addr, count).await {
+            Ok(_) => Some(true),
+            Err(Error::Refused(_)) => Some(false),
+            Err(_) => None,
+        }
     }
 
     /// Returns whether a peer has our application version and state schema, or `None` if it does

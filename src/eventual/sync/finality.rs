@@ -44,6 +44,15 @@ impl<R: Runtime> Finalizer<R> {
         let next = || {
             self.store.with_replica(|replica| {
                 let next = replica.next_finality();
+                if next.is_some() {
+                    // A rollback to a shallow clone yields wrong responses, which must not become final.
+                    let current = &replica.tentative().current().applier;
+                    current.clones().check_if_small(current.machine());
+                    self.store.rebuild_if_needed(replica)?;
+                    if replica.needs_rebuild() {
+                        return Ok(None);
+                    }
+                }
                 Ok(next.map(|next| (replica.revocations_up_to(next.final_up_to), next)))
             })
         };

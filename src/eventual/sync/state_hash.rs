@@ -9,6 +9,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
+    command::state_hash::StateHash,
     eventual::{
         context::EventualContext,
         log::{FinalStateHash, OperationLogEntry},
@@ -36,16 +37,18 @@ impl<R: Runtime> StateHashLogger<R> {
     }
 
     /// Logs a state hash if it is newer than the last logged one.
-    pub(in crate::eventual) fn log_state_hash(&self, (count, hash): (u64, u64)) {
+    pub(in crate::eventual) fn log_state_hash(&self, count: u64, hash: &StateHash) {
         // Ignore the error: a stopped node must not write anyway.
         let _ = self.store.with_replica(|_replica| {
             if let Some(log) = self.store.log()
                 && self.is_newer_than_logged_hash(count)
             {
+                // Inverting the fingerprint hides the hash from builds that hash sets in order.
+                let fingerprint = self.context.schemas.fingerprints().state;
                 let state_hash = FinalStateHash {
                     op_count: count,
-                    hash,
-                    schema_fingerprint: self.context.schemas.fingerprints().state,
+                    hash: hash.value,
+                    schema_fingerprint: if hash.has_sets { !fingerprint } else { fingerprint },
                 };
                 log.save_metadata(OperationLogEntry::StateHash(state_hash), Box::new(drop));
             }
@@ -68,16 +71,16 @@ impl<R: Runtime> StateHashLogger<R> {
             if self.context.config.state_hash_entries > 0
                 && self.is_newer_than_logged_hash(replica.tentative().final_count())
             {
-                Ok(Some(replica.final_state()?.0.capture()))
+                Ok(Some(replica.final_state()?.0.capture_guarded()))
             } else {
                 Ok(None)
             }
         });
         let Ok(Some(ReplicaState { applier, op_count: count })) = state else { return };
         if let Ok(Ok(Ok(hash))) =
-            R::timeout(SHUTDOWN_HASH_TIMEOUT, R::blocking(move || applier.hash())).await
+            R::timeout(SHUTDOWN_HASH_TIMEOUT, R::blocking(move || StateHash::of(&applier))).await
         {
-            self.log_state_hash((count, hash));
+            self.log_state_hash(count, &hash);
         }
     }
 }

@@ -64,7 +64,8 @@ pub(crate) use self::{
     layers::take_dirty_bytes,
     serde_mode::{
         FrozenTables, detecting_tables, is_opening_checkpoint, nesting_limit, with_cached_hashes,
-        with_sampled_rows, with_tables_as_maps, without_loading_rows,
+        with_cloned_tables, with_empty_clones, with_fingerprints, with_sampled_rows,
+        with_tables_as_maps, without_loading_rows,
     },
     store::{CheckpointHeader, ScrubCursor, StoredCheckpoint, TableStore},
 };
@@ -256,7 +257,7 @@ where
     /// Hashes a row using the decoded key, so that a borrowed form of the key gives the same
     /// result.
     fn row_hash_and_size(key: &[u8], value: &V) -> (u64, u64) {
-        hash_and_size(&decode_key::<K>(key), value, ListOrder::Significant)
+        hash_and_size(&decode_key::<K>(key), value, ListOrder::IgnoredInSets)
     }
 
     fn row_hash(key: &[u8], value: &V) -> u64 {
@@ -521,7 +522,11 @@ impl<K, V> Clone for Table<K, V> {
         // memtable. This is how a checkpoint discovers the tables in the application's state.
         let frozen =
             serde_mode::access_mode(|mode| {
-                let SerdeMode::Freezing(frozen) = mode else { return None };
+                let frozen = match mode {
+                    SerdeMode::Freezing(frozen) => frozen,
+                    SerdeMode::Detaching => return Some(TableLayers::new()),
+                    _ => return None,
+                };
                 let mut layers = write_lock(&self.layers);
                 frozen.table_count += 1;
                 if frozen.store.is_none() {

@@ -40,6 +40,8 @@ enum TableRepr {
     Id(u64),
     /// The row count and the sum of the row hashes.
     Hash(ListOrder),
+    /// The row count and the change in the sum of the row hashes since the table was opened.
+    Fingerprint(MapDigest),
 }
 
 /// Infers the cluster's encoding from a serializer or deserializer. Of the two encodings, only
@@ -62,6 +64,14 @@ where
                 TableRepr::Id(writer.register_table(identity, &layers, encoding))
             }
             SerdeMode::Hashing(order, _) => TableRepr::Hash(*order),
+            SerdeMode::Fingerprinting => {
+                let layers = read_lock(&self.layers);
+                TableRepr::Fingerprint(MapDigest { sum: layers.hash.delta, count: layers.len })
+            }
+            SerdeMode::Copying(tables) => {
+                tables.push(read_lock(&self.layers).clone());
+                TableRepr::Id(tables.len() as u64 - 1)
+            }
             SerdeMode::Sampling(rows) => TableRepr::Map(*rows),
             SerdeMode::Exporting => TableRepr::CheckedMap,
             _ => TableRepr::Map(usize::MAX),
@@ -69,6 +79,7 @@ where
         match repr {
             TableRepr::Id(table_id) => serializer.serialize_u64(table_id),
             TableRepr::Hash(order) => self.map_digest(order).serialize(serializer),
+            TableRepr::Fingerprint(digest) => digest.serialize(serializer),
             TableRepr::Map(rows_max) => self.write_map(serializer, rows_max, |_| Ok(())),
             TableRepr::CheckedMap => self.write_map(serializer, usize::MAX, |entry| {
                 serde_mode::with_plain_mode(|| payload::check_row(entry, encoding))
@@ -171,6 +182,12 @@ where
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Hashing(order, true));
                 read?;
                 Ok(Self::from_layers(TableLayers::from_digest(MapDigest { sum, count: len })))
+            }
+            SerdeMode::Copying(tables) => {
+                let layers =
+                    usize::deserialize(deserializer).map(|index| tables.get(index).cloned());
+                serde_mode::access_mode(|mode| *mode = SerdeMode::Copying(tables));
+                layers?.map(Self::from_layers).ok_or_else(|| de::Error::custom("unknown table"))
             }
             SerdeMode::Importing(mut import) => {
                 let store = import.get_or_create_store().map_err(de::Error::custom)?;

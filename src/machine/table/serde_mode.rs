@@ -15,6 +15,7 @@ use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
 
 use super::{
     checkpointer::TableImport,
+    layers::TableLayers,
     store::{CheckpointWriter, TableStore},
 };
 use crate::encoding::payload::{NestingLimit, hasher::ListOrder};
@@ -40,6 +41,12 @@ pub(super) enum SerdeMode {
     /// A table is reduced to its hash. The `bool` becomes `true` once any table has been
     /// deserialized.
     Hashing(ListOrder, bool),
+    /// A table serializes as a value that changes with every write, without reading any row.
+    Fingerprinting,
+    /// Cloning a table yields an empty one.
+    Detaching,
+    /// A table serializes as an index into this list, and deserializes as a clone of that entry.
+    Copying(Vec<TableLayers>),
 }
 
 /// The tables found while cloning a state for a checkpoint.
@@ -125,7 +132,23 @@ pub(crate) fn nesting_limit() -> NestingLimit {
 
 /// Runs a state hash, in which tables contribute their incrementally maintained hashes.
 pub(crate) fn with_cached_hashes<T>(work: impl FnOnce() -> T) -> T {
-    with_mode(SerdeMode::Hashing(ListOrder::Significant, false), work).0
+    with_mode(SerdeMode::Hashing(ListOrder::IgnoredInSets, false), work).0
+}
+
+/// Runs a hash that never reads table rows. The result is comparable only between a state and its
+/// own clones.
+pub(crate) fn with_fingerprints<T>(work: impl FnOnce() -> T) -> T {
+    with_mode(SerdeMode::Fingerprinting, work).0
+}
+
+/// Runs a clone that leaves tables empty, so that keeping it does not pin their rows.
+pub(crate) fn with_empty_clones<T>(work: impl FnOnce() -> T) -> T {
+    with_mode(SerdeMode::Detaching, work).0
+}
+
+/// Runs a serialization round trip that clones tables instead of encoding their rows.
+pub(crate) fn with_cloned_tables<T>(work: impl FnOnce() -> T) -> T {
+    with_mode(SerdeMode::Copying(Vec::new()), work).0
 }
 
 /// Runs `work` with each table truncated to a sample of its rows.

@@ -11,7 +11,8 @@
 //!   compared.
 //! - If two members have different application versions or state schemas, a mismatch is logged and
 //!   stops neither.
-//! - A node that has diverged rejects all requests, including local reads.
+//! - A node that has diverged rejects all requests, including local reads. It stays stopped after a
+//!   restart; see [`divergence`](crate::transfer::divergence).
 //!
 //! # Terms
 //!
@@ -34,20 +35,19 @@ use super::fail_stop::Lifecycle;
 use crate::{
     command::{
         divergence::{outvoted_by, plurality_size},
-        state_hash::StateHashes,
+        state_hash::{StateHash, StateHashes},
     },
-    compat::legacy_messages::DIVERGED,
     encoding::{
         codec,
         payload::observed_schema::{SchemaSummary, first_conflict},
     },
     error::Error,
-    error_code::ErrorCode,
     runtime::Runtime,
     strong::{
         context::{NodeContext, cluster_view::Leader},
         probe::Prober,
     },
+    transfer::divergence::Divergence,
     transport::{
         Kind, Lane, Message, Peer, Transport,
         rpc::{self, StatusRequest},
@@ -91,22 +91,37 @@ impl<R: Runtime> ConsistencyChecker<R> {
     pub(in crate::strong) async fn consistency_check_loop(&self) {
         let (mut last_compared, mut expected_mismatches) = (None, ExpectedMismatches::default());
         while !self.ctx.is_closed() {
-            let Some((index, local_hash)) =
-                self.state_hashes.newest().filter(|new| last_compared != Some(*new))
+            let Some((index, local)) =
+                self.state_hashes.newest().filter(|(index, _)| last_compared != Some(*index))
             else {
                 self.state_hashes.changed().await;
                 continue;
             };
-            last_compared = Some((index, local_hash));
+            last_compared = Some(index);
+            let local_hash = local.value;
             let peer_hashes =
-                self.collect_peer_hashes(index, local_hash, &mut expected_mismatches).await;
+                self.collect_peer_hashes(index, &local, &mut expected_mismatches).await;
             if let Some(node) =
                 outvoted_by(local_hash, &peer_hashes, matches!(self.ctx.leader(), Leader::Local))
             {
-                return self.lifecycle.fail_stop(ErrorCode::Diverged.because(format!(
-                    "after entry {index}, this node's state differs from that of node {node}; \
-                     {DIVERGED}"
-                )));
+                let peers = self
+                    .ctx
+                    .membership()
+                    .nodes()
+                    .filter(|(node, _)| {
+                        peer_hashes.get(node).is_some_and(|hash| *hash != local_hash)
+                    })
+                    .map(|(node, member)| (*node, member.addr.clone()))
+                    .collect();
+                let divergence = Divergence {
+                    index,
+                    position: format!("entry {index}"),
+                    local: &local,
+                    winner: (node, peer_hashes[&node]),
+                    peers,
+                };
+                let reason = divergence.record::<R>(&*self.ctx.transport, &self.ctx.disk).await;
+                return self.lifecycle.fail_stop(reason);
             }
             if peer_hashes.values().any(|hash| *hash == local_hash) {
                 self.state_hashes.record_match(index);
@@ -122,9 +137,10 @@ impl<R: Runtime> ConsistencyChecker<R> {
     async fn collect_peer_hashes(
         &self,
         index: u64,
-        local_hash: u64,
+        local: &StateHash,
         expected_mismatches: &mut ExpectedMismatches,
     ) -> BTreeMap<u64, u64> {
+        let local_hash = local.value;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let (mut hashes, mut excluded) = (BTreeMap::new(), BTreeSet::new());
         loop {
@@ -139,7 +155,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 .collect();
             let probes = pending.iter().map(async |(node, addr)| {
                 let probe = self.prober.probe_node(*node, addr).await.ok()?;
-                let hash = *probe.state_hashes.get(&index)?;
+                let hash = local.counterpart(index, &probe.state_hashes)?;
                 // A build that reports no application version counts as version 0.
                 let process = (probe.app_version.unwrap_or(0), probe.incarnation);
                 let local_schema = self.ctx.schemas.fingerprints().state;

@@ -262,6 +262,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     fn new(checkpointer: Arc<Checkpointer>, state: ReplicatedState<R>) -> io::Result<Self> {
+        state.applier.start_clone_check();
         let version = AtomicU64::new(state.applier.version().map_or(0, ClusterVersion::to_bits));
         let (time, next_timer_ms) =
             (time_to_bits(state.applier.time()), time_to_bits(state.applier.next_timer_at()));
@@ -414,8 +415,14 @@ impl<R: Runtime> SharedState<R> {
         if !use_clone {
             return self.with_state(|state| f(state.applied, &state.applier));
         }
-        let (applied, applier_clone) =
-            self.with_state(|state| (state.applied, state.applier.capture_for_query()))?;
+        let cloned = self.with_state(|state| {
+            // A clone that shares data could expose a command that is only half applied.
+            let is_shared = state.applier.clones().is_shared();
+            (!is_shared).then(|| (state.applied, state.applier.capture_for_query()))
+        })?;
+        let Some((applied, applier_clone)) = cloned else {
+            return self.with_state(|state| f(state.applied, &state.applier));
+        };
         // Drop the clone inside the closure too: it may hold the last reference to a large file,
         // which is slow to delete.
         Ok(run_user_code(move || f(applied, &applier_clone)))
@@ -480,15 +487,32 @@ impl<R: Runtime> SharedState<R> {
 
     /// Clones the state, and records how long that took.
     pub(in crate::strong) fn capture(&self) -> io::Result<ReplicatedState<R>> {
+        self.capture_with(|applier| applier)
+    }
+
+    /// Like [`capture`](Self::capture), but runs `prepare` on the clone before commands resume.
+    fn capture_with(&self, prepare: fn(Applier) -> Applier) -> io::Result<ReplicatedState<R>> {
         let timed = |state: &ReplicatedState<R>| {
             let started = R::Instant::now();
             let captured = state.capture();
             let elapsed_us = (R::Instant::now() - started).as_micros();
             self.clone_duration_us
                 .store(u64::try_from(elapsed_us).unwrap_or(u64::MAX), Ordering::Relaxed);
-            captured
+            ReplicatedState { applier: prepare(captured.applier), ..captured }
         };
         self.catch_panic(|| self.with_state(timed).map_err(io::Error::other))
+    }
+
+    /// Runs a closure on the applier and its last applied index, unless the state is unusable or an
+    /// entry is being applied.
+    pub(in crate::strong) fn with_idle_applier(&self, f: impl FnOnce(&Applier, u64)) {
+        run_user_code(|| {
+            if let Ok(state) = self.state.try_read()
+                && self.fault.get().is_none()
+            {
+                f(&state.applier, state.applied.map_or(0, |last| last.index));
+            }
+        });
     }
 
     /// Records that a command has written to a table. The first call times a clone, to decide
@@ -513,7 +537,7 @@ impl<R: Runtime> SharedState<R> {
     /// Captures the state for a snapshot. Returns `None` while the state is ahead of openraft's
     /// applied index.
     pub(super) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
-        let captured = self.capture()?;
+        let captured = self.capture_with(Applier::guarded)?;
         Ok((self.skip_through_index.load(Ordering::Relaxed) == 0).then_some(captured))
     }
 
@@ -686,6 +710,16 @@ impl<R: Runtime> ReplicatedState<R> {
 
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.applied
+    }
+
+    /// Hashes the state for comparison between members. This is slow.
+    pub(in crate::strong) fn state_hash(&self) -> io::Result<u64> {
+        self.applier.hash()
+    }
+
+    /// See [`Applier::into_deep_copy`].
+    pub(in crate::strong) fn into_deep_copy(self) -> Option<Self> {
+        Some(Self { applier: self.applier.into_deep_copy()?, ..self })
     }
 
     /// Whether this idempotency key is in the key table.

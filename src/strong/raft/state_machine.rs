@@ -635,7 +635,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             self.simulate_apply_cost(id, batch.as_ref()).await;
             let applied = self.state.apply(id, entry.payload, |applier, timing| {
                 let state_to_hash =
-                    self.state_hashes.try_claim(id.index).then(|| applier.capture());
+                    self.state_hashes.try_claim(id.index).then(|| applier.capture().guarded());
                 (applier.take_duplicate_positions(), state_to_hash, take_dirty_bytes(), timing)
             })?;
             let (outcomes, (duplicates, state_to_hash, dirty_bytes, timing)) = match applied {

@@ -283,6 +283,7 @@ impl<R: Runtime> Strong<R> {
                 rpc::reply(id, &Ok(()))
             }
             PeerRpc::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
+            PeerRpc::StateHash { index } => rpc::reply(id, &Ok(self.state_hashes.at(index))),
             PeerRpc::SchemaSummary => rpc::reply(id, &self.consistency.state_schema().await),
             PeerRpc::ChangeBackfill { last_position: upto } => {
                 rpc::reply(id, &Ok(self.change_feed.handle_backfill(upto)))
@@ -319,7 +320,7 @@ impl<R: Runtime> Strong<R> {
             disk_id: self.ctx.identity.disk,
             initialized: self.bootstrap.is_initialized().await?,
             applied: self.ctx.state.with_summary(|state| state.applied())?,
-            state_hashes: self.state_hashes.recent(),
+            state_hashes: self.state_hashes.published(),
             cluster_id: self.ctx.cluster_meta.cluster_id(),
             peers: self.ctx.cluster_meta.peers.clone(),
             incarnation: self.ctx.cluster_meta.incarnation(),

@@ -91,6 +91,7 @@ pub(super) enum PeerRpc {
     Replaying { from: u64, entries_left: u64 },
     Schemas,
     SchemaSummary,
+    StateHash { index: u64 },
     ChangeBackfill { last_position: u64 },
     FetchEntries { cluster_id: u64, range: Range<u64> },
     FetchSnapshot { download_id: u128, offset: u64, must_cover: LogId },
@@ -169,6 +170,7 @@ impl StrongRequest {
                 Self::Peer(PeerRpc::Replaying { from: node, entries_left })
             }
             Wire::Schemas => Self::Peer(PeerRpc::Schemas),
+            Wire::StateHash { index } => Self::Peer(PeerRpc::StateHash { index }),
             Wire::SchemaSummary => Self::Peer(PeerRpc::SchemaSummary),
             Wire::ChangeBackfill { upto } => {
                 Self::Peer(PeerRpc::ChangeBackfill { last_position: upto })

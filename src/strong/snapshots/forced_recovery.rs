@@ -77,7 +77,11 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
 ) -> Result<Option<SnapshotFile>, StartError> {
     let Survivor { identity, cluster_meta, state, snapshots, log, transport } = survivor;
     let io_error = |e| StartError::io("recover without the lost members", e);
-    let captured = state.capture().map_err(io_error)?;
+    // If the recovery is skipped, the node runs on `state`, which a shallow clone would modify.
+    let captured = match state.capture().map_err(io_error)?.into_deep_copy() {
+        Some(copy) => copy,
+        None => state.capture().map_err(io_error)?,
+    };
     let log_reader = log.clone();
     let replayed = R::blocking(move || apply_remaining_log::<R>(captured, &*log_reader))
         .await
@@ -225,22 +229,45 @@ pub(crate) fn is_already_recovered(old_last: Option<LogId>, last: Option<LogId>)
 
 /// Applies the rest of the log, committed or not.
 fn apply_remaining_log<R: Runtime>(
-    mut state: ReplicatedState<R>,
+    state: ReplicatedState<R>,
     log: &dyn LogStore,
 ) -> std::io::Result<ReplicatedState<R>> {
     // Injected bug `SurvivorForgets`: discard the unapplied part of the log.
     if bug_injected(Bug::SurvivorForgets) {
         return Ok(state);
     }
+    apply_log(state, log, u64::MAX)
+}
+
+/// Recomputes the state hash at `index` on a copy of `state`. Returns `None` if the state is
+/// already past that index, or the log ends before it.
+pub(crate) fn replay_state_hash<R: Runtime>(
+    state: &SharedState<R>,
+    log: &dyn LogStore,
+    index: u64,
+) -> std::io::Result<Option<u64>> {
+    let Some(copy) = state.capture()?.into_deep_copy() else { return Ok(None) };
+    let replayed = apply_log(copy, log, index + 1)?;
+    let is_at_index = replayed.applied().is_some_and(|last| last.index == index);
+    is_at_index.then(|| replayed.state_hash()).transpose()
+}
+
+/// Applies the unapplied log entries before index `end`.
+fn apply_log<R: Runtime>(
+    mut state: ReplicatedState<R>,
+    log: &dyn LogStore,
+    end: u64,
+) -> std::io::Result<ReplicatedState<R>> {
     let next_index = |state: &ReplicatedState<R>| state.applied().map_or(0, |last| last.index + 1);
-    loop {
-        let entries = log.read(next_index(&state)..u64::MAX, LOG_READ_BYTES)?;
+    while next_index(&state) < end {
+        let entries = log.read(next_index(&state)..end, LOG_READ_BYTES)?;
         if entries.is_empty() {
-            return Ok(state);
+            break;
         }
         for record in entries {
             let id = record.id;
             state.apply(id, to_entry::<R>(record)?.payload, &Default::default())?;
         }
     }
+    Ok(state)
 }

@@ -72,6 +72,11 @@ impl TentativeLog {
         BackgroundReplay(mut replayed): BackgroundReplay,
         first: OrderKey,
     ) -> Option<OrderKey> {
+        // The replica may have been rebuilt since, because the replay started from a shallow clone.
+        if !std::sync::Arc::ptr_eq(replayed.current.applier.clones(), self.current.applier.clones())
+        {
+            return None;
+        }
         let end = *replayed.entries.last_key_value()?.0;
         // The base state may have advanced during the replay.
         let from = replayed.base_prefix.frontier.max(self.base_prefix.frontier);

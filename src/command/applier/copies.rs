@@ -1,0 +1,89 @@
+//! Keeps copies of an [`Applier`] intact even if the application's `Clone` is shallow.
+//!
+//! In strong mode, commands are applied only to the live state, so that state is always correct,
+//! and only its copies need protection. Eventual mode also rolls back to clones. Once they turn out
+//! to share data, none of them can be trusted, and the replica is rebuilt.
+//!
+//! See [`clone_check`](crate::machine::clone_check) for how sharing is detected.
+
+use std::{io, sync::Arc};
+
+use super::Applier;
+use crate::{
+    encoding::payload::Encoding,
+    machine::{
+        clone_check::{CloneCheck, CloneGuard, deep_copy},
+        erased::DynStateMachine,
+    },
+};
+
+impl Applier {
+    pub(crate) fn clones(&self) -> &Arc<CloneCheck> {
+        &self.clones
+    }
+
+    pub(crate) fn machine(&self) -> &dyn DynStateMachine {
+        &*self.machine
+    }
+
+    pub(crate) fn is_eventual(&self) -> bool {
+        self.initial_app_version.is_some()
+    }
+
+    /// Returns the encoding for deep copies. Unlike a snapshot, a copy may precede the agreement on
+    /// the cluster's encoding.
+    pub(crate) fn copy_encoding(&self) -> Encoding {
+        self.version().map_or(self.machine.default_encoding(), |version| version.encoding)
+    }
+
+    /// Takes the first canary of a new state, before any command is applied. Eventual mode needs
+    /// one even for a large state, because it keeps clones from the start.
+    pub(crate) fn start_clone_check(&self) {
+        if self.is_eventual() {
+            self.clones.check(self.machine());
+        } else {
+            self.clones.check_if_small(self.machine());
+        }
+    }
+
+    /// Carries over what was learned about the clones of another state. This state must have none.
+    pub(crate) fn inherit_clone_check(&mut self, other: &CloneCheck) {
+        self.clones = other.successor();
+    }
+
+    /// Copies the state machine for [`capture`](Self::capture).
+    pub(super) fn copy_for_capture(&self) -> (Box<dyn DynStateMachine>, Option<CloneGuard>) {
+        if !(self.clones.is_isolated() && self.is_eventual()) {
+            return (self.machine.capture(), None);
+        }
+        match deep_copy(self.machine(), self.copy_encoding()) {
+            Some(copy) => (copy, None),
+            None => (self.machine.capture(), Some(CloneGuard::Shared)),
+        }
+    }
+
+    /// Prepares a captured state to be saved or hashed in the background. That work then fails
+    /// rather than include later commands. Call this before releasing the lock on the original.
+    pub(crate) fn guarded(mut self) -> Self {
+        if self.is_eventual() && self.clones.is_isolated() {
+            return self;
+        }
+        let encoding = self.copy_encoding();
+        self.guard = self.clones.protect(&mut self.machine, encoding);
+        if self.is_eventual() && self.clones.is_tainted() {
+            self.guard = Some(CloneGuard::Shared);
+        }
+        self
+    }
+
+    /// Makes a captured state independent of its original, so that commands can be applied to it.
+    pub(crate) fn into_deep_copy(self) -> Option<Self> {
+        let machine = deep_copy(self.machine(), self.copy_encoding())?;
+        Some(Self { machine, clones: self.clones.successor(), guard: None, ..self })
+    }
+
+    /// Fails if this is a guarded copy that may have changed since it was captured.
+    pub(crate) fn verify_copy(&self) -> io::Result<()> {
+        self.guard.as_ref().map_or(Ok(()), |guard| self.clones.verify(self.machine(), guard))
+    }
+}

@@ -1,0 +1,125 @@
+//! Periodically checks the application's state for two mistakes, and warns about them.
+//!
+//! - Its clones share mutable data. See [`clone_check`](crate::machine::clone_check).
+//! - It has a sequence with an arbitrary order, so the members' state hashes will differ.
+//!
+//! A small state is checked in place, and a large one in the background. The checks take about one
+//! percent of the time at most, and an unchanged state is not checked again.
+
+use std::{sync::Arc, time::Duration};
+
+use super::applier::Applier;
+use crate::{
+    encoding::payload::field_hashes::in_field,
+    machine::clone_check::{clone_for_canary, find_unstable_order},
+    runtime::{self, Instant, Runtime, sync::Mutex},
+    why::warnings::{WarningKind, Warnings},
+};
+
+/// The pause after a check, as a multiple of the time that the check took.
+const PAUSE_FACTOR: u32 = 100;
+
+/// Schedules the checks of one node's state.
+pub(crate) struct StateMonitor<R: Runtime> {
+    schedule: Arc<Mutex<CheckSchedule<R>>>,
+    /// The caller's progress counter at the last check.
+    checked_progress: Option<u64>,
+}
+
+struct CheckSchedule<R: Runtime> {
+    /// When the next check may start, or `None` while one is running.
+    next_at: Option<R::Instant>,
+    /// A state that is expensive to clone gets no canary until it has grown to this size.
+    resume_at_bytes: u64,
+}
+
+impl<R: Runtime> StateMonitor<R> {
+    pub(crate) fn new() -> Self {
+        let schedule = CheckSchedule { next_at: Some(R::Instant::now()), resume_at_bytes: 0 };
+        Self { schedule: Arc::new(Mutex::new(schedule)), checked_progress: None }
+    }
+
+    /// Runs or starts a check if one is due, and raises the warnings. `progress` must change
+    /// whenever a command is applied. Commands must wait during the call.
+    pub(crate) fn poll(&mut self, live: &Applier, progress: u64, warnings: &Warnings<R>) {
+        if self.checked_progress != Some(progress) && self.is_due(live) {
+            self.checked_progress = Some(progress);
+            self.check(live, warnings);
+        }
+        if let Some(problem) = live.clones().describe() {
+            let text = format!(
+                "{problem}. To protect its data, the node now pauses commands while it copies the \
+                 state. Replace any `Arc<RwLock<T>>`, `Arc<Mutex<T>>` or shared atomic in the state \
+                 with the plain value; see docs/runbook.md#shared-state"
+            );
+            warnings.raise(WarningKind::SharedState, text);
+        }
+    }
+
+    fn is_due(&self, live: &Applier) -> bool {
+        let clones = live.clones();
+        let schedule = self.schedule.lock();
+        let Some(next_at) = schedule.next_at else { return false };
+        !clones.is_shared()
+            && (clones.is_small() || clones.state_bytes() >= schedule.resume_at_bytes)
+            && (R::Instant::now() >= next_at || clones.canary().is_none())
+    }
+
+    fn check(&self, live: &Applier, warnings: &Warnings<R>) {
+        let started = R::Instant::now();
+        live.clones().check_if_small(live.machine());
+        if !live.clones().is_small() {
+            return self.spawn_check(live);
+        }
+        if let Some(field) = find_unstable_order(live.machine(), live.copy_encoding()) {
+            let text = format!(
+                "the state has a sequence with an arbitrary order{}. Members will stop when they \
+                 compare their states. Use a `BTreeSet` or the standard `HashSet`, or sort the \
+                 elements when serializing them; see docs/runbook.md#state-differs",
+                in_field(&field)
+            );
+            warnings.raise(WarningKind::UnstableOrder, text);
+        }
+        self.schedule.lock().next_at = Some(started + (R::Instant::now() - started) * PAUSE_FACTOR);
+    }
+
+    /// Clones a large state, and makes the clone the canary in the background.
+    fn spawn_check(&self, live: &Applier) {
+        let started = R::Instant::now();
+        let Some(clone) = clone_for_canary(live.machine()) else { return };
+        let clone_time = R::Instant::now() - started;
+        let clones = live.clones().clone();
+        let needs_canary = live.is_eventual();
+        let schedule = self.schedule.clone();
+        schedule.lock().next_at = None;
+        runtime::spawn::<R>(async move {
+            let check = clones.clone();
+            drop(R::aside(move || check.replace_canary(clone)).await);
+            let check_time = R::Instant::now() - started;
+            if !needs_canary && is_full_copy(clone_time, check_time) {
+                schedule.lock().resume_at_bytes = clones.state_bytes().saturating_mul(2);
+                drop(R::aside(move || clones.release_canary()).await);
+            }
+            schedule.lock().next_at = Some(started + check_time * PAUSE_FACTOR);
+        });
+    }
+}
+
+/// Whether cloning copies much of a large state, as with a `BTreeMap`. A canary would then double
+/// the memory use, whereas hashing each clone at once only lengthens a pause that exists anyway.
+fn is_full_copy(clone_time: Duration, check_time: Duration) -> bool {
+    clone_time > Duration::from_millis(1) && clone_time * 20 > check_time
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_clone_counts_as_a_full_copy() {
+        let ms = Duration::from_millis;
+        assert!(is_full_copy(ms(50), ms(150)));
+        assert!(!is_full_copy(ms(1), ms(2)), "the state is small");
+        assert!(!is_full_copy(ms(5), ms(2_000)), "the clone shares most of the state");
+    }
+}

@@ -1,0 +1,54 @@
+//! Recomputes a replica's state from its snapshot and the operations that followed it.
+//!
+//! This is the remedy for a state whose clones share mutable data: every rollback checkpoint may
+//! then contain later commands. The snapshot is intact, because it was verified when it was saved,
+//! and `arrivals` retains all operations that the snapshot does not include.
+
+use super::{
+    Replica, ReplicaError,
+    digest::contains_op,
+    tentative_log::{FinalPrefix, ReplicaState},
+};
+use crate::command::proposal::Proposal;
+
+impl Replica {
+    /// Whether the states in memory are clones that turned out to share data.
+    pub(crate) fn needs_rebuild(&self) -> bool {
+        self.tentative.current().applier.clones().is_tainted()
+    }
+
+    /// Advances a snapshot's state to exactly `count` operations, which must be final. Returns
+    /// `None` if the snapshot is past that point, or if the log does not continue from it.
+    pub(crate) fn replay_from(
+        &self,
+        (mut state, prefix): (ReplicaState, FinalPrefix),
+        count: u64,
+    ) -> Result<Option<ReplicaState>, ReplicaError> {
+        let mut operations: Vec<_> = self
+            .arrivals
+            .iter()
+            .filter(|op| !contains_op(&prefix.covered, op.author, op.sequence))
+            .filter(|op| self.tentative.is_final(op.timestamp, op.author))
+            .collect();
+        if state.op_count + operations.len() as u64 != self.tentative.final_count() {
+            return Ok(None);
+        }
+        operations.sort_unstable_by_key(|op| (op.timestamp, op.author));
+        for (op, _) in operations.into_iter().zip(state.op_count..count) {
+            state.apply((op.timestamp, op.author), &Proposal::from_bytes(op.payload.clone())?)?;
+        }
+        Ok((state.op_count == count).then_some(state))
+    }
+
+    /// Replaces all states in memory with ones that derive from `snapshot`. Does nothing if the
+    /// snapshot is from a peer and has yet to be installed, which replaces them too.
+    pub(crate) fn rebuild(
+        &mut self,
+        snapshot: (ReplicaState, FinalPrefix),
+    ) -> Result<(), ReplicaError> {
+        if let Some(base_state) = self.replay_from(snapshot, self.tentative.base_count())? {
+            self.tentative.replace_base(base_state)?;
+        }
+        Ok(())
+    }
+}

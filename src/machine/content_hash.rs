@@ -1,0 +1,36 @@
+//! Lets the test kit compare values by the rules that nodes use for their states.
+
+use serde::Serialize;
+
+use crate::encoding::payload::{
+    field_hashes::{FieldHashes, in_field},
+    hasher::{ListOrder, state_fields},
+};
+
+/// A hash of a value's serialized content that ignores the order of maps and hash sets. Not part
+/// of the public API.
+#[derive(Debug)]
+pub struct ContentHash(FieldHashes);
+
+impl ContentHash {
+    /// Hashes a value. All values that fail to serialize have the same hash.
+    pub fn of<T: Serialize>(value: &T) -> Self {
+        Self(state_fields(value, ListOrder::IgnoredInSets, Some(u64::MAX)).unwrap_or_default())
+    }
+
+    /// Returns the hash of the whole value.
+    pub fn value(&self) -> u64 {
+        self.0.hash
+    }
+
+    /// Returns the approximate size of the hashed value.
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes
+    }
+
+    /// If the values differ, returns a phrase that names the field, to append to a sentence. The
+    /// phrase is empty if the difference is outside any named field.
+    pub fn difference(&self, other: &Self) -> Option<String> {
+        self.0.difference(&other.0).map(|path| in_field(&path))
+    }
+}

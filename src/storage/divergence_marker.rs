@@ -1,0 +1,40 @@
+//! The "diverged" file, which keeps a node stopped after its state has diverged.
+//!
+//! Without the file, a restarted node would serve the wrong state until the next comparison.
+
+use std::{collections::BTreeMap, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Disk, atomic_file};
+use crate::error::StartError;
+
+const FILE: &str = "diverged";
+
+/// Records the comparison of state hashes that stopped this node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct DivergenceMarker {
+    /// The log index, or in eventual mode the number of final operations.
+    pub(crate) index: u64,
+    /// The hash that outvoted this node's.
+    pub(crate) expected_hash: u64,
+    /// The addresses of the members that disagreed with this node, by node ID.
+    pub(crate) peers: BTreeMap<u64, String>,
+    /// The error with which the node stopped.
+    pub(crate) reason: String,
+}
+
+impl DivergenceMarker {
+    pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Self>, StartError> {
+        atomic_file::read(disk, FILE)
+    }
+
+    pub(crate) fn write(&self, disk: &dyn Disk) -> io::Result<()> {
+        atomic_file::write(disk, FILE, self)
+    }
+
+    pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
+        disk.remove(FILE)?;
+        disk.sync_names()
+    }
+}
