@@ -31,6 +31,8 @@ const INCARNATIONS_MAX: usize = 4;
 pub(in crate::eventual) struct PeerReplica {
     /// The incarnation in the latest digest, or the default value before the first digest.
     pub(in crate::eventual) author: ReplicaId,
+    /// The value of `author` before it last changed, if it has changed since the last response.
+    previous_author: Option<ReplicaId>,
     /// Earlier incarnations, and other processes that use this node ID. Their requests are
     /// rejected.
     replaced_authors: BTreeSet<ReplicaId>,
@@ -96,6 +98,11 @@ impl PeerReplica {
 
     /// Records that `author` responded at the member's address.
     pub(in crate::eventual) fn confirm_author(&mut self, author: ReplicaId) {
+        // A request from the real member may have arrived between a clone's request and this
+        // response, so checking only the latest digest would miss the clone.
+        if let Some(previous) = self.previous_author.take().filter(|previous| *previous != author) {
+            self.replaced_authors.insert(previous);
+        }
         if self.author != author {
             self.replaced_authors.insert(self.author);
             self.replaced_authors.remove(&author);
@@ -118,6 +125,7 @@ impl PeerReplica {
         if self.author != digest.last_local_op.0 {
             // The peer restarted, possibly on an empty disk. Any operations that it had not fsynced
             // are lost, so stop waiting for them.
+            self.previous_author = Some(self.author);
             self.author = digest.last_local_op.0;
             self.version_vector.clear();
             self.send_cursor = 0;
@@ -185,5 +193,60 @@ impl ClosedTimestampSample {
     pub(in crate::eventual) fn progressed_since(self, before: Self) -> bool {
         self.closed != before.closed
             || self.activated_digests != before.activated_digests && !self.is_blocking
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: ReplicaId = ReplicaId { node: 3, incarnation: 1 };
+    const SECOND: ReplicaId = ReplicaId { node: 3, incarnation: 2 };
+
+    fn receive_request(peer: &mut PeerReplica, author: ReplicaId) {
+        peer.on_digest(SyncDigest {
+            node_id: author.node,
+            members: BTreeSet::new(),
+            wall_ms: 0,
+            version_vector: VersionVector::new(),
+            closed_timestamp: HlcTimestamp(0),
+            last_local_op: (author, 0),
+            state_hash: None,
+        });
+    }
+
+    fn receive_response(peer: &mut PeerReplica, author: ReplicaId) {
+        peer.confirm_author(author);
+        receive_request(peer, author);
+    }
+
+    /// All nodes use the same heartbeat interval, so one order of messages can repeat forever.
+    #[test]
+    fn clone_is_detected_in_any_order_of_requests() {
+        let (original, clone) = (FIRST, SECOND);
+        for clone_position in 0..3 {
+            let mut peer = PeerReplica::default();
+            receive_response(&mut peer, original);
+            for position in 0..3 {
+                let sender = if position == clone_position { clone } else { original };
+                receive_request(&mut peer, sender);
+            }
+            receive_response(&mut peer, original);
+            assert!(peer.is_replaced(clone), "position {clone_position}");
+            assert!(!peer.is_replaced(original), "position {clone_position}");
+        }
+    }
+
+    #[test]
+    fn restarted_peer_is_accepted_despite_delayed_messages_from_previous_run() {
+        let mut peer = PeerReplica::default();
+        receive_request(&mut peer, SECOND);
+        receive_request(&mut peer, FIRST);
+        receive_response(&mut peer, FIRST);
+        for _ in 0..2 {
+            receive_response(&mut peer, SECOND);
+            assert!(peer.is_replaced(FIRST));
+            assert!(!peer.is_replaced(SECOND));
+        }
     }
 }
