@@ -127,8 +127,16 @@ async fn pay<P: VersionedCommand>(node: &Node<Till<P>>, key: &str, command: P) -
     with_retries(async || node.handle().write_once(key, command.clone()).await).await
 }
 
+/// Transfers leadership to `node`. The leader rejects the transfer until it can reach `node` and
+/// `node` has caught up, which takes a while after a restart.
 async fn make_leader<S: StateMachine>(node: &Node<S>) {
-    with_retries(async || node.transfer_leadership(node.status().id).await).await;
+    with_retries(async || match node.transfer_leadership(node.status().id).await {
+        Err(error) if error.refusal() == Some(Refusal::NotNow) => {
+            Err(Error::Unavailable(error.to_string()))
+        }
+        result => result,
+    })
+    .await;
 }
 
 fn assert_not_upgraded(error: Result<u64, Error>, expected: &str) {
