@@ -85,7 +85,8 @@ fn search_for_bug(bug: &'static BugSpec, jobs: usize, quick: bool) -> BugSearch 
         .failed
         .and_then(|(case, outcome)| Some((case, outcome.violation?, outcome.traces.simulated)));
     let last = caught.as_ref().map_or(bug.budget, |(case, ..)| case.plan.seed + 1);
-    let control_run = |seed: u64| campaign.case(seed).without_bug().run(None).violation;
+    let control_run =
+        |seed: u64| campaign.extended_case(seed, &[]).without_bug().run(None).violation;
     let first = if quick { last - 1 } else { 0 };
     let results = seeds::each(first..last, jobs, control_run, |_, violation| violation.is_some());
     let false_alarm = results.into_iter().find_map(|(seed, violation)| Some((seed, violation?)));

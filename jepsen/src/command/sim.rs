@@ -17,8 +17,8 @@ use crate::{
     report::Exit,
     sim::{
         Kind, bug,
-        campaign::{Campaign, Case, Sweep, seeds},
-        plan::PlanConstraints,
+        campaign::{Campaign, Case, Sweep, THOROUGH_SEEDS_MIN, extended_case::ExtendedCase, seeds},
+        plan::{PlanConstraints, slow::SlowKind},
         run::RunResult,
     },
     store::RunFolder,
@@ -55,8 +55,8 @@ pub(crate) struct SimArgs {
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: Vec<u64>,
     /// Comma-separated faults to inject. Default: a random subset for each seed.
-    #[arg(long, value_delimiter = ',')]
-    nemesis: Vec<Kind>,
+    #[arg(long, value_delimiter = ',', value_parser = parse_fault)]
+    nemesis: Vec<AnyKind>,
     /// How long to inject faults, in simulated seconds.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=600))]
     time_limit: u64,
@@ -84,22 +84,59 @@ pub(crate) struct SimArgs {
     store: PathBuf,
 }
 
+/// A fault that `--nemesis` can select.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AnyKind {
+    Basic(Kind),
+    Slow(SlowKind),
+}
+
+impl AnyKind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Basic(kind) => kind.name(),
+            Self::Slow(kind) => kind.name(),
+        }
+    }
+}
+
+fn parse_fault(name: &str) -> Result<AnyKind, String> {
+    if let Some(kind) = SlowKind::ALL.into_iter().find(|kind| kind.name() == name) {
+        return Ok(AnyKind::Slow(kind));
+    }
+    // The error ends with the list of the other names.
+    let slow_names = SlowKind::ALL.map(SlowKind::name).join(", ");
+    name.parse().map(AnyKind::Basic).map_err(|error| format!("{error}, {slow_names}"))
+}
+
+impl SimArgs {
+    fn slow_kinds(&self) -> Vec<SlowKind> {
+        let mut kinds = SlowKind::supported(self.mode).to_vec();
+        kinds
+            .retain(|kind| self.nemesis.is_empty() || self.nemesis.contains(&AnyKind::Slow(*kind)));
+        kinds
+    }
+}
+
 /// Runs the command.
 pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
     let campaign = build_campaign(args)?;
     if let Some(path) = &args.case {
         let bytes = fs::read(path).with_context(|| path.display().to_string());
-        let case = bytes.and_then(|bytes| Ok(serde_json::from_slice::<Case>(&bytes)?));
+        let case = bytes.and_then(|bytes| Ok(ExtendedCase::from_json(&bytes)?));
         let case = case.map_err(|e| BadArguments(format!("{}: {e:#}", path.display())))?;
-        lookup_bug(case.planted.as_deref())?;
-        case.plan.check().map_err(|e| BadArguments(format!("{}: {e}", path.display())))?;
-        if case.plan.kinds().any(|kind| kind == Kind::RareBranches) {
+        lookup_bug(case.base.planted.as_deref())?;
+        case.base.plan.check().map_err(|e| BadArguments(format!("{}: {e}", path.display())))?;
+        if case.base.plan.kinds().any(|kind| kind == Kind::RareBranches) {
             super::require_plant_feature("a case with the rare-branches fault")?;
+        }
+        if case.slow.slows_apply() {
+            super::require_plant_feature("a case with a slow `apply`")?;
         }
         return run_case(args, &case);
     }
     match args.seeds {
-        None => run_case(args, &campaign.case(args.seed)),
+        None => run_case(args, &campaign.extended_case(args.seed, &args.slow_kinds())),
         Some(0) => Err(BadArguments("--seeds must be at least 1".to_owned()).into()),
         Some(count) => run_seeds(args, &campaign, count),
     }
@@ -121,15 +158,25 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     if !args.nodes.is_empty() {
         constraints.nodes.clone_from(&args.nodes);
     }
-    if args.nemesis.contains(&Kind::RareBranches) {
+    if args.nemesis.contains(&AnyKind::Basic(Kind::RareBranches)) {
         super::require_plant_feature("the rare-branches fault")?;
     }
+    if args.nemesis.contains(&AnyKind::Slow(SlowKind::Apply)) {
+        super::require_plant_feature("the slow-apply fault")?;
+    }
     if !args.nemesis.is_empty() {
-        if let Some(kind) = args.nemesis.iter().find(|kind| !constraints.faults.contains(kind)) {
-            let reason = format!("{} mode does not support the {kind} fault", args.mode);
-            return Err(BadArguments(reason).into());
+        let supported = std::mem::take(&mut constraints.faults);
+        for fault in &args.nemesis {
+            match fault {
+                AnyKind::Basic(kind) if supported.contains(kind) => constraints.faults.push(*kind),
+                AnyKind::Slow(kind) if SlowKind::supported(args.mode).contains(kind) => {}
+                _ => {
+                    let reason =
+                        format!("{} mode does not support the {} fault", args.mode, fault.name());
+                    return Err(BadArguments(reason).into());
+                }
+            }
         }
-        constraints.faults.clone_from(&args.nemesis);
         constraints.insist = true;
     }
     let planted = lookup_bug(args.plant.as_deref())?;
@@ -137,7 +184,7 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
 }
 
 /// Runs one case, and prints its trace hash.
-fn run_case(args: &SimArgs, case: &Case) -> anyhow::Result<Exit> {
+fn run_case(args: &SimArgs, case: &ExtendedCase) -> anyhow::Result<Exit> {
     let log = args.trace.as_deref().map(trace_writer).transpose()?;
     let outcome = case.run(log);
     let mut out = io::stdout().lock();
@@ -153,12 +200,12 @@ fn run_case(args: &SimArgs, case: &Case) -> anyhow::Result<Exit> {
         traces.hash
     )?;
     drop(out);
-    let seed = case.plan.seed;
+    let seed = case.base.plan.seed;
     match &outcome.violation {
         Some(_) if args.case.is_some() => report_failure(case, &outcome, None),
         Some(_) => report_failure(case, &outcome, Some(args)),
         None => {
-            println!("seed {seed}, {}: {}", case.workload, styled_verdict("valid"));
+            println!("seed {seed}, {}: {}", case.base.workload, styled_verdict("valid"));
             Ok(Exit::Valid)
         }
     }
@@ -195,10 +242,10 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
     let end = args.seed.checked_add(count);
     let end = end.ok_or_else(|| BadArguments("--seed is too large".to_owned()))?;
-    let sweep = match args.fresh || campaign.planted.is_some() {
-        true => campaign.sweep(args.seed..end, jobs, progress),
-        false => campaign.explore(args.seed..end, jobs, progress),
-    };
+    let slow_kinds = args.slow_kinds();
+    let mutate_after =
+        if args.fresh || campaign.planted.is_some() { u64::MAX } else { THOROUGH_SEEDS_MIN };
+    let sweep = campaign.run_batches(args.seed..end, mutate_after, &slow_kinds, jobs, &progress);
     if is_terminal {
         eprintln!();
     }
@@ -212,21 +259,27 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
         seeds_per_minute(sweep.seeds, elapsed)
     );
     if let Some((case, outcome)) = &sweep.failed {
-        return report_failure(case, outcome, Some(args));
+        let case = campaign.extended_case(case.plan.seed, &slow_kinds);
+        return report_failure(&case, outcome, Some(args));
     }
-    report_coverage(campaign, &sweep)
+    report_coverage(campaign, &slow_kinds, &sweep)
 }
 
 fn seeds_per_minute(seeds: u64, elapsed: Duration) -> f64 {
     60.0 * seeds as f64 / elapsed.as_secs_f64().max(0.001)
 }
 
-fn report_coverage(campaign: &Campaign, sweep: &Sweep) -> anyhow::Result<Exit> {
+fn report_coverage(
+    campaign: &Campaign,
+    slow_kinds: &[SlowKind],
+    sweep: &Sweep,
+) -> anyhow::Result<Exit> {
     if let Some(planted) = campaign.planted {
         println!("{} was not caught in {} seeds", planted.name, sweep.seeds);
         return Ok(Exit::Valid);
     }
-    let gaps = sweep.gaps(&campaign.frame.faults);
+    let mut gaps = sweep.gaps(&campaign.frame.faults);
+    gaps.extend(sweep.slowdown_gaps(slow_kinds, &campaign.frame));
     for gap in &gaps {
         println!("coverage gap: {gap}");
     }
@@ -246,23 +299,23 @@ fn styled_verdict(verdict: &str) -> String {
 /// Prints the violation. If `store` is set, also shrinks and saves the case, and prints how to
 /// replay it.
 fn report_failure(
-    case: &Case,
+    case: &ExtendedCase,
     outcome: &RunResult,
     store: Option<&SimArgs>,
 ) -> anyhow::Result<Exit> {
     let Some(violation) = &outcome.violation else { return Ok(Exit::Valid) };
-    let seed = case.plan.seed;
+    let seed = case.base.plan.seed;
     let Some(args) = store else {
         println!("{violation}");
         println!(
             "seed {seed}, {}: {}, {}",
-            case.workload,
+            case.base.workload,
             styled_verdict("invalid"),
             violation.oracle
         );
         return Ok(Exit::Invalid);
     };
-    let replay = replay_command(case, args);
+    let replay = replay_command(&case.base, args);
     eprintln!("seed {seed} failed; shrinking the test case");
     let shrunk = case.shrink(violation.oracle, SHRINK_ATTEMPTS);
     let outcome = shrunk.run(None);
@@ -271,14 +324,17 @@ fn report_failure(
     fs::write(&path, serde_json::to_vec_pretty(&shrunk)?)?;
     folder.write_history(&outcome.history)?;
     println!("{}", outcome.violation.as_ref().unwrap_or(violation));
-    let plan = &shrunk.plan;
+    let plan = &shrunk.base.plan;
     println!(
         "minimized case: {} nodes, {} clients with at most {} operations, {} faults",
         plan.nodes,
         plan.clients,
         plan.operations,
-        plan.steps.len()
+        plan.steps.len() + shrunk.slow.slow_steps.len()
     );
+    if let Some(scenario) = shrunk.slow.slow_member {
+        println!("  first: {scenario}");
+    }
     for step in &plan.steps {
         println!(
             "  {:>7.3} s, for {:.3} s: {:?}",
@@ -287,10 +343,24 @@ fn report_failure(
             step.fault
         );
     }
+    for step in &shrunk.slow.slow_steps {
+        println!(
+            "  {:>7.3} s, for {:.3} s: {:?} on {:?}",
+            step.at.as_secs_f64(),
+            step.lasting.as_secs_f64(),
+            step.slowdown,
+            step.target
+        );
+    }
     plan.calm.iter().for_each(|fault| println!("  then: {fault:?}"));
     println!("replay: cargo jepsen sim --case {}", path.display());
     println!("replay: {replay}");
-    println!("seed {seed}, {}: {}, {}", case.workload, styled_verdict("invalid"), violation.oracle);
+    println!(
+        "seed {seed}, {}: {}, {}",
+        case.base.workload,
+        styled_verdict("invalid"),
+        violation.oracle
+    );
     Ok(Exit::Invalid)
 }
 
@@ -309,7 +379,7 @@ fn replay_command(case: &Case, args: &SimArgs) -> String {
         command += &format!(" --nodes {}", joined(nodes));
     }
     if !args.nemesis.is_empty() {
-        let faults = args.nemesis.iter().map(ToString::to_string).collect();
+        let faults = args.nemesis.iter().map(|kind| kind.name().to_owned()).collect();
         command += &format!(" --nemesis {}", joined(faults));
     }
     command + &format!(" --time-limit {}", args.time_limit)

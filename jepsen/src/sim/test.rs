@@ -296,7 +296,7 @@ impl<S: StateMachine> Test<S> {
         summary: &Mutex<Summary>,
         trace: Option<Box<dyn FnMut(String)>>,
     ) -> RunResult {
-        run_inspected(self.old_version, plan, &self.suite, None, trace, &|run, timeline| {
+        run_inspected(self.old_version, None, plan, &self.suite, None, trace, &|run, timeline| {
             let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
             summary.add_run(run);
             summary.add_conditions(&self.sometimes, run, timeline);

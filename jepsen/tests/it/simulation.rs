@@ -10,11 +10,11 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{At, StateMachine, Time};
+use sixbells::{At, Mode, StateMachine, Time};
 use sixbells_jepsen::rand::RngExt;
 use sixbells_jepsen::sim::bug::catalogue;
-use sixbells_jepsen::sim::campaign::{Campaign, Case};
-use sixbells_jepsen::sim::plan::PlanConstraints;
+use sixbells_jepsen::sim::campaign::{Campaign, Case, extended_case::ExtendedCase};
+use sixbells_jepsen::sim::plan::{PlanConstraints, slow::SlowKind};
 use sixbells_jepsen::sim::{Kind, Op, Test};
 
 /// A campaign of short runs. In debug builds, openraft validates its state at every step, so even
@@ -25,7 +25,7 @@ fn campaign() -> Campaign {
 }
 
 fn trace_hash(seed: u64) -> u64 {
-    let outcome = campaign().case(seed).run(None);
+    let outcome = campaign().extended_case(seed, SlowKind::supported(Mode::Strong)).run(None);
     let violation = outcome.violation.map(|violation| violation.to_string());
     assert_eq!(violation, None, "seed {seed}");
     outcome.traces.hash
@@ -84,6 +84,7 @@ fn bad_arguments_exit_with_254() {
     for arguments in [
         &["--seeds", "0"][..],
         &["--nemesis", "fire"],
+        &["--nemesis", "slow-member", "--mode", "eventual"],
         &["--plant", "no-such-bug"],
         &["--workload", "chess"],
         &["--nodes", "0"],
@@ -105,7 +106,7 @@ fn saved_regression_cases_pass() {
     let mut count = 0;
     for file in fs::read_dir(folder).unwrap() {
         let path = file.unwrap().path();
-        let case: Case = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        let case = ExtendedCase::from_json(&fs::read(&path).unwrap()).unwrap();
         let violation = case.run(None).violation.map(|violation| violation.to_string());
         assert_eq!(violation, None, "{}", path.display());
         count += 1;

@@ -7,19 +7,20 @@
 //! The command fails on a false alarm, a fault that is never diagnosed correctly, an accuracy below
 //! [`ACCURACY_PERCENT_MIN`], or a remedy that does not work.
 
+mod case;
 mod real;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 
-use self::real::REAL_CASES;
+use self::{case::AnyCase, real::REAL_CASES};
 use super::BadArguments;
 use crate::{
     report::Exit,
     sim::{
         campaign::seeds,
-        diagnosis::{DiagnosisCase, DiagnosisVerdict, run_and_check},
+        diagnosis::{DiagnosisCase, DiagnosisVerdict},
     },
 };
 
@@ -40,7 +41,7 @@ pub(crate) struct DiagnoseArgs {
     seed: u64,
     /// Inject only this fault. Use a name from the `fault` column of the output.
     #[arg(long, value_parser = parse_fault)]
-    fault: Option<DiagnosisCase>,
+    fault: Option<AnyCase>,
     /// Number of threads. Default: one per core.
     #[arg(long)]
     jobs: Option<usize>,
@@ -58,11 +59,12 @@ struct DiagnosisStats {
 impl DiagnoseArgs {
     /// Returns the number of simulated runs, and the fault of each run on real processes.
     fn split_runs(&self) -> Result<(u64, Vec<DiagnosisCase>), BadArguments> {
-        let is_wanted = |case: &DiagnosisCase| self.fault.is_none_or(|fault| fault == *case);
+        let is_wanted =
+            |case: &DiagnosisCase| self.fault.is_none_or(|fault| fault == AnyCase::Basic(*case));
         let faults = REAL_CASES.into_iter().filter(is_wanted).cycle();
         let real: Vec<DiagnosisCase> =
             faults.zip(0..self.real.min(self.runs)).map(|(fault, _)| fault).collect();
-        match self.fault.filter(|fault| !DiagnosisCase::ALL.contains(fault)) {
+        match self.fault.filter(|fault| !AnyCase::simulated().contains(fault)) {
             Some(fault) if real.is_empty() => Err(BadArguments(format!(
                 "fault \"{fault}\" requires real processes; set --real and --runs to at least 1"
             ))),
@@ -77,12 +79,11 @@ pub(crate) fn run(args: &DiagnoseArgs) -> anyhow::Result<Exit> {
     let (simulated, real) = args.split_runs()?;
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
     let seeds = args.seed..args.seed + simulated;
-    let round_robin = |seed: u64| {
-        DiagnosisCase::ALL[usize::try_from(seed).unwrap_or(0) % DiagnosisCase::ALL.len()]
-    };
+    let cases = AnyCase::simulated();
+    let round_robin = |seed: u64| cases[usize::try_from(seed).unwrap_or(0) % cases.len()];
     let case = |seed| args.fault.unwrap_or_else(|| round_robin(seed));
-    let results = seeds::each(seeds, jobs, |seed| run_and_check(seed, case(seed)), |_, _| false);
-    let mut rows = BTreeMap::<(bool, DiagnosisCase), DiagnosisStats>::new();
+    let results = seeds::each(seeds, jobs, |seed| case(seed).simulate(seed), |_, _| false);
+    let mut rows = BTreeMap::<(bool, AnyCase), DiagnosisStats>::new();
     for (seed, verdict) in results {
         let case = case(seed);
         let verdict = verdict.map_err(|error| anyhow::anyhow!("seed {seed}, {case}: {error}"))?;
@@ -93,15 +94,18 @@ pub(crate) fn run(args: &DiagnoseArgs) -> anyhow::Result<Exit> {
         let course = runtime.block_on(real::run_case(case))?;
         let verdict =
             DiagnosisVerdict { diagnosed: case.check_diagnosis(&course.why), result: course };
-        rows.entry((true, case)).or_default().record(&format!("real run {number}"), &verdict);
+        rows.entry((true, AnyCase::Basic(case)))
+            .or_default()
+            .record(&format!("real run {number}"), &verdict);
     }
     Ok(print_report(&rows))
 }
 
-fn parse_fault(name: &str) -> Result<DiagnosisCase, String> {
-    let all: BTreeSet<DiagnosisCase> = DiagnosisCase::ALL.into_iter().chain(REAL_CASES).collect();
+fn parse_fault(name: &str) -> Result<AnyCase, String> {
+    let all: BTreeSet<AnyCase> =
+        AnyCase::simulated().into_iter().chain(REAL_CASES.map(AnyCase::Basic)).collect();
     all.iter().copied().find(|case| case.to_string() == name).ok_or_else(|| {
-        let names: Vec<String> = all.iter().map(DiagnosisCase::to_string).collect();
+        let names: Vec<String> = all.iter().map(AnyCase::to_string).collect();
         format!("unknown fault; expected one of: {}", names.join(", "))
     })
 }
@@ -120,7 +124,7 @@ impl DiagnosisStats {
     }
 }
 
-fn print_report(rows: &BTreeMap<(bool, DiagnosisCase), DiagnosisStats>) -> Exit {
+fn print_report(rows: &BTreeMap<(bool, AnyCase), DiagnosisStats>) -> Exit {
     println!(
         "{:<22} {:<10} {:>5} {:>12} {:>7}  expected cause",
         "fault", "cluster", "runs", "diagnosed", "fixed"
@@ -181,7 +185,7 @@ mod tests {
     #[test]
     fn defaults_cover_every_fault() {
         let (simulated, real) = split(&[]).unwrap();
-        assert!(simulated >= DiagnosisCase::ALL.len() as u64);
+        assert!(simulated >= AnyCase::simulated().len() as u64);
         assert_eq!(real, REAL_CASES);
     }
 
@@ -204,8 +208,8 @@ mod tests {
                 failures: Vec::new(),
             };
             let rows = [
-                ((false, DiagnosisCase::Down), row(99, 99)),
-                ((false, case), row(runs, diagnosed)),
+                ((false, AnyCase::Basic(DiagnosisCase::Down)), row(99, 99)),
+                ((false, AnyCase::Basic(case)), row(runs, diagnosed)),
             ];
             print_report(&rows.into())
         };

@@ -17,7 +17,7 @@ use crate::sim::{
 
 fn unchanged(_plan: &mut Plan) {}
 
-/// Shortens the safety phase, for bugs that only the final admin operations expose.
+/// Shortens the safety phase, for bugs that only a scenario before or after it exposes.
 fn short_safety_phase(plan: &mut Plan) {
     plan.active = Duration::from_secs(2);
 }
@@ -318,6 +318,12 @@ bugs! { STRONG Strong:
         "a watch keeps waiting for a position from a previous cluster";
     "changes-forgotten" Bug::Library(Lib::ChangesForgotten), 100, &[3], &[Kind::Order], short_safety_phase,
         "a rolling restart loses the latest change feed entries";
+    "fixed-append-size" Bug::Library(Lib::FixedAppendSize), 10, &[3], &[], short_safety_phase,
+        "replication batches and their timeouts do not adapt to a slow link";
+    "ignore-apply-backlog" Bug::Library(Lib::IgnoreApplyBacklog), 10, &[3], &[], short_safety_phase,
+        "a member with a long apply backlog becomes the leader and keeps the leadership";
+    "no-stalled-handover" Bug::Library(Lib::NoStalledHandover), 10, &[3], &[], short_safety_phase,
+        "a leader whose `apply` is blocked keeps the leadership";
 }
 
 bugs! { EVENTUAL Eventual:

@@ -14,6 +14,7 @@ pub use self::kind::{Bug, LogBug};
 use super::{
     nemesis::fault::Kind,
     plan::{Plan, PlanConstraints},
+    scenarios::slow_member::SlowMember,
 };
 use crate::workload::Workload;
 
@@ -80,6 +81,21 @@ impl BugSpec {
             }
         }
         Workload::Register
+    }
+
+    /// Returns the slow-member scenario that exposes this bug, if it needs one.
+    pub(crate) fn slow_member(&self) -> Option<SlowMember> {
+        #[cfg(feature = "plant")]
+        {
+            use sixbells::plant::Bug::{FixedAppendSize, IgnoreApplyBacklog, NoStalledHandover};
+            match self.bug {
+                Bug::Library(FixedAppendSize) => return Some(SlowMember::LowBandwidth),
+                Bug::Library(IgnoreApplyBacklog) => return Some(SlowMember::SlowFollower),
+                Bug::Library(NoStalledHandover) => return Some(SlowMember::BlockedLeader),
+                _ => {}
+            }
+        }
+        None
     }
 
     /// Looks up a bug by its command-line name.

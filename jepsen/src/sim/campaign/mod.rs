@@ -8,6 +8,7 @@
 //! reports them.
 
 pub mod corpus;
+pub mod extended_case;
 pub mod pair_coverage;
 pub mod seeds;
 
@@ -27,13 +28,16 @@ use super::{
     bug::BugSpec,
     cluster::upgrade::OldVersion,
     nemesis::fault::Kind,
-    plan::{Plan, PlanConstraints, shrink, variation},
-    run::{RunResult, run_from},
+    plan::{Plan, PlanConstraints, shrink, slow::SlowKind, variation},
+    run::{RunResult, phases::AfterSetup, run_inspected},
 };
-use crate::{machine::previous_version::Before, workload::Workload};
+use crate::{
+    machine::{Workbench, previous_version::Before},
+    workload::Workload,
+};
 
 /// A sweep of at least this many seeds must cover every fault kind and every required state.
-const THOROUGH_SEEDS_MIN: u64 = 200;
+pub(crate) const THOROUGH_SEEDS_MIN: u64 = 200;
 
 /// The number of seeds that run between updates of the corpus.
 const BATCH_SEEDS: u64 = 100;
@@ -135,7 +139,7 @@ impl Campaign {
     /// Runs `seeds` on `jobs` threads until one fails. After each run, calls `progress` with the
     /// number of completed seeds.
     pub fn sweep(&self, seeds: Range<u64>, jobs: usize, progress: impl Fn(u64) + Sync) -> Sweep {
-        self.run_batches(seeds, u64::MAX, jobs, &progress)
+        self.run_batches(seeds, u64::MAX, &[], jobs, &progress)
     }
 
     /// Runs a coverage-guided sweep.
@@ -143,16 +147,17 @@ impl Campaign {
     /// The number of runs and the first 200 seeds match [`sweep`](Self::sweep). After that, three
     /// out of four runs are [`variation`]s of seeds that added coverage.
     pub fn explore(&self, seeds: Range<u64>, jobs: usize, progress: impl Fn(u64) + Sync) -> Sweep {
-        self.run_batches(seeds, THOROUGH_SEEDS_MIN, jobs, &progress)
+        self.run_batches(seeds, THOROUGH_SEEDS_MIN, &[], jobs, &progress)
     }
 
     /// Runs seeds in batches, and mixes in variations once `mutate_after` seeds have completed.
     ///
     /// The corpus only changes between batches, so thread timing cannot affect the choice of seeds.
-    fn run_batches(
+    pub(crate) fn run_batches(
         &self,
         mut fresh_seeds: Range<u64>,
         mutate_after: u64,
+        slow_kinds: &[SlowKind],
         jobs: usize,
         progress: &(impl Fn(u64) + Sync),
     ) -> Sweep {
@@ -169,10 +174,11 @@ impl Campaign {
             });
             let (batch, done): (Vec<u64>, _) = (batch.collect(), AtomicU64::new(done));
             let run = |index| {
-                let case = self.case(batch[usize::try_from(index).unwrap_or_default()]);
+                let seed = batch[usize::try_from(index).unwrap_or_default()];
+                let case = self.extended_case(seed, slow_kinds);
                 let (outcome, pairs) = pair_coverage::collect(|| case.run(None));
                 progress(done.fetch_add(1, Ordering::Relaxed) + 1);
-                (case, outcome, pairs)
+                (case.base, outcome, pairs)
             };
             let results = seeds::each(0..batch.len() as u64, jobs, run, |_, (_, outcome, _)| {
                 outcome.violation.is_some()
@@ -189,6 +195,14 @@ impl Campaign {
 impl Case {
     /// Runs and checks the case. `log` receives the lines of the event trace.
     pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
+        self.run_with(None, log)
+    }
+
+    fn run_with(
+        &self,
+        extra_step: Option<&dyn AfterSetup<Workbench>>,
+        log: Option<Box<dyn FnMut(String)>>,
+    ) -> RunResult {
         let injected = self.planted.as_deref().and_then(BugSpec::named);
         // In a third of the seeds, the schema changes without a bump of `RELEASE`. Only strong mode
         // detects that, because only it compares the members' schemas.
@@ -198,12 +212,14 @@ impl Case {
             true => OldVersion::release::<Before<1>>,
             false => OldVersion::release::<Before<0>>,
         });
-        run_from(
+        run_inspected(
             old_version,
+            extra_step,
             &self.plan,
             &self.workload.suite(),
             injected.map(|injected| injected.bug),
             log,
+            &|_, _| {},
         )
     }
 
@@ -280,6 +296,21 @@ impl Sweep {
             unexercised.map(|(oracle, _)| format!("the {oracle} check was never exercised")),
         );
         gaps
+    }
+
+    /// Describes the slowdowns among `kinds` that never fired, although `constraints` and the number
+    /// of seeds give reason to expect them.
+    pub(crate) fn slowdown_gaps(
+        &self,
+        kinds: &[SlowKind],
+        constraints: &PlanConstraints,
+    ) -> Vec<String> {
+        let is_expected = constraints.insist
+            || (self.seeds >= THOROUGH_SEEDS_MIN
+                && constraints.nodes.iter().any(|nodes| *nodes >= 3));
+        let missing =
+            kinds.iter().filter(|kind| is_expected && self.hit_count(kind.coverage_point()) == 0);
+        missing.map(|kind| format!("{} never fired", kind.name())).collect()
     }
 
     /// Returns the coverage points that a thorough sweep must hit in this mode.

@@ -13,6 +13,7 @@ mod corruption;
 mod inject;
 mod load;
 mod remediate;
+pub(crate) mod slow_member;
 mod symptoms;
 
 use std::{sync::Arc, time::Duration};
@@ -85,14 +86,17 @@ pub fn treat(seed: u64, case: DiagnosisCase) -> Result<CaseResult, String> {
 /// Like [`treat`], but also checks the diagnosis.
 pub(crate) fn run_and_check(seed: u64, case: DiagnosisCase) -> Result<DiagnosisVerdict, String> {
     let mode = case.mode();
-    let constraints =
-        PlanConstraints { nodes: vec![3, 3, 5], faults: Vec::new(), ..PlanConstraints::of(mode) };
-    let generated = Plan::draw(seed, &constraints);
-    let plan = Plan { links: Links::default(), ..generated };
+    let plan = fault_free_plan(seed, mode);
     let observer = (case == DiagnosisCase::SlowTick).then(application::slow_tick_observer);
     let settings = Settings { seed, mode, observer, shuffle: plan.shuffle, ..Settings::default() };
     let (verdict, _) = World::run(settings, DiagnosisRun::run(case, plan));
     verdict.map_err(|stop| stop.to_string())?
+}
+
+fn fault_free_plan(seed: u64, mode: Mode) -> Plan {
+    let constraints =
+        PlanConstraints { nodes: vec![3, 3, 5], faults: Vec::new(), ..PlanConstraints::of(mode) };
+    Plan { links: Links::default(), ..Plan::draw(seed, &constraints) }
 }
 
 impl DiagnosisRun {

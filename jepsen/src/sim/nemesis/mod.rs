@@ -9,6 +9,7 @@
 
 pub(crate) mod buggify;
 pub mod fault;
+pub(crate) mod slow;
 
 use std::{sync::Arc, time::Duration};
 

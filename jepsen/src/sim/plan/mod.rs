@@ -13,6 +13,7 @@
 //! - The generated limits form a valid [`Config`].
 
 pub mod shrink;
+pub mod slow;
 pub mod variation;
 
 use std::{ops::Range, time::Duration};

@@ -31,7 +31,7 @@ use std::{
 
 use sixbells::{At, Mode, StateMachine, Time};
 
-use self::phases::{FinalState, RunArtifacts, run_phases};
+use self::phases::{AfterSetup, FinalState, RunArtifacts, run_phases};
 use super::{
     Host, Observation, Replica,
     bug::Bug,
@@ -245,19 +245,21 @@ pub fn run_from<S: StateMachine>(
     bug: Option<Bug>,
     log: Option<Box<dyn FnMut(String)>>,
 ) -> RunResult {
-    run_inspected(old_version, plan, suite, bug, log, &|_, _| {})
+    run_inspected(old_version, None, plan, suite, bug, log, &|_, _| {})
 }
 
-/// Like [`run_from`], but calls `inspect` on a run that has passed all checks.
+/// Like [`run_from`], but runs `extra_step` before the safety phase, and calls `inspect` on a run
+/// that has passed all checks.
 pub(super) fn run_inspected<S: StateMachine>(
     old_version: Option<OldVersion<S>>,
+    extra_step: Option<&dyn AfterSetup<S>>,
     plan: &Plan,
     suite: &Suite<S>,
     bug: Option<Bug>,
     log: Option<Box<dyn FnMut(String)>>,
     inspect: &dyn Fn(&RunRecord<S>, &ApplyTimeline),
 ) -> RunResult {
-    let (run_record, inputs) = simulate_from(old_version, plan, suite, bug, log);
+    let (run_record, inputs) = simulate_from(old_version, extra_step, plan, suite, bug, log);
     let at = run_record.traces.simulated;
     let (violation, check_counts) = match run_record.violation.clone() {
         Some(violation) => (Some(violation), Vec::new()),
@@ -302,7 +304,7 @@ pub fn simulate<S: StateMachine>(
     bug: Option<Bug>,
     log: Option<Box<dyn FnMut(String)>>,
 ) -> RunRecord<S> {
-    simulate_from(None, plan, suite, bug, log).0
+    simulate_from(None, None, plan, suite, bug, log).0
 }
 
 /// Data that the final checks need in addition to the public [`RunRecord`].
@@ -315,6 +317,7 @@ struct CheckInputs {
 
 fn simulate_from<S: StateMachine>(
     old_version: Option<OldVersion<S>>,
+    extra_step: Option<&dyn AfterSetup<S>>,
     plan: &Plan,
     suite: &Suite<S>,
     bug: Option<Bug>,
@@ -338,8 +341,9 @@ fn simulate_from<S: StateMachine>(
     };
     let record = Record::<S>::default();
     Bug::plant(bug);
-    let outcome =
-        catch_panic(|| World::run(settings, run_phases(plan, suite, bug, old_version, &record)));
+    let outcome = catch_panic(|| {
+        World::run(settings, run_phases(plan, suite, bug, old_version, extra_step, &record))
+    });
     Bug::plant(None);
     buggify::disable_all();
     let mut run_observer = run_observer.take();

@@ -11,6 +11,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use futures_util::future::LocalBoxFuture;
 use sixbells::{Mode, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
@@ -81,12 +82,23 @@ pub(crate) struct RunArtifacts {
     pub(crate) leader_tasks: LeaderTaskWorkload,
 }
 
+/// An extra step between the setup and the safety phase, for a specific state machine.
+pub(crate) trait AfterSetup<S: StateMachine> {
+    /// Runs the step. An error describes the check that failed.
+    fn after_setup<'a>(
+        &'a self,
+        cluster: &'a Arc<Cluster<S>>,
+        clients: &'a mut Clients<S>,
+    ) -> LocalBoxFuture<'a, Result<(), String>>;
+}
+
 /// Runs all phases. An error describes the liveness check or scenario that failed.
 pub(crate) async fn run_phases<S: StateMachine>(
     plan: &Plan,
     suite: &Suite<S>,
     bug: Option<Bug>,
     old_version: Option<OldVersion<S>>,
+    extra_step: Option<&dyn AfterSetup<S>>,
     record: &Record<S>,
 ) -> Result<(FinalState, RunArtifacts), String> {
     if old_version.is_some() {
@@ -111,6 +123,9 @@ pub(crate) async fn run_phases<S: StateMachine>(
             convergence::eventual_replicas(&cluster).await
         })
         .await?;
+    }
+    if let Some(step) = extra_step {
+        step.after_setup(&cluster, &mut clients).await?;
     }
     let (mut artifacts, mut watcher_host) = (RunArtifacts::default(), None);
     if plan.watched {

@@ -12,4 +12,5 @@ pub(crate) mod forced_recovery;
 pub mod operator_fuzz;
 pub(crate) mod restore;
 pub(crate) mod rolling_upgrade;
+pub(crate) mod slow_member;
 pub(crate) mod split_brain;

@@ -80,6 +80,8 @@ pub struct World {
     /// Hosts to kill as soon as the current task yields.
     pending_kills: Vec<Host>,
     disk_busy_until: BTreeMap<Host, Duration>,
+    /// The duration of one `apply` call on each host, and when that cost ends.
+    apply_costs: BTreeMap<Host, (Duration, Duration)>,
     settings: Settings,
     halted: bool,
     mixed_versions: bool,
@@ -144,6 +146,7 @@ impl World {
             alive: BTreeSet::from([HARNESS]),
             pending_kills: Vec::new(),
             disk_busy_until: BTreeMap::new(),
+            apply_costs: BTreeMap::new(),
             settings,
             halted: false,
             mixed_versions: false,
@@ -474,6 +477,19 @@ pub fn stall_disk(host: Host, duration: Duration) {
         let until = world.now + duration;
         world.disk_busy_until.insert(host, until);
     });
+}
+
+/// Makes each `apply` call on `host` take `cost` until the given time. This has an effect only in
+/// strong mode, and with the `plant` feature.
+pub(crate) fn set_apply_cost(host: Host, cost: Duration, until: Duration) {
+    with_world(|world| world.apply_costs.insert(host, (cost, until)));
+    #[cfg(feature = "plant")]
+    sixbells::plant::set_apply_cost_hook(Some(|host| {
+        match with_world(|world| world.apply_costs.get(&host).copied()).flatten() {
+            Some((cost, until)) if now() < until => cost,
+            _ => Duration::ZERO,
+        }
+    }));
 }
 
 /// Adds an event to the trace.

@@ -86,12 +86,7 @@ enum Arrival {
 
 impl SimNetwork {
     pub(super) fn send(&self, envelope: Envelope) {
-        let mut state = self.lock();
-        let delay = state
-            .conditions
-            .transmit(envelope.link)
-            .map(|delay| state.ordered_delay(&envelope, delay));
-        drop(state);
+        let delay = self.lock().request_delay(&envelope);
         trace("send", envelope.link, &envelope.request);
         match delay {
             Some(delay) => self.arrive_after(delay, envelope),
@@ -267,8 +262,8 @@ impl SimNetwork {
 
     /// Sends a response over `link`, which may drop it.
     pub(super) fn send_response(&self, call: u64, link: Link, outcome: CallOutcome) {
-        let delay = self.lock().conditions.transmit(link);
         let message = outcome.as_message();
+        let delay = self.lock().response_delay(call, link, message.body.len());
         trace("send", link, &message);
         let network = self.clone();
         match delay {
@@ -312,6 +307,24 @@ impl SimNetwork {
 }
 
 impl NetworkState {
+    /// Returns the time until a request arrives, or `None` if it is dropped.
+    fn request_delay(&mut self, envelope: &Envelope) -> Option<Duration> {
+        let Envelope { link, lane, sent, timeout, .. } = *envelope;
+        let latency = self.conditions.transmit(link)?;
+        let bytes = envelope.request.body.len();
+        let transmission = self.bandwidth.enqueue(link, lane, bytes, sent, timeout)?;
+        Some(self.ordered_delay(envelope, latency + transmission))
+    }
+
+    /// Returns the time until the response to `call` arrives, or `None` if it is dropped.
+    fn response_delay(&mut self, call: u64, link: Link, bytes: usize) -> Option<Duration> {
+        let latency = self.conditions.transmit(link)?;
+        let Some(pending) = self.pending_calls.get(&call) else { return Some(latency) };
+        let transmission =
+            self.bandwidth.enqueue(link, pending.lane, bytes, world::now(), Duration::MAX)?;
+        Some(latency + transmission)
+    }
+
     /// Extends `delay` if necessary, so that requests on an ordered lane do not overtake each
     /// other.
     fn ordered_delay(&mut self, envelope: &Envelope, delay: Duration) -> Duration {

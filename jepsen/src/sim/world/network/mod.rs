@@ -1,4 +1,4 @@
-//! A simulated network with partitions, latency, loss and duplication.
+//! A simulated network with partitions, latency, limited bandwidth, loss and duplication.
 //!
 //! [`SimNetwork`] gives each node and client a [`Transport`], and tracks the listeners and the
 //! calls in flight. It models whole messages rather than byte streams.
@@ -16,6 +16,7 @@
 //!   own a transport that takes the same lock.
 
 mod balancer;
+mod bandwidth;
 mod conditions;
 mod delivery;
 #[cfg(test)]
@@ -25,6 +26,7 @@ mod transport;
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
+    num::NonZeroU32,
     ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -40,6 +42,7 @@ use tokio::sync::{Semaphore, oneshot};
 pub(crate) use self::balancer::LoadBalancer;
 pub use self::conditions::{Links, MessageFault};
 use self::{
+    bandwidth::BandwidthLimits,
     conditions::{LinkConditions, chance, reverse},
     delivery::{CallOutcome, Envelope},
     transport::SimTransport,
@@ -62,6 +65,7 @@ pub struct SimNetwork {
 #[derive(Default)]
 struct NetworkState {
     conditions: LinkConditions,
+    bandwidth: BandwidthLimits,
     /// The host that each address resolves to, whether or not a node listens there.
     hosts: BTreeMap<String, Host>,
     transports: BTreeMap<Host, Vec<CloseSignal>>,
@@ -102,6 +106,7 @@ struct LaneQueue {
 
 struct PendingCall {
     link: Link,
+    lane: Lane,
     close_signal: CloseSignal,
     outcome_tx: oneshot::Sender<CallOutcome>,
 }
@@ -242,6 +247,17 @@ impl SimNetwork {
     /// Overrides the latency of one direction of a link.
     pub fn slow(&self, from: Host, to: Host, delay: Range<Duration>) {
         self.lock().conditions.slow.insert(Link { from, to }, delay);
+    }
+
+    /// Limits the bandwidth of `links` until the given time, replacing any earlier limit.
+    pub(crate) fn limit_bandwidth(
+        &self,
+        links: &[Link],
+        bytes_per_second: NonZeroU32,
+        until: Duration,
+    ) {
+        let mut state = self.lock();
+        links.iter().for_each(|link| state.bandwidth.limit(*link, bytes_per_second, until));
     }
 
     /// Restores the baseline latency of `links`.

@@ -80,7 +80,7 @@ impl SimTransport {
         state.last_call_id += 1;
         let call = state.last_call_id;
         let close_signal = Arc::clone(&self.close_signal);
-        state.pending_calls.insert(call, PendingCall { link, close_signal, outcome_tx });
+        state.pending_calls.insert(call, PendingCall { link, lane, close_signal, outcome_tx });
         drop(state);
         let envelope = Envelope {
             call: Some(call),

@@ -1,0 +1,132 @@
+//! A [`Case`] together with its slowdowns. This is what the `sim` command runs, shrinks and saves.
+
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use serde::Serialize;
+
+use super::{Campaign, Case};
+use crate::{
+    machine::Workbench,
+    sim::{
+        client::Clients,
+        cluster::Cluster,
+        nemesis,
+        plan::{
+            Plan,
+            shrink::shrink,
+            slow::{SlowKind, SlowPlan},
+        },
+        run::{RunResult, phases::AfterSetup},
+        scenarios::slow_member::{self, SlowMember},
+    },
+};
+
+/// A serializable description of one run, including its slowdowns.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct ExtendedCase {
+    #[serde(flatten)]
+    pub(crate) base: Case,
+    #[serde(flatten)]
+    pub(crate) slow: SlowPlan,
+}
+
+impl Campaign {
+    /// Generates the case for `seed`, with slowdowns drawn from `kinds`. An injected bug determines
+    /// its own slowdowns instead.
+    pub fn extended_case(&self, seed: u64, kinds: &[SlowKind]) -> ExtendedCase {
+        let mut base = self.case(seed);
+        let slow = match self.planted {
+            Some(bug) => SlowPlan { slow_member: bug.slow_member(), slow_steps: Vec::new() },
+            None => SlowPlan::draw(&base.plan, kinds, self.frame.insist),
+        };
+        if slow.slow_member.is_some() {
+            SlowMember::tune(&mut base.plan);
+        }
+        ExtendedCase { base, slow }
+    }
+}
+
+impl ExtendedCase {
+    /// Parses a saved case, with or without slowdowns.
+    ///
+    /// # Errors
+    /// Fails if `json` does not describe a case.
+    pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        // Parse twice, because serde cannot read integer map keys inside a flattened field.
+        Ok(Self { base: serde_json::from_slice(json)?, slow: serde_json::from_slice(json)? })
+    }
+
+    /// Runs and checks the case. `log` receives the lines of the event trace.
+    pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
+        self.base.run_with(Some(self), log)
+    }
+
+    pub(crate) fn without_bug(self) -> Self {
+        Self { base: self.base.without_bug(), ..self }
+    }
+
+    /// Searches for a smaller case that still fails `oracle`. Tries to drop each slowdown, and then
+    /// up to `tries` smaller plans.
+    pub(crate) fn shrink(&self, oracle: &str, tries: u32) -> Self {
+        let fails = |case: &Self| {
+            case.run(None).violation.is_some_and(|violation| violation.oracle == oracle)
+        };
+        let mut best = self.clone();
+        let mut try_change = |change: &dyn Fn(&mut SlowPlan)| {
+            let mut candidate = best.clone();
+            change(&mut candidate.slow);
+            if candidate != best && fails(&candidate) {
+                best = candidate;
+            }
+        };
+        try_change(&|slow| slow.slow_member = None);
+        for step in &self.slow.slow_steps {
+            try_change(&|slow| slow.slow_steps.retain(|other| other != step));
+        }
+        let with_plan = |plan: &Plan| {
+            let mut case = best.clone();
+            case.base.plan.clone_from(plan);
+            case
+        };
+        with_plan(&shrink(&best.base.plan, tries, |plan| fails(&with_plan(plan))))
+    }
+}
+
+impl AfterSetup<Workbench> for ExtendedCase {
+    fn after_setup<'a>(
+        &'a self,
+        cluster: &'a Arc<Cluster<Workbench>>,
+        clients: &'a mut Clients<Workbench>,
+    ) -> LocalBoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            if let Some(scenario) = self.slow.slow_member
+                && SlowMember::can_run(&self.base.plan)
+            {
+                let result = slow_member::run_scenario(cluster, clients, scenario).await;
+                result.map_err(|error| format!("with {scenario}: {error}"))?;
+            }
+            nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slowdowns_keep_the_other_faults_and_round_trip_through_json() {
+        let campaign = Campaign::default();
+        for seed in 0..50 {
+            let plain = campaign.case(seed);
+            let case = campaign.extended_case(seed, &SlowKind::ALL);
+            assert_eq!(case.base.plan.steps, plain.plan.steps);
+            let json = serde_json::to_vec(&case).unwrap();
+            assert_eq!(ExtendedCase::from_json(&json).unwrap(), case);
+            let json = serde_json::to_vec(&plain).unwrap();
+            assert_eq!(ExtendedCase::from_json(&json).unwrap(), campaign.extended_case(seed, &[]));
+        }
+    }
+}

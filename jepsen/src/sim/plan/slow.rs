@@ -1,0 +1,147 @@
+//! Plans the faults that slow a member down: a bandwidth limit, or a slow or blocked `apply`.
+//!
+//! A [`SlowPlan`] complements a [`Plan`], whose types are exhaustive and therefore cannot gain
+//! fields or variants. It has its own random stream, and an empty one has no effect on the run.
+
+use std::{num::NonZeroU32, time::Duration};
+
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use serde::{Deserialize, Serialize};
+use sixbells::Mode;
+
+use super::{Plan, millis, variation};
+use crate::sim::{nemesis::fault::FaultTarget, scenarios::slow_member::SlowMember};
+
+/// A kind of slowdown that a plan can include.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SlowKind {
+    /// The links between a node and its peers have little bandwidth.
+    Bandwidth,
+    /// A node's `apply` is slow or blocked. Requires strong mode and the `plant` feature.
+    Apply,
+    /// A scenario in which one member stays slow. Requires strong mode and three nodes.
+    Member,
+}
+
+impl SlowKind {
+    pub(crate) const ALL: [Self; 3] = [Self::Bandwidth, Self::Apply, Self::Member];
+
+    /// Returns the kinds that this build supports in `mode`.
+    pub fn supported(mode: Mode) -> &'static [Self] {
+        match mode {
+            Mode::Strong if cfg!(feature = "plant") => &Self::ALL,
+            Mode::Strong => &[Self::Bandwidth, Self::Member],
+            Mode::Eventual => &[Self::Bandwidth],
+        }
+    }
+
+    /// Returns the name used on the command line.
+    pub(crate) fn name(self) -> &'static str {
+        self.coverage_point().trim_start_matches("slowdown: ")
+    }
+
+    pub(crate) fn coverage_point(self) -> &'static str {
+        match self {
+            Self::Bandwidth => "slowdown: bandwidth",
+            Self::Apply => "slowdown: slow-apply",
+            Self::Member => "slowdown: slow-member",
+        }
+    }
+}
+
+/// How a node is slowed down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Slowdown {
+    /// Limits the links between the node and its peers to this many bytes per second.
+    Bandwidth(NonZeroU32),
+    /// Makes each `apply` call take this long.
+    SlowApply(Duration),
+    /// Blocks `apply` until the fault ends.
+    BlockedApply,
+}
+
+impl Slowdown {
+    pub(crate) fn kind(self) -> SlowKind {
+        match self {
+            Self::Bandwidth(_) => SlowKind::Bandwidth,
+            Self::SlowApply(_) | Self::BlockedApply => SlowKind::Apply,
+        }
+    }
+
+    pub(crate) fn bandwidth_kib(kib_per_second: u32) -> Self {
+        Self::Bandwidth(NonZeroU32::new(kib_per_second * 1_024).unwrap_or(NonZeroU32::MIN))
+    }
+}
+
+/// A slowdown during the safety phase. Steps of the same kind do not overlap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SlowStep {
+    /// The start time, relative to the start of the safety phase.
+    pub(crate) at: Duration,
+    pub(crate) lasting: Duration,
+    pub(crate) target: FaultTarget,
+    pub(crate) slowdown: Slowdown,
+}
+
+/// The slowdowns of one run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SlowPlan {
+    /// The scenario to run before the safety phase.
+    pub(crate) slow_member: Option<SlowMember>,
+    pub(crate) slow_steps: Vec<SlowStep>,
+}
+
+impl SlowPlan {
+    /// Generates slowdowns for `plan` from a random subset of `kinds`, or from all with `insist`.
+    pub(crate) fn draw(plan: &Plan, kinds: &[SlowKind], insist: bool) -> Self {
+        let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x736c_6f77);
+        let mut slow = Self::default();
+        for kind in kinds {
+            // The scenario is rarer, because it doubles the length of a run.
+            let probability = if *kind == SlowKind::Member { 0.15 } else { 0.25 };
+            if !insist && !rng.random_bool(probability) {
+                continue;
+            }
+            match kind {
+                SlowKind::Bandwidth => {
+                    slow.schedule(plan, &[1, 4, 16].map(Slowdown::bandwidth_kib), rng);
+                }
+                SlowKind::Apply => {
+                    let cost = |ms| Slowdown::SlowApply(millis(ms));
+                    slow.schedule(plan, &[cost(20), cost(500), Slowdown::BlockedApply], rng);
+                }
+                SlowKind::Member if SlowMember::can_run(plan) => {
+                    slow.slow_member = SlowMember::SUPPORTED.choose(rng).copied();
+                }
+                SlowKind::Member => {}
+            }
+        }
+        slow
+    }
+
+    fn schedule(&mut self, plan: &Plan, choices: &[Slowdown], rng: &mut SmallRng) {
+        let mut at = millis(rng.random_range(200..1_500));
+        while at < plan.active
+            && let Some(&slowdown) = choices.choose(rng)
+        {
+            // Most steps are long enough for a slow leader to transfer its leadership.
+            let lasting = millis(rng.random_range(500..8_000)).min(plan.active - at);
+            let target = if rng.random_bool(0.5) {
+                FaultTarget::Leader
+            } else {
+                FaultTarget::Follower(rng.random_range(0..plan.nodes))
+            };
+            self.slow_steps.push(SlowStep { at, lasting, target, slowdown });
+            at += lasting + millis(rng.random_range(500..4_000));
+        }
+    }
+
+    /// Returns whether the plan slows down `apply`, which requires the `plant` feature.
+    pub(crate) fn slows_apply(&self) -> bool {
+        let steps = self.slow_steps.iter().map(|step| step.slowdown);
+        let mut slowdowns = steps.chain(self.slow_member.map(SlowMember::slowdown));
+        slowdowns.any(|slowdown| slowdown.kind() == SlowKind::Apply)
+    }
+}
