@@ -16,7 +16,7 @@ use std::{
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Encoding, Error, StateMachine, Time};
+use sixbells::{At, ContentHash, Encoding, Error, StateMachine, Time};
 
 use super::digest::digest;
 
@@ -46,6 +46,12 @@ pub trait Witness: Clone + Default + Send + Sync + 'static {
 
     /// Whether the observer records the command order. If not, the order is stored in the state.
     fn sees_order() -> bool;
+
+    /// Whether states and responses are compared as nodes compare states, ignoring the order of maps
+    /// and hash sets. If not, their exact encodings are compared.
+    fn compares_content<S: StateMachine>() -> bool {
+        false
+    }
 
     /// Injected bug: whether to apply operation `number` twice.
     fn repeats(number: u64) -> bool;
@@ -119,6 +125,15 @@ impl Clone for RestorePending {
 }
 
 impl<S: StateMachine, W: Witness> Subject<S, W> {
+    /// Returns the bytes by which states are compared.
+    pub(crate) fn comparable(machine: &S) -> Vec<u8> {
+        if W::compares_content::<S>() {
+            ContentHash::of(machine).value().to_le_bytes().to_vec()
+        } else {
+            sixbells::encode(machine)
+        }
+    }
+
     /// Notifies the observer if this is the first use of a restored state.
     fn notify_if_restored(&self) {
         if self.restore_pending.0.swap(false, Ordering::Relaxed) {
@@ -175,7 +190,7 @@ pub enum Answer<S: StateMachine> {
         position: u64,
         /// A hash of all commands and responses so far, in order.
         chain: u64,
-        /// The encoded state machine. Equal states have equal encodings.
+        /// The encoded state machine, or its hash. Equal states yield equal bytes.
         machine: Vec<u8>,
     },
     /// The numbers of all applied commands, in order.
@@ -270,7 +285,13 @@ impl<S: StateMachine, W: Witness> StateMachine for Subject<S, W> {
         }
         let response = self.machine.apply_at(command, at);
         self.position += 1;
-        let response_text = if W::differs() { String::new() } else { format!("{response:?}") };
+        let response_text = if W::differs() {
+            String::new()
+        } else if W::compares_content::<S>() {
+            ContentHash::of(&response).value().to_string()
+        } else {
+            format!("{response:?}")
+        };
         if W::sees_order() {
             self.chain = digest((self.chain, number, response_text));
         } else {
@@ -298,7 +319,7 @@ impl<S: StateMachine, W: Witness> StateMachine for Subject<S, W> {
             Question::Summary => Answer::Summary {
                 position: self.position,
                 chain: self.chain,
-                machine: sixbells::encode(&self.machine),
+                machine: Self::comparable(&self.machine),
             },
             Question::Order => Answer::Order(self.order.values().copied().collect()),
         }

@@ -56,8 +56,9 @@
 //!
 //! - The history is linearizable, with your state machine as the specification.
 //! - No acknowledged command is lost, and no command is applied twice.
-//! - All replicas end in the same state. States are compared in serialized form, so use `BTreeMap`
-//!   rather than `HashMap`, whose iteration order varies.
+//! - All replicas end in the same state. As in a real cluster, states are compared by their
+//!   serialized content, ignoring the order of maps and hash sets.
+//! - A clone of the state does not change when later commands are applied to the original.
 //! - Raft's safety properties hold.
 //! - The cluster becomes available again after all faults have healed.
 //!

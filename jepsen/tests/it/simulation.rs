@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{env, fs, thread};
@@ -178,6 +179,25 @@ fn fault_that_never_fires_is_a_coverage_gap() {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter {
     sum: u64,
+    sums_by_addend: imbl::HashMap<u64, imbl::HashSet<u64>>,
+    shared: Shared,
+}
+
+/// A number that clones share.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+struct Shared(Arc<AtomicU64>);
+
+impl From<u64> for Shared {
+    fn from(n: u64) -> Self {
+        Self(Arc::new(n.into()))
+    }
+}
+
+impl From<Shared> for u64 {
+    fn from(shared: Shared) -> Self {
+        shared.0.load(Ordering::Relaxed)
+    }
 }
 
 static CALLS: AtomicU64 = AtomicU64::new(0);
@@ -188,6 +208,8 @@ const PANICS: u8 = 2;
 const OVERFLOWS: u8 = 3;
 /// Claims that commands commute, although their responses depend on the order.
 const COMMUTES: u8 = 4;
+/// Modifies data that clones share, but not in the first commands.
+const SHARES: u8 = 5;
 
 impl StateMachine for Counter {
     type Command = (u8, u64);
@@ -205,6 +227,11 @@ impl StateMachine for Counter {
             COUNTS_CALLS => self.sum += CALLS.fetch_add(1, Ordering::Relaxed),
             PANICS => assert!(self.sum < 100, "too much"),
             OVERFLOWS => self.sum %= 64,
+            SHARES if self.sum > 50 => self.shared.0.store(self.sum, Ordering::Relaxed),
+            // Hash maps and hash sets are not a mistake.
+            NO_BUG => {
+                self.sums_by_addend.entry(n % 3).or_default().insert(self.sum % 4);
+            }
             _ => {}
         }
         self.sum
@@ -245,6 +272,14 @@ fn detects_nondeterministic_apply() {
     let detected =
         message.starts_with("state machine safety") || message.contains("differs from a replay");
     assert!(detected, "{message}");
+    assert!(message.contains("in the field `sum`"), "{message}");
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn detects_shallow_clone() {
+    let message = simulate_counter(SHARES).unwrap_err();
+    assert!(message.contains("share mutable data in the field `shared`"), "{message}");
 }
 
 #[test]

@@ -4,11 +4,11 @@
 //! [`oracle`](crate::sim::invariants::oracle)s and the trace. It also tells the state machine which
 //! injected bug is active. It has no state of its own.
 
-use sixbells::At;
+use sixbells::{At, StateMachine};
 
 use crate::{
     machine::instrumented::{self, Witness},
-    sim::{Host, Observation, bug::Bug, world},
+    sim::{Host, Observation, bug::Bug, invariants::state_type::is_user_machine, world},
 };
 
 // Former name, kept for compatibility.
@@ -53,6 +53,10 @@ impl Witness for SimObserver {
 
     fn sees_order() -> bool {
         world::has_log_order()
+    }
+
+    fn compares_content<S: StateMachine>() -> bool {
+        is_user_machine::<S>()
     }
 
     fn boasts() -> bool {

@@ -50,7 +50,7 @@ pub(crate) fn check<S: StateMachine>(
             let apply_pair = |first: &S::Command, second: &S::Command| {
                 let mut state = state.clone();
                 let first = state.apply_at(first.clone(), &at);
-                (first, state.apply_at(second.clone(), &at), sixbells::encode(&state))
+                (first, state.apply_at(second.clone(), &at), Subject::<S>::comparable(&state))
             };
             let (a_first, b_second, forward_state) = apply_pair(command, next.1);
             let (b_first, a_second, swapped_state) = apply_pair(next.1, command);

@@ -11,3 +11,4 @@ pub(crate) mod liveness;
 pub mod observation;
 pub mod oracle;
 pub(crate) mod split_brain_fence;
+pub(crate) mod state_type;

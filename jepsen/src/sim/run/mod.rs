@@ -36,10 +36,11 @@ use super::{
     Host, Observation, Replica,
     bug::Bug,
     client::history::{self, Entry, Record, typed},
-    cluster::{backups::BackupFile, upgrade::OldVersion},
+    cluster::{backups::BackupFile, observer::Subject, upgrade::OldVersion},
     invariants::{
         commutativity, convergence,
         oracle::{NOT_DETERMINISTIC, OracleSet, Violation},
+        state_type,
     },
     nemesis::buggify,
     plan::{Plan, RoutingPolicy, variation},
@@ -111,6 +112,8 @@ struct RunObserver {
     contexts: ApplyTimeline,
     /// Whether to compare cluster time with the true time. This needs a majority of correct clocks.
     checks_cluster_time: bool,
+    /// Whether equal states may produce different snapshot files, as they do with a `HashMap`.
+    ignores_snapshot_bytes: bool,
     applied: BTreeMap<u64, BTreeMap<Host, Duration>>,
     failure: Option<Violation>,
 }
@@ -139,6 +142,13 @@ impl RunObserver {
                     self.apply_order.push(*command);
                 }
                 self.applied.entry(*command).or_default().entry(*node).or_insert(at);
+            }
+            Observation::Snapshot { node, name, last, hash: 1.. }
+                if self.ignores_snapshot_bytes =>
+            {
+                let event =
+                    Observation::Snapshot { node: *node, name: name.clone(), last: *last, hash: 0 };
+                return self.observe(at, &event);
             }
             Observation::Failed { node, reason, expected: false } => {
                 let message = format!("node {node} {reason}");
@@ -261,7 +271,9 @@ pub(super) fn run_inspected<S: StateMachine>(
 ) -> RunResult {
     let (run_record, inputs) = simulate_from(old_version, extra_step, plan, suite, bug, log);
     let at = run_record.traces.simulated;
-    let (violation, check_counts) = match run_record.violation.clone() {
+    // A mistake in the state machine takes precedence, because it explains any other violation.
+    let mistake = check_state_type(&run_record, &inputs.contexts);
+    let (violation, check_counts) = match mistake.or_else(|| run_record.violation.clone()) {
         Some(violation) => (Some(violation), Vec::new()),
         None => {
             let checked = catch_panic(|| {
@@ -283,6 +295,28 @@ pub(super) fn run_inspected<S: StateMachine>(
         if violation.is_some() { history::events(&run_record.entries) } else { Vec::new() };
     let check_counts = run_record.looked.into_iter().chain(check_counts).collect();
     RunResult { traces: run_record.traces, violation, history, looked: check_counts }
+}
+
+/// Checks a user's state machine on the commands of a run, even one that ended early.
+fn check_state_type<S: StateMachine>(
+    run_record: &RunRecord<S>,
+    contexts: &ApplyTimeline,
+) -> Option<Violation> {
+    if !state_type::is_user_machine::<S>() {
+        return None;
+    }
+    let RunRecord { entries, order, traces, .. } = run_record;
+    // Other checks report an unknown operation or a panic.
+    let checked = catch_panic(|| {
+        state_type::check::<S>(|machine, after_step| {
+            let _ = replay(machine, entries, order, contexts, |state, describe_step| {
+                after_step(state, describe_step);
+                Ok(())
+            });
+        })
+    });
+    let (oracle, sentence) = checked.ok()??;
+    Some(Violation { oracle, at: traces.simulated, sentence })
 }
 
 /// The former name of [`simulate`].
@@ -324,8 +358,12 @@ fn simulate_from<S: StateMachine>(
     log: Option<Box<dyn FnMut(String)>>,
 ) -> (RunRecord<S>, CheckInputs) {
     let checks_cluster_time = plan.nodes >= 3 && plan.has_steady_clocks();
-    let run_observer =
-        RunObserver { mode: plan.mode, checks_cluster_time, ..RunObserver::default() };
+    let run_observer = RunObserver {
+        mode: plan.mode,
+        checks_cluster_time,
+        ignores_snapshot_bytes: state_type::is_user_machine::<S>(),
+        ..RunObserver::default()
+    };
     let run_observer = Rc::new(RefCell::new(run_observer));
     let observer = {
         let run_observer = run_observer.clone();
@@ -510,7 +548,7 @@ fn check_restored_state<S: StateMachine>(
         // A pending timer may have fired in the new cluster, so the states are not comparable.
         return Ok(());
     }
-    match digest(sixbells::encode(&machine)) == state {
+    match digest(Subject::<S>::comparable(&machine)) == state {
         true => Ok(()),
         false => Err(format!("the state differs from a replay of the first {position} commands")),
     }
@@ -610,7 +648,7 @@ fn replay<S: StateMachine>(
     history: &[Entry<S>],
     order: &[u64],
     contexts: &ApplyTimeline,
-    after_step: impl Fn(&S, &dyn Fn() -> String) -> Result<(), String>,
+    mut after_step: impl FnMut(&S, &dyn Fn() -> String) -> Result<(), String>,
 ) -> Result<(), String> {
     let entries: BTreeMap<u64, &Entry<S>> = history.iter().map(|e| (e.number, e)).collect();
     for (position, number) in order.iter().enumerate() {
@@ -657,7 +695,7 @@ fn check_replay<S: StateMachine>(
         machine.tick(tick);
         check_invariants(&machine, &|| format!("the `tick` at {:?}", tick.time()))?;
     }
-    let state = digest(sixbells::encode(&machine));
+    let state = digest(Subject::<S>::comparable(&machine));
     match replicas.iter().find(|replica| replica.state != state) {
         Some(Replica { node, .. }) => Err(format!(
             "the serialized state of node {node} differs from a replay of its commands; \

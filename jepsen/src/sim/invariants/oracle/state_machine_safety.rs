@@ -4,7 +4,8 @@
 //! commands and responses so far. A match at one position thus implies a match at all earlier ones.
 //!
 //! A snapshot depends only on the state, so snapshots at the same log ID must be byte-identical. At
-//! the end of the run, all replicas must have the same state.
+//! the end of the run, all replicas must have the same state. Snapshots of a user's state machine
+//! are exempt, because it may contain hash maps; their hash is reported as 0.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +16,9 @@ use crate::sim::invariants::observation::{Host, Observation, Replica};
 
 /// The likely cause of divergence, assuming that the library is correct.
 pub(crate) const NOT_DETERMINISTIC: &str = "`apply` is not deterministic, or equal states are serialized differently. Check for use of \
-     the system clock, random numbers, I/O, static variables or a HashMap. After an upgrade, \
-     check for a behaviour change that is not gated on `At::release`, or a `RELEASE` that was not \
-     incremented";
+     the system clock, random numbers, I/O, static variables or iteration over a HashMap or \
+     HashSet. After an upgrade, check for a behaviour change that is not gated on `At::release`, \
+     or a `RELEASE` that was not incremented";
 
 /// Detects replicas that diverge.
 #[derive(Debug, Default)]
