@@ -90,6 +90,8 @@ impl AttemptErrors {
         match (self.last_error, self.unknown_outcome) {
             // This error already implies that an earlier attempt may have been executed.
             (Some(Error::SessionExpired), _) => Error::SessionExpired,
+            // A skip is the outcome of the earlier attempts too.
+            (Some(error), _) if error.code() == ErrorCode::Skipped => error,
             (_, Some(reason)) => Error::Unknown(reason),
             (Some(definite), None) => definite,
             (None, None) => overloaded("expired", "the deadline passed before the first attempt"),

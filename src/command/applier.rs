@@ -24,7 +24,12 @@
 
 mod copies;
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    io,
+    panic::{self, AssertUnwindSafe},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -40,9 +45,12 @@ use super::{
 use crate::{
     encoding::{
         codec::{self, CodecError},
-        payload::{Encoding, hasher, observed_schema::SchemaSummary},
+        payload::{Encoding, SKIPPED_RESPONSE, hasher, observed_schema::SchemaSummary},
     },
-    error::{Error, overloaded},
+    error::{
+        Error, overloaded,
+        panic::{CommandPanic, PanickedCommand},
+    },
     error_code::ErrorCode,
     machine::{
         At,
@@ -85,7 +93,30 @@ pub(crate) fn key_reused_error() -> Error {
     )
 }
 
+/// Builds the error for a retry of a command that an operator skipped.
+fn skipped_error() -> Error {
+    Error::refused(
+        ErrorCode::Skipped,
+        "the command panicked in `apply`, and an operator skipped it. Do not send it again until \
+         `apply` is fixed",
+    )
+}
+
 impl Outcome {
+    /// Whether this is the outcome of a skipped command, or of a retry of one.
+    pub(crate) fn is_skipped(&self) -> bool {
+        matches!(self, Self::Response(bytes) | Self::KeyReused(bytes) if bytes == SKIPPED_RESPONSE)
+    }
+
+    /// Like [`for_caller`](Self::for_caller), for one of several outcomes in a reply. An error would
+    /// wrongly reject the other commands too, so the caller detects a skipped command itself.
+    pub(crate) fn for_batch_caller(self) -> Self {
+        match self {
+            Outcome::KeyReused(response) => Outcome::Response(response),
+            outcome => outcome,
+        }
+    }
+
     /// Returns the size in bytes of a `Response`, or 0 for any other variant.
     pub(crate) fn response_len(&self) -> usize {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
@@ -95,9 +126,9 @@ impl Outcome {
     /// set.
     pub(crate) fn for_caller(self, rejects_reuse: bool) -> Result<Self, Error> {
         match self {
+            _ if self.is_skipped() => Err(skipped_error()),
             Outcome::KeyReused(_) if rejects_reuse => Err(key_reused_error()),
-            Outcome::KeyReused(response) => Ok(Outcome::Response(response)),
-            outcome => Ok(outcome),
+            outcome => Ok(outcome.for_batch_caller()),
         }
     }
 
@@ -118,6 +149,7 @@ impl Outcome {
     /// Returns a command's response, or the corresponding error.
     pub(crate) fn into_response(self) -> Result<Bytes, Error> {
         match self {
+            _ if self.is_skipped() => Err(skipped_error()),
             Outcome::Response(bytes) | Outcome::KeyReused(bytes) => Ok(bytes),
             Outcome::Expired => Err(Error::SessionExpired),
             Outcome::WindowFull => {
@@ -167,6 +199,8 @@ pub(crate) struct Applier {
     duplicate_count: u64,
     /// The positions of the retries that the caller has not collected yet. Not replicated.
     duplicate_positions: Vec<u64>,
+    /// The positions of the commands that an operator skipped. Not saved; see `strong::skip`.
+    skipped_positions: Vec<u64>,
     /// The application version that is in effect until the members agree on one. Set only in
     /// eventual mode; see `eventual::members::version`.
     initial_app_version: Option<u32>,
@@ -205,6 +239,7 @@ impl Applier {
             keys_full_until: None,
             duplicate_count: 0,
             duplicate_positions,
+            skipped_positions: Vec::new(),
             initial_app_version: None,
             hlc_offset_ms: 0,
             learner_ids: Arc::default(),
@@ -383,7 +418,7 @@ impl Applier {
                         position,
                     ),
                 };
-                let response = self.machine.apply(proposal.command(), &context)?;
+                let response = self.run_command(position, proposal.command(), &context)?;
                 let eviction = proposal
                     .key_retention()
                     .map(|retention| self.advance_key_expiry(position, retention));
@@ -401,6 +436,30 @@ impl Applier {
                 Ok(Outcome::Response(response))
             }
         }
+    }
+
+    /// Passes a command to the state machine, unless it is skipped. A panic continues to unwind as a
+    /// [`CommandPanic`].
+    fn run_command(
+        &mut self,
+        position: u64,
+        command: &[u8],
+        context: &At,
+    ) -> Result<Bytes, CodecError> {
+        if !self.skipped_positions.is_empty() && self.skipped_positions.contains(&position) {
+            return Ok(Bytes::from_static(SKIPPED_RESPONSE));
+        }
+        let apply = AssertUnwindSafe(|| self.machine.apply(command, context));
+        panic::catch_unwind(apply).unwrap_or_else(|payload| {
+            let variant = self.machine.app_schema().command.variant_of(command);
+            let command = PanickedCommand { position, variant };
+            panic::resume_unwind(Box::new(CommandPanic { command, payload }))
+        })
+    }
+
+    /// Makes the command at `position` fail instead of reaching the state machine.
+    pub(crate) fn skip_command(&mut self, position: u64) {
+        self.skipped_positions.push(position);
     }
 
     /// Returns how far the HLC runs ahead of the wall clock.
@@ -513,6 +572,7 @@ impl Applier {
             keys_full_until: self.keys_full_until,
             duplicate_count: self.duplicate_count,
             duplicate_positions: Vec::new(),
+            skipped_positions: self.skipped_positions.clone(),
             initial_app_version: self.initial_app_version,
             hlc_offset_ms: self.hlc_offset_ms,
             learner_ids: self.learner_ids.clone(),

@@ -278,6 +278,7 @@ impl Refusal {
             ErrorCode::Invalid
             | ErrorCode::NeverMember
             | ErrorCode::TooLate
+            | ErrorCode::Skipped
             | ErrorCode::Unknown
             | ErrorCode::Deadline
             | ErrorCode::NotListening
@@ -302,6 +303,7 @@ impl Refusal {
             | ErrorCode::EntriesLost
             | ErrorCode::DiskHangs
             | ErrorCode::Repairing
+            | ErrorCode::Panicked
             | ErrorCode::Damaged => Self::Invalid,
         }
     }

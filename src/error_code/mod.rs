@@ -119,6 +119,8 @@ error_codes! {
     40 KeyReused "key-reused";
     /// The membership does not match the admin operation's precondition.
     41 OtherMembers "other-members";
+    /// The command panicked in `apply`, and an operator skipped it.
+    42 Skipped "skipped";
 
     // Fatal errors and warnings of a member.
     /// The member's state has diverged from its peers.
@@ -135,6 +137,8 @@ error_codes! {
     55 Unreadable "unreadable";
     /// The member detected corruption at startup and is repairing it from its peers.
     56 Repairing "repairing";
+    /// The member's state machine panicked.
+    57 Panicked "panicked";
 }
 
 impl ErrorCode {
@@ -244,7 +248,7 @@ mod tests {
             12 other-cluster-name, 13 other-cluster, 14 other-node, 15 other-disk, 16 other-secret, 17 one-sided-tls, \
             18 certificate-name, 19 certificate-invalid, 20 shut-out, 21 removed, 22 replaced, 23 strangers, 30 invalid, \
             31 forbidden, 32 misconfigured, 33 older-build, 34 older-release, 35 not-now, 36 no-longer-kept, 37 never-member, \
-            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing";
+            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked";
         assert_eq!(all.join(", "), released);
     }
 

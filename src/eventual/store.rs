@@ -23,7 +23,10 @@ use super::{
     snapshots::file as snapshot_file,
 };
 use crate::{
-    error::{Error, panic::PANICKED},
+    error::{
+        Error,
+        panic::{PANICKED, payload_command},
+    },
     error_code::{CodedError, ErrorCode},
     runtime::{
         Runtime,
@@ -99,15 +102,19 @@ impl<R: Runtime> ReplicaStore<R> {
                 }
                 return Ok(value);
             }
-            Ok(Err(fault)) => fault.to_string(),
+            Ok(Err(fault)) => ErrorCode::Unknown.because(fault.to_string()),
             Err(payload) => {
                 self.context.record_panic(&*payload);
-                PANICKED.to_owned()
+                let command = payload_command(&*payload).map(|command| format!(" on {command}"));
+                ErrorCode::Panicked.because(format!(
+                    "{PANICKED}{}. See docs/runbook.md#apply-panicked",
+                    command.unwrap_or_default()
+                ))
             }
         };
         drop(replica);
-        self.context.halt(ErrorCode::Unknown.because(&reason));
-        Err(Error::Stopped(reason))
+        self.context.halt(reason.clone());
+        Err(Error::Stopped(reason.text))
     }
 
     /// Rebuilds the replica's states if they are clones that turned out to share data.

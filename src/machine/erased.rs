@@ -306,7 +306,7 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     }
 
     fn transcode_response(&self, response: &[u8], encoding: Encoding) -> Result<Bytes, CodecError> {
-        if payload::encoding_of(response) == encoding {
+        if payload::encoding_of(response) == encoding || response == payload::SKIPPED_RESPONSE {
             return Ok(Bytes::copy_from_slice(response));
         }
         let response: S::Response = payload::read(response)?;

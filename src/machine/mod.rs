@@ -223,9 +223,10 @@ impl Default for At {
 ///
 /// # Panics
 /// **A panic in `apply` stops the whole cluster.** The command is already in the log, so every node
-/// reaches it and stops, and does so again after a restart. The only remedy is to deploy a version
-/// that handles the command. Report invalid commands through the response, and panic only if
-/// continuing would be worse than an outage.
+/// reaches it and stops, and does so again after a restart. An operator must then
+/// [skip the command](crate::Builder::skip_command), or deploy a version that handles it. Report
+/// invalid commands through the response, and panic only if continuing
+/// would be worse than an outage.
 ///
 /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
 #[doc(alias = "fsm", alias = "rsm")]

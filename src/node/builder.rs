@@ -89,6 +89,7 @@ impl<S: StateMachine> Builder<S> {
             log_engine: None,
             restore_from: None,
             force_recovery: ForceRecovery::default(),
+            skip_command: None,
             encryption: None,
             admin_addr: None,
             admin_host_names: Vec::new(),
@@ -118,6 +119,9 @@ impl<S: StateMachine> Builder<S> {
             ));
         }
         setup.check_join(mode).map_err(|problem| StartError::Config(problem.into()))?;
+        if mode == Mode::Eventual && setup.skip_command.is_some() {
+            return Err(StartError::Config("only strong mode can skip a command".into()));
+        }
         if let Some(Shard { index, count, .. }) = shard {
             if index >= count {
                 return Err(StartError::Config(format!(
@@ -342,6 +346,19 @@ impl<S: StateMachine> Builder<S> {
     #[doc(alias = "force_new_cluster", alias = "disaster recovery")]
     pub fn recover(mut self, lost: impl IntoIterator<Item = u64>) -> Self {
         self.setup.force_recovery.lost_node_ids.extend(lost);
+        self
+    }
+
+    /// Skips a command that panics in `apply`. Copy `id` from the error of a stopped node, where it
+    /// follows `SIXBELLS_SKIP=`. That environment variable has the same effect, and takes
+    /// precedence. See "apply-panicked" in the runbook.
+    ///
+    /// Start all members concurrently with the same `id`, including learners. Startup waits up to
+    /// five minutes for them, and fails if any member may have applied the command. Once the
+    /// command has been skipped, the option is ignored. Strong mode only.
+    #[doc(alias = "poison pill")]
+    pub fn skip_command(mut self, id: impl Into<String>) -> Self {
+        self.setup.skip_command = Some(id.into());
         self
     }
 

@@ -40,6 +40,7 @@ use crate::{
     command::applier::Applier,
     config::{Config, address},
     error::{Corruption, StartError},
+    error_code::ErrorCode,
     eventual::{self, Eventual},
     executor::NodeRuntime,
     machine::erased::MachineVtable,
@@ -56,6 +57,7 @@ use crate::{
         },
         raft_config,
         repair::Repair,
+        skip::{self, SkipStartup},
     },
     telemetry::{metric, process},
     transfer::divergence,
@@ -126,6 +128,8 @@ pub(crate) struct NodeSetup {
     pub(crate) restore_from: Option<PathBuf>,
     /// The requested forced recovery, if it lists any nodes.
     pub(crate) force_recovery: ForceRecovery,
+    /// The ID of a command to skip, as the operator wrote it.
+    pub(crate) skip_command: Option<String>,
     pub(crate) encryption: Option<Arc<dyn Encryption>>,
     /// The listen address of the admin HTTP server.
     pub(crate) admin_addr: Option<String>,
@@ -282,13 +286,30 @@ impl NodeSetup {
         let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;
         // Load the data directory, and check that it fits the requested restore or recovery.
-        let Recovered { identity, is_new, snapshots, mut snapshot, mut state, schema_check } = {
+        let (recovered, mut skip) = {
+            let requested = skip::requested_command(self.skip_command.take())?;
             let expected = self.new_identity::<R>(self.strong_engine().to_string());
             let (disk, log) = (disk.clone(), log.clone());
-            let recovered =
-                R::blocking(move || recovery::recover::<R>(machine, expected, &disk, &*log));
+            let recovered = R::blocking(move || {
+                let recover = || recovery::recover::<R>(machine, expected.clone(), &disk, &*log);
+                let mut recovered = recover()?;
+                let skip = SkipStartup::inspect(
+                    requested,
+                    (machine.data_name)(),
+                    &recovered.state,
+                    &disk,
+                    &*log,
+                )?;
+                if skip.may_have_changed_state() {
+                    drop(recovered);
+                    recovered = recover()?;
+                }
+                Ok::<_, StartError>((recovered, skip))
+            });
             recovered.await.map_err(|e| StartError::io("recover", e))??
         };
+        let Recovered { identity, is_new, snapshots, mut snapshot, mut state, schema_check } =
+            recovered;
         let is_empty = log.state().last.is_none() && snapshot.is_none();
         if is_empty && self.restore_from.is_some() && !self.peers.contains_key(&self.id) {
             let reason = "restore: `peers` must list the new members, including this node";
@@ -364,6 +385,8 @@ impl NodeSetup {
         }
         let (addr, config) = (self.advertised_addr(), Arc::new(self.config));
         let cluster_meta = Arc::new(ClusterMeta::open::<R>(disk.clone(), self.peers, addr).await?);
+        let listener =
+            skip.agree(&identity, &cluster_meta, &state, &disk, transport.clone()).await?;
         // Perform the forced recovery, if one is requested and still applies.
         let (lost, address_reused, last) = (
             self.force_recovery.lost_node_ids,
@@ -422,6 +445,16 @@ impl NodeSetup {
             config: config.clone(),
         });
         store.warnings.set(WarningKind::Settings, settings_warning);
+        let store = store.with_panic_journal(skip.journal.clone());
+        skip.finish(&store, &disk).await.map_err(|error| {
+            let error = match ErrorCode::from_io(&error) {
+                ErrorCode::Panicked => {
+                    std::io::Error::other(store.state.panic.append_to(error.to_string()))
+                }
+                _ => error,
+            };
+            StartError::io("replay the log", error)
+        })?;
         if let Some(corruption) = &self.repaired_corruption {
             let text =
                 format!("corrupt data was repaired at startup. The node had found {corruption}");
@@ -471,7 +504,10 @@ impl NodeSetup {
         if let Some(node) = self.preferred_leader {
             strong.leadership.set_preferred_leader(node);
         }
-        if let Err(error) = transport.listen(Arc::new(StrongService(strong.clone()))).await {
+        let service = Arc::new(StrongService(strong.clone()));
+        if let Some(listener) = listener {
+            listener.switch_to(service);
+        } else if let Err(error) = transport.listen(service).await {
             strong.stop().await;
             storage.release::<R>().await;
             return Err(error);

@@ -134,6 +134,7 @@ mod tests {
             log_engine: None,
             restore_from: None,
             force_recovery: crate::node::setup::ForceRecovery::default(),
+            skip_command: None,
             encryption: None,
             admin_addr: None,
             admin_host_names: Vec::new(),

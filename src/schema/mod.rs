@@ -26,6 +26,7 @@ mod rules;
 mod tests;
 mod trace;
 pub(crate) mod value;
+mod variant;
 
 use std::collections::{BTreeMap, BTreeSet};
 

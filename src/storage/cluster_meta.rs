@@ -107,6 +107,13 @@ impl ClusterMeta {
         Ok(Self { peers, addr, stored: Mutex::new(stored), previous, disk, incarnation })
     }
 
+    /// Reads the cluster ID and the boot counter, without counting a boot.
+    pub(crate) fn read_id_and_boot_count(disk: &dyn Disk) -> Result<(u64, u32), StartError> {
+        let stored: StoredClusterMeta =
+            atomic_file::read(disk, CLUSTER_META_FILE)?.unwrap_or_default();
+        Ok((stored.cluster_id, stored.boot_count))
+    }
+
     /// Returns whether this node agreed to bootstrap its cluster, as opposed to joining it later.
     pub(crate) fn is_founding_member(&self) -> bool {
         self.lock().bootstrap_peers.is_some()

@@ -24,6 +24,10 @@ const MACHINE_FILE: &str = "machine";
 const SCHEMA_FILE: &str = "types";
 const RESTORING_FILE: &str = "restoring";
 
+/// Follows the data name while a command is being skipped. An older build would apply the command,
+/// but it rejects a directory whose name differs, and shows this text in its error.
+const SKIP_SUFFIX: &str = " (skipping a command, which requires a newer sixbells build)";
+
 /// Returns whether the file may exist before the directory's identity file is written. Other files
 /// in such a directory suggest that it belongs to another program.
 pub(super) fn may_precede_identity(name: &str) -> bool {
@@ -33,10 +37,12 @@ pub(super) fn may_precede_identity(name: &str) -> bool {
 /// Fails if the directory holds the data of a different state machine.
 pub(crate) fn check_data_name(disk: &dyn Disk, name: &str) -> Result<(), StartError> {
     match atomic_file::read::<String>(disk, MACHINE_FILE)? {
-        Some(found) if found != name => Err(StartError::Foreign {
-            file: disk.path(MACHINE_FILE),
-            reason: data_name_mismatch(&found, name),
-        }),
+        Some(found) if found != name && found != format!("{name}{SKIP_SUFFIX}") => {
+            Err(StartError::Foreign {
+                file: disk.path(MACHINE_FILE),
+                reason: data_name_mismatch(&found, name),
+            })
+        }
         _ => Ok(()),
     }
 }
@@ -53,6 +59,22 @@ pub(crate) fn write_data_name(disk: &dyn Disk, name: &str) -> Result<(), StartEr
         }
         _ => Ok(()),
     }
+}
+
+/// Locks older builds out of the directory, or lets them in again.
+pub(crate) fn set_skip_in_progress(
+    disk: &dyn Disk,
+    name: &str,
+    is_in_progress: bool,
+) -> std::io::Result<()> {
+    let marked = format!("{name}{SKIP_SUFFIX}");
+    let stored = atomic_file::read::<String>(disk, MACHINE_FILE).map_err(std::io::Error::other)?;
+    let is_marked = stored.as_ref() == Some(&marked);
+    if is_marked == is_in_progress {
+        return Ok(());
+    }
+    let name = if is_in_progress { marked.as_str() } else { name };
+    atomic_file::write(disk, MACHINE_FILE, &name)
 }
 
 /// Reads the schema history. It is empty if it cannot be decoded, or if the file is missing, as in

@@ -27,6 +27,7 @@ mod identity;
 mod lock;
 pub(crate) mod log;
 pub(crate) mod markers;
+pub(crate) mod skip_files;
 mod snapshot_gc;
 pub(crate) mod snapshots;
 

@@ -19,6 +19,7 @@
 //! | `snapshots/` | [`SnapshotService`] | Snapshots, log compaction, backups, forced recovery |
 //! | `health/` | [`HealthMonitor`], [`Lifecycle`] | Status, diagnostics, fail-stop |
 //! | `repair` | [`repair::Repair`] | Repair of corrupt data from peers at startup |
+//! | `skip/` | [`skip::SkipStartup`] | Skipping a command that panics in `apply` |
 //! | `raft/` | [`RaftLog`], [`StateMachineStore`] | Storage and network adapters for openraft |
 //!
 //! # Invariants
@@ -45,6 +46,7 @@ mod probe;
 mod raft;
 pub(crate) mod repair;
 mod requests;
+pub(crate) mod skip;
 mod snapshots;
 mod split_brain;
 mod tasks;

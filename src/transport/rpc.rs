@@ -43,8 +43,11 @@ use crate::{
     },
     error::Error,
     error_code::ErrorCode,
-    status::{strong::Status, watch::WatchCursor},
-    storage::{Peers, PreviousCluster},
+    status::{
+        strong::{Member, Status},
+        watch::WatchCursor,
+    },
+    storage::{Peers, PreviousCluster, skip_files::CommandId},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::LogId,
 };
@@ -272,7 +275,13 @@ pub(crate) enum StatusRequest {
     /// Returns the node's state hash at `index`, as `Option<StateHash>`. Builds before protocol
     /// version 13 reject this request.
     StateHash { index: u64 },
+    /// Asks whether `command` may be skipped, and lists the members that the sender knows. Returns
+    /// the receiver's disk ID and its `Stance`. Older builds cannot decode this variant.
+    Skip { command: CommandId, members: Members },
 }
+
+/// Members by node ID.
+pub(crate) type Members = BTreeMap<u64, Member>;
 
 /// The error for a request that only the other mode supports.
 pub(crate) fn mode_mismatch(local_mode: Mode, kind: Kind) -> Error {

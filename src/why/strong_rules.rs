@@ -167,6 +167,12 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                  to keep the stopped node's data instead, do not replace the node, and stop the \
                  original cluster first.",
             ),
+            ErrorCode::Panicked => (
+                Cause::NodeStopped,
+                format!("Node {id} cannot get past a panic in the state machine, so it"),
+                "Deploy a fix, or skip the command on all members. A plain restart does not \
+                 help. See docs/runbook.md#apply-panicked.",
+            ),
             // A removed node is expected to stop.
             ErrorCode::Removed => return None,
             _ => (

@@ -52,6 +52,7 @@ mod repair;
 mod schema_evolution;
 mod sessions;
 mod sharding;
+mod skip;
 mod slow_apply;
 mod slow_code;
 mod slow_disks;

@@ -409,6 +409,11 @@ pub(crate) fn error_placeholder(error: &EncodeError) -> Bytes {
     [&MSGPACK_PREFIX[..], &[ERROR_MARKER], error.to_string().as_bytes()].concat().into()
 }
 
+/// The cached response of a command that an operator skipped. It is stored, so it cannot change.
+/// Older builds read it as an [`error_placeholder`].
+pub(crate) const SKIPPED_RESPONSE: &[u8] =
+    b"\xff6BMP\xff\xff\xff\xc1an operator skipped the command, so it had no effect";
+
 /// Streams a state, which may be too large to buffer. Use [`check_round_trip`] to verify it.
 pub(crate) fn write_state<T: Serialize>(
     state: &T,

@@ -365,7 +365,7 @@ impl<R: Runtime> SharedState<R> {
     ) -> Result<T, Error> {
         let summary = self.summary.lock();
         match self.fault() {
-            _ if self.state.is_poisoned() => Err(state_panicked_error()),
+            None if self.state.is_poisoned() => Err(state_panicked_error()),
             Some(reason) => Err(Error::Stopped(reason)),
             None => Ok(f(&summary)),
         }
@@ -394,7 +394,9 @@ impl<R: Runtime> SharedState<R> {
         f: impl FnOnce(&ReplicatedState<R>) -> T,
     ) -> Result<T, Error> {
         run_user_code(|| {
-            let state = self.state.read().map_err(|_poisoned| state_panicked_error())?;
+            let state = self.state.read().map_err(|_poisoned| {
+                self.fault().map_or_else(state_panicked_error, Error::Stopped)
+            })?;
             // Check under the lock, or a mutation could fail halfway between the check and the
             // read.
             match self.fault() {
@@ -558,10 +560,10 @@ impl<R: Runtime> SharedState<R> {
         &self,
         id: LogId,
         payload: RaftPayload,
-        after_apply: impl FnOnce(&mut Applier, ApplyTiming) -> T,
+        after_apply: impl FnOnce(&mut Applier, ApplyTiming) -> io::Result<T>,
     ) -> io::Result<Result<(Vec<Outcome>, T), UndecodableEntry>> {
         self.mutate(|state| match state.apply(id, payload, &self.running_call) {
-            Ok(outcomes) => Ok(Ok((outcomes, after_apply(&mut state.applier, state.timing)))),
+            Ok(outcomes) => Ok(Ok((outcomes, after_apply(&mut state.applier, state.timing)?))),
             Err(error) => {
                 let is_undecodable = matches!(
                     error.get_ref().and_then(|error| error.downcast_ref()),
@@ -577,6 +579,14 @@ impl<R: Runtime> SharedState<R> {
                 self.skip_through_index.store(UNSET, Ordering::Relaxed);
                 Ok(Err(UndecodableEntry(error)))
             }
+        })
+    }
+
+    /// Makes the command at `position` fail instead of reaching the state machine.
+    pub(in crate::strong) fn skip_command(&self, position: u64) -> io::Result<()> {
+        self.mutate(|state| {
+            state.applier.skip_command(position);
+            Ok(())
         })
     }
 
@@ -669,10 +679,10 @@ impl<R: Runtime> SharedState<R> {
         panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| {
             self.panic.record(&*payload);
             // A table also panics if its file is unreadable. Operators need to see that cause.
-            Err(self
-                .checkpointer
-                .fatal_error()
-                .map_or_else(|| io::Error::other(PANICKED), io::Error::other))
+            let table_error = self.checkpointer.fatal_error();
+            Err(io::Error::other(
+                table_error.unwrap_or_else(|| ErrorCode::Panicked.because(PANICKED)),
+            ))
         })
     }
 }

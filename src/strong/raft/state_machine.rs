@@ -60,6 +60,7 @@ use crate::{
         health::{slow_code, stats::NodeStats},
         leader::clock::ClusterClock,
         requests::change_buffer::ChangeBuffer,
+        skip::journal::PanicJournal,
         snapshots::{compaction::Compaction, peer_fetch::SnapshotFetcher},
     },
     telemetry::metric,
@@ -90,6 +91,7 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     pub(crate) change_buffer: Arc<ChangeBuffer>,
     /// Fetches a peer's snapshot when an entry cannot be decoded.
     fetcher: Option<Arc<SnapshotFetcher>>,
+    panic_journal: Option<Arc<PanicJournal>>,
     pending_peer_snapshot: Arc<Mutex<Option<PendingPeerSnapshot<R>>>>,
     /// Held while a snapshot file is written on demand for a transfer.
     materialize_lock: Arc<tokio::sync::Mutex<()>>,
@@ -155,6 +157,7 @@ impl<R: Runtime> Clone for StateMachineStore<R> {
             clock: self.clock.clone(),
             change_buffer: self.change_buffer.clone(),
             fetcher: self.fetcher.clone(),
+            panic_journal: self.panic_journal.clone(),
             pending_peer_snapshot: self.pending_peer_snapshot.clone(),
             materialize_lock: self.materialize_lock.clone(),
             snapshot_lock: self.snapshot_lock.clone(),
@@ -194,6 +197,7 @@ impl<R: Runtime> StateMachineStore<R> {
             clock,
             change_buffer,
             fetcher: None,
+            panic_journal: None,
             pending_peer_snapshot: Arc::default(),
             materialize_lock: Arc::default(),
             snapshot_lock: Arc::default(),
@@ -204,6 +208,26 @@ impl<R: Runtime> StateMachineStore<R> {
     /// Enables fetching a peer's snapshot when an entry cannot be decoded.
     pub(crate) fn with_peer_fetcher(self, fetcher: SnapshotFetcher) -> Self {
         Self { fetcher: Some(Arc::new(fetcher)), ..self }
+    }
+
+    /// Enables recording a panic in `apply`, so that an operator can skip the command.
+    pub(crate) fn with_panic_journal(self, journal: Arc<PanicJournal>) -> Self {
+        Self { panic_journal: Some(journal), ..self }
+    }
+
+    /// If `error` is a panic in `entry`, records it and returns an error that describes it.
+    async fn on_apply_error(&self, error: io::Error, entry: LogId, is_proposer: bool) -> io::Error {
+        let (ErrorCode::Panicked, Some(journal)) =
+            (ErrorCode::from_io(&error), self.panic_journal.clone())
+        else {
+            return error;
+        };
+        let command = self.state.panic.command();
+        let vote = self.log.state().vote;
+        let recorded = R::blocking(move || journal.on_panic(entry, command, is_proposer, vote));
+        let Ok(reason) = recorded.await else { return error };
+        self.state.fail(reason.clone());
+        io::Error::other(reason)
     }
 
     fn current_snapshot(&self) -> Option<SnapshotFile> {
@@ -634,10 +658,19 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             #[cfg(any(test, feature = "plant"))]
             self.simulate_apply_cost(id, batch.as_ref()).await;
             let applied = self.state.apply(id, entry.payload, |applier, timing| {
+                if let Some(journal) = &self.panic_journal {
+                    journal.on_applied(id.index)?;
+                }
                 let state_to_hash =
                     self.state_hashes.try_claim(id.index).then(|| applier.capture().guarded());
-                (applier.take_duplicate_positions(), state_to_hash, take_dirty_bytes(), timing)
-            })?;
+                Ok((applier.take_duplicate_positions(), state_to_hash, take_dirty_bytes(), timing))
+            });
+            let applied = match applied {
+                Ok(applied) => applied,
+                Err(error) => {
+                    return Err(self.on_apply_error(error, id, responder.is_some()).await);
+                }
+            };
             let (outcomes, (duplicates, state_to_hash, dirty_bytes, timing)) = match applied {
                 Ok(applied) => applied,
                 Err(undecodable) => {

@@ -81,7 +81,7 @@ impl BufferedEntry {
         ENTRY_OVERHEAD_BYTES + self.batch.bytes().len() + responses.sum::<usize>()
     }
 
-    /// The entry's application commands, without internal operations and deduplicated retries.
+    /// The entry's applied commands, without internal operations, retries and skipped commands.
     fn commands(&self) -> Vec<AppliedCommand> {
         let outcomes = self.batch.proposals().zip(&self.outcomes).enumerate();
         let commands = outcomes.filter_map(|(nth, (proposal, outcome))| {
@@ -89,7 +89,7 @@ impl BufferedEntry {
             let Outcome::Response(response) = outcome else { return None };
             let command = || Bytes::copy_from_slice(proposal.command());
             let is_original = !self.duplicate_positions.contains(&position);
-            is_original.then(|| AppliedCommand {
+            (is_original && !outcome.is_skipped()).then(|| AppliedCommand {
                 position,
                 time: self.time,
                 command: command(),

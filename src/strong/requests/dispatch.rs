@@ -31,7 +31,7 @@ use crate::{
     error::Error,
     error_code::{CodedError, ErrorCode},
     runtime::{BoxFuture, Runtime},
-    strong::{Strong, leader::clock::wall_clock_ms, repair},
+    strong::{Strong, leader::clock::wall_clock_ms, repair, skip::service::handle_skip_poll},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service,
         rpc::{self, NodeInfo, ProbeRequest, self_describing_reply},
@@ -281,6 +281,9 @@ impl<R: Runtime> Strong<R> {
                     );
                 }
                 rpc::reply(id, &Ok(()))
+            }
+            PeerRpc::Skip { command } => {
+                rpc::reply(id, &handle_skip_poll(&self.ctx, command).await)
             }
             PeerRpc::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
             PeerRpc::StateHash { index } => rpc::reply(id, &Ok(self.state_hashes.at(index))),

@@ -16,6 +16,7 @@ use crate::{
     encoding::codec,
     error::Error,
     status::watch::WatchCursor,
+    storage::skip_files::CommandId,
     transport::{
         Kind, Message, RequiredAccess, Rights,
         rpc::{self, AdminRequest, StatusRequest},
@@ -96,6 +97,7 @@ pub(super) enum PeerRpc {
     FetchEntries { cluster_id: u64, range: Range<u64> },
     FetchSnapshot { download_id: u128, offset: u64, must_cover: LogId },
     SplitBrain { cluster_id: u64, member_id: u64, disk_id: u64 },
+    Skip { command: CommandId },
 }
 
 impl StrongRequest {
@@ -169,6 +171,7 @@ impl StrongRequest {
             Wire::Replaying { node, entries_left } => {
                 Self::Peer(PeerRpc::Replaying { from: node, entries_left })
             }
+            Wire::Skip { command, .. } => Self::Peer(PeerRpc::Skip { command }),
             Wire::Schemas => Self::Peer(PeerRpc::Schemas),
             Wire::StateHash { index } => Self::Peer(PeerRpc::StateHash { index }),
             Wire::SchemaSummary => Self::Peer(PeerRpc::SchemaSummary),

@@ -473,8 +473,8 @@ impl<R: Runtime> Proposer<R> {
             .submit_many_and_wait(proposals, deadline)
             .await?
             .into_iter()
-            .map(|outcome| outcome.for_caller(false));
-        Ok((outcomes.next().unwrap_or(Ok(Outcome::NoResult))?, outcomes.collect::<Result<_, _>>()?))
+            .map(Outcome::for_batch_caller);
+        Ok((outcomes.next().unwrap_or(Outcome::NoResult), outcomes.collect()))
     }
 }
 

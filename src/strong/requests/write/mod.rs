@@ -46,6 +46,7 @@ use crate::{
     },
     encoding::payload::{Encoding, Payload},
     error::Error,
+    error_code::ErrorCode,
     executor::require_runtime,
     handle::leadership::TermGuard,
     runtime::{BoxFuture, Runtime},
@@ -201,7 +202,8 @@ impl<R: Runtime> WriteService<R> {
                     first_indefinite.or_else(|| (!error.is_definite()).then_some(error));
                 continue;
             }
-            return Err(if error.is_definite() {
+            // A skip is the outcome of the earlier attempts too.
+            return Err(if error.is_definite() && error.code() != ErrorCode::Skipped {
                 first_indefinite.unwrap_or(error)
             } else {
                 error

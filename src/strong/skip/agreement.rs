@@ -1,0 +1,188 @@
+//! Runs the agreement on a skip: polls the members, and performs the steps that the rules choose.
+//!
+//! A pledge or a decision is durable before any other member can see it.
+
+use std::{io, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+
+use super::{
+    RUNBOOK,
+    rules::{self, Stance, Stances, Step},
+    service::{SkipResponder, StartupListener},
+    skip_error,
+};
+use crate::{
+    encoding::codec,
+    error::{Error, StartError},
+    error_code::{CodedError, ErrorCode},
+    runtime::{Instant, Runtime, sync::Mutex},
+    status::strong::Member,
+    storage::{
+        ClusterMeta, Disk, Identity, markers,
+        skip_files::{self, CommandId},
+    },
+    transport::{
+        HandshakeInfo, Kind, Lane, Message, Peer, Transport, audit,
+        rpc::{self, Members, StatusRequest},
+    },
+};
+
+/// How long to wait for the operator to restart the other members.
+const TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long to keep responding after the outcome is known. Startup may fail right afterwards, and
+/// the other members still need this node's stance.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// This node's part in the agreement on one command.
+pub(super) struct Agreement<'a> {
+    pub(super) command: CommandId,
+    pub(super) data_name: &'static str,
+    pub(super) identity: &'a Identity,
+    pub(super) cluster_meta: &'a ClusterMeta,
+    pub(super) disk: &'a Arc<dyn Disk>,
+    pub(super) transport: Arc<dyn Transport>,
+}
+
+impl Agreement<'_> {
+    /// Returns once the skip is decided. `skipped` lists the earlier decisions.
+    pub(super) async fn run<R: Runtime>(
+        self,
+        stance: Stance,
+        members: Members,
+        skipped: &[CommandId],
+    ) -> Result<StartupListener, StartError> {
+        let command = self.command;
+        let responder = Arc::new(SkipResponder {
+            handshake: HandshakeInfo::from_cluster_meta(self.cluster_meta),
+            disk_id: self.identity.disk,
+            command,
+            skipped: skipped.to_vec(),
+            stance: Mutex::new(stance),
+            members: Mutex::new(members),
+        });
+        let listener = StartupListener::start(self.transport.clone(), responder.clone()).await?;
+        let outcome = self.poll_until_decided::<R>(&responder).await.map_err(skip_error)?;
+        let audited = outcome.as_ref().map_err(Error::invalid);
+        audit::log_local_op(&format!("skip command {command}"), &audited);
+        if responder.members.lock().keys().any(|node| *node != self.identity.node) {
+            R::sleep(LINGER).await;
+        }
+        outcome.map(|()| listener).map_err(|reason| {
+            StartError::Config(format!("cannot skip command {command}: {reason}. See {RUNBOOK}"))
+        })
+    }
+
+    /// The inner error is the reason why the command was not skipped.
+    async fn poll_until_decided<R: Runtime>(
+        &self,
+        responder: &SkipResponder,
+    ) -> io::Result<Result<(), String>> {
+        let command = self.command;
+        let data_name = self.data_name;
+        let deadline = R::Instant::now() + TIMEOUT;
+        let mut logged_reason = String::new();
+        loop {
+            let disk = self.disk.clone();
+            match rules::next_step(self.identity.node, &self.poll_all(responder).await) {
+                Step::Wait(reason) if R::Instant::now() < deadline => {
+                    if reason != logged_reason {
+                        tracing::warn!("waiting to skip command {command}: {reason}");
+                        logged_reason = reason;
+                    }
+                    R::sleep(POLL_INTERVAL).await;
+                }
+                Step::Wait(reason) | Step::Reject(reason) => return Ok(Err(reason)),
+                Step::Abort(reason) => {
+                    // An earlier skip may still need the marker. Startup removes it later.
+                    let is_first_skip = responder.skipped.is_empty();
+                    let withdraw = move || {
+                        skip_files::set_pledge(&*disk, None)?;
+                        if is_first_skip {
+                            markers::set_skip_in_progress(&*disk, data_name, false)
+                        } else {
+                            Ok(())
+                        }
+                    };
+                    R::blocking(withdraw).await??;
+                    return Ok(Err(reason));
+                }
+                Step::Pledge => {
+                    let pledge = move || {
+                        markers::set_skip_in_progress(&*disk, data_name, true)?;
+                        skip_files::set_pledge(&*disk, Some(&command))
+                    };
+                    R::blocking(pledge).await??;
+                    if let Stance::Undecided(evidence) = &mut *responder.stance.lock() {
+                        evidence.is_pledged = true;
+                    }
+                }
+                Step::Decide => {
+                    let skipped = [&responder.skipped[..], &[command]].concat();
+                    let decide = move || {
+                        skip_files::write_skipped(&*disk, &skipped)?;
+                        skip_files::set_pledge(&*disk, None)
+                    };
+                    R::blocking(decide).await??;
+                    *responder.stance.lock() = Stance::Skipped;
+                    tracing::warn!("all members have agreed to skip command {command}");
+                    return Ok(Ok(()));
+                }
+            }
+        }
+    }
+
+    /// Returns the stances of all known members, and learns of further members from them.
+    async fn poll_all(&self, responder: &SkipResponder) -> Stances {
+        let members = responder.members.lock().clone();
+        let request = StatusRequest::Skip { command: self.command, members: members.clone() };
+        let body = codec::encode(&request).into();
+        let request = Message { kind: Kind::Status, request: 0, body };
+        let others = members.iter().filter(|(node, _)| **node != self.identity.node);
+        let polls = others
+            .map(async |(node, member)| (*node, self.poll(*node, member, request.clone()).await));
+        let mut stances: Stances = join_all(polls).await.into_iter().collect();
+        for stance in stances.values() {
+            if let Ok(Stance::Undecided(evidence)) = stance {
+                responder.members.lock().extend(evidence.members.clone());
+            }
+        }
+        stances.insert(self.identity.node, Ok(responder.stance.lock().clone()));
+        stances
+    }
+
+    /// Polls a member at its recorded address, and then at its address in `peers`, which may be
+    /// newer.
+    async fn poll(
+        &self,
+        node: u64,
+        member: &Member,
+        request: Message,
+    ) -> Result<Stance, CodedError> {
+        let poll_at = async |addr: &String| {
+            // Omit the disk ID, so that Raft does not reuse this connection.
+            let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
+            let call = self.transport.call_explained(
+                0,
+                &peer,
+                Lane::Client,
+                request.clone(),
+                POLL_TIMEOUT,
+            );
+            let reply = call.await.map_err(|error| error.reason())?;
+            let (disk_id, stance): (u64, Stance) =
+                rpc::read_reply(&reply).map_err(|error| error.to_coded())?;
+            if disk_id != member.disk {
+                return Err(ErrorCode::OtherDisk.because("it has a different data directory"));
+            }
+            Ok(stance)
+        };
+        match (poll_at(&member.addr).await, self.cluster_meta.peers.get(&node)) {
+            (Err(_), Some(configured)) if *configured != member.addr => poll_at(configured).await,
+            (stance, _) => stance,
+        }
+    }
+}

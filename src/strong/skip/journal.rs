@@ -1,0 +1,167 @@
+//! Reports a panic in `apply`, and maintains the [`PanicRecord`] that allows a skip.
+//!
+//! # Invariants
+//!
+//! - A record is written only for an entry that no earlier run is known to have applied.
+//! - Before an entry's effects become visible, the record is durably advanced past the entry, or
+//!   removed. Losing a record is safe, because it can only prevent a skip.
+
+use std::{
+    collections::BTreeSet,
+    io,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use super::{RUNBOOK, SKIP_ENV};
+use crate::{
+    command::batch::position,
+    error::panic::{PANICKED, PanickedCommand},
+    error_code::{CodedError, ErrorCode},
+    runtime::sync::Mutex,
+    storage::{
+        ClusterMeta, Disk, Identity, LogState, Vote,
+        skip_files::{self, CommandId, PanicRecord},
+    },
+    types::ids::LogId,
+};
+
+/// How many entries a record may advance in one run. Each one costs a file update.
+const ADVANCE_MAX: u64 = 1_000;
+
+/// Owns the node's panic record.
+pub(crate) struct PanicJournal {
+    disk: Weak<dyn Disk>,
+    record: Mutex<Option<PanicRecord>>,
+    /// Whether there is a record. This lets the apply path skip the lock.
+    has_record: AtomicBool,
+    /// No earlier run is known to have applied the entry at this index, or a later one.
+    unapplied_from: u64,
+    /// The terms in the record of an earlier run.
+    led_terms: BTreeSet<u64>,
+    /// The node's term at startup. It can only lead later terms in this run.
+    startup_term: u64,
+    /// The record is removed once this entry is applied. Until then, another command that was
+    /// logged before the restart may panic too.
+    expiry_index: u64,
+}
+
+impl PanicJournal {
+    /// Loads the record, and extends its validity to the boot that is about to be counted.
+    pub(super) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {
+        // If the record cannot be read or extended, this boot voids it.
+        let mut record = skip_files::read_panic(&**disk).ok().flatten();
+        record.take_if(|record| boot_count > record.boot_count_max);
+        if let Some(record) = &mut record {
+            record.boot_count_max = boot_count.saturating_add(1);
+            if let Err(error) = skip_files::set_panic(&**disk, Some(record)) {
+                tracing::warn!(%error, "failed to update the record of an earlier panic");
+            }
+        }
+        let (unapplied_from, led_terms) = match &record {
+            Some(record) => (record.unapplied_from, record.led_terms.clone()),
+            None => (log.committed.map_or(0, |last| last.index + 1), BTreeSet::new()),
+        };
+        Self {
+            disk: Arc::downgrade(disk),
+            has_record: AtomicBool::new(record.is_some()),
+            record: Mutex::new(record),
+            unapplied_from,
+            led_terms,
+            startup_term: log.vote.map_or(0, |vote| vote.term),
+            expiry_index: log.last.map_or(0, |last| last.index).min(unapplied_from + ADVANCE_MAX),
+        }
+    }
+
+    pub(super) fn record(&self) -> Option<PanicRecord> {
+        self.record.lock().clone()
+    }
+
+    /// Updates the record for an applied entry. The caller must still hold the state's lock, and
+    /// must stop the node on error. This blocks only while there is a record.
+    pub(in crate::strong) fn on_applied(&self, index: u64) -> io::Result<()> {
+        if !self.has_record.load(Ordering::Relaxed) || index < self.unapplied_from {
+            return Ok(());
+        }
+        let disk = self.disk()?;
+        let mut record = self.record.lock();
+        if let Some(record) = &mut *record
+            && index < self.expiry_index
+        {
+            record.unapplied_from = index + 1;
+            if skip_files::set_panic(&*disk, Some(record)).is_ok() {
+                return Ok(());
+            }
+        }
+        *record = None;
+        self.has_record.store(false, Ordering::Relaxed);
+        skip_files::set_panic(&*disk, None)
+    }
+
+    /// Records a panic in `entry`, and returns the node's stop reason. This blocks.
+    ///
+    /// `is_proposer` tells whether this process appended the entry as the leader.
+    pub(in crate::strong) fn on_panic(
+        &self,
+        entry: LogId,
+        command: Option<PanickedCommand>,
+        is_proposer: bool,
+        vote: Option<Vote>,
+    ) -> CodedError {
+        let Some(command) = command else {
+            return ErrorCode::Panicked.because(format!(
+                "{PANICKED} at log entry {entry}. The panic was outside `apply`, for example in \
+                 `tick`. Deploy a fix. See {RUNBOOK}"
+            ));
+        };
+        let offset = usize::try_from(command.position - position(entry.index, 0)).unwrap_or(0);
+        let remedy = if entry.index < self.unapplied_from {
+            "This node may have applied the command before, so it cannot be skipped. Deploy a \
+             version that can apply it"
+                .to_owned()
+        } else {
+            match self.write_record(entry, offset, is_proposer, vote) {
+                Ok(id) => format!(
+                    "Deploy a fix, or restart all members with {SKIP_ENV}={id} to skip the command"
+                ),
+                Err(error) => format!(
+                    "The command cannot be skipped, because recording the panic failed ({error}). \
+                     Deploy a fix"
+                ),
+            }
+        };
+        ErrorCode::Panicked.because(format!(
+            "{PANICKED} on {command} at log entry {entry}, offset {offset}. {remedy}. See {RUNBOOK}"
+        ))
+    }
+
+    fn write_record(
+        &self,
+        entry: LogId,
+        offset: usize,
+        is_proposer: bool,
+        vote: Option<Vote>,
+    ) -> io::Result<CommandId> {
+        let disk = self.disk()?;
+        let node = Identity::read(&*disk).map_err(io::Error::other)?.map(|identity| identity.node);
+        let (cluster_id, boot_count_max) =
+            ClusterMeta::read_id_and_boot_count(&*disk).map_err(io::Error::other)?;
+        let won_in_this_run = |vote: &Vote| {
+            vote.committed && Some(vote.voted_for) == node && vote.term > self.startup_term
+        };
+        let mut led_terms = self.led_terms.clone();
+        led_terms.extend(vote.filter(won_in_this_run).map(|vote| vote.term));
+        led_terms.extend(is_proposer.then_some(entry.term));
+        let command = CommandId { cluster_id, entry, offset };
+        let record =
+            PanicRecord { command, unapplied_from: entry.index, led_terms, boot_count_max };
+        skip_files::set_panic(&*disk, Some(&record))?;
+        Ok(command)
+    }
+
+    fn disk(&self) -> io::Result<Arc<dyn Disk>> {
+        self.disk.upgrade().ok_or_else(|| io::Error::other("the node was shut down"))
+    }
+}

@@ -1,0 +1,207 @@
+//! Responds to the polls of members that want to skip a command, during startup and afterwards.
+//!
+//! A transport listens only once. So a node that takes part in an agreement listens through a
+//! [`StartupListener`], which switches to the node's regular service once Raft has started.
+
+use std::{
+    future::ready,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use super::{next_index, rules::Stance};
+use crate::{
+    error::{Error, StartError},
+    error_code::{CodedError, ErrorCode},
+    runtime::{BoxFuture, Runtime, sync::Mutex},
+    status::strong::Status,
+    storage::skip_files::{self, CommandId},
+    strong::{context::NodeContext, requests::dispatch::decode, wait_durable},
+    transport::{
+        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Transport,
+        rpc::{self, Members, StatusRequest},
+        versioned,
+    },
+};
+
+/// Returns the disk ID and the stance of a node that has started Raft.
+pub(in crate::strong) async fn handle_skip_poll<R: Runtime>(
+    ctx: &NodeContext<R>,
+    command: CommandId,
+) -> Result<(u64, Stance), Error> {
+    let (Some(disk), Some(log)) = (ctx.disk.upgrade(), ctx.log.upgrade()) else {
+        return Err(Error::Stopped("it was shut down".into()));
+    };
+    let unavailable = |error: &dyn ToString| Error::Unavailable(error.to_string());
+    let skipped = R::blocking(move || skip_files::read_skipped(&*disk)).await;
+    let skipped = skipped.map_err(|e| unavailable(&e))?.map_err(|e| unavailable(&e))?;
+    let stance = if skipped.contains(&command) {
+        Stance::Skipped
+    } else if next_index(&ctx.state).is_ok_and(|next| next > command.entry.index) {
+        // Flush the commit index, so that this node's stance survives a crash.
+        wait_durable(|done| log.append(Vec::new(), done)).await.map_err(|e| unavailable(&e))?;
+        Stance::Applied
+    } else {
+        Stance::NotRequested
+    };
+    Ok((ctx.identity.disk, stance))
+}
+
+/// The service of a node that is waiting for the agreement on `command`.
+pub(super) struct SkipResponder {
+    pub(super) handshake: HandshakeInfo,
+    pub(super) disk_id: u64,
+    pub(super) command: CommandId,
+    /// The earlier decisions.
+    pub(super) skipped: Vec<CommandId>,
+    pub(super) stance: Mutex<Stance>,
+    /// The members to poll. A node whose log is behind learns of them from the others.
+    pub(super) members: Mutex<Members>,
+}
+
+impl SkipResponder {
+    fn waiting(&self) -> CodedError {
+        let command = self.command;
+        ErrorCode::Panicked.because(format!("waiting for all members to skip command {command}"))
+    }
+}
+
+impl Service for SkipResponder {
+    fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
+        let Message { kind, request: id, body } = request;
+        let stopped = Err(Error::from_coded(Error::Stopped, self.waiting()));
+        Box::pin(ready(match (kind, decode(&body)) {
+            (Kind::Status, Ok(StatusRequest::Skip { command, members })) => {
+                let stance = if command == self.command {
+                    let mut known = self.members.lock();
+                    for (node, member) in members {
+                        known.entry(node).or_insert(member);
+                    }
+                    self.stance.lock().clone()
+                } else if self.skipped.contains(&command) {
+                    Stance::Skipped
+                } else {
+                    Stance::NotRequested
+                };
+                rpc::reply(id, &Ok((self.disk_id, stance)))
+            }
+            (Kind::Status | Kind::Probe, _) => versioned::reply::<Status>(id, &stopped),
+            _ => rpc::reply(id, &stopped.map(drop)),
+        }))
+    }
+
+    fn passport(&self) -> HandshakeInfo {
+        self.handshake
+    }
+
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
+        let admitted = self.admit_explained(caller);
+        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
+    }
+
+    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+        // Connections outlive the switch, so reject those that the regular service has to check.
+        let is_probing_node = caller.node.is_some() && !caller.knows_disk;
+        Box::pin(ready(if is_probing_node { Ok(()) } else { Err(self.waiting()) }))
+    }
+
+    fn needs(&self, _request: &Message) -> RequiredAccess {
+        RequiredAccess::Member
+    }
+}
+
+/// Listens during startup. If startup fails or is cancelled, dropping it closes the transport.
+pub(crate) struct StartupListener {
+    transport: Arc<dyn Transport>,
+    service: Arc<SwitchingService>,
+}
+
+impl StartupListener {
+    pub(super) async fn start(
+        transport: Arc<dyn Transport>,
+        startup: Arc<dyn Service>,
+    ) -> Result<Self, StartError> {
+        let service = Arc::new(SwitchingService { startup, regular: OnceLock::new() });
+        transport.listen(service.clone()).await?;
+        Ok(Self { transport, service })
+    }
+
+    /// Passes all further connections and requests to the node's regular service.
+    pub(crate) fn switch_to(self, regular: Arc<dyn Service>) {
+        self.service.regular.get_or_init(|| regular);
+    }
+}
+
+impl Drop for StartupListener {
+    fn drop(&mut self) {
+        if self.service.regular.get().is_none() {
+            self.transport.close();
+        }
+    }
+}
+
+/// Delegates every method of [`Service`], including those that have a default.
+struct SwitchingService {
+    startup: Arc<dyn Service>,
+    regular: OnceLock<Arc<dyn Service>>,
+}
+
+impl SwitchingService {
+    fn current(&self) -> &dyn Service {
+        &**self.regular.get().unwrap_or(&self.startup)
+    }
+}
+
+impl Service for SwitchingService {
+    fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
+        self.current().serve(request, remaining)
+    }
+
+    fn passport(&self) -> HandshakeInfo {
+        self.current().passport()
+    }
+
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
+        self.current().admit(caller)
+    }
+
+    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+        self.current().admit_explained(caller)
+    }
+
+    fn needs(&self, request: &Message) -> RequiredAccess {
+        self.current().needs(request)
+    }
+
+    fn serve_read_only(
+        &self,
+        request: Message,
+        remaining: Duration,
+    ) -> BoxFuture<'static, Message> {
+        self.current().serve_read_only(request, remaining)
+    }
+
+    fn interrupt_long_poll(
+        &self,
+        request: &Message,
+        remaining: Duration,
+    ) -> Option<BoxFuture<'static, Message>> {
+        self.current().interrupt_long_poll(request, remaining)
+    }
+
+    fn sign(&self, request: Message, client: Option<&str>) -> Message {
+        self.current().sign(request, client)
+    }
+
+    fn mistaken(&self, caller: Caller) {
+        self.current().mistaken(caller);
+    }
+
+    fn shares(&self, kind: Kind) -> bool {
+        self.current().shares(kind)
+    }
+
+    fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
+        self.current().serve_together(requests)
+    }
+}
