@@ -77,6 +77,7 @@ async fn signal_does_not_hide_an_earlier_panic() {
     for stopped in [strong.run_until(ready(())).await, eventual.run_until(ready(())).await] {
         let reason = stopped.unwrap_err();
         assert!(reason.to_string().contains("as the test requested"), "{reason}");
+        assert_eq!((reason.code(), reason.restart_helps()), (ErrorCode::Panicked, false));
     }
 }
 

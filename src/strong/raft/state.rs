@@ -352,7 +352,9 @@ impl<R: Runtime> SharedState<R> {
     }
 
     pub(in crate::strong) fn fault_code(&self) -> Option<ErrorCode> {
-        self.fault.get().map(|reason| reason.fact)
+        // A panic poisons the state at once, but becomes the fault only after a write to disk.
+        let has_panicked = self.state.is_poisoned() && self.checkpointer.fatal_error().is_none();
+        self.fault.get().map(|reason| reason.fact).or(has_panicked.then_some(ErrorCode::Panicked))
     }
 
     /// Runs a closure on the cached summary. This never waits for user code.

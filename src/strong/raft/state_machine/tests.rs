@@ -213,3 +213,12 @@ async fn apply_forces_checkpoint_at_dirty_limit() {
     store.checkpoint_if_over_dirty_limit().await.unwrap();
     assert!(has_checkpoint() && !store.compaction.throttle.is_at_dirty_limit());
 }
+
+/// Without a code, `StopReason::restart_helps` would mistake the panic for a disk fault.
+#[tokio::test]
+async fn panic_has_its_code_before_it_is_recorded() {
+    let state = SharedState::<R>::open(TypedMachine::<Large>::boxed(), None).unwrap();
+    let applied = state.apply::<()>(LogId::default(), EntryPayload::Blank, |_, _| panic!("a bug"));
+    assert!(applied.is_err());
+    assert_eq!(state.fault_code(), Some(ErrorCode::Panicked));
+}
