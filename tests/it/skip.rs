@@ -161,7 +161,7 @@ impl Cluster {
     }
 }
 
-fn setting(reason: &str) -> String {
+pub(crate) fn setting(reason: &str) -> String {
     let (_, rest) = reason.split_once("SIXBELLS_SKIP=").expect(reason);
     rest.split(' ').next().unwrap().to_owned()
 }

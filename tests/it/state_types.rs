@@ -64,6 +64,7 @@ enum Command {
     Enqueue(u64),
     Pad,
     CreateTable,
+    Panic,
 }
 
 /// With `REVERSED`, the queue gets the same elements in the opposite order.
@@ -92,6 +93,7 @@ impl<const REVERSED: bool> StateMachine for Machine<REVERSED> {
             Command::Enqueue(item) => state.queue.push(item),
             Command::Pad => state.padding = "x".repeat(100_000),
             Command::CreateTable => state.rows = Some(Table::new()),
+            Command::Panic => panic!("as the test requested"),
         }
         0
     }
@@ -243,6 +245,31 @@ async fn shared_state_may_be_large_or_have_tables_or_no_snapshot() {
     }
 }
 
+/// The node first detects the sharing in the snapshot that completes the skip.
+#[tokio::test(start_paused = true)]
+async fn large_shared_state_can_skip_a_command() {
+    let storage = NodeStorage::default();
+    let start = async |skip: &str| {
+        let network = MemoryNetwork::default();
+        let environment = Environment {
+            disk: Arc::new(storage.disk.clone()),
+            log: Arc::new(storage.log.clone()),
+            transport: Box::new(move |me| network.node::<TokioRuntime>("n1:1".to_owned(), me)),
+        };
+        let builder = Node::<Machine<false>>::builder(1).peers([(1, "n1:1")]);
+        builder.skip_command(skip).start_on(environment).await.unwrap()
+    };
+    let node = start("").await;
+    with_retries(async || node.handle().write(Command::Pad).await).await;
+    node.handle().write(Command::Deposit).await.unwrap();
+    node.handle().write(Command::Panic).await.unwrap_err();
+    let skip = crate::skip::setting(&node.stopped().await);
+    node.shutdown().await;
+
+    let node = start(&skip).await;
+    assert_eq!(with_retries(async || node.handle().read(()).await).await, (1, 0));
+}
+
 #[tokio::test(start_paused = true)]
 async fn hash_sets_in_fields_and_rows_do_not_diverge() {
     for mode in MODES {
@@ -278,7 +305,8 @@ async fn diverged_node_names_the_field_and_stays_stopped_until_it_agrees() {
             .await;
         let reason = on_node!(&diverging, node => node.stopped().await);
         assert!(reason.contains("in the field `queue`"), "{reason}");
-        on_node!(diverging, node => node.shutdown().await);
+        let stopped = on_node!(diverging, node => node.run_until(std::future::ready(())).await);
+        assert!(!stopped.unwrap_err().restart_helps());
 
         let error = fixture.open::<true>(3).await.err().unwrap().to_string();
         assert!(error.contains("`queue`") && error.contains("still produces"), "{error}");

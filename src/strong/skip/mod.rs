@@ -219,8 +219,12 @@ async fn compact_through<R: Runtime>(
         store.apply(stream::iter(entries)).await?;
     }
     let snapshot = store.get_current_snapshot().await?;
-    let is_covered = snapshot.is_some_and(|current| current.snapshot.meta.last >= Some(entry));
-    if !is_covered && store.build_snapshot().await?.snapshot.meta.last < Some(entry) {
+    let mut is_covered = snapshot.is_some_and(|current| current.snapshot.meta.last >= Some(entry));
+    // Try twice, because a snapshot is discarded if it reveals that clones of the state share data.
+    for _ in 0..2 {
+        is_covered = is_covered || store.build_snapshot().await?.snapshot.meta.last >= Some(entry);
+    }
+    if !is_covered {
         return Err(io::Error::other(
             "cannot take the snapshot that completes the skip. Fix the cause shown in the node's \
              log, then restart the node",
