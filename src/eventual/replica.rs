@@ -321,8 +321,10 @@ impl Replica {
             && let Some(state) =
                 replica.tentative.state_at(logged_hash.op_count, finality.final_up_to)?
             && let Ok(StateHash { value: hash, has_sets, .. }) = StateHash::of(&state.applier)
-// An older build may have logged a hash that depends on the order of the sets.
-&& (!has_sets || logged_hash.schema_fingerprint != state.applier.machine().app_schema().fingerprints.1)
+            // An older build may have logged a hash that depends on the order of the sets.
+            && (!has_sets
+                || logged_hash.schema_fingerprint
+                    != state.applier.machine().app_schema().fingerprints.1)
             && hash != logged_hash.hash
         {
             let app_version = state.applier.effective_app_version();
