@@ -336,7 +336,7 @@ impl AdminClient {
                     match op_result(reply) {
                         Err(error @ Error::NotLeader { .. }) => last_error = error,
                         Err(error) if may_be_failover && error.refusal().is_none() => {
-                            last_error = error
+                            last_error = error;
                         }
                         result => return result,
                     }

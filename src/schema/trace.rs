@@ -112,7 +112,7 @@ impl<'a> SchemaTracer<'a> {
             (self.state.result, self.state.should_retry, self.state.depth) = (None, false, 0);
             self.state.sample_stack.clear();
             if catch_unwind(AssertUnwindSafe(|| {
-                (self.deserialize_root)(&mut self.state, &self.path)
+                (self.deserialize_root)(&mut self.state, &self.path);
             }))
             .is_err()
             {

@@ -198,7 +198,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                 SnapshotReply::Next(next_offset)
                     if next_offset == end_offset && next_offset > offset =>
                 {
-                    offset = next_offset
+                    offset = next_offset;
                 }
                 SnapshotReply::Next(next_offset) => {
                     return Err(Error::invalid(format!(

@@ -67,7 +67,7 @@ impl<'a> PathTracker<'a> {
         }
         match token {
             Token::List(len) => {
-                self.containers.push(Container { len, items_started: 0, key: None })
+                self.containers.push(Container { len, items_started: 0, key: None });
             }
             Token::Map(entries) => {
                 let len = entries.saturating_mul(2);

@@ -196,7 +196,7 @@ impl LogMetadata {
             OperationLogEntry::Finality(finality) => self.finality.clone_from(finality),
             OperationLogEntry::Members(members) => self.members = Some(members.clone()),
             OperationLogEntry::InitialAppVersion(app_version) => {
-                self.initial_app_version = Some(*app_version)
+                self.initial_app_version = Some(*app_version);
             }
             OperationLogEntry::ClusterId(id) => self.cluster_id = *id,
             OperationLogEntry::Acceptor(acceptor) => self.acceptor = Some(acceptor.clone()),

@@ -168,7 +168,7 @@ impl OperationLog {
     pub(crate) fn merge_acks(&self, acked: VersionVector) {
         if !acked.is_empty() {
             self.update_outbox_state(|state| {
-                merge_into(&mut state.outbox.state.acked_up_to, acked)
+                merge_into(&mut state.outbox.state.acked_up_to, acked);
             });
         }
     }

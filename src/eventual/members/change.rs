@@ -288,7 +288,7 @@ impl<R: Runtime> MembershipService<R> {
         let saved = self
             .store
             .persist(|log, on_durable| {
-                log.save_members(&previous_ids, &next, &version_vector, on_durable)
+                log.save_members(&previous_ids, &next, &version_vector, on_durable);
             })
             .await;
         if let Err(error) = saved {

@@ -167,7 +167,7 @@ impl<R: Runtime> PaxosService<R> {
             let saved = self
                 .store
                 .persist(|log, on_durable| {
-                    log.save_metadata(OperationLogEntry::Acceptor(acceptor), on_durable)
+                    log.save_metadata(OperationLogEntry::Acceptor(acceptor), on_durable);
                 })
                 .await;
             saved.map_err(|error| {

@@ -79,7 +79,7 @@ impl<R: Runtime> Finalizer<R> {
                 && let Err(error) = self
                     .store
                     .persist(|log, on_durable| {
-                        log.save_finality(finality.clone(), batch, on_durable)
+                        log.save_finality(finality.clone(), batch, on_durable);
                     })
                     .await
             {

@@ -112,7 +112,7 @@ impl WalIndex {
             let segment = &self.segments[segments_before - 1];
             match spans.last_mut() {
                 Some(span) if span.segment.start_position == segment.start_position => {
-                    span.locations.push(*location)
+                    span.locations.push(*location);
                 }
                 _ => {
                     spans

@@ -100,7 +100,7 @@ impl<R: Runtime> LeaderService<R> {
             }
             let log = move || match result {
                 Ok(()) => {
-                    tracing::warn!(to, ?delay, "transferred leadership because `apply` is behind")
+                    tracing::warn!(to, ?delay, "transferred leadership because `apply` is behind");
                 }
                 Err(error) => {
                     let error = error.nested_message();

@@ -44,7 +44,7 @@ pub(crate) fn raft_config(
         ..openraft::Config::default()
     }
     .validate()
-    .map_err(|_| {
+    .map_err(|_openraft_error| {
         StartError::Config(
             "Raft cannot run with these settings; check election_timeout and append_entries_max"
                 .into(),

@@ -137,7 +137,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     let last = first_log_id_after_restore(ended, replayed.cluster_time(), wall_clock_ms::<R>());
     let membership = vec![BTreeSet::from([identity.node])];
     let membership = Membership::new(membership, BTreeMap::from([(identity.node, local)]));
-    let membership = membership.map_err(|_| {
+    let membership = membership.map_err(|_openraft_error| {
         StartError::Config("recover: failed to make this node the only voter".into())
     })?;
     let membership =

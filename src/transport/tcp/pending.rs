@@ -338,7 +338,7 @@ impl PendingRequests {
             let deadline_changed = self.deadline_changed.notified();
             match self.fail_expired() {
                 Some(next_deadline) => {
-                    drop(TokioRuntime::timeout_at(next_deadline, deadline_changed).await)
+                    drop(TokioRuntime::timeout_at(next_deadline, deadline_changed).await);
                 }
                 None => deadline_changed.await,
             }

@@ -92,7 +92,7 @@ impl ModelClient {
         self.clock.merge_timestamp(&token);
         match proposal.kind() {
             ProposalKind::OpenSession { .. } => {
-                self.session = u64::try_from(proposal.request_id()).ok()
+                self.session = u64::try_from(proposal.request_id()).ok();
             }
             _ => history.acknowledged.push(operation.clone()),
         }
