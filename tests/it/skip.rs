@@ -12,7 +12,10 @@ use futures_util::future::{join, join_all};
 use serde::{Deserialize, Serialize};
 use sixbells::{
     Builder, Client, ClientConfig, Environment, Error, Handle, Node, Role, StartError,
-    StateMachine, Table, runtime::TokioRuntime, storage::Disk, transport::memory::MemoryNetwork,
+    StateMachine, Table,
+    runtime::{AsyncRuntime, TokioRuntime},
+    storage::Disk,
+    transport::memory::MemoryNetwork,
 };
 
 use crate::cluster::{NodeStorage, addr, eventually, sleep_secs, with_retries};
@@ -225,7 +228,7 @@ async fn further_panicking_commands_are_skipped_one_by_one() {
     // Append two entries before the first one commits.
     cluster.network.delay(Duration::from_millis(20));
     let later = async {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        TokioRuntime::sleep(Duration::from_millis(10)).await;
         leader.write_many([Buggy(302), Push(4)]).await
     };
     join(leader.write_many([Buggy(300), Push(3), Buggy(301)]), later).await;
