@@ -226,7 +226,8 @@ impl SchemaRegistry {
         if !history.record_member_schema(member_id, reported.map(|(_, reported)| reported.command))
             && already_fetched
         {
-            history.record_member_schema(member_id, None);
+            let unknown_fingerprint = None;
+            history.record_member_schema(member_id, unknown_fingerprint);
         }
         if history.member_fingerprints().get(&member_id).copied() != before {
             self.update_schemas_differ(&history);

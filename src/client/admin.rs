@@ -109,7 +109,8 @@ impl AdminClient {
         cluster: impl Into<String>,
     ) -> Result<Self, StartError> {
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
-        Self::new(&addrs, cluster.into(), None)
+        let no_encryption = None;
+        Self::new(&addrs, cluster.into(), no_encryption)
     }
 
     /// Like [`connect`](Self::connect), for a cluster that uses TLS.
@@ -126,7 +127,8 @@ impl AdminClient {
         tls: impl Into<crate::transport::tls::Tls>,
     ) -> Result<Self, StartError> {
         let encryption: Arc<dyn Encryption> = Arc::new(tls.into());
-        encryption.load_credentials(None)?;
+        let no_member_name = None;
+        encryption.load_credentials(no_member_name)?;
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
         Self::new(&addrs, cluster.into(), Some(encryption))
     }

@@ -178,7 +178,8 @@ impl<S: StateMachine> Client<S> {
         config: ClientConfig,
     ) -> Result<Self, StartError> {
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
-        Ok(Self::from_backend(tcp_backend(&addrs, config, None)?))
+        let no_encryption = None;
+        Ok(Self::from_backend(tcp_backend(&addrs, config, no_encryption)?))
     }
 
     /// Like [`connect`](Self::connect), for a cluster that uses TLS. Pass a credential derived from
@@ -400,7 +401,8 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     /// Fails like [`read`](Self::read). Returns [`Error::Refused`] if the node is in strong mode.
     pub async fn eventual_status(&self) -> Result<EventualStatus, Error> {
-        self.backend.eventual_status(None).await
+        let any_node = None;
+        self.backend.eventual_status(any_node).await
     }
 
     /// Like [`status_of`](Self::status_of), for a node in eventual mode.
@@ -420,7 +422,8 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     /// Fails like [`read`](Self::read). Returns [`Error::Refused`] if the node is in eventual mode.
     pub async fn status(&self) -> Result<Status, Error> {
-        self.backend.status(None).await
+        let any_node = None;
+        self.backend.status(any_node).await
     }
 
     /// Returns the status of the node at `addr`, which need not have been passed to `connect`.
@@ -441,8 +444,9 @@ fn tcp_backend(
 ) -> Result<Arc<dyn ClientBackend>, StartError> {
     let addrs = request::parse_addrs(addrs)?;
     if let Some(encryption) = &encryption {
-        // `None` loads the credentials as a client, which needs no node name in its certificate.
-        encryption.load_credentials(None)?;
+        // A client needs no node name in its certificate.
+        let no_member_name = None;
+        encryption.load_credentials(no_member_name)?;
     }
     crate::telemetry::metric::describe();
     let transport =

@@ -217,7 +217,10 @@ impl<R: Runtime> ClientCore<R> {
                 // The client switched clusters, so retry immediately.
                 Ok(true) => true,
                 // Rediscovery was already charged to the budget, so do not charge this retry again.
-                Ok(false) => self.back_off(backoff, deadline, true).await,
+                Ok(false) => {
+                    let is_budget_exempt = true;
+                    self.back_off(backoff, deadline, is_budget_exempt).await
+                }
                 Err(error) => {
                     errors.record(error);
                     false
@@ -236,7 +239,8 @@ impl<R: Runtime> ClientCore<R> {
         now: R::Instant,
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
-        self.send(to, cluster_id, request, false, (now, deadline)).await
+        let forward = false;
+        self.send(to, cluster_id, request, forward, (now, deadline)).await
     }
 
     /// Like [`attempt`](Self::attempt), but can ask the node to forward a command to the

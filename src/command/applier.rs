@@ -262,7 +262,8 @@ impl Applier {
         self.cluster_time = Some(now);
         let is_due = self.machine.next_deadline().is_some_and(|due| due <= now);
         if is_due {
-            let context = self.apply_context(position, None);
+            let no_client = None;
+            let context = self.apply_context(position, no_client);
             self.machine.tick(&context);
         }
         is_due
@@ -303,7 +304,8 @@ impl Applier {
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
         let duplicates_before = self.duplicate_count;
-        Ok(match self.apply_in_order(position, position, None, proposal)? {
+        let no_accept_time = None;
+        Ok(match self.apply_in_order(position, position, no_accept_time, proposal)? {
             Outcome::Response(original_response)
                 if self.duplicate_count > duplicates_before
                     && self.sessions.is_key_reused(proposal) =>

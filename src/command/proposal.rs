@@ -111,7 +111,8 @@ pub(crate) struct Proposal(Bytes);
 
 impl Proposal {
     pub(crate) fn new(request_id: RequestId, kind: ProposalKind<'_>, command: &[u8]) -> Self {
-        Self::encode(None, request_id, kind, command)
+        let no_client = None;
+        Self::encode(no_client, request_id, kind, command)
     }
 
     fn encode(

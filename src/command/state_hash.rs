@@ -59,8 +59,10 @@ impl StateHash {
     pub(crate) fn of(state: &Applier) -> io::Result<Self> {
         let value = state.hash()?;
         let machine = state.machine();
-        let hashes =
-            table::with_cached_hashes(|| machine.field_hashes(ListOrder::IgnoredInSets, None))?;
+        let no_size_limit = None;
+        let hashes = table::with_cached_hashes(|| {
+            machine.field_hashes(ListOrder::IgnoredInSets, no_size_limit)
+        })?;
         state.verify_copy()?;
         // Table rows are not visited, so only the schema can tell whether they contain sets.
         let has_sets =

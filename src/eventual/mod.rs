@@ -289,7 +289,8 @@ impl<R: Runtime> Eventual<R> {
             .cluster_version()
             .is_some_and(|version| version.encoding == Encoding::MessagePack)
         {
-            schema_check.check(&*disk, None)?;
+            let no_command = None;
+            schema_check.check(&*disk, no_command)?;
         }
         let weak_disk = Arc::downgrade(&disk);
         let schemas = schema_check.into_registry(disk)?;

@@ -241,7 +241,9 @@ impl Replica {
             }
         }
         let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
-        replica.insert_operations(operations, true, None)?;
+        let is_recovering = true;
+        let no_replay = None;
+        replica.insert_operations(operations, is_recovering, no_replay)?;
         let current = &replica.tentative.current().applier;
         current.clones().check(current.machine());
         if replica.needs_rebuild() {
@@ -357,7 +359,8 @@ impl Replica {
         replayed: Option<BackgroundReplay>,
     ) -> Result<Vec<Operation>, ReplicaError> {
         let before = self.arrivals.len();
-        self.insert_operations(operations, false, replayed)?;
+        let is_recovering = false;
+        self.insert_operations(operations, is_recovering, replayed)?;
         self.activate_closed_timestamps();
         Ok(self.arrivals.range(before..).cloned().collect())
     }

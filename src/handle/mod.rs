@@ -107,9 +107,10 @@ impl<S: StateMachine> Handle<S> {
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S> {
         let backend = self.backend.clone();
         async move {
+            let no_key = None;
             decode_response(
                 &backend
-                    .write(None, &versioned_command::<S>(&command))
+                    .write(no_key, &versioned_command::<S>(&command))
                     .await
                     .map_err(|e| backend.annotate_error(e))?,
             )
@@ -175,7 +176,8 @@ impl<S: StateMachine> Handle<S> {
         key: K,
         command: S::Command,
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S, K> {
-        self.write_with_key(key.as_ref(), false, command)
+        let rejects_reuse = false;
+        self.write_with_key(key.as_ref(), rejects_reuse, command)
     }
 
     /// Like [`write_once`](Self::write_once), but rejects a key that was used for a different
@@ -200,7 +202,8 @@ impl<S: StateMachine> Handle<S> {
         key: K,
         command: S::Command,
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S, K> {
-        self.write_with_key(key.as_ref(), true, command)
+        let rejects_reuse = true;
+        self.write_with_key(key.as_ref(), rejects_reuse, command)
     }
 
     /// Submits a command with an idempotency key. If a different command has used the key,

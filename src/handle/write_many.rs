@@ -50,10 +50,11 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
         (BatchResults::with_capacity(commands.len()), INITIAL_BATCH_SIZE);
     while let rest @ [first, ..] = &commands[responses.len()..] {
         let batch = &rest[..rest.len().min(size)];
+        let no_key = None;
         let (results, latency) =
             match (batch.len() > 1).then(|| backend.write_batch(batch)).flatten() {
                 // There is only one command, or the backend cannot batch.
-                None => (vec![backend.write(None, *first).await], Duration::ZERO),
+                None => (vec![backend.write(no_key, *first).await], Duration::ZERO),
                 Some(pending) => match pending.await {
                     (Ok(results), latency) => (results, latency),
                     (Err(error), _) if is_command_rejection(&error) => {

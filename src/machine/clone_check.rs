@@ -145,7 +145,10 @@ impl CloneCheck {
 
     /// Makes `machine` the canary, and verifies the previous one. This is slow for a large state.
     pub(crate) fn replace_canary(&self, machine: Box<dyn DynStateMachine>) {
-        let Some(hashes) = fingerprint(&*machine, ListOrder::IgnoredInSets, None) else { return };
+        let no_size_limit = None;
+        let Some(hashes) = fingerprint(&*machine, ListOrder::IgnoredInSets, no_size_limit) else {
+            return;
+        };
         self.bytes.store(hashes.bytes, Relaxed);
         self.verify_canary();
         self.set_canary((!self.is_shared()).then(|| Arc::new(Canary { machine, hashes })));
@@ -170,7 +173,8 @@ impl CloneCheck {
 
     /// Records the shared field if `clone` no longer has the `expected` hashes.
     fn compare(&self, clone: &dyn DynStateMachine, expected: &FieldHashes) {
-        let actual = fingerprint(clone, ListOrder::IgnoredInSets, None);
+        let no_size_limit = None;
+        let actual = fingerprint(clone, ListOrder::IgnoredInSets, no_size_limit);
         if let Some(field) = actual.and_then(|actual| actual.difference(expected)) {
             self.shared_field.get_or_init(|| field);
         }

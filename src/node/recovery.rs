@@ -117,7 +117,8 @@ fn check_commands<R: Runtime>(
     snapshot: Option<LogId>,
 ) -> Result<(), StartError> {
     if state.version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
-        schema_check.check(disk, None)?;
+        let no_command = None;
+        schema_check.check(disk, no_command)?;
     }
     let read_error = |error| StartError::io("read the log", error);
     let index_after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);

@@ -76,7 +76,8 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
         let value = read::<T>(state, path);
         values.borrow_mut().extend(value);
     };
-    let mut tracer = SchemaTracer::new(&read, false);
+    let panic_aborts = false;
+    let mut tracer = SchemaTracer::new(&read, panic_aborts);
     match tracer.run_probe(TypeProbe::Kind) {
         Some(TypeProbeResult::Kind(SerdeKind::Enum(_, variants), ..)) => {
             variants.iter().for_each(|name| {

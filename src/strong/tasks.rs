@@ -130,7 +130,8 @@ impl<R: Runtime> Strong<R> {
             self.snapshots.expire_transfers().await;
             self.schema_checker.prune_schemas();
             self.watch_service.prune_watches();
-            let all_support_time = self.clock_sync.sync_clocks(false).await;
+            let majority_only = false;
+            let all_support_time = self.clock_sync.sync_clocks(majority_only).await;
             self.clock_sync.update_time_ahead_warning(&mut skew_trend);
             self.health.check_leader_link(appends_before, &mut one_way_link).await;
             match self.ctx.live_leader() {
@@ -140,11 +141,13 @@ impl<R: Runtime> Strong<R> {
                 }
                 Some(leader) if leader != self.ctx.identity.node => {
                     leader_since = None;
-                    self.health.on_leader_alive(false);
+                    let is_leader = false;
+                    self.health.on_leader_alive(is_leader);
                     self.ctx.warnings.clear_leader_warnings();
                 }
                 Some(_) => {
-                    self.health.on_leader_alive(true);
+                    let is_leader = true;
+                    self.health.on_leader_alive(is_leader);
                     let since = *leader_since.get_or_insert_with(R::Instant::now);
                     self.leadership
                         .leader_tick(R::Instant::now() - since, all_support_time, &mut preference)

@@ -76,7 +76,8 @@ impl MemoryNetwork {
         addr: impl Into<String>,
         cluster: impl Into<String>,
     ) -> Arc<dyn Transport> {
-        self.transport::<R>(addr.into(), cluster.into(), None)
+        let no_identity = None;
+        self.transport::<R>(addr.into(), cluster.into(), no_identity)
     }
 
     fn transport<R: Runtime>(

@@ -145,12 +145,14 @@ impl<R: Runtime> Default for Warnings<R> {
 impl<R: Runtime> Warnings<R> {
     /// Raises or refreshes a warning.
     pub(crate) fn raise(&self, kind: WarningKind, text: String) {
-        self.upsert(kind, kind.into(), text, None);
+        let no_advice = None;
+        self.upsert(kind, kind.into(), text, no_advice);
     }
 
     /// Like [`raise`](Self::raise), but overrides the cause that `why` reports.
     pub(crate) fn raise_with_cause(&self, kind: WarningKind, diagnosis: why::Cause, text: String) {
-        self.upsert(kind, diagnosis, text, None);
+        let no_advice = None;
+        self.upsert(kind, diagnosis, text, no_advice);
     }
 
     /// Like [`raise`](Self::raise), with advice that only operators see.

@@ -498,10 +498,12 @@ impl<'a> CompoundHasher<'a> {
     fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
         self.count += 1;
         if !self.is_unordered {
-            return self.hasher.visit_child(None, value);
+            let no_field_name = None;
+            return self.hasher.visit_child(no_field_name, value);
         }
         self.hasher.hash = 0;
-        self.hasher.visit_child(None, value)?;
+        let no_field_name = None;
+        self.hasher.visit_child(no_field_name, value)?;
         self.sum = self.sum.wrapping_add(self.hasher.hash);
         Ok(())
     }
@@ -810,11 +812,13 @@ impl ser::SerializeMap for CompoundHasher<'_> {
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), DigestError> {
         self.count += 1;
         self.hasher.hash = 0;
-        self.hasher.visit_child(None, key)
+        let no_field_name = None;
+        self.hasher.visit_child(no_field_name, key)
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
-        self.hasher.visit_child(None, value)?;
+        let no_field_name = None;
+        self.hasher.visit_child(no_field_name, value)?;
         self.sum = self.sum.wrapping_add(self.hasher.hash);
         Ok(())
     }

@@ -273,6 +273,8 @@ impl<R: Runtime> HandshakeService<R> {
     async fn fetch_peer_schema(&self, node: u64, peer: &Peer) -> Result<(), Error> {
         let body = codec::encode(&StatusRequest::Schemas).into();
         let request = Message { kind: Kind::Status, request: 0, body };
+        let knows_all_schemas = true;
+        let no_fingerprints = None;
         match rpc::read_reply::<Vec<u8>>(
             &self.context.call_peer(peer, request, self.context.config.append_timeout).await?,
         ) {
@@ -280,7 +282,11 @@ impl<R: Runtime> HandshakeService<R> {
                 self.context.schemas.merge_history(self.context.identity.node, node, &schema);
             }
             // An older build cannot report its schema.
-            Err(_) => drop(self.context.schemas.record_fingerprints(node, None, true)),
+            Err(_) => drop(self.context.schemas.record_fingerprints(
+                node,
+                no_fingerprints,
+                knows_all_schemas,
+            )),
         }
         Ok(())
     }

@@ -108,9 +108,10 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
 
     fn final_outcome(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>> {
         Box::pin(async move {
+            let no_deadline = None;
             let outcome = self
                 .receipts
-                .poll_on_finality(None, || self.receipts.receipt_outcome(receipt))
+                .poll_on_finality(no_deadline, || self.receipts.receipt_outcome(receipt))
                 .await?;
             Ok(outcome.unwrap_or_default())
         })
@@ -123,10 +124,11 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
     ) -> BoxFuture<'a, Result<Vec<RevocationNotice>, Error>> {
         Box::pin(async move {
             self.receipts.acknowledge_revoked(after);
+            let no_deadline = None;
             // Fetch one at a time, so that each call acknowledges exactly what was processed.
             let revoked = self
                 .receipts
-                .poll_on_finality(None, || self.receipts.notices_after(after, 1))
+                .poll_on_finality(no_deadline, || self.receipts.notices_after(after, 1))
                 .await?;
             Ok(revoked.unwrap_or_default())
         })

@@ -107,7 +107,8 @@ impl<R: Runtime> DivergenceDetector<R> {
                 None => return Ok(()),
             }
         }
-        let Some(winner) = outvoted_by(local.value, &peer_hashes, false) else { return Ok(()) };
+        let wins_ties = false;
+        let Some(winner) = outvoted_by(local.value, &peer_hashes, wins_ties) else { return Ok(()) };
         let mut peers = self.context.membership().members.nodes.clone();
         peers.retain(|node, _| disagreeing.contains(node));
         let divergence = Divergence {

@@ -113,7 +113,8 @@ impl<R: Runtime> SyncReceiver<R> {
             _ => decode_request(body)?,
         };
         let fsync_rx = if sync_request.operations.is_empty() {
-            self.apply_sync_request(sync_request, ext, None)?
+            let no_replay = None;
+            self.apply_sync_request(sync_request, ext, no_replay)?
         } else {
             self.merge_operations(sync_request, ext).await?
         };
@@ -134,7 +135,10 @@ impl<R: Runtime> SyncReceiver<R> {
             Ok(check_sync_request(replica, &sync_request)
                 .map(|()| replica.prepare_replay(&sync_request.operations, min_commands)))
         })??;
-        let Some(replay) = replay else { return self.apply_sync_request(sync_request, ext, None) };
+        let no_replay = None;
+        let Some(replay) = replay else {
+            return self.apply_sync_request(sync_request, ext, no_replay);
+        };
         let this = self.clone();
         let (sender, receiver) = oneshot::channel();
         runtime::spawn::<R>(async move {

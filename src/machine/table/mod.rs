@@ -322,7 +322,8 @@ where
         let bytes = Self::encode_lookup_key(key);
         let old = self.get_encoded(&bytes)?;
         let old_hash = Self::row_hash(&bytes, &old);
-        self.put(bytes, Some(old_hash), None);
+        let tombstone = None;
+        self.put(bytes, Some(old_hash), tombstone);
         Some(old)
     }
 

@@ -118,7 +118,8 @@ where
         }
         // Checkpoint number 0 precedes every checkpoint that this process writes.
         let rows = self.store.open_table(table_id, 0).map_err(E::custom)?;
-        Ok(Table::from_layers(TableLayers::from_rows(rows, None)))
+        let unknown_hash = None;
+        Ok(Table::from_layers(TableLayers::from_rows(rows, unknown_hash)))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {

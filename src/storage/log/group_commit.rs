@@ -164,8 +164,9 @@ impl<E: StorageEngine> GroupCommit<E> {
             return;
         }
         queue.buffer.push(op, callback);
+        let force = false;
         let wake_writer =
-            queue.buffer.is_group_ready(false) && mem::take(&mut queue.is_writer_idle);
+            queue.buffer.is_group_ready(force) && mem::take(&mut queue.is_writer_idle);
         drop(queue);
         if wake_writer {
             self.shared.work_ready.notify_one();
@@ -213,7 +214,8 @@ impl<E: StorageEngine> LogStore for GroupCommit<E> {
     }
 
     fn save_committed(&self, committed: LogId) {
-        self.push(LogOp::SaveCommitted(committed), None);
+        let no_callback = None;
+        self.push(LogOp::SaveCommitted(committed), no_callback);
     }
 
     fn truncate_after(&self, last: Option<LogId>, done: FlushCallback) {
@@ -296,7 +298,8 @@ impl CommitQueue {
 
     /// Takes all queued writes, if one of them has a callback and no other group is in flight.
     pub(in crate::storage) fn try_take_group(&self) -> Option<WriteGroup> {
-        self.lock().buffer.take_group(false)
+        let force = false;
+        self.lock().buffer.take_group(force)
     }
 
     /// Completes a group that was written successfully.

@@ -50,7 +50,8 @@ impl SteppedLog {
             }
             _ => {}
         }
-        let log_dir = LogDir::open_in(files, dir, LogEngine::Wal, None)?;
+        let no_lock = None;
+        let log_dir = LogDir::open_in(files, dir, LogEngine::Wal, no_lock)?;
         let opened = wal::open(log_dir, file_bytes, AllocatorMode::Manual)?;
         Ok(Self(GroupCommit::without_thread(opened, CACHE_BYTES)))
     }
@@ -59,15 +60,17 @@ impl SteppedLog {
     /// another batch is unfinished.
     pub fn begin(&self) -> Option<Batch> {
         let group = self.0.shared.try_take_group()?;
-        let written = catch_engine_panic(|| self.0.engine.write(&group.ops, false));
+        let fsync = false;
+        let written = catch_engine_panic(|| self.0.engine.write(&group.ops, fsync));
         Some(Batch { group, result: written.map(drop) })
     }
 
     /// Syncs a batch, and returns whether it is durable.
     pub fn sync(&self, batch: &mut Batch) -> bool {
         if batch.result.is_ok() && batch.group.needs_sync {
+            let fsync = true;
             // An empty write with the sync flag set performs only the fsync.
-            batch.result = catch_engine_panic(|| self.0.engine.write(&[], true)).map(drop);
+            batch.result = catch_engine_panic(|| self.0.engine.write(&[], fsync)).map(drop);
         }
         batch.result.is_ok()
     }

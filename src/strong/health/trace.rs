@@ -89,7 +89,9 @@ impl<R: Runtime> HealthMonitor<R> {
             Some((peer, found))
         };
         let remote = self.peers().into_iter().map(|(_, peer)| fetch(peer, None));
-        let (local, remote) = join(self.local_trace(request_id, None), join_all(remote)).await;
+        let unknown_entry = None;
+        let (local, remote) =
+            join(self.local_trace(request_id, unknown_entry), join_all(remote)).await;
         let (mut found, mut not_found) = (Vec::from_iter(local), Vec::new());
         for (peer, node_trace) in remote.into_iter().flatten() {
             match node_trace {
@@ -131,7 +133,8 @@ fn search_log<R: Runtime>(
     let mut end_index = state.last?.index + 1;
     if let Some(entry) = entry {
         let known = log.upgrade()?.read(entry.index..entry.index + 1, u64::MAX).ok()?.pop()?;
-        let count = count_commands::<R>(known, None)?;
+        let any_request_id = None;
+        let count = count_commands::<R>(known, any_request_id)?;
         return Some((entry, count));
     }
     while end_index > first_index && caller_alive.strong_count() > 0 {

@@ -77,7 +77,8 @@ impl<R: Runtime> ClockSync<R> {
         }
         // Without this, time would jump just after the first entry that follows a full outage.
         if !self.ctx.clock.is_synced() {
-            self.sync_clocks(true).await;
+            let majority_only = true;
+            self.sync_clocks(majority_only).await;
         }
         Some(self.ctx.clock.next_timestamp(self.ctx.stats.now_us()))
     }
@@ -140,7 +141,8 @@ impl<R: Runtime> ClockSync<R> {
         }
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
-        if !self.sync_clocks(false).await {
+        let majority_only = false;
+        if !self.sync_clocks(majority_only).await {
             return;
         }
         let result = self.proposals.submit_timestamped(Vec::new(), self.ctx.stats.now_us());

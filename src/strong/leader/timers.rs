@@ -30,8 +30,9 @@ impl<R: Runtime> LeaderService<R> {
             };
             let is_leader = matches!(self.ctx.leader(), Leader::Local);
             if is_leader && !self.ctx.clock.is_synced() {
+                let majority_only = true;
                 // Without this, the duration of a full outage would not count towards the timer.
-                self.clock_sync.sync_clocks(true).await;
+                self.clock_sync.sync_clocks(majority_only).await;
             }
             let remaining = fires_at - self.ctx.clock.peek(self.ctx.stats.now_us());
             if !remaining.is_zero() {

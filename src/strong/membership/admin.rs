@@ -131,9 +131,12 @@ impl<R: Runtime> MembershipService<R> {
             AdminRequest::Add { node, addr } => {
                 if self.add_learner((node, &addr), JoinRole::Voter, precondition, deadline).await? {
                     let voters = ChangeMembers::AddVoterIds([node].into());
-                    self.change_membership(voters, true, precondition, deadline).await.map_err(
-                        |e| precondition.promotion_error(e, node, self.ctx.is_voter(node)),
-                    )?;
+                    let retain_as_learner = true;
+                    self.change_membership(voters, retain_as_learner, precondition, deadline)
+                        .await
+                        .map_err(|e| {
+                            precondition.promotion_error(e, node, self.ctx.is_voter(node))
+                        })?;
                 }
                 Ok(())
             }
@@ -153,18 +156,20 @@ impl<R: Runtime> MembershipService<R> {
                     ))),
                     true => {
                         self.check_quorum_without(node).await?;
+                        let retain_as_learner = false;
                         self.change_membership(
                             ChangeMembers::RemoveVoters([node].into()),
-                            false,
+                            retain_as_learner,
                             precondition,
                             step_deadline,
                         )
                         .await
                     }
                     false => {
+                        let retain_as_learner = false;
                         self.change_membership(
                             ChangeMembers::RemoveNodes([node].into()),
-                            false,
+                            retain_as_learner,
                             precondition,
                             step_deadline,
                         )
@@ -206,9 +211,10 @@ impl<R: Runtime> MembershipService<R> {
                     ChangeMembers::RemoveNodes([lost].into())
                 };
                 let promote = ChangeMembers::AddVoterIds([node].into());
+                let retain_as_learner = false;
                 self.change_membership(
                     ChangeMembers::Batch(vec![promote, remove]),
-                    false,
+                    retain_as_learner,
                     precondition,
                     deadline,
                 )

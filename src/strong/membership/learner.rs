@@ -81,13 +81,14 @@ impl<R: Runtime> MembershipService<R> {
                     self.mark_read_replica(node, deadline).await?;
                 }
                 let learner = ChangeMembers::AddNodes([(node, member)].into());
-                self.change_membership(learner, true, precondition, deadline).await?;
+                let retain_as_learner = true;
+                self.change_membership(learner, retain_as_learner, precondition, deadline).await?;
                 // The cluster may have enabled a new feature or version since the first check.
                 if let Err(error) = self.check_joiner_version(node, role, &probe) {
                     let remove = ChangeMembers::RemoveNodes([node].into());
                     self.change_membership(
                         remove,
-                        true,
+                        retain_as_learner,
                         &MembershipPrecondition::default(),
                         deadline,
                     )

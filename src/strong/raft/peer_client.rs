@@ -183,7 +183,8 @@ impl<R: Runtime> RaftPeerClient<R> {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig<R>>> {
-        self.call_with_ack_flag(false, lane, kind, request, timeout).await
+        let prev_acked = false;
+        self.call_with_ack_flag(prev_acked, lane, kind, request, timeout).await
     }
 
     /// Like [`call`](Self::call), but also sends `prev_acked`: whether the peer has acknowledged

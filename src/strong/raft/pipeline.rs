@@ -128,8 +128,9 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             self.is_lagging = Some(last.log_id) <= request.leader_commit;
             let is_paused = self.client.is_paused();
             if is_paused && let Some(deferred) = superseded {
+                let wait_out_pause = false;
                 // Its reply may stand in for a suppressed one, which must not wait out the pause.
-                self.send(deferred.request, false);
+                self.send(deferred.request, wait_out_pause);
             }
             return self.send(request, is_paused);
         }
@@ -137,7 +138,8 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             *next_is_empty = true;
             // The suppressed reply might have committed an entry, so do not delay its replacement.
             if *last > request.leader_commit {
-                return self.send(request, false);
+                let wait_out_pause = false;
+                return self.send(request, wait_out_pause);
             }
         }
         // Keep the earlier deadline, so that a series of empty requests cannot delay the update
@@ -188,7 +190,8 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
     /// Sends the deferred request, if any.
     fn send_deferred(&mut self) {
         if let Some(DeferredAppend { request, .. }) = self.deferred.take() {
-            self.send(request, false);
+            let wait_out_pause = false;
+            self.send(request, wait_out_pause);
         }
     }
 

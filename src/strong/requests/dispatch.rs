@@ -253,7 +253,11 @@ impl<R: Runtime> Strong<R> {
     ) -> Message {
         match request {
             OperatorRpc::Backup { download_id, offset } => {
-                rpc::reply(id, &self.snapshots.backup_chunk(download_id, offset, None).await)
+                let no_required_index = None;
+                rpc::reply(
+                    id,
+                    &self.snapshots.backup_chunk(download_id, offset, no_required_index).await,
+                )
             }
             OperatorRpc::Snapshot => {
                 rpc::reply(id, &self.snapshots.snapshot().await.map_err(rpc::stopped_as_unknown))

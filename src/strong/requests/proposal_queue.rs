@@ -93,7 +93,9 @@ impl ProposalQueue {
         proposals: Vec<Proposal>,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        self.enqueue(proposals, false, None, arrived_us).1
+        let force_timestamp = false;
+        let no_term_guard = None;
+        self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us).1
     }
 
     /// Like [`submit`](Self::submit), but forces a timestamp on the batch, so all members must
@@ -103,7 +105,9 @@ impl ProposalQueue {
         proposals: Vec<Proposal>,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        self.enqueue(proposals, true, None, arrived_us).1
+        let force_timestamp = true;
+        let no_term_guard = None;
+        self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us).1
     }
 
     /// Queues the timestamped entry that starts a leader task. It is valid only in the task's term.
@@ -113,7 +117,8 @@ impl ProposalQueue {
         term_guard: &TermGuard,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        self.enqueue(vec![proposal], true, Some(term_guard), arrived_us).1
+        let force_timestamp = true;
+        self.enqueue(vec![proposal], force_timestamp, Some(term_guard), arrived_us).1
     }
 
     /// Queues a submission, and returns its number for [`was_dequeued`](Self::was_dequeued) with

@@ -246,9 +246,10 @@ impl<R: Runtime> Proposer<R> {
         mut respond: impl FnMut(AdmittedRequest<'a, R::Instant, A>, Result<Outcome, Error>) + Send,
     ) {
         metric::PROPOSALS.add(proposals.len() as u64);
+        let force_timestamp = false;
         let (submission, mut receiver) = self.proposals.enqueue(
             proposals,
-            false,
+            force_timestamp,
             term_guard,
             self.ctx.stats.to_uptime_us(started),
         );
@@ -382,7 +383,8 @@ impl<R: Runtime> Proposer<R> {
         let Some(proposer) =
             self.weak_self.upgrade().filter(|_| self.proposals.was_dequeued(submission))
         else {
-            return self.inflight_dedup.complete(&timed_out, None);
+            let no_result = None;
+            return self.inflight_dedup.complete(&timed_out, no_result);
         };
         spawn::<R>(async move {
             let result = proposer.ctx.result_or_stopped(result.await);
@@ -402,7 +404,8 @@ impl<R: Runtime> Proposer<R> {
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
         self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader)?;
-        self.propose(None, proposal, deadline).await.map_err(rpc::stopped_as_unknown)
+        let no_term_guard = None;
+        self.propose(no_term_guard, proposal, deadline).await.map_err(rpc::stopped_as_unknown)
     }
 
     /// Handles independent proposals that arrived together. They share a log entry, but each has
@@ -421,13 +424,21 @@ impl<R: Runtime> Proposer<R> {
             if remaining.is_zero() { Err(timeout_not_proposed()) } else { Ok(admitted) }
         });
         if !proposals.is_empty() {
-            self.submit_and_wait(None, &mut callers, proposals, started, |caller, outcome| {
-                caller.reply(
-                    &outcome
-                        .and_then(|outcome| outcome.for_caller(false))
-                        .map_err(rpc::stopped_as_unknown),
-                );
-            })
+            let no_term_guard = None;
+            self.submit_and_wait(
+                no_term_guard,
+                &mut callers,
+                proposals,
+                started,
+                |caller, outcome| {
+                    let rejects_reuse = false;
+                    caller.reply(
+                        &outcome
+                            .and_then(|outcome| outcome.for_caller(rejects_reuse))
+                            .map_err(rpc::stopped_as_unknown),
+                    );
+                },
+            )
             .await;
         }
     }

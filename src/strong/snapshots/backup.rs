@@ -31,8 +31,10 @@ impl<R: Runtime> SnapshotService<R> {
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
         let download_id = random_request_id::<R>();
-        let read_chunk =
-            |offset| -> BoxFuture<'_, _> { Box::pin(self.backup_chunk(download_id, offset, None)) };
+        let no_required_index = None;
+        let read_chunk = |offset| -> BoxFuture<'_, _> {
+            Box::pin(self.backup_chunk(download_id, offset, no_required_index))
+        };
         let info = save::<R>(&path, progress, &read_chunk).await?;
         tracing::info!(path = %path.display(), backup = %info, "backup written");
         Ok(info)

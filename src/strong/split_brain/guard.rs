@@ -55,9 +55,10 @@ impl<R: Runtime> SplitBrainGuard<R> {
         if let Some(from) = from
             && !bug_injected(Bug::DataForgotten)
         {
+            let is_direct = true;
             self.fence.record_contact(
                 ForeignContact { from, to: node_id, at_us: self.ctx.stats.now_us() },
-                true,
+                is_direct,
             );
             self.update_bootstrap_fence();
         }
@@ -179,9 +180,10 @@ impl<R: Runtime> SplitBrainGuard<R> {
             && cluster_id != 0
             && probe.cluster_id == cluster_id
         {
+            let is_direct = false;
             self.fence.record_contact(
                 ForeignContact { from, to: node, at_us: self.ctx.stats.now_us() },
-                false,
+                is_direct,
             );
             self.update_bootstrap_fence();
         }

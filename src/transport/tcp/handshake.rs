@@ -180,7 +180,8 @@ where
     let frame = match first {
         Ok(Ok(frame)) => frame,
         Ok(Err(error)) => {
-            let reason = error.diagnose(None);
+            let no_encryption = None;
+            let reason = error.diagnose(no_encryption);
             if reason.fact == ErrorCode::OneSidedTls {
                 // A plaintext reply shows the caller that this node has no TLS. Just closing the
                 // connection would not.

@@ -131,8 +131,9 @@ impl PendingHandshakes {
             // As a last resort, a known address evicts one of its own connections.
             Some(known_addr.filter(|_| state.update(known_addr, evict) == Some(true))?)
         };
+        let has_sent_data = false;
         // The peer has sent nothing yet, so it has no grace period.
-        Some(self.insert(&mut state, reserved_for, false))
+        Some(self.insert(&mut state, reserved_for, has_sent_data))
     }
 
     /// Waits for a slot for a plaintext handshake.
@@ -141,9 +142,11 @@ impl PendingHandshakes {
             let delay = {
                 let mut state = self.lock();
                 let is_free = state.shared.0.len() < self.capacity;
+                let has_sent_data = true;
+                let unreserved = None;
                 match if is_free { Ok(()) } else { state.shared.evict_one(PLAINTEXT_GRACE) } {
                     // Every plaintext peer gets the grace period, as if it had sent data.
-                    Ok(()) => return self.insert(&mut state, None, true),
+                    Ok(()) => return self.insert(&mut state, unreserved, has_sent_data),
                     Err(delay) => delay,
                 }
             };

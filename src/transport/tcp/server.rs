@@ -352,7 +352,8 @@ impl TcpServer {
                 if matches!(stream_error, StreamError::Frame(_)) {
                     metric::FRAMES_REFUSED.add(1);
                 }
-                ("handshake", stream_error.diagnose(None).text)
+                let no_encryption = None;
+                ("handshake", stream_error.diagnose(no_encryption).text)
             }
         };
         count_rejected_connection(label);

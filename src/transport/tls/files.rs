@@ -82,8 +82,13 @@ pub(super) fn build_configs(files: &[Vec<u8>], names: [&Path; 3]) -> Result<TlsC
     }
     let chain = parse_certificates(certificate);
     let chain = chain.map_err(|reason| format!("{certificate_name}: {reason}"))?;
-    let configs =
-        TlsConfigs::new((chain, key), roots.clone(), vec![(CaRole::External, roots)], None);
+    let no_server_name = None;
+    let configs = TlsConfigs::new(
+        (chain, key),
+        roots.clone(),
+        vec![(CaRole::External, roots)],
+        no_server_name,
+    );
     configs.map_err(|reason| match reason {
         TlsConfigError::KeyMismatch => format!("{key_name}: {reason} in {certificate_name}"),
         TlsConfigError::InvalidKey => format!("{key_name}: {reason}"),

@@ -21,7 +21,8 @@ pub(crate) struct BackgroundReplay(TentativeLog);
 impl BackgroundReplay {
     /// Runs the replay. Returns `None` if a command cannot be decoded.
     pub(crate) fn run(mut self) -> Option<Self> {
-        self.0.replay(None).ok()?;
+        let from_start = None;
+        self.0.replay(from_start).ok()?;
         self.0.undecodable.is_none().then_some(self)
     }
 }

@@ -30,6 +30,15 @@ const PAGE_BYTES: u64 = 6 << 10;
 /// The overhead of a row, excluding its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 16;
 
+/// How accurate a [`SpaceEstimate`] must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Precision {
+    /// Assumes that every changed row is on a different page.
+    Rough,
+    /// Reads the file to find out which changed rows are adjacent.
+    Precise,
+}
+
 /// An estimate of how much a checkpoint will write.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SpaceEstimate {
@@ -112,19 +121,18 @@ impl FreePages {
 }
 
 impl TableStore {
-    /// Rejects a checkpoint that may not fit on the disk. The callback returns a cheap estimate for
-    /// `false`, and a more precise one, which reads the file, for `true`.
+    /// Rejects a checkpoint that may not fit on the disk.
     pub(super) fn check_disk_space(
         &self,
-        estimate: impl Fn(bool) -> SpaceEstimate,
+        estimate: impl Fn(Precision) -> SpaceEstimate,
     ) -> io::Result<SpaceEstimate> {
         let (usage, mut free_pages) = (self.file.usage(), self.free_pages());
-        let rough = estimate(false);
+        let rough = estimate(Precision::Rough);
         let free = self.file.free_disk_space().unwrap_or(u64::MAX);
         if rough.required_disk_space(usage, free_pages.reusable_bytes()) <= free {
             return Ok(rough);
         }
-        let estimate = estimate(true);
+        let estimate = estimate(Precision::Precise);
         // Counting the free pages is expensive. Skip it if the checkpoint would not fit even with
         // every page free.
         let recount_may_help = estimate.required_disk_space(usage, usage.allocated_bytes) <= free;

@@ -16,7 +16,8 @@ use std::{
 use redb::{Durability, TableDefinition, WriteTransaction};
 
 use super::{
-    RawBytes, STATE_TABLE, TableStore, catch_redb_panic, encode_row, space::SpaceEstimate,
+    RawBytes, STATE_TABLE, TableStore, catch_redb_panic, encode_row,
+    space::{Precision, SpaceEstimate},
 };
 use crate::{
     encoding::payload::{EncodeError, Encoding, NestingLimit},
@@ -113,7 +114,7 @@ impl CheckpointWriter {
     /// Commits the checkpoint, then switches the live tables to the new rows.
     pub(super) fn commit(self, checkpoint_seq: u64, state: &[u8]) -> Result<(), CheckpointError> {
         let estimate =
-            self.store.check_disk_space(|precise| self.estimate_space(state.len(), precise));
+            self.store.check_disk_space(|precision| self.estimate_space(state.len(), precision));
         let estimate = estimate.map_err(CheckpointError::Recoverable)?;
         let Self { store, tables, mut table_versions, used_ids, .. } = self;
         write_transaction(&store, &tables, (&mut table_versions, &used_ids), checkpoint_seq, state)
@@ -135,7 +136,8 @@ impl CheckpointWriter {
     }
 
     /// Estimates the checkpoint's size. A precise estimate reads the neighbours of changed rows.
-    fn estimate_space(&self, state_bytes: usize, precise: bool) -> SpaceEstimate {
+    fn estimate_space(&self, state_bytes: usize, precision: Precision) -> SpaceEstimate {
+        let precise = precision == Precision::Precise;
         let mut estimate =
             SpaceEstimate { new_bytes: state_bytes as u64, ..SpaceEstimate::default() };
         for TableWrite { layers, needs_full_rewrite, .. } in &self.tables {

@@ -219,8 +219,9 @@ impl<R: Runtime> WriteService<R> {
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
         self.ctx.ensure_running()?;
+        let no_term_guard = None;
         match self.ctx.leader() {
-            Leader::Local => self.proposer.propose(None, proposal, deadline).await,
+            Leader::Local => self.proposer.propose(no_term_guard, proposal, deadline).await,
             Leader::Remote(leader_id, member) => {
                 let request = Message {
                     kind: Kind::Propose,
