@@ -93,6 +93,7 @@ use crate::{
     runtime::{self, Runtime},
     storage::{
         Disk, Identity, LogStore, ReadPacing, SnapshotStore, divergence_marker::DivergenceMarker,
+        ignore_flush_result,
     },
     transfer::snapshot_receiver::SnapshotReceiver,
     transport::Transport,
@@ -271,7 +272,7 @@ impl<R: Runtime> Eventual<R> {
                     hash: 0,
                     schema_fingerprint,
                 }),
-                Box::new(drop),
+                ignore_flush_result(),
             );
         }
         drop(recovered);
@@ -297,7 +298,7 @@ impl<R: Runtime> Eventual<R> {
         if logged_app_version.is_none() {
             log.save_metadata(
                 log::OperationLogEntry::InitialAppVersion(initial_app_version),
-                Box::new(drop),
+                ignore_flush_result(),
             );
         }
         let context = Arc::new(EventualContext::new(

@@ -57,6 +57,11 @@ pub use self::log::{
     open::{open_log, open_log_sized},
 };
 
+/// Returns the callback for a log write whose caller does not wait for the fsync.
+pub(crate) fn ignore_flush_result() -> FlushCallback {
+    Box::new(drop)
+}
+
 // A type alias would not let callers import the variants.
 #[doc(hidden)]
 pub use OpenMode as Opening;

@@ -2,8 +2,8 @@
 //!
 //! Eventual mode uses the same [`LogStore`] as strong mode, but entries are in arrival order, not
 //! in the agreed order. Operations are also relayed to peers in arrival order. Each write takes a
-//! [`FlushCallback`] that runs after the fsync; `Box::new(drop)` means that the caller does not
-//! wait.
+//! [`FlushCallback`] that runs after the fsync; [`ignore_flush_result`] means that the caller does
+//! not wait.
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
@@ -51,7 +51,7 @@ use crate::{
     encoding::codec,
     runtime::sync::{Mutex, MutexGuard},
     status::eventual::{ReplicaId, VersionVector},
-    storage::{FlushCallback, LogStore, Record},
+    storage::{FlushCallback, LogStore, Record, ignore_flush_result},
     types::ids::LogId,
 };
 
@@ -366,7 +366,7 @@ impl OperationLog {
                 OperationLogEntry::Start { incarnation },
                 OperationLogEntry::ResponsesComplete { since_incarnation },
             ],
-            Box::new(drop),
+            ignore_flush_result(),
         );
         Ok((log, recovered))
     }
@@ -430,7 +430,7 @@ impl OperationLog {
                 .hlc_offset
                 .is_none_or(|saved| saved.offset_ms < hlc_offset.offset_ms)
         {
-            self.save_metadata(OperationLogEntry::HlcOffset(hlc_offset), Box::new(drop));
+            self.save_metadata(OperationLogEntry::HlcOffset(hlc_offset), ignore_flush_result());
         }
     }
 
@@ -469,7 +469,7 @@ impl OperationLog {
     /// copy was made are not reused.
     pub(crate) fn on_disk_rollback(&self, random: u64) {
         let next_number = self.state().feed.skip_ahead(random);
-        self.save_metadata(OperationLogEntry::MinNoticeNumber(next_number), Box::new(drop));
+        self.save_metadata(OperationLogEntry::MinNoticeNumber(next_number), ignore_flush_result());
     }
 
     /// Records that the responses of earlier incarnations are incomplete. Called when this node
@@ -481,7 +481,7 @@ impl OperationLog {
         {
             self.append_entries(
                 &[OperationLogEntry::ResponsesComplete { since_incarnation }],
-                Box::new(drop),
+                ignore_flush_result(),
             );
         }
     }
@@ -553,8 +553,8 @@ impl OperationLog {
         let rewritten: Vec<OperationLogEntry> =
             header.into_iter().chain(state.metadata.to_entries()).chain(revoked).collect();
         drop(state);
-        self.append_entries(&rewritten, Box::new(drop));
-        self.store.purge(up_to, Box::new(drop));
+        self.append_entries(&rewritten, ignore_flush_result());
+        self.store.purge(up_to, ignore_flush_result());
     }
 
     fn state(&self) -> MutexGuard<'_, OperationLogState> {

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     eventual::{members::membership::EventualMembership, replica::digest::merge_into},
     status::eventual::{ReplicaId, VersionVector},
-    storage::FlushCallback,
+    storage::{FlushCallback, ignore_flush_result},
     telemetry::metric,
 };
 
@@ -66,7 +66,7 @@ impl OperationLog {
             Vec::new()
         });
         if !entries.is_empty() {
-            self.append_entries(&entries, Box::new(drop));
+            self.append_entries(&entries, ignore_flush_result());
         }
     }
 

@@ -13,6 +13,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     eventual::{context::EventualContext, replica::Replica, store::ReplicaStore},
     runtime::{Instant, Runtime, yield_now},
+    storage::ignore_flush_result,
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
@@ -76,7 +77,7 @@ impl<R: Runtime> Drainer<R> {
             // After a restart, the hybrid logical clock resumes from its persisted upper bound.
             // Lower that bound, or the clock would start up to a second ahead of the wall clock.
             if let (Some(ceiling), Some(log)) = (replica.start_draining(), self.store.log()) {
-                log.save_ceiling(ceiling, Box::new(drop));
+                log.save_ceiling(ceiling, ignore_flush_result());
             }
             Ok(())
         });

@@ -35,6 +35,7 @@ use crate::{
     },
     runtime::{self, Instant, Runtime, sync::Mutex},
     status::eventual::VersionVector,
+    storage::ignore_flush_result,
     test_hooks::buggify::{self, BuggifyPoint, buggify},
     transfer::send_window::SendWindow,
     transport::{Peer, rpc},
@@ -202,7 +203,7 @@ impl<R: Runtime> SyncSender<R> {
             {
                 log.save_metadata(
                     OperationLogEntry::Excluded { replicated: VersionVector::new() },
-                    Box::new(drop),
+                    ignore_flush_result(),
                 );
             }
             if is_draining {

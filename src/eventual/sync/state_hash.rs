@@ -17,6 +17,7 @@ use crate::{
         store::ReplicaStore,
     },
     runtime::Runtime,
+    storage::ignore_flush_result,
 };
 
 /// How long a shutdown waits for the hash.
@@ -50,7 +51,7 @@ impl<R: Runtime> StateHashLogger<R> {
                     hash: hash.value,
                     schema_fingerprint: if hash.has_sets { !fingerprint } else { fingerprint },
                 };
-                log.save_metadata(OperationLogEntry::StateHash(state_hash), Box::new(drop));
+                log.save_metadata(OperationLogEntry::StateHash(state_hash), ignore_flush_result());
             }
             Ok(())
         });
