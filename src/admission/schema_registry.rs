@@ -174,7 +174,7 @@ impl SchemaRegistry {
         let differ = history
             .member_fingerprints()
             .values()
-            .any(|member_fingerprint| *member_fingerprint != self.local.fingerprints.0);
+            .any(|member_fingerprint| *member_fingerprint != self.local.command_fingerprint());
         // Injected bug: assume that every member has this node's schema.
         self.schemas_differ.store(differ && !bug_injected(Bug::TypesUnasked), Ordering::Relaxed);
     }
@@ -318,7 +318,7 @@ impl SchemaRegistry {
     }
 
     pub(crate) fn is_local_schema(&self, fingerprint: u64) -> bool {
-        fingerprint == self.local.fingerprints.0
+        fingerprint == self.local.command_fingerprint()
     }
 
     /// Predicts how the schema with this fingerprint would decode `command`.

@@ -353,7 +353,8 @@ impl<R: Runtime> ClientCore<R> {
             let empty_token = Token::default();
             let proposed =
                 self.propose_after(request_id, &empty_token, proposal, extract, deadline);
-            return Ok(Box::pin(proposed).await?.0);
+            let (response, ..) = Box::pin(proposed).await?;
+            return Ok(response);
         }
         let body = &|| proposal().into_bytes();
         let decode = &|reply: &Message| extract(rpc::read_reply(reply)?);
@@ -511,7 +512,8 @@ impl<R: Runtime> Backend for ClientCore<R> {
                     (None, Mode::Eventual) => {
                         let empty_token = Token::default();
                         let written = self.write_causal(id, &empty_token, &command, deadline);
-                        Ok(Box::pin(written).await?.0)
+                        let (response, ..) = Box::pin(written).await?;
+                        Ok(response)
                     }
                 }
             };

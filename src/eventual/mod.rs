@@ -193,7 +193,7 @@ impl<R: Runtime> Eventual<R> {
         let (snapshots, snapshot) = opened?;
         let mut empty_applier =
             schema_check.configure_applier(Applier::new_eventual((machine.create)(), 0));
-        let initial = |mut applier: Applier, initial_app_version| {
+        let load_base_state = |mut applier: Applier, initial_app_version| {
             applier.set_initial_app_version(initial_app_version);
             applier.start_clone_check();
             match &snapshot {
@@ -217,7 +217,7 @@ impl<R: Runtime> Eventual<R> {
         let diverged = DivergenceMarker::read(&*disk)?;
         // A logged state hash is comparable only if the state's schema is unchanged, and the hash is
         // not that of a diverged state. The fingerprint is inverted if the state has sets.
-        let schema_fingerprint = (machine.app_schema)().fingerprints.1;
+        let schema_fingerprint = (machine.app_schema)().state_fingerprint();
         let is_comparable = |state_hash: &FinalStateHash| {
             [schema_fingerprint, !schema_fingerprint].contains(&state_hash.schema_fingerprint)
                 && diverged.is_none()
@@ -227,14 +227,15 @@ impl<R: Runtime> Eventual<R> {
         recovered.metadata.state_hash = logged_hash.filter(is_comparable);
         let mut replayed_hash = None;
         let mut replica = loop {
-            let initial = initial(empty_applier.to_initial_state(), initial_app_version)
-                .map_err(|e| StartError::io("load the snapshot", e))?;
-            let clones = initial.0.applier.clones().clone();
+            let (base_state, final_prefix) =
+                load_base_state(empty_applier.to_initial_state(), initial_app_version)
+                    .map_err(|e| StartError::io("load the snapshot", e))?;
+            let clones = base_state.applier.clones().clone();
             match Replica::open(
                 node_and_disk_id,
                 &member_ids,
                 replica_config,
-                initial,
+                (base_state, final_prefix),
                 recovered.clone(),
             ) {
                 Ok(replica) => break replica,

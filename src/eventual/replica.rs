@@ -231,8 +231,11 @@ impl Replica {
         // For each author, find the `(first, last)` sequence numbers of its last gapless run.
         let mut runs: BTreeMap<ReplicaId, (u64, u64)> = BTreeMap::new();
         for Operation { author, sequence, .. } in &operations {
-            let run = runs.entry(*author).or_insert((*sequence, *sequence));
-            *run = (if *sequence == run.1 + 1 { run.0 } else { *sequence }, *sequence);
+            let (run_start, run_end) = runs.entry(*author).or_insert((*sequence, *sequence));
+            if *sequence != *run_end + 1 {
+                *run_start = *sequence;
+            }
+            *run_end = *sequence;
         }
         for (author, compacted) in &mut replica.compacted_vector {
             // This needs a gapless run of operations that reaches the end of the snapshot.
@@ -314,8 +317,8 @@ impl Replica {
             });
         }
         // Insertion stops at a gap, in which case the last operation is missing.
-        if let Some((author, sequence)) =
-            last.filter(|last| !contains_op(&replica.version_vector, last.0, last.1))
+        if let Some((author, sequence)) = last
+            && !contains_op(&replica.version_vector, author, sequence)
         {
             return Err(ReplicaError::LogGap { author, sequence });
         }
@@ -326,7 +329,7 @@ impl Replica {
             // An older build may have logged a hash that depends on the order of the sets.
             && (!has_sets
                 || logged_hash.schema_fingerprint
-                    != state.applier.machine().app_schema().fingerprints.1)
+                    != state.applier.machine().app_schema().state_fingerprint())
             && hash != logged_hash.hash
         {
             let app_version = state.applier.effective_app_version();
@@ -611,7 +614,7 @@ impl Replica {
     /// Processes a peer's digest.
     pub(crate) fn on_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
         if let Some(state_hash) = digest.state_hash {
-            self.peer_hashes.record((digest.node_id, digest.last_local_op.0), state_hash);
+            self.peer_hashes.record((digest.node_id, digest.author()), state_hash);
         }
         // Only a node that has never joined the cluster has no ceiling.
         let is_new = self.clock.ceiling() == HlcTimestamp(0);
@@ -629,7 +632,7 @@ impl Replica {
     /// a response proves which incarnation owns the member's address.
     pub(crate) fn on_response_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
         if let Some(peer) = self.peers.get_mut(&digest.node_id) {
-            peer.confirm_author(digest.last_local_op.0);
+            peer.confirm_author(digest.author());
         }
         self.on_digest(digest)
     }

@@ -156,7 +156,7 @@ impl BlockingWatchdog {
     fn wait_for_stall(&self) -> bool {
         let counters =
             || (self.calls_started.load(Ordering::Relaxed), self.ticks.load(Ordering::Relaxed));
-        let mut before = counters();
+        let (mut started_before, mut ticks_before) = counters();
         let mut closing = self.closing.lock();
         while !*closing {
             let waited = self.close_signal.wait_timeout(closing, CHECK_INTERVAL);
@@ -164,11 +164,11 @@ impl BlockingWatchdog {
             let (started, ticks) = counters();
             // It is a stall if user code ran during this interval and the ticker did not.
             let user_code_ran =
-                started != before.0 || self.calls_finished.load(Ordering::Relaxed) != started;
-            if user_code_ran && ticks == before.1 {
+                started != started_before || self.calls_finished.load(Ordering::Relaxed) != started;
+            if user_code_ran && ticks == ticks_before {
                 return !*closing;
             }
-            before = (started, ticks);
+            (started_before, ticks_before) = (started, ticks);
         }
         false
     }

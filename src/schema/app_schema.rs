@@ -47,6 +47,14 @@ pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 impl AppSchema {
+    pub(crate) fn command_fingerprint(&self) -> u64 {
+        self.fingerprints.0
+    }
+
+    pub(crate) fn state_fingerprint(&self) -> u64 {
+        self.fingerprints.1
+    }
+
     pub(crate) fn new(
         app_version: u32,
         may_lose: &[&str],

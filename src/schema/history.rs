@@ -102,7 +102,11 @@ impl SchemaHistory {
     pub(crate) fn record_start(&mut self, current: &AppSchema) -> StartupCheck {
         let previous =
             self.last_started.replace(current.clone()).filter(|previous| previous != current);
-        self.record_app_version(current.app_version, current.fingerprints.0, &current.command);
+        self.record_app_version(
+            current.app_version,
+            current.command_fingerprint(),
+            &current.command,
+        );
         let RetiredSchemas { removed_fields, superseded_ids } = &mut self.retired;
         // A field that the previous version had is live again, even if it was once removed.
         removed_fields.retain(|path| {
@@ -178,10 +182,10 @@ impl SchemaHistory {
         };
         self.record_app_version(
             peer_schema.app_version,
-            peer_schema.fingerprints.0,
+            peer_schema.command_fingerprint(),
             &peer_schema.command,
         );
-        self.member_fingerprints.insert(peer_id, peer_schema.fingerprints.0);
+        self.member_fingerprints.insert(peer_id, peer_schema.command_fingerprint());
         self.retired.removed_fields.extend(retired.removed_fields);
         self.retired.superseded_ids.extend(retired.superseded_ids);
         for (node_id, fingerprint) in
@@ -218,7 +222,7 @@ impl SchemaHistory {
         while self.version_fingerprints.len() > APP_VERSIONS_MAX {
             self.version_fingerprints.pop_first();
         }
-        let local = self.last_started.as_ref().map(|last| last.fingerprints.0);
+        let local = self.last_started.as_ref().map(AppSchema::command_fingerprint);
         let used: BTreeSet<u64> = self
             .member_fingerprints
             .values()

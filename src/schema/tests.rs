@@ -255,11 +255,11 @@ fn unreachable_member_is_checked_against_last_known_schema() {
     third.record_start(&app_schema::<more::C>(0, &[]));
     third.merge_from_peer(3, 2, second);
     history.merge_from_peer(1, 3, third);
-    assert_eq!(history.member_fingerprints()[&2], old.fingerprints.0);
+    assert_eq!(history.member_fingerprints()[&2], old.command_fingerprint());
     let reads = |history: &SchemaHistory, command: more::C| {
         let is_same =
             |bytes: &[u8]| payload::read::<more::C>(bytes).is_ok_and(|read| read == command);
-        history.readability(old.fingerprints.0, &encode(&command), is_same)
+        history.readability(old.command_fingerprint(), &encode(&command), is_same)
     };
     let pay = |fee| more::C::Pay { to: 1, amount: 2, fee };
     assert_eq!(

@@ -139,7 +139,8 @@ impl RevocationOutbox {
                 self.by_command.remove(&old.command_id);
             }
             // The evicted outcome becomes unknown, unless it is also in this node's own feed.
-            if oldest.0.node != self.node_id || old.is_duplicate {
+            let (evicted_author, _) = oldest;
+            if evicted_author.node != self.node_id || old.is_duplicate {
                 merge_into(&mut self.state.unknown_up_to, [oldest]);
             }
         }

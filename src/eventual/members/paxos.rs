@@ -56,7 +56,8 @@ pub(crate) struct AcceptorState {
 impl AcceptorState {
     /// Returns a round that this node has not used as a proposer.
     pub(in crate::eventual) fn next_round(&self) -> u64 {
-        self.promised.0 + 1
+        let (round, _) = self.promised;
+        round + 1
     }
 
     /// Handles a request, given the acceptor's current membership `current`.

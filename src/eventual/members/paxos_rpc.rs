@@ -152,7 +152,8 @@ impl<R: Runtime> PaxosService<R> {
         let members = self.context.membership().members.clone();
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         if !cluster_ids_compatible(request.cluster_id, log.cluster_id()) {
-            return Err(other_cluster_error(&format!("the proposing node {}", request.ballot.1)));
+            let (_, proposer) = request.ballot;
+            return Err(other_cluster_error(&format!("the proposing node {proposer}")));
         }
         if request.proposed.is_none() {
             let find_running =

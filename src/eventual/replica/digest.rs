@@ -31,11 +31,17 @@ pub(crate) struct SyncDigest {
 }
 
 impl SyncDigest {
+    /// Returns the sender's current incarnation.
+    pub(crate) fn author(&self) -> ReplicaId {
+        self.last_local_op.0
+    }
+
     /// Returns whether `version_vector` includes all of the sender's operations, which is required
     /// before its closed timestamp can take effect.
     pub(in crate::eventual) fn is_covered_by(&self, version_vector: &VersionVector) -> bool {
+        let (author, sequence) = self.last_local_op;
         covers(version_vector, &self.version_vector)
-            && contains_op(version_vector, self.last_local_op.0, self.last_local_op.1)
+            && contains_op(version_vector, author, sequence)
     }
 }
 

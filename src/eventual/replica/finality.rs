@@ -54,7 +54,9 @@ impl Replica {
         let members = self.members();
         // Retire the disks of removed members, and those that a member has replaced. A disk ID
         // identifies a data directory, and is 0 while unknown.
-        retired.extend(disks.extract_if(.., |node, _| !members.contains(node)).map(|old| old.1));
+        retired.extend(
+            disks.extract_if(.., |node, _| !members.contains(node)).map(|(_, disk_id)| disk_id),
+        );
         for (node, disk_id) in peer_disks
             .chain([(self.author.node, self.disk_id)])
             .filter(|(_, disk_id)| *disk_id != 0)

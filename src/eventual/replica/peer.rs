@@ -122,11 +122,11 @@ impl PeerReplica {
         if self.op_counts.len() > INCARNATIONS_MAX {
             self.op_counts.pop_first();
         }
-        if self.author != digest.last_local_op.0 {
+        if self.author != digest.author() {
             // The peer restarted, possibly on an empty disk. Any operations that it had not fsynced
             // are lost, so stop waiting for them.
             self.previous_author = Some(self.author);
-            self.author = digest.last_local_op.0;
+            self.author = digest.author();
             self.version_vector.clear();
             self.send_cursor = 0;
             self.pending_digests.clear();

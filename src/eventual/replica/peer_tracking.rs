@@ -365,7 +365,7 @@ impl Replica {
         is_draining: bool,
     ) -> Result<(), ReplicaError> {
         let node = digest.node_id;
-        if self.needs_handshake(node, digest.last_local_op.0) {
+        if self.needs_handshake(node, digest.author()) {
             // The sender may be a second process with the member's ID. Ignore its closed timestamp,
             // which the real member would not honour.
             digest.closed_timestamp = HlcTimestamp(0);
@@ -417,7 +417,7 @@ impl Replica {
         operations: &[Operation],
     ) -> Result<(), Error> {
         let node = digest.node_id;
-        if self.peers.get(&node).is_some_and(|peer| peer.is_replaced(digest.last_local_op.0)) {
+        if self.peers.get(&node).is_some_and(|peer| peer.is_replaced(digest.author())) {
             return Err(Error::refused(ErrorCode::Replaced, format!("{REPLACED} as node {node}")));
         }
         let mut new_operations =

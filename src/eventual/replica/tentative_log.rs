@@ -388,7 +388,9 @@ impl TentativeLog {
         let nth =
             count.checked_sub(self.base_state.op_count + 1).and_then(|n| usize::try_from(n).ok());
         let last = nth.and_then(|nth| self.entries.keys().nth(nth));
-        let Some(&last) = last.filter(|last| last.0 <= up_to && self.undecodable.is_none()) else {
+        let Some(&last) =
+            last.filter(|(timestamp, _)| *timestamp <= up_to && self.undecodable.is_none())
+        else {
             return Ok(None);
         };
         let (from, checkpoint) = self.checkpoint_before(last);
@@ -507,7 +509,8 @@ impl TentativeLog {
         let undecodable = self.undecodable.as_ref().map(|(undecodable, _)| *undecodable);
         let tentative = self.entries.range((from, Unbounded)).map(|(key, _)| *key);
         let is_final = |key: &OrderKey| {
-            key.0 <= up_to && undecodable.is_none_or(|undecodable| *key < undecodable)
+            let (timestamp, _) = *key;
+            timestamp <= up_to && undecodable.is_none_or(|undecodable| *key < undecodable)
         };
         for key in tentative.take_while(is_final) {
             (self.frontier, self.final_count) = (Some(key), self.final_count + 1);

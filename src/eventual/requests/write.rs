@@ -81,7 +81,9 @@ impl<R: Runtime> WriteService<R> {
             return response;
         }
         let mut token = Token::default();
-        Ok(self.write_in_session(request_id, &command, &mut token, deadline).await?.0)
+        let (response, ..) =
+            self.write_in_session(request_id, &command, &mut token, deadline).await?;
+        Ok(response)
     }
 
     /// Executes a command in this node's own deduplication session.
@@ -118,7 +120,8 @@ impl<R: Runtime> WriteService<R> {
                     ProposalKind::OpenSession { sessions_max },
                     &[],
                 );
-                Ok(this.propose(open, &mut Token::default(), deadline).await?.0)
+                let (response, ..) = this.propose(open, &mut Token::default(), deadline).await?;
+                Ok(response)
             }
         };
         self.session.reserve::<R, _>(deadline, open).await

@@ -182,10 +182,7 @@ impl<R: Runtime> SyncSender<R> {
         let reply = reply?;
         let received_uptime_ms = self.context.wall_clock.uptime_ms();
         let digest: SyncDigest = rpc::read_reply(&reply)?;
-        if self
-            .store
-            .with_replica(|replica| Ok(replica.needs_handshake(node, digest.last_local_op.0)))?
-        {
+        if self.store.with_replica(|replica| Ok(replica.needs_handshake(node, digest.author())))? {
             self.handshakes.handshake(node, peer).await?;
         }
         let has_more = self.store.with_replica(|replica| {

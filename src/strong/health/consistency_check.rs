@@ -157,9 +157,10 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 let probe = self.prober.probe_node(*node, addr).await.ok()?;
                 let hash = local.counterpart(index, &probe.state_hashes)?;
                 // A build that reports no application version counts as version 0.
-                let process = (probe.app_version.unwrap_or(0), probe.incarnation);
+                let app_version = probe.app_version.unwrap_or(0);
+                let process = (app_version, probe.incarnation);
                 let local_schema = self.ctx.schemas.fingerprints().state;
-                let is_comparable = process.0 == self.ctx.machine.app_version
+                let is_comparable = app_version == self.ctx.machine.app_version
                     && probe.schemas.is_none_or(|fingerprints| fingerprints.state == local_schema)
                     && (hash == local_hash
                         || self
@@ -176,7 +177,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 excluded.insert(node);
                 if hash != local_hash && expected_mismatches.insert(node, process) != Some(process)
                 {
-                    let release = process.0;
+                    let (release, _) = process;
                     tracing::info!(
                         index,
                         node,

@@ -74,7 +74,7 @@ impl LeaderPreference {
         // A new term or a restart of the target starts a new stable period.
         let (since, _) = *self.stable_since.insert(
             self.stable_since
-                .filter(|stable| stable.1 == term_and_incarnation)
+                .filter(|(_, observed)| *observed == term_and_incarnation)
                 .unwrap_or((now, term_and_incarnation)),
         );
         // The backoff resets if the last transfer was long ago.

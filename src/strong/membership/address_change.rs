@@ -124,7 +124,7 @@ impl<R: Runtime> AddressTracker<R> {
             }
         });
         let responses = join_all(calls).await;
-        let responder = |response: &(u64, Option<Peers>)| response.1.as_ref().map(|_| response.0);
+        let responder = |(node, moves): &(u64, Option<Peers>)| moves.as_ref().map(|_| *node);
         notified.extend(responses.iter().filter_map(responder));
         let all_responded = responses.iter().all(|(_, known_moves)| known_moves.is_some());
         // Two members that moved at the same time find each other through a third.

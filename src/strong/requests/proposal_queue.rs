@@ -95,7 +95,8 @@ impl ProposalQueue {
     ) -> oneshot::Receiver<WriteResult> {
         let force_timestamp = false;
         let no_term_guard = None;
-        self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us).1
+        let (_, receiver) = self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us);
+        receiver
     }
 
     /// Like [`submit`](Self::submit), but forces a timestamp on the batch, so all members must
@@ -107,7 +108,8 @@ impl ProposalQueue {
     ) -> oneshot::Receiver<WriteResult> {
         let force_timestamp = true;
         let no_term_guard = None;
-        self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us).1
+        let (_, receiver) = self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us);
+        receiver
     }
 
     /// Queues the timestamped entry that starts a leader task. It is valid only in the task's term.
@@ -118,7 +120,9 @@ impl ProposalQueue {
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
         let force_timestamp = true;
-        self.enqueue(vec![proposal], force_timestamp, Some(term_guard), arrived_us).1
+        let (_, receiver) =
+            self.enqueue(vec![proposal], force_timestamp, Some(term_guard), arrived_us);
+        receiver
     }
 
     /// Queues a submission, and returns its number for [`was_dequeued`](Self::was_dequeued) with

@@ -41,13 +41,13 @@ impl TentativeLog {
         responses: &LoggedResponses,
         revoked: &BTreeMap<(ReplicaId, u64), Outcome>,
     ) -> Option<(ReplicaId, u64)> {
-        let entries = self.entries.iter().take_while(|(key, _)| key.0 <= up_to);
-        let mut entries = entries.filter(|(key, _)| key.1.node == node);
-        let differs = |(key, entry): &(&OrderKey, &TentativeEntry)| {
+        let entries = self.entries.iter().take_while(|((timestamp, _), _)| *timestamp <= up_to);
+        let mut entries = entries.filter(|((_, author), _)| author.node == node);
+        let differs = |((_, author), entry): &(&OrderKey, &TentativeEntry)| {
             let Some(replayed @ Outcome::Response(_)) = &entry.outcome else { return false };
             let recorded =
-                responses.get(&(key.1, entry.sequence)).map(|recorded| recorded.response.inner());
-            match (revoked.get(&(key.1, entry.sequence)), recorded) {
+                responses.get(&(*author, entry.sequence)).map(|recorded| recorded.response.inner());
+            match (revoked.get(&(*author, entry.sequence)), recorded) {
                 (Some(before @ Outcome::Response(_)), _) => {
                     !TentativeResponse::Full(before.clone()).is_extended_by(replayed)
                 }
@@ -61,7 +61,7 @@ impl TentativeLog {
                 _ => false,
             }
         };
-        entries.find(differs).map(|(key, entry)| (key.1, entry.sequence))
+        entries.find(differs).map(|((_, author), entry)| (*author, entry.sequence))
     }
 
     /// Returns the revocations that finalizing up to `up_to` would cause.
@@ -73,7 +73,7 @@ impl TentativeLog {
         let (applier, mut batch) = (&self.current.applier, RevocationBatch::default());
         let entries = self.entries.range((self.frontier.map_or(Unbounded, Excluded), Unbounded));
         for (&(timestamp, author), entry) in
-            entries.take_while(|(order_key, _)| order_key.0 <= up_to)
+            entries.take_while(|((timestamp, _), _)| *timestamp <= up_to)
         {
             let TentativeEntry { sequence, proposal, outcome: Some(outcome), is_retry } = entry
             else {
