@@ -13,9 +13,13 @@
 //! 3. Nodes compare version vectors and send each other missing operations. Each node applies them
 //!    in timestamp order, rolling back and replaying when one arrives late.
 //! 4. Each node regularly announces a *closed timestamp*, at or below which it will create no more
-//!    operations. An operation is *final* once every member has closed its timestamp.
+//!    operations. An operation is *final* once every member's closed timestamp has reached the
+//!    operation's timestamp.
 //! 5. If the final response differs from the tentative one, the response is *revoked* and the
 //!    application receives a revocation notice.
+//!
+//! A *receipt* identifies a write, so that its caller can wait for the final outcome ([`Settled`]).
+//! A causal [`Token`] records which operations a client has observed.
 //!
 //! Reads see tentative operations, except for [`ReadService::read_stable`].
 //!
@@ -45,6 +49,7 @@
 //!   accepts, sends and serves nothing.
 
 mod context;
+// The `plant` feature enables the test hooks.
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
 mod health;
@@ -165,10 +170,11 @@ impl<R: Runtime> Eventual<R> {
                 .unwrap_or(i64::MAX),
             state_hash_entries: config.state_hash_entries,
         };
-        // Seeds the new incarnation, and must be below 2^63.
-        let random = R::random_below(u64::MAX >> 1);
+        // A new log uses this as its first incarnation. Every restart increases the incarnation, so
+        // staying below 2^63 prevents an overflow.
+        let incarnation_seed = R::random_below(u64::MAX >> 1);
         let (log, mut recovered) =
-            OperationLog::open(log, identity.node, random, machine.app_version)
+            OperationLog::open(log, identity.node, incarnation_seed, machine.app_version)
                 .map_err(|e| StartError::io("read the operation log", e))?;
         let node_and_disk_id = (identity.node, identity.disk);
         let members = match recovered.metadata.members.clone() {
@@ -246,8 +252,9 @@ impl<R: Runtime> Eventual<R> {
                     first_mismatch.get_or_insert(fault);
                     initial_app_version -= 1;
                 }
-                // Replay again to confirm a hash mismatch. A hash that changes with every replay
-                // proves nothing, because the state may contain an unknown kind of set.
+                // Replay again to confirm a hash mismatch. If the same wrong hash appears twice,
+                // startup fails. If the hashes differ, the state may contain a set whose iteration
+                // order varies, so only warn and skip the check.
                 Err(ReplicaError::FinalStateChanged { hash, .. })
                     if replayed_hash != Some(hash) =>
                 {
@@ -432,7 +439,7 @@ impl<R: Runtime> Eventual<R> {
         self.sender.reconcile_replicators();
         let schemas = self.context.schemas.clone();
         runtime::spawn::<R>(async move { schemas.persist_loop::<R>().await });
-        runtime::spawn::<R>(self.clock.clone().hlc_ceiling_loop());
+        runtime::spawn::<R>(self.clock.clone().persist_hlc_ceiling_loop());
         runtime::spawn::<R>(self.finalizer.clone().finality_loop());
         runtime::spawn::<R>(self.snapshots.clone().compaction_loop());
         runtime::spawn::<R>(self.reporter.clone().disk_space_loop());
@@ -471,6 +478,7 @@ impl<R: Runtime> Eventual<R> {
 
     /// Stops serving immediately, without draining.
     pub(crate) fn close(&self) {
+        // A deliberate shutdown has no error code of its own.
         self.context.halt(ErrorCode::Unknown.because("it was shut down or dropped"));
     }
 

@@ -550,7 +550,7 @@ impl Replica {
     /// or much too high. A ceiling that is too high is lowered immediately.
     pub(crate) fn next_ceiling(&mut self, wall_ms: u64, ahead_ms: u64) -> Option<HlcTimestamp> {
         if self.is_draining
-            || self.awaited_initial_peer().or(self.peer_awaiting_first_attempt()).is_some()
+            || self.peer_pending_initial_sync().or(self.peer_awaiting_first_attempt()).is_some()
         {
             return None;
         }

@@ -115,7 +115,7 @@ impl Kind {
     ];
 
     /// Whether a request of this kind can contain a command. Forwarded proposals, batches and
-    /// writes with a receipt travel as `Admin`.
+    /// writes that return a [`Receipt`](crate::Receipt) travel as `Admin`.
     pub(crate) fn may_carry_command(self) -> bool {
         matches!(self, Kind::Propose | Kind::ProposeAfter | Kind::Admin)
     }
@@ -313,7 +313,7 @@ impl Lane {
 }
 
 /// Creates a protocol message without a request ID.
-pub(crate) fn control_message(kind: Kind, body: impl Into<Bytes>) -> Message {
+pub(crate) fn message_without_request_id(kind: Kind, body: impl Into<Bytes>) -> Message {
     Message { kind, request: 0, body: body.into() }
 }
 

@@ -29,6 +29,7 @@ pub struct Finding {
 #[doc(alias = "unreachable")]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
+// Released builds serialize the type under this name.
 #[serde(rename = "Silent")]
 pub struct UnreachableMember {
     /// The address that was tried.

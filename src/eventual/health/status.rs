@@ -48,7 +48,7 @@ impl EventualStatus {
                 })
                 .collect(),
             clock_ahead_ms: replica.ahead_of_median_ms(wall_ms),
-            waits_for: replica.awaited_initial_peer(),
+            waits_for: replica.peer_pending_initial_sync(),
             fault: fault.map(ToString::to_string),
             fault_fact: fault.map(|fault| fault.fact),
             encoding: replica.cluster_version().map(|version| version.encoding),

@@ -6,7 +6,8 @@
 //!
 //! A *forced recovery* is an operator's removal of members without a vote, after quorum loss. A
 //! *closed timestamp* is a node's promise to assign only higher timestamps from then on. A write's
-//! position in the order is *final* once every member has closed its timestamp.
+//! position in the order is *final* once every member's closed timestamp has reached the write's
+//! timestamp.
 //!
 //! # Invariants
 //!
@@ -80,12 +81,17 @@ impl<R: Runtime> MembershipService<R> {
         }
     }
 
+    /// Draws the random ID that distinguishes a membership from concurrent proposals.
+    fn new_membership_id() -> u64 {
+        R::random_below(u64::MAX)
+    }
+
     /// Adds a member, or changes its address.
     async fn add_member(&self, node: u64, addr: String) -> Result<(), Error> {
         self.check_addr_unused(node, &addr)?;
         self.change_membership(|members| {
             let is_member = members.nodes.get(&node) == Some(&addr);
-            (!is_member).then(|| members.with_node(R::random_below(u64::MAX), node, addr.clone()))
+            (!is_member).then(|| members.with_node(Self::new_membership_id(), node, addr.clone()))
         })
         .await
     }
@@ -95,7 +101,7 @@ impl<R: Runtime> MembershipService<R> {
         self.check_removable(node)?;
         self.change_membership(|members| {
             let is_member = members.nodes.contains_key(&node);
-            is_member.then(|| members.without_node(R::random_below(u64::MAX), node))
+            is_member.then(|| members.without_node(Self::new_membership_id(), node))
         })
         .await
     }
@@ -118,8 +124,14 @@ impl<R: Runtime> MembershipService<R> {
         self.change_membership(|members| {
             let is_done =
                 members.nodes.get(&node) == Some(&addr) && !members.nodes.contains_key(&lost_id);
-            let id = R::random_below(u64::MAX);
-            (!is_done).then(|| members.without_node(id, lost_id).with_node(id, node, addr.clone()))
+            let membership_id = Self::new_membership_id();
+            (!is_done).then(|| {
+                members.without_node(membership_id, lost_id).with_node(
+                    membership_id,
+                    node,
+                    addr.clone(),
+                )
+            })
         })
         .await
     }
@@ -138,7 +150,7 @@ impl<R: Runtime> MembershipService<R> {
             "forced recovery: removing permanently lost members"
         );
         let time_ms = self.context.wall_clock.now_ms();
-        self.apply_membership(members.force_remove(R::random_below(u64::MAX), time_ms, lost)).await
+        self.apply_membership(members.force_remove(Self::new_membership_id(), time_ms, lost)).await
     }
 
     /// Rejects an address at which another member is running.
@@ -181,10 +193,9 @@ impl<R: Runtime> MembershipService<R> {
         change: impl Fn(&EventualMembership) -> Option<EventualMembership>,
     ) -> Result<(), Error> {
         self.context.check_running()?;
-        if let Some(node) = self
-            .store
-            .with_replica(|replica| Ok(replica.awaited_initial_peer().or(replica.legacy_peer())))?
-        {
+        if let Some(node) = self.store.with_replica(|replica| {
+            Ok(replica.peer_pending_initial_sync().or(replica.legacy_peer()))
+        })? {
             return Err(Error::Unavailable(format!(
                 "the membership cannot change yet. Either node {node} has not been contacted \
                  yet, or it runs an older sixbells build that does not support membership changes"
@@ -198,9 +209,10 @@ impl<R: Runtime> MembershipService<R> {
         loop {
             let members = self.context.membership().members.clone();
             let Some(proposed) = change(&members) else { return Ok(()) };
+            let no_rivals = BTreeSet::new();
             // Paxos may choose another proposer's value. The next iteration then retries on top of
             // it.
-            match self.paxos.run_paxos_round(&members, proposed, round, &BTreeSet::new()).await? {
+            match self.paxos.run_paxos_round(&members, proposed, round, &no_rivals).await? {
                 PaxosOutcome::Chosen(next) => self.apply_membership(next).await?,
                 PaxosOutcome::Preempted(higher) if R::Instant::now() < deadline => {
                     round = higher + 1;
@@ -241,8 +253,9 @@ impl<R: Runtime> MembershipService<R> {
     async fn apply_membership(&self, next: EventualMembership) -> Result<(), Error> {
         let (node_id, is_new) =
             (self.context.identity.node, self.store.with_replica(|replica| Ok(replica.is_new()))?);
-        // A new node has no data to defend. Any other node may overrule a forced recovery that
-        // removed it.
+        // A new node has no operations and has never joined, so it contests nothing. Any
+        // other node contests a forced recovery that removed it, because the removed members may
+        // still be a running majority.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
         let previous_ids = {
             let membership = &mut *self.context.membership();
@@ -272,10 +285,11 @@ impl<R: Runtime> MembershipService<R> {
                     "node {node_id} is checking with its peers whether it was removed"
                 )));
             }
+            let unreplicated_writes_note = self.prober.record_exclusion(&next).await;
             let reason = format!(
                 "node {node_id} was removed. To rejoin, add it again and start it on an empty \
-                 directory. Before you delete the old directory, note that {}",
-                self.prober.record_exclusion(&next).await
+                 directory. Before you delete the old directory, note that \
+                 {unreplicated_writes_note}"
             );
             self.context.halt(ErrorCode::Removed.because(&reason));
             return Err(Error::Stopped(reason));
@@ -294,6 +308,7 @@ impl<R: Runtime> MembershipService<R> {
         if let Err(error) = saved {
             let reason = log_write_error(&error);
             self.context.halt(reason.clone());
+            // The outcome is unknown, because the membership may still take effect.
             return Err(Error::Unknown(reason.text));
         }
         tracing::info!(node = node_id, members = ?next.nodes, "membership changed");

@@ -71,7 +71,7 @@ impl Replica {
         if self.is_draining {
             return None;
         }
-        let unsynced = self.awaited_initial_peer().map(|node| {
+        let unsynced = self.peer_pending_initial_sync().map(|node| {
             Error::Unavailable(format!("this node is new, and has not heard from node {node} yet"))
         });
         let untried = self.peer_awaiting_first_attempt().map(|node| {
@@ -185,7 +185,7 @@ impl Replica {
 
     /// Returns a peer that this new node must catch up with, and compare clocks with, before it
     /// accepts writes.
-    pub(crate) fn awaited_initial_peer(&self) -> Option<u64> {
+    pub(crate) fn peer_pending_initial_sync(&self) -> Option<u64> {
         // A node that has a ceiling has already joined the cluster.
         let is_new = self.clock.ceiling() == HlcTimestamp(0);
         let is_awaited =

@@ -126,7 +126,7 @@ impl<R: Runtime> Eventual<R> {
                 id,
                 &self.reads.validate_query(query).and_then(|()| self.reads.read_local(query)),
             ),
-            EventualRequest::ReadStable { query } => rpc::reply(
+            EventualRequest::ReadFinal { query } => rpc::reply(
                 id,
                 &self.reads.validate_query(query).and_then(|()| self.reads.read_stable(query)),
             ),

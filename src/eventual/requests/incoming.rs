@@ -40,7 +40,7 @@ pub(super) enum EventualRequest<'a> {
         query: &'a Bytes,
     },
     /// A read of the final state, which is never rolled back.
-    ReadStable {
+    ReadFinal {
         query: &'a Bytes,
     },
     Receipt(ReceiptRequest),
@@ -87,7 +87,7 @@ impl<'a> EventualRequest<'a> {
                 Self::ReadCausal { token, query }
             }
             Kind::ReadLocal => Self::ReadLocal { query: body },
-            Kind::ReadStable => Self::ReadStable { query: body },
+            Kind::ReadStable => Self::ReadFinal { query: body },
             Kind::Sync => Self::Sync { body },
             Kind::Snapshot => Self::SnapshotChunk(Box::new(decode_request(body)?)),
             Kind::Status => match rpc::decode_status_request(Mode::Eventual, body)? {

@@ -40,9 +40,9 @@ impl<R: Runtime> ClockDriver<R> {
         Self { context, store, health, proposer }
     }
 
-    /// Keeps the durable ceiling ahead of the HLC. Also handles wall-clock steps and advances the
-    /// closed timestamp.
-    pub(in crate::eventual) async fn hlc_ceiling_loop(self: Arc<Self>) {
+    /// Keeps the durable ceiling, the upper bound on this node's timestamps, ahead of the HLC. Also
+    /// handles wall-clock steps and advances the closed timestamp.
+    pub(in crate::eventual) async fn persist_hlc_ceiling_loop(self: Arc<Self>) {
         let mut was_far_ahead = false;
         let mut next_ceiling = || {
             self.store.with_replica(|replica| {

@@ -83,7 +83,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 >= Some(INDEX_BUMP),
             is_single_node: self.ctx.cluster_meta.peers.keys().eq([&node_id])
                 && membership.nodes().count() == 1,
-            // The cluster has a version once it has been written to. A node that was added after
+            // The first write commits a `ClusterVersion`. A node that was added after
             // the bootstrap may not have applied that yet, so it assumes that the cluster is in
             // use.
             is_in_use: !self.ctx.cluster_meta.is_founding_member()
@@ -122,8 +122,10 @@ impl<R: Runtime> SplitBrainGuard<R> {
         true
     }
 
-    /// Handles a notice that `cluster_id` is serving, and has `member` with this disk ID. If this
-    /// node's cluster is a fork of it, fences writes and returns `true`.
+    /// Handles a notice that cluster `cluster_id` is still serving. `member` and `disk_id` identify
+    /// the recovered node as the sender knows it.
+    ///
+    /// If this node's cluster is a fork of the sender's, fences writes and returns `true`.
     pub(in crate::strong) fn handle_split_brain_notice(
         &self,
         cluster_id: u64,
@@ -132,13 +134,13 @@ impl<R: Runtime> SplitBrainGuard<R> {
     ) -> bool {
         let has_member =
             self.ctx.membership().get_node(&member).is_some_and(|known| known.disk == disk_id);
-        let is_original = self
+        let sender_is_original = self
             .ctx
             .cluster_meta
             .previous_cluster()
             .is_some_and(|original| original.cluster == cluster_id);
         let is_fork =
-            (has_member || is_original) && cluster_id != self.ctx.cluster_meta.cluster_id();
+            (has_member || sender_is_original) && cluster_id != self.ctx.cluster_meta.cluster_id();
         if is_fork {
             self.fence.record_original_serving(self.ctx.stats.now_us());
             self.fence_writes_and_warn(&format!(
@@ -204,8 +206,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
         if is_member && probe.cluster_id == cluster_id {
             self.fence.record_member_seen(node);
         }
-        // Do not compare the previous cluster's ID: the member may have been recovered several
-        // times.
+        // `recovered_from` need not name this cluster, because the member may have been recovered
+        // several times.
         if is_member && probe.cluster_id != cluster_id && probe.recovered_from.is_some() {
             self.fence.forked_members().insert(node)
         } else {

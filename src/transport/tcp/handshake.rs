@@ -336,7 +336,7 @@ async fn send<W>(writer: &mut W, kind: Kind, body: Bytes, header: u128) -> Resul
 where
     W: AsyncWrite + Unpin + Send,
 {
-    let message = Message { request: header, ..wire::control_message(kind, body) };
+    let message = Message { request: header, ..wire::message_without_request_id(kind, body) };
     let frame = Frame { call_id: 0, remaining: Duration::ZERO, message };
     let mut batch = Vec::new();
     wire::write_frame(&frame, &mut batch);

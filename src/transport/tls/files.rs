@@ -24,7 +24,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, String> {
 
 /// Describes a failed read. Omits `path` if it may be a secret that was given in place of a name.
 pub(super) fn read_error(path: &Path, error: &io::Error) -> String {
-    /// Half the length of a secret, so that a truncated or mistyped one is hidden too.
+    /// Half of a cluster secret's 64 hex digits, so that a truncated or mistyped one is hidden too.
     const SECRET_DIGITS: usize = 32;
     let name = path.to_string_lossy();
     let has_secret = |part: &str| {
@@ -82,13 +82,10 @@ pub(super) fn build_configs(files: &[Vec<u8>], names: [&Path; 3]) -> Result<TlsC
     }
     let chain = parse_certificates(certificate);
     let chain = chain.map_err(|reason| format!("{certificate_name}: {reason}"))?;
+    let outbound_trust = roots.clone();
+    let inbound_roots = vec![(CaRole::External, roots)];
     let no_server_name = None;
-    let configs = TlsConfigs::new(
-        (chain, key),
-        roots.clone(),
-        vec![(CaRole::External, roots)],
-        no_server_name,
-    );
+    let configs = TlsConfigs::new((chain, key), outbound_trust, inbound_roots, no_server_name);
     configs.map_err(|reason| match reason {
         TlsConfigError::KeyMismatch => format!("{key_name}: {reason} in {certificate_name}"),
         TlsConfigError::InvalidKey => format!("{key_name}: {reason}"),

@@ -10,8 +10,8 @@
 //! # Invariants
 //!
 //! - While space is plentiful, the check reads nothing from the file.
-//! - The estimate covers only the current unsaved changes. It does not grow when a row is
-//!   overwritten or a checkpoint is rejected.
+//! - The estimate covers only the current unsaved changes. Each changed key counts once, however
+//!   often it is written or its checkpoint is retried.
 
 use std::io;
 
@@ -46,13 +46,14 @@ pub(super) struct SpaceEstimate {
     pub(super) dirty_pages: u64,
     /// The size of the new rows and of the state outside the tables.
     pub(super) new_bytes: u64,
-    /// Bytes of the file that are copied to another table.
+    /// The size of the stored rows that are copied because their table must be rewritten in full.
     pub(super) copied_bytes: u64,
 }
 
 impl SpaceEstimate {
-    /// Adds a table's changes. If `rows` is given, adjacent changes count as one rewritten page.
-    pub(super) fn add(&mut self, changes: &Memtable, rows: Option<&DiskTable>) {
+    /// Adds a table's changes. If `stored_rows` is given, changes with no stored row between them
+    /// count as one rewritten page.
+    pub(super) fn add(&mut self, changes: &Memtable, stored_rows: Option<&DiskTable>) {
         // A range tombstone rewrites its first and last pages, and frees those in between.
         self.dirty_pages += 2 * changes.tombstones().count() as u64;
         let mut previous_key: Option<&EncodedKey> = None;
@@ -60,7 +61,7 @@ impl SpaceEstimate {
             let is_adjacent = |rows: &DiskTable| {
                 previous_key.is_some() && rows.neighbours(key).prev.as_ref() <= previous_key
             };
-            self.dirty_pages += u64::from(!rows.is_some_and(is_adjacent));
+            self.dirty_pages += u64::from(!stored_rows.is_some_and(is_adjacent));
             self.new_bytes += ROW_OVERHEAD_BYTES + key.len() as u64 + entry.bytes;
             previous_key = Some(key);
         }
@@ -190,11 +191,15 @@ mod tests {
     fn estimate_scales_with_changes() {
         assert_eq!(required_mb(10_000, MB, 5_000 * MB, 0), 63, "a few changes of a large table");
         assert_eq!(
-            required_mb(5 * MB, 500 * MB, 1_000 * MB, 0),
+            required_mb(5_000_000, 500 * MB, 1_000 * MB, 0),
             2_000,
             "rows were changed everywhere"
         );
-        assert_eq!(required_mb(5 * MB, 10_000 * MB, 0, 0), 20_000, "a large map moves to the disk");
+        assert_eq!(
+            required_mb(5_000_000, 10_000 * MB, 0, 0),
+            20_000,
+            "a large map moves to the disk"
+        );
         assert_eq!(required_mb(2, 0, 5_000 * MB, 0), 0, "the oldest rows were removed");
     }
 

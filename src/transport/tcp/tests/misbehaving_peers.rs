@@ -22,7 +22,8 @@ fn seeded(test: &str) -> SmallRng {
 fn garbage(rng: &mut SmallRng) -> Vec<u8> {
     let hello =
         Hello { cluster_name: "bells".into(), from: None, node_id: None, disk_id: None, lane: 3 };
-    let hello = frame(0, wire::control_message(Kind::Hello, codec::encode_tagged(&hello)));
+    let hello =
+        frame(0, wire::message_without_request_id(Kind::Hello, codec::encode_tagged(&hello)));
     let mut bytes = match rng.random_range(0..5) {
         0 => Vec::new(),
         1 => hello[..rng.random_range(0..hello.len())].to_vec(),

@@ -182,7 +182,9 @@ impl RawConnection {
             disk_id: None,
             lane: lane.to_byte(),
         };
-        connection.send(0, wire::control_message(Kind::Hello, codec::encode_tagged(&hello))).await;
+        connection
+            .send(0, wire::message_without_request_id(Kind::Hello, codec::encode_tagged(&hello)))
+            .await;
         assert_eq!(connection.next().await.message.kind, Kind::Welcome);
         connection
     }
@@ -192,7 +194,7 @@ impl RawConnection {
         let mut connection = Self::new(listener.accept().await.unwrap().0);
         assert_eq!(connection.next().await.message.kind, Kind::Hello);
         let welcome = codec::encode_tagged(&Welcome { node_id: node, disk_id: node * 100 });
-        connection.send(0, wire::control_message(Kind::Welcome, welcome)).await;
+        connection.send(0, wire::message_without_request_id(Kind::Welcome, welcome)).await;
         connection
     }
 
