@@ -22,7 +22,7 @@ use crate::{
     encoding::payload::{field_hashes::FieldPaths, hasher::ListOrder},
     machine::table,
     runtime::{
-        self, Instant, Runtime,
+        self, Instant, Runtime, low_priority,
         sync::{Mutex, MutexGuard},
     },
 };
@@ -161,7 +161,7 @@ impl StateHashes {
         runtime::spawn::<R>(async move {
             let HashingGuard(hashes) = &guard;
             let started = R::Instant::now();
-            match R::aside(move || StateHash::of(&state)).await.and_then(|hash| hash) {
+            match low_priority::<R, _>(move || StateHash::of(&state)).await.and_then(|hash| hash) {
                 Ok(hash) => hashes.record(index, hash),
                 Err(error) => {
                     tracing::warn!(

@@ -12,7 +12,7 @@ use super::applier::Applier;
 use crate::{
     encoding::payload::field_hashes::in_field,
     machine::clone_check::{clone_for_canary, find_unstable_order},
-    runtime::{self, Instant, Runtime, sync::Mutex},
+    runtime::{self, Instant, Runtime, low_priority, sync::Mutex},
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -94,11 +94,11 @@ impl<R: Runtime> StateMonitor<R> {
         schedule.lock().next_at = None;
         runtime::spawn::<R>(async move {
             let check = clones.clone();
-            drop(R::aside(move || check.replace_canary(clone)).await);
+            drop(low_priority::<R, _>(move || check.replace_canary(clone)).await);
             let check_time = R::Instant::now() - started;
             if !needs_canary && is_full_copy(clone_time, check_time) {
                 schedule.lock().resume_at_bytes = clones.state_bytes().saturating_mul(2);
-                drop(R::aside(move || clones.release_canary()).await);
+                drop(low_priority::<R, _>(move || clones.release_canary()).await);
             }
             schedule.lock().next_at = Some(started + check_time * PAUSE_FACTOR);
         });

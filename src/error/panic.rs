@@ -7,7 +7,7 @@
 use std::{any::Any, fmt, sync::OnceLock};
 
 use super::Error;
-use crate::types::text::printable;
+use crate::{error_code::CodedError, types::text::printable};
 
 /// The published reason for a panic in the state machine.
 pub(crate) const PANICKED: &str = "the state machine panicked (see the node's log)";
@@ -77,7 +77,7 @@ impl PanicMessage {
         if self.0.get().is_none() || !matches!(error, Error::Stopped(_)) {
             return error;
         }
-        let reason = error.to_coded();
-        Error::from_coded(Error::Stopped, reason.fact.because(self.append_to(reason.text)))
+        let CodedError { fact: code, text } = error.to_coded();
+        Error::from_coded(Error::Stopped, code.because(self.append_to(text)))
     }
 }

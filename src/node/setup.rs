@@ -44,7 +44,7 @@ use crate::{
     eventual::{self, Eventual},
     executor::NodeRuntime,
     machine::erased::MachineVtable,
-    runtime::{BoxFuture, Runtime, TokioRuntime},
+    runtime::{BoxFuture, Runtime, TokioRuntime, low_priority},
     storage::{
         ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP,
         divergence_marker::DivergenceMarker, markers, open_log,
@@ -349,7 +349,7 @@ impl NodeSetup {
         let restore_from = self.restore_from.take().filter(|_| is_empty);
         let pending_restore = match restore_from.clone() {
             Some(path) => {
-                let read = R::aside(move || PendingRestore::open(machine, path));
+                let read = low_priority::<R, _>(move || PendingRestore::open(machine, path));
                 Some(read.await.map_err(|e| StartError::io("read the backup", e))??)
             }
             None => None,
@@ -617,7 +617,7 @@ impl NodeSetup {
             .await?;
         if let Some(path) = restore_from {
             let disk = disk.clone();
-            let restored = R::aside(move || {
+            let restored = low_priority::<R, _>(move || {
                 eventual::restore(machine, &path, disk.clone())?;
                 markers::end_restore(&*disk).map_err(|e| StartError::io("finish the restore", e))
             });

@@ -89,6 +89,13 @@ pub trait Runtime:
     }
 }
 
+/// Runs long background work at low CPU priority, through [`Runtime::aside`].
+pub(crate) fn low_priority<R: Runtime, T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = io::Result<T>> + Send {
+    R::aside(work)
+}
+
 /// Type-erased blocking work. tokio instantiates its task machinery for each closure type, which
 /// would otherwise make up a tenth of the library's code.
 type BlockingWork = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;

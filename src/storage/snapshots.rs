@@ -48,7 +48,7 @@ use crate::{
     error::Corruption,
     error_code::ErrorCode,
     runtime::{
-        Runtime, spawn,
+        Runtime, low_priority, spawn,
         sync::{Mutex, MutexGuard},
         yield_thread,
     },
@@ -427,7 +427,7 @@ impl SnapshotStore {
         }
         let disk = Arc::downgrade(&self.disk);
         spawn::<R>(async move {
-            let removed = R::aside(move || snapshot_gc::delete_retired(&disk)).await;
+            let removed = low_priority::<R, _>(move || snapshot_gc::delete_retired(&disk)).await;
             if let Err(error) = removed.and_then(|removed| removed) {
                 tracing::error!(%error, "failed to remove an obsolete snapshot");
             }

@@ -438,6 +438,7 @@ impl<R: Runtime> Service for RepairService<R> {
         }))
     }
 
+    /// Returns the metadata that this node presents in a handshake.
     fn passport(&self) -> HandshakeInfo {
         self.handshake
     }
@@ -447,6 +448,7 @@ impl<R: Runtime> Service for RepairService<R> {
         Box::pin(async { admitted.await.map_err(|reason| reason.text) })
     }
 
+    /// Accepts the caller, or rejects it with an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         // Accept members of this cluster. Reject clients, which have no node ID.
         Box::pin(ready(match caller.node {
@@ -455,6 +457,7 @@ impl<R: Runtime> Service for RepairService<R> {
         }))
     }
 
+    /// Returns the authorization that the request requires.
     fn needs(&self, _request: &Message) -> RequiredAccess {
         RequiredAccess::Member
     }

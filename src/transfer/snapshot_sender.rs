@@ -22,7 +22,7 @@ use crate::{
     encoding::codec,
     error::{Error, overloaded},
     error_code::{CodedError, ErrorCode},
-    runtime::{Instant, Runtime, Select2, sync::Mutex},
+    runtime::{Instant, Runtime, Select2, low_priority, sync::Mutex},
     storage::{SnapshotFile, SnapshotReader},
     transport::{
         CallError, Kind, Lane, Message, Peer, Transport,
@@ -167,7 +167,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             (file.bytes, self.config.snapshot_chunk_bytes, file.clone());
         let verify_first = self.verify_first;
         // Open the file first, because a newer snapshot may replace it during verification.
-        let opened = R::aside(move || {
+        let opened = low_priority::<R, _>(move || {
             source.reader().and_then(|reader| {
                 if verify_first { SnapshotReader::verify_and_rewind(reader) } else { Ok(reader) }
             })

@@ -182,6 +182,7 @@ impl<R: Runtime> MemoryTransport<R> {
             let service = listener.service.clone();
             drop(state);
             // Report the mismatch to the node, which uses it to detect split brain.
+            // Report the disk ID mismatch to the node.
             service.mistaken(self.caller(to));
             return Err(ErrorCode::OtherDisk.because(message));
         }
@@ -245,6 +246,7 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
         Box::pin(async { call.await.map_err(|rpc_error| rpc_error.error) })
     }
 
+    /// Sends an RPC. A failure includes its error code.
     fn call_explained<'a>(
         &'a self,
         _cluster: u64,

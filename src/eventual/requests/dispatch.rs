@@ -72,6 +72,7 @@ impl<R: Runtime> Service for EventualService<R> {
         Box::pin(ready(result))
     }
 
+    /// Returns the authorization that the request requires.
     fn needs(&self, request: &Message) -> RequiredAccess {
         incoming::required_access(request)
     }

@@ -31,7 +31,7 @@ use crate::{
         store::ReplicaStore,
     },
     machine::erased::MachineVtable,
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Runtime, low_priority},
     status::eventual::ReplicaId,
     storage::{
         Backup, Disk, ReadBackCheck, SnapshotLayout, SnapshotMeta, SnapshotReader, SnapshotState,
@@ -115,7 +115,7 @@ impl<R: Runtime> BackupService<R> {
             self.store.snapshots().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         let cluster = self.context.identity.cluster.clone();
         let guard = self.backup_lock.clone().lock_owned().await;
-        let built = R::aside(move || {
+        let built = low_priority::<R, _>(move || {
             let _guard = guard;
             let ReplicaState { applier, op_count: count } = state;
             // Eventual mode has no terms, and uses the operation count as the index.

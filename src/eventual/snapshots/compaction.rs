@@ -33,7 +33,7 @@ use crate::{
         store::ReplicaStore,
         sync::state_hash::StateHashLogger,
     },
-    runtime::{Instant, Runtime, yield_now},
+    runtime::{Instant, Runtime, low_priority, yield_now},
     storage::{ReadPacing, SnapshotStore},
     transfer::{
         snapshot_receiver::SnapshotReceiver,
@@ -162,7 +162,7 @@ impl<R: Runtime> SnapshotService<R> {
     ) -> Result<(), Error> {
         let store = snapshots.clone();
         let previous_snapshot = self.store.snapshot();
-        let built = R::aside(move || {
+        let built = low_priority::<R, _>(move || {
             let file = store.build(snapshot_meta(&state, &final_prefix), state)?;
             previous_snapshot
                 .map_or(Ok(()), |previous_snapshot| previous_snapshot.remove_if_superseded(&file))

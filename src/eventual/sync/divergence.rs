@@ -22,7 +22,7 @@ use crate::{
     },
     error::{Error, StartError},
     eventual::{context::EventualContext, store::ReplicaStore},
-    runtime::Runtime,
+    runtime::{Runtime, low_priority},
     storage::{Disk, divergence_marker::DivergenceMarker},
     transfer::divergence::{Divergence, ensure_resolved, fetch_state_hash},
     transport::{
@@ -168,8 +168,9 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// Summarizes the fields and variants that occur in the final state.
     pub(in crate::eventual) async fn schema_summary(&self) -> Result<SchemaSummary, Error> {
         let state = self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture()))?;
-        let summary =
-            R::aside(move || state.applier.schema_summary()).await.and_then(|summary| summary);
+        let summary = low_priority::<R, _>(move || state.applier.schema_summary())
+            .await
+            .and_then(|summary| summary);
         summary.map_err(|error| Error::Unavailable(error.to_string()))
     }
 }

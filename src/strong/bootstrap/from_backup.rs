@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    runtime::{Runtime, sync::MutexGuard},
+    runtime::{Runtime, low_priority, sync::MutexGuard},
     status::strong::Member,
     storage::markers,
     strong::{
@@ -69,7 +69,7 @@ impl<R: Runtime> Bootstrap<R> {
         let machine = self.ctx.machine;
         let file = path.clone();
         // Decode the backup on a background thread.
-        let loaded = R::aside(move || match loaded {
+        let loaded = low_priority::<R, _>(move || match loaded {
             Some(loaded) => Ok(loaded),
             None => LoadedBackup::load(machine, &file),
         });
@@ -96,7 +96,7 @@ impl<R: Runtime> Bootstrap<R> {
         let state = ReplicatedState::<R>::from_backup(applier, last, membership);
         let snapshots = self.snapshots.storage().await.ok_or_else(stopped)?;
         progress.reset();
-        let built = R::aside(move || {
+        let built = low_priority::<R, _>(move || {
             snapshots.build_as_received(
                 state.meta(),
                 ProgressCounting {

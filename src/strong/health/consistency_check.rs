@@ -42,7 +42,7 @@ use crate::{
         payload::observed_schema::{SchemaSummary, first_conflict},
     },
     error::Error,
-    runtime::Runtime,
+    runtime::{Runtime, low_priority},
     strong::{
         context::{NodeContext, cluster_view::Leader},
         probe::Prober,
@@ -230,7 +230,9 @@ impl<R: Runtime> ConsistencyChecker<R> {
     /// Summarizes the fields and variants of the local state's types.
     pub(in crate::strong) async fn state_schema(&self) -> Result<SchemaSummary, Error> {
         let captured = self.ctx.state.capture();
-        let schema = R::aside(move || captured?.schema_summary()).await.and_then(|schema| schema);
+        let schema = low_priority::<R, _>(move || captured?.schema_summary())
+            .await
+            .and_then(|schema| schema);
         schema.map_err(|e| Error::Unavailable(e.to_string()))
     }
 }

@@ -161,6 +161,7 @@ impl Transport for RedirectingTransport {
         }
     }
 
+    /// Sends an RPC. A failure includes its error code.
     fn call_explained<'a>(
         &'a self,
         cluster_id: u64,
@@ -189,6 +190,7 @@ impl Transport for RedirectingTransport {
         self.inner.warnings()
     }
 
+    /// Returns the current warnings with their error codes.
     fn warnings_explained(&self) -> Vec<CodedError> {
         self.inner.warnings_explained()
     }

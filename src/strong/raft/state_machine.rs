@@ -50,7 +50,7 @@ use crate::{
     error_code::{CodedError, ErrorCode},
     machine::table::{CheckpointHeader, CheckpointOutcome, WithTableRows, take_dirty_bytes},
     runtime::{
-        Instant as _, Runtime, spawn,
+        Instant as _, Runtime, low_priority, spawn,
         sync::{Mutex, MutexGuard},
         yield_now,
     },
@@ -339,7 +339,9 @@ impl<R: Runtime> StateMachineStore<R> {
         let captured = captured.ok_or_else(|| io::Error::other("the state is being replaced"))?;
         let snapshots = self.snapshots.clone();
         let checkpoint = (file.meta, file.origin);
-        let written = R::aside(move || snapshots.export(captured.meta(), WithTableRows(captured)));
+        let written = low_priority::<R, _>(move || {
+            snapshots.export(captured.meta(), WithTableRows(captured))
+        });
         let file = written.await.and_then(|written| written)?;
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot written for transfer");
         self.replace_current_snapshot(&file);
@@ -388,7 +390,7 @@ impl<R: Runtime> StateMachineStore<R> {
     ) -> io::Result<()> {
         let old = self.state.replace(new_state, skip_through_index)?;
         self.change_buffer.reset(file.meta.last.map(|last| last.index));
-        spawn::<R>(async move { drop(R::aside(move || drop(old)).await) });
+        spawn::<R>(async move { drop(low_priority::<R, _>(move || drop(old)).await) });
         self.warnings.clear(WarningKind::Undecodable);
         self.snapshots.spawn_gc::<R>();
         Ok(())
@@ -498,7 +500,9 @@ impl<R: Runtime> StateMachineStore<R> {
                 let Some(file) = self.current_snapshot().filter(SnapshotFile::has_file) else {
                     return Ok(());
                 };
-                match R::aside(move || file.reader()?.verify_and_rewind().map(drop)).await? {
+                match low_priority::<R, _>(move || file.reader()?.verify_and_rewind().map(drop))
+                    .await?
+                {
                     Err(error) if ErrorCode::from_io(&error) == ErrorCode::Damaged => {
                         warn_corrupt_snapshot(&self.warnings, &CodedError::from_io(&error));
                         let _guard = self.snapshot_lock.lock().await;
@@ -572,7 +576,8 @@ impl<R: Runtime> StateMachineStore<R> {
             }
         };
         // A slow checkpoint throttles writes, so it does not run at background priority.
-        let built = if has_tables { R::blocking(work).await } else { R::aside(work).await };
+        let built =
+            if has_tables { R::blocking(work).await } else { low_priority::<R, _>(work).await };
         let built = match built.and_then(|built| built) {
             Ok(Err(None)) => return empty_snapshot(),
             Ok(Err(Some(error))) => {
@@ -738,7 +743,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
     ) -> Result<(), io::Error> {
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
-        let read = R::aside(move || {
+        let read = low_priority::<R, _>(move || {
             // Decode the snapshot before publishing it, so that the old one survives if it is
             // unreadable. Publish it durably before returning, because openraft purges the log
             // next.

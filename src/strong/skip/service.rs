@@ -90,6 +90,7 @@ impl Service for SkipResponder {
         }))
     }
 
+    /// Returns the metadata that this node presents in a handshake.
     fn passport(&self) -> HandshakeInfo {
         self.handshake
     }
@@ -99,12 +100,14 @@ impl Service for SkipResponder {
         Box::pin(async { admitted.await.map_err(|reason| reason.text) })
     }
 
+    /// Accepts the caller, or rejects it with an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         // Connections outlive the switch, so reject those that the regular service has to check.
         let is_probing_node = caller.node.is_some() && !caller.knows_disk;
         Box::pin(ready(if is_probing_node { Ok(()) } else { Err(self.waiting()) }))
     }
 
+    /// Returns the authorization that the request requires.
     fn needs(&self, _request: &Message) -> RequiredAccess {
         RequiredAccess::Member
     }
@@ -157,6 +160,7 @@ impl Service for SwitchingService {
         self.current().serve(request, remaining)
     }
 
+    /// Returns the metadata that this node presents in a handshake.
     fn passport(&self) -> HandshakeInfo {
         self.current().passport()
     }
@@ -165,10 +169,12 @@ impl Service for SwitchingService {
         self.current().admit(caller)
     }
 
+    /// Accepts the caller, or rejects it with an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         self.current().admit_explained(caller)
     }
 
+    /// Returns the authorization that the request requires.
     fn needs(&self, request: &Message) -> RequiredAccess {
         self.current().needs(request)
     }
@@ -189,14 +195,17 @@ impl Service for SwitchingService {
         self.current().interrupt_long_poll(request, remaining)
     }
 
+    /// Attaches the authenticated client name to the request.
     fn sign(&self, request: Message, client: Option<&str>) -> Message {
         self.current().sign(request, client)
     }
 
+    /// Handles a caller that expected this node to have a different disk ID.
     fn mistaken(&self, caller: Caller) {
         self.current().mistaken(caller);
     }
 
+    /// Returns whether requests of this kind are served in batches.
     fn shares(&self, kind: Kind) -> bool {
         self.current().shares(kind)
     }

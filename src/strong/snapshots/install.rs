@@ -16,7 +16,7 @@ use super::SnapshotService;
 use crate::{
     error::{Error, is_disk_full},
     error_code::{CodedError, ErrorCode},
-    runtime::Runtime,
+    runtime::{Runtime, low_priority},
     storage::SnapshotFile,
     strong::{
         raft::{errors, log::wait_durable, state_machine::to_snapshot, types::TypeConfig},
@@ -127,8 +127,9 @@ impl<R: Runtime> SnapshotService<R> {
     async fn prepare_install(&self, from: u64, file: SnapshotFile) -> io::Result<SnapshotFile> {
         let state = self.ctx.state.clone();
         let incoming = file.clone();
-        let staged =
-            R::aside(move || state.stage_snapshot(&incoming)).await.and_then(|staged| staged);
+        let staged = low_priority::<R, _>(move || state.stage_snapshot(&incoming))
+            .await
+            .and_then(|staged| staged);
         if let Err(error) = staged {
             // Cleanup is best effort.
             let _ = R::blocking(move || file.discard()).await;

@@ -49,8 +49,9 @@ impl<R: Runtime> SplitBrainGuard<R> {
     pub(in crate::strong) fn on_disk_id_mismatch(&self, caller: Caller) {
         let node_id = self.ctx.identity.node;
         let cluster_id = self.ctx.cluster_meta.cluster_id();
+        let handshake_info = caller.passport;
         let from =
-            caller.node.filter(|node| *node != node_id && caller.passport.cluster != cluster_id);
+            caller.node.filter(|node| *node != node_id && handshake_info.cluster != cluster_id);
         // Injected bug `DataForgotten`: ignore the contact from the older cluster.
         if let Some(from) = from
             && !bug_injected(Bug::DataForgotten)

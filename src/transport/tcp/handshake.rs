@@ -249,6 +249,7 @@ async fn admit_hello(
             hello.node_id == Some(identity.node_id) && hello.cluster_name == identity.cluster_name;
         if is_authenticated && targets_this_node && caller.knows_disk {
             // Report the disk ID mismatch to the node, which uses it to detect split brain.
+            // Report the disk ID mismatch to the node.
             service.mistaken(caller);
         }
         return Err(reason);

@@ -377,6 +377,7 @@ impl Transport for TcpTransport {
         )
     }
 
+    /// Sends an RPC. A failure includes its error code.
     fn call_explained<'a>(
         &'a self,
         cluster: u64,
@@ -412,6 +413,7 @@ impl Transport for TcpTransport {
         self.warnings_explained().into_iter().map(|warning| warning.text).collect()
     }
 
+    /// Returns the current warnings with their error codes.
     fn warnings_explained(&self) -> Vec<CodedError> {
         let tls_warnings = self.encryption.iter().flat_map(|encryption| encryption.warnings());
         let tls_warnings = tls_warnings.map(|text| ErrorCode::CertificateInvalid.because(text));

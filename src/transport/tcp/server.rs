@@ -509,6 +509,7 @@ impl TcpServer {
                     audited = Some(AuditedRequest::Write);
                 }
                 // Attach the authenticated client name, for the state machine.
+                // Attach the authenticated client name.
                 frame.message = self.service.sign(frame.message, name.as_deref());
             }
             if let Some(admin_op) = admin_op {
