@@ -73,7 +73,7 @@ impl<R: Runtime> PeerProber<R> {
         };
         let local = self.store.with_replica(|replica| Ok(replica.author()));
         // If the responder is this very process, there is no clone.
-        // Injected bug: ignores the clone.
+        // Injected bug: ignores another process that has this node's ID.
         if local.is_ok_and(|local| local == response.author) || bug_injected(Bug::CopyUnnoticed) {
             return Ok(());
         }

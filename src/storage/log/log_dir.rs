@@ -74,7 +74,7 @@ impl LogDir {
     ) -> Result<Self, StartError> {
         let context = |e| StartError::io(format!("open log directory {}", dir.display()), e);
         // Evict the files from the page cache, which may hold data that a failed fsync never wrote.
-        // Injected bug: trust the cache.
+        // Injected bug: trust the page cache, which may hold data that was never persisted.
         if !bug_injected(Bug::CacheBelieved) {
             files.forget(dir).map_err(context)?;
         }

@@ -213,8 +213,8 @@ impl InvalidRecord<'_> {
             ));
         }
         let mut budget_bytes = SEARCH_BUDGET_BYTES;
-        // Search for a later record that was written after this one had been fsynced. Injected bug:
-        // count any later record, so that a torn write is reported as corruption.
+        // Search for a later record that was written after this one had been fsynced.
+        // Injected bug: count any later record, so that a torn write is reported as corruption.
         let durable_threshold = if !bug_injected(Bug::TearIsDamage) { position } else { 0 };
         for offset in self.offset + 1..self.used_bytes {
             let (bytes, candidate_position) =

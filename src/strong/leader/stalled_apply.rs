@@ -62,9 +62,10 @@ impl<R: Runtime> LeaderService<R> {
             if lag.delay < CHECK_INTERVAL
                 || !matches!(self.ctx.leader(), Leader::Local)
                 || R::Instant::now() < allowed_at
-                // Injected bugs: never give up leadership, or only if a single call is blocked.
+                // Injected bug `NoStalledHandover`: never give up leadership.
                 || bug_injected(Bug::NoStalledHandover)
-                || (bug_injected(Bug::IgnoreApplyBacklog) && lag.running_for < AHEAD_MIN)
+                // Injected bug `IgnoreApplyBacklog`: give it up only if a single call is blocked.
+            || (bug_injected(Bug::IgnoreApplyBacklog) && lag.running_for < AHEAD_MIN)
             {
                 continue;
             }

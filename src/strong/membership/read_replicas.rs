@@ -38,7 +38,7 @@ impl<R: Runtime> MembershipService<R> {
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
         let replica_ids = self.ctx.state.with_summary(|state| state.read_replicas.clone())?;
-        // Injected bug `ReaderUnnoted`: do not log the marker.
+        // Injected bug `ReaderUnnoted`: do not log that the member is a read replica.
         if replica_ids.contains(&node_id) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());
         }

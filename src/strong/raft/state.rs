@@ -892,6 +892,7 @@ impl<R: Runtime> ReplicatedState<R> {
 
     /// The metadata for a snapshot of this state.
     pub(in crate::strong) fn meta(&self) -> SnapshotMeta {
+        // Injected bug `SnapshotWithoutMembership`: record an empty membership.
         let membership = if !bug_injected(Bug::SnapshotWithoutMembership) {
             encode_membership::<R>(&self.membership)
         } else {

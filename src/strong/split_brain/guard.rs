@@ -52,7 +52,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let handshake_info = caller.passport;
         let from =
             caller.node.filter(|node| *node != node_id && handshake_info.cluster != cluster_id);
-        // Injected bug `DataForgotten`: ignore the contact from the older cluster.
+        // Injected bug `DataForgotten`: ignore the evidence that this node has lost its data.
         if let Some(from) = from
             && !bug_injected(Bug::DataForgotten)
         {
@@ -191,7 +191,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.update_bootstrap_fence();
         }
         // Trust a peer's report: the leader may be the one member that cannot reach the original.
-        // Injected bug `RivalKeptQuiet`: ignore the peer's report.
+        // Injected bug `RivalKeptQuiet`: ignore the peer's report of a split brain.
         if probe.split_brain && probe.cluster_id == cluster_id && !bug_injected(Bug::RivalKeptQuiet)
         {
             self.fence_writes_and_warn(&format!(
