@@ -95,8 +95,9 @@ pub(crate) fn short_type_name(name: &'static str) -> &'static str {
 fn remedy_message(encoding: Encoding) -> &'static str {
     match encoding {
         Encoding::MessagePack => {
-            "MessagePack cannot represent `Some(None)`, `Some(())`, or a 128-bit integer inside \
-             `tag`, `untagged` or `flatten`. Change the field's type, or set \
+            "If a field has `skip_serializing_if`, give it a matching `#[serde(default)]`. \
+             MessagePack cannot represent `Some(None)`, `Some(())`, or a 128-bit integer inside \
+             `tag`, `untagged` or `flatten`. For such a value, change the field's type, or set \
              `StateMachine::ENCODING` to `Encoding::Bincode` in a new cluster"
         }
         Encoding::Bincode => {

@@ -160,6 +160,17 @@ fn bincode_rejects_lossy_values() {
 }
 
 #[test]
+fn omitted_field_without_a_default_gets_its_own_remedy() {
+    #[derive(Serialize, Deserialize)]
+    struct Note {
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<u8>,
+    }
+    let error = encode_error(&Note { tags: vec![] }, Encoding::MessagePack);
+    assert!(error.contains("`tags`") && error.contains("#[serde(default)]"), "{error}");
+}
+
+#[test]
 fn messagepack_rejects_lossy_values() {
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     struct Order {
