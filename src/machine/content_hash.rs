@@ -1,8 +1,12 @@
 //! Lets the test kit compare values by the rules that nodes use for their states.
 
+use std::io;
+
 use serde::Serialize;
 
+use super::StateMachine;
 use crate::encoding::payload::{
+    self,
     field_hashes::{FieldHashes, in_field},
     hasher::{ListOrder, state_fields},
 };
@@ -16,6 +20,18 @@ impl ContentHash {
     /// Hashes a value. All values that fail to serialize have the same hash.
     pub fn of<T: Serialize>(value: &T) -> Self {
         Self(state_fields(value, ListOrder::IgnoredInSets, Some(u64::MAX)).unwrap_or_default())
+    }
+
+    /// Checks that a snapshot of `state` would deserialize to the same content.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be serialized or deserialized, or changes in the process.
+    pub fn check_round_trip<S: StateMachine>(state: &S) -> io::Result<()> {
+        let hashes = payload::field_hashes(state, S::ENCODING)?;
+        let mut bytes = Vec::new();
+        payload::write_state(state, S::ENCODING, &mut bytes)?;
+        let decoded: S = payload::read_state(S::ENCODING, &mut &bytes[..])?;
+        Ok(payload::check_round_trip(&hashes, &decoded, S::ENCODING)?)
     }
 
     /// Returns the hash of the whole value.
