@@ -132,6 +132,29 @@ async fn every_watch_is_notified_when_evaluation_is_slow() {
     eventually("the warning expires", || node.status().warnings.is_empty()).await;
 }
 
+/// A round of evaluations takes about 10 s, and starts with the query of the absent watch.
+#[tokio::test(start_paused = true)]
+async fn watch_between_two_polls_keeps_its_turn() {
+    let node = start_in_memory(&MemoryNetwork::default(), 0).await;
+    let handle = node.handle();
+    let others = (1..30).map(async |n| {
+        let mut watch = handle.watch(Query::Costly(n));
+        loop {
+            watch.next().await.unwrap();
+        }
+    });
+    let absent = async {
+        let mut watch = handle.watch(Query::Costly(0));
+        assert_eq!(watch.next().await, Ok(0));
+        assert!(TokioRuntime::timeout(Duration::from_secs(60), watch.next()).await.is_err());
+        handle.write(1).await.unwrap();
+        sleep_secs(1).await;
+        let event = TokioRuntime::timeout(Duration::from_secs(3), watch.next()).await;
+        assert_eq!(event.ok(), Some(Ok(1)));
+    };
+    TokioRuntime::select2(pin!(join_all(others)), pin!(absent)).await;
+}
+
 /// The node is not told that a feed was dropped, and a connection has slots for 2,048 requests.
 #[tokio::test]
 async fn dropped_change_feeds_do_not_stall_their_client() {

@@ -20,7 +20,7 @@
 //! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
 //!   committed before the barrier started.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::async_runtime::{Instant, Select2};
@@ -57,6 +57,9 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// How long a round of evaluations may sleep in total before the node raises a warning.
 const SLOW_ROUND: Duration = Duration::from_secs(4);
+
+/// How often a long round looks for watchers that were between two long polls during their turn.
+const MISSED_TURN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notifies watchers when the result of their query changes.
 pub(in crate::strong) struct WatchService<R: Runtime> {
@@ -252,7 +255,15 @@ impl<R: Runtime> WatchService<R> {
         let query_count = groups.len();
         // Count only the planned sleeps, so that a paused process does not blame its watches.
         let mut slept = Duration::ZERO;
+        // The queries that had no open long poll when their turn came.
+        let mut missed = BTreeSet::new();
+        let mut retry_missed_at = MISSED_TURN_INTERVAL;
         while !groups.is_empty() {
+            if slept >= retry_missed_at {
+                retry_missed_at = slept + MISSED_TURN_INTERVAL;
+                // These queries sort before the remaining ones, so they are evaluated next.
+                groups.extend(self.watches.take_renewed(&mut missed));
+            }
             if slept >= SLOW_ROUND {
                 self.warn_of_slow_round(query_count);
             }
@@ -262,7 +273,12 @@ impl<R: Runtime> WatchService<R> {
             {
                 // In a long round, the original polls have expired and been renewed by now.
                 group.watchers.extend(self.watches.take_pending(&query));
-                self.evaluate_watch(query, group.watchers);
+                group.watchers.retain(|watcher| !watcher.sender.is_closed());
+                if group.watchers.is_empty() {
+                    missed.insert(query);
+                } else {
+                    self.evaluate_watch(query, group.watchers);
+                }
             }
             let elapsed = R::Instant::now() - started;
             let sleep = (elapsed * SLEEP_RATIO).clamp(SLEEP_MIN, SLEEP_MAX);
@@ -282,8 +298,7 @@ impl<R: Runtime> WatchService<R> {
     }
 
     /// Evaluates one query, notifies the watchers whose result is out of date, and parks the rest.
-    fn evaluate_watch(&self, query: Bytes, mut watchers: Vec<Watcher>) {
-        watchers.retain(|watcher| !watcher.sender.is_closed());
+    fn evaluate_watch(&self, query: Bytes, watchers: Vec<Watcher>) {
         let mut watchers = self.watches.park_up_to_date(&query, watchers);
         if watchers.is_empty() {
             return;

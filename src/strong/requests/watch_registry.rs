@@ -4,7 +4,10 @@
 //! hash of the last result that it saw. Watchers are grouped by query, so that each query is
 //! evaluated once for the whole group. Only cursors are stored, not query results.
 
-use std::{collections::BTreeMap, mem};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+};
 
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
@@ -103,6 +106,12 @@ impl WatchRegistry {
     /// Takes the watchers of `query` that have registered since the round of evaluations started.
     pub(super) fn take_pending(&self, query: &Bytes) -> Vec<Watcher> {
         self.queries().pending.remove(query).map(|group| group.watchers).unwrap_or_default()
+    }
+
+    /// Takes the newly registered watchers of the `missed` queries, and removes their queries from
+    /// that set.
+    pub(super) fn take_renewed(&self, missed: &mut BTreeSet<Bytes>) -> WatcherGroups {
+        self.queries().pending.extract_if(.., |query, _| missed.remove(query)).collect()
     }
 
     /// Parks up-to-date watchers until the next state change.
