@@ -19,6 +19,9 @@ use crate::{
 /// The pause after a check, as a multiple of the time that the check took.
 const PAUSE_FACTOR: u32 = 100;
 
+/// A clone that is faster than this (20 GB/s) must share most of its data with the original.
+const COPY_BYTES_PER_NS_MAX: u64 = 20;
+
 /// Schedules the checks of one node's state.
 pub(crate) struct StateMonitor<R: Runtime> {
     schedule: Arc<Mutex<CheckSchedule<R>>>,
@@ -96,7 +99,7 @@ impl<R: Runtime> StateMonitor<R> {
             let check = clones.clone();
             drop(low_priority::<R, _>(move || check.replace_canary(clone)).await);
             let check_time = R::Instant::now() - started;
-            if !needs_canary && is_full_copy(clone_time, check_time) {
+            if !needs_canary && is_full_copy(clone_time, clones.state_bytes()) {
                 schedule.lock().resume_at_bytes = clones.state_bytes().saturating_mul(2);
                 drop(low_priority::<R, _>(move || clones.release_canary()).await);
             }
@@ -107,8 +110,11 @@ impl<R: Runtime> StateMonitor<R> {
 
 /// Whether cloning copies much of a large state, as with a `BTreeMap`. A canary would then double
 /// the memory use, whereas hashing each clone at once only lengthens a pause that exists anyway.
-fn is_full_copy(clone_time: Duration, check_time: Duration) -> bool {
-    clone_time > Duration::from_millis(1) && clone_time * 20 > check_time
+///
+/// The time that the check took is no basis for comparison, because the check runs at low priority.
+fn is_full_copy(clone_time: Duration, state_bytes: u64) -> bool {
+    clone_time > Duration::from_millis(1)
+        && clone_time > Duration::from_nanos(state_bytes / COPY_BYTES_PER_NS_MAX)
 }
 
 #[cfg(test)]
@@ -118,8 +124,8 @@ mod tests {
     #[test]
     fn only_a_slow_clone_counts_as_a_full_copy() {
         let ms = Duration::from_millis;
-        assert!(is_full_copy(ms(50), ms(150)));
-        assert!(!is_full_copy(ms(1), ms(2)), "the state is small");
-        assert!(!is_full_copy(ms(5), ms(2_000)), "the clone shares most of the state");
+        assert!(is_full_copy(ms(50), 100 << 20));
+        assert!(!is_full_copy(ms(1), 1 << 20), "the state is small");
+        assert!(!is_full_copy(ms(5), 1 << 30), "the clone shares most of the state");
     }
 }
