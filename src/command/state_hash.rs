@@ -63,7 +63,7 @@ impl StateHash {
         let hashes = table::with_cached_hashes(|| {
             machine.field_hashes(ListOrder::IgnoredInSets, no_size_limit)
         })?;
-        state.verify_copy()?;
+        state.verify_hashed_copy(&hashes)?;
         // Table rows are not visited, so only the schema can tell whether they contain sets.
         let has_sets =
             hashes.has_hash_set || hashes.has_table && machine.app_schema().state.has_set();

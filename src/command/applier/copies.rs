@@ -10,7 +10,7 @@ use std::{io, sync::Arc};
 
 use super::Applier;
 use crate::{
-    encoding::payload::Encoding,
+    encoding::payload::{Encoding, field_hashes::FieldHashes},
     machine::{
         clone_check::{CloneCheck, CloneGuard, deep_copy},
         erased::DynStateMachine,
@@ -85,5 +85,17 @@ impl Applier {
     /// Fails if this is a guarded copy that may have changed since it was captured.
     pub(crate) fn verify_copy(&self) -> io::Result<()> {
         self.guard.as_ref().map_or(Ok(()), |guard| self.clones.verify(self.machine(), guard))
+    }
+
+    /// Like [`verify_copy`](Self::verify_copy), but saves a pass over the state if `current`, which
+    /// the caller has just computed, shows that the copy is unchanged.
+    pub(crate) fn verify_hashed_copy(&self, current: &FieldHashes) -> io::Result<()> {
+        if let Some(CloneGuard::Hashes(original)) = &self.guard
+            && original.hash == current.hash
+            && !self.clones.is_shared()
+        {
+            return Ok(());
+        }
+        self.verify_copy()
     }
 }
