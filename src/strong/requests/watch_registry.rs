@@ -142,9 +142,11 @@ impl WatchRegistry {
 
     /// Removes closed watchers, and the queries that are no longer watched.
     pub(super) fn prune(&self) {
-        let mut queries = self.queries();
+        let queries = &mut *self.queries();
         queries.pending.retain(|_, group| group.prune());
-        queries.parked.retain(|_, group| group.prune());
+        // Renewed polls stay pending during a long round. Dropping their query's latest cursor
+        // would cause another long round, even if the state has not changed.
+        queries.parked.retain(|query, group| group.prune() || queries.pending.contains_key(query));
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -204,6 +206,19 @@ mod tests {
         assert!(!watches.is_idle(), "the watcher may be about to poll again");
         watches.prune();
         assert!(watches.is_idle());
+    }
+
+    #[test]
+    fn renewed_poll_needs_no_evaluation_after_pruning() {
+        let watches = WatchRegistry::default();
+        let query = Bytes::from("q");
+        let cursor = WatchCursor { position: 1, result_hash: 1 };
+        watches.park(query.clone(), cursor, Vec::new());
+        let (sender, _receiver) = oneshot::channel();
+        watches.register(query.clone(), Watcher { cursor, sender });
+        watches.prune();
+        watches.prune();
+        assert!(watches.park_up_to_date(&query, watches.take_pending(&query)).is_empty());
     }
 
     /// Closed watchers must not accumulate on a node that receives no writes.
