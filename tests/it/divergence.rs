@@ -32,7 +32,11 @@ impl<const CROOKED: bool> StateMachine for Tally<CROOKED> {
     }
 }
 
-async fn start<const CROOKED: bool>(network: &MemoryNetwork, id: u64) -> Node<Tally<CROOKED>> {
+async fn start<const CROOKED: bool>(
+    network: &MemoryNetwork,
+    id: u64,
+    state_hash_entries: u64,
+) -> Node<Tally<CROOKED>> {
     let (network, storage) = (network.clone(), NodeStorage::default());
     let environment = Environment {
         disk: Arc::new(storage.disk),
@@ -42,7 +46,7 @@ async fn start<const CROOKED: bool>(network: &MemoryNetwork, id: u64) -> Node<Ta
         }),
     };
     let peers = (1..=3).map(|id| (id, format!("n{id}")));
-    let config = Config { state_hash_entries: 10, ..Config::default() };
+    let config = Config { state_hash_entries, ..Config::default() };
     let builder = Node::builder(id).peers(peers).config(config);
     builder.start_on(environment).await.unwrap()
 }
@@ -56,8 +60,8 @@ struct DivergentCluster {
 impl DivergentCluster {
     async fn start_with_leader(leader: u64) -> Self {
         let network = MemoryNetwork::default();
-        let correct = [start(&network, 1).await, start(&network, 2).await];
-        let cluster = Self { correct, divergent: start(&network, 3).await };
+        let correct = [start(&network, 1, 10).await, start(&network, 2, 10).await];
+        let cluster = Self { correct, divergent: start(&network, 3, 10).await };
         cluster.write(1).await;
         cluster.divergent.transfer_leadership(leader).await.unwrap();
         cluster
@@ -103,6 +107,23 @@ async fn divergent_follower_stops() {
 #[tokio::test(start_paused = true)]
 async fn divergent_leader_stops() {
     DivergentCluster::start_with_leader(3).await.assert_only_divergent_node_stops().await;
+}
+
+/// The leader hashes less often, as a busy member does, so the followers' first comparison is a tie.
+#[tokio::test(start_paused = true)]
+async fn correct_follower_survives_a_hash_that_the_leader_skips() {
+    let network = MemoryNetwork::default();
+    let correct = [start(&network, 1, 20).await, start(&network, 2, 10).await];
+    let cluster = DivergentCluster { correct, divergent: start(&network, 3, 10).await };
+    cluster.write(7).await;
+    cluster.divergent.transfer_leadership(1).await.unwrap();
+    for n in 0..20 {
+        cluster.write(n).await;
+        // Let each comparison time out before the next one is due.
+        TokioRuntime::sleep(Duration::from_millis(700)).await;
+        assert_eq!(cluster.correct[1].status().fault, None);
+    }
+    eventually("node 3 stops", || cluster.divergent.status().fault.is_some()).await;
 }
 
 /// Reaching a state by log replay or from a snapshot must not change its hash.

@@ -2,8 +2,9 @@
 //!
 //! A member stops if another hash is held by more members than its own, so in a cluster of three,
 //! the odd one out stops. If two members differ and no third has a hash, neither can be proved
-//! right: the one that is not the leader stops, or both if neither is. The state is not repaired,
-//! because a snapshot from a peer would only hide the bug.
+//! right. A busy member skips some hashes, so the two first wait for a few more comparisons. Then
+//! the one that is not the leader stops, or both if neither is. The state is not repaired, because
+//! a snapshot from a peer would only hide the bug.
 //!
 //! # Invariants
 //!
@@ -57,6 +58,9 @@ use crate::{
 /// How often to poll the members that do not have the hash yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How many comparisons may end in a tie because a member's hash is missing, before this node stops.
+const DEFERRED_TIES_MAX: u32 = 8;
+
 /// A member's application version and incarnation.
 type VersionAndIncarnation = (u32, u64);
 
@@ -90,6 +94,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
     /// Compares each new state hash with the peers', until the node closes.
     pub(in crate::strong) async fn consistency_check_loop(&self) {
         let (mut last_compared, mut expected_mismatches) = (None, ExpectedMismatches::default());
+        let mut deferred_ties = 0;
         while !self.ctx.is_closed() {
             let Some((index, local)) =
                 self.state_hashes.newest().filter(|(index, _)| last_compared != Some(*index))
@@ -99,11 +104,23 @@ impl<R: Runtime> ConsistencyChecker<R> {
             };
             last_compared = Some(index);
             let local_hash = local.value;
-            let peer_hashes =
+            let (peer_hashes, is_decided) =
                 self.collect_peer_hashes(index, &local, &mut expected_mismatches).await;
             if let Some(node) =
                 outvoted_by(local_hash, &peer_hashes, matches!(self.ctx.leader(), Leader::Local))
             {
+                let wins_ties = true;
+                let is_tie = outvoted_by(local_hash, &peer_hashes, wins_ties).is_none();
+                if is_tie && !is_decided && deferred_ties < DEFERRED_TIES_MAX {
+                    deferred_ties += 1;
+                    tracing::error!(
+                        index,
+                        node,
+                        "the local state hash differs from a peer's. Too few members have a hash \
+                         at this index to break the tie, so a later comparison will decide"
+                    );
+                    continue;
+                }
                 let peers = self
                     .ctx
                     .membership()
@@ -125,12 +142,13 @@ impl<R: Runtime> ConsistencyChecker<R> {
             }
             if peer_hashes.values().any(|hash| *hash == local_hash) {
                 self.state_hashes.record_match(index);
+                deferred_ties = 0;
             }
         }
     }
 
     /// Collects the peers' hashes at `index`, until all have one, a majority agrees or the request
-    /// timeout elapses.
+    /// timeout elapses. Also returns whether the vote is decided, which it is not after a timeout.
     ///
     /// Peers with a different version or schema are left out. Their mismatches are logged once per
     /// incarnation.
@@ -139,7 +157,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
         index: u64,
         local: &StateHash,
         expected_mismatches: &mut ExpectedMismatches,
-    ) -> BTreeMap<u64, u64> {
+    ) -> (BTreeMap<u64, u64>, bool) {
         let local_hash = local.value;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let (mut hashes, mut excluded) = (BTreeMap::new(), BTreeSet::new());
@@ -195,7 +213,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
             let is_decided =
                 all_responded || plurality_size(local_hash, &hashes) * 2 > member_count;
             if is_decided || closing || R::Instant::now() + POLL_INTERVAL >= deadline {
-                return hashes;
+                return (hashes, is_decided);
             }
             R::sleep(POLL_INTERVAL).await;
         }
