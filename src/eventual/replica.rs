@@ -326,10 +326,11 @@ impl Replica {
             && let Some(state) =
                 replica.tentative.state_at(logged_hash.op_count, finality.final_up_to)?
             && let Ok(StateHash { value: hash, has_sets, .. }) = StateHash::of(&state.applier)
-            // An older build may have logged a hash that depends on the order of the sets.
-            && (!has_sets
-                || logged_hash.schema_fingerprint
-                    != state.applier.machine().app_schema().state_fingerprint())
+            // The hashes are comparable only if both or neither ignore the order of sets. That
+            // changes with the sixbells build, and with the application's set types.
+            && has_sets
+                == (logged_hash.schema_fingerprint
+                    == !state.applier.machine().app_schema().state_fingerprint())
             && hash != logged_hash.hash
         {
             let app_version = state.applier.effective_app_version();

@@ -191,9 +191,11 @@ pub(crate) fn observe_schema<T: Serialize + ?Sized>(
     let collector = HashCollector::Schema(ObservedSchema::default());
     let mut hasher = HashingSerializer {
         should_yield: true,
+        order: ListOrder::IgnoredInSets,
         ..HashingSerializer::with_collector(collector, usize::MAX)
     };
-    value.serialize(&mut hasher)?;
+    // Treat the root as an unnamed field, so that its kind is recorded too.
+    hasher.visit_child(Some([""; 3]), value)?;
     match hasher.collector {
         HashCollector::Schema(schema) => Ok(schema),
         _ => Ok(ObservedSchema::default()),
@@ -260,6 +262,8 @@ pub(super) enum ValueKind {
     Fields,
     /// A 128-bit integer. Used only in the observed schema.
     Int128,
+    /// A list whose order is ignored. Used only in the observed schema.
+    UnorderedList,
 }
 
 /// Combines two words by multiplying them and XORing the halves of the 128-bit product.
@@ -301,8 +305,10 @@ impl HashingSerializer {
     /// Returns whether the sequence that starts now is a hash set, and records it if so.
     fn detect_hash_set(&mut self) -> bool {
         let is_set = self.visited_type.is_some_and(is_hash_set);
-        if let HashCollector::Fields(hashes) = &mut self.collector {
-            hashes.has_hash_set |= is_set;
+        match &mut self.collector {
+            HashCollector::Fields(hashes) => hashes.has_hash_set |= is_set,
+            HashCollector::Schema(schema) if is_set => schema.record_kind(ValueKind::UnorderedList),
+            _ => {}
         }
         is_set
     }
@@ -399,12 +405,12 @@ impl HashingSerializer {
     /// Starts a compound value. If it is unordered, its elements are hashed separately and summed.
     fn begin_compound(&mut self, kind: ValueKind) -> Result<CompoundHasher<'_>, DigestError> {
         self.descend()?;
-        self.add_token(kind, 0);
         let is_unordered = match kind {
             ValueKind::Map => true,
             ValueKind::List => self.order == ListOrder::Ignored || self.detect_hash_set(),
             _ => false,
         };
+        self.add_token(kind, 0);
         Ok(CompoundHasher {
             outer_hash: self.hash,
             sum: 0,
@@ -456,7 +462,7 @@ impl HashingSerializer {
             return self.visit(value);
         };
         let parent = schema.enter(field);
-        value.serialize(&mut *self)?;
+        self.visit(value)?;
         if let HashCollector::Schema(schema) = &mut self.collector {
             schema.leave(parent);
         }

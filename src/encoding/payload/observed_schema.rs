@@ -60,7 +60,7 @@ fn observations_conflict(ours: &BTreeSet<u32>, theirs: &BTreeSet<u32>) -> bool {
                 // Both are indexes, so a field or variant has moved, or the field count has changed.
                 (0, 0) => true,
                 // A dynamically typed field may hold a number on one member and a string on another.
-                // Only a change of integer width, or between string and enum, implies a different type.
+                // Only the following pairs of kinds imply a different type.
                 (our_depth, their_depth) if our_depth == their_depth => {
                     let kinds = [our_observation % KIND_STRIDE, their_observation % KIND_STRIDE];
                     let is_pair = |one: ValueKind, other: ValueKind| {
@@ -69,6 +69,7 @@ fn observations_conflict(ours: &BTreeSet<u32>, theirs: &BTreeSet<u32>) -> bool {
                     };
                     is_pair(ValueKind::Int, ValueKind::Int128)
                         || is_pair(ValueKind::Text, ValueKind::Variant)
+                        || is_pair(ValueKind::List, ValueKind::UnorderedList)
                 }
                 _ => false,
             }
@@ -169,6 +170,17 @@ mod tests {
             Red,
         }
         assert!(first_conflict(&summary(&["red"]), &summary(&[Color::Red])).is_some());
+    }
+
+    /// Sorted sets and hash sets have the same declared schema, but hash differently.
+    #[test]
+    fn detects_changed_kind_of_set() {
+        let sorted = BTreeSet::from([1_u8]);
+        let hashed = imbl::HashSet::<u8>::unit(1);
+        assert!(first_conflict(&summary(&sorted), &summary(&hashed)).is_some());
+        assert!(first_conflict(&serde_value(&hashed), &serde_value(&sorted)).is_some());
+        let empty = imbl::HashSet::<u8>::new();
+        assert_eq!(first_conflict(&serde_value(&hashed), &serde_value(&empty)), None);
     }
 
     /// The kind of a dynamically typed value depends on the data.
