@@ -31,6 +31,7 @@ async fn node_joins_once_and_its_id_cannot_be_reused() {
     let wiped = joiner(3, &addrs[2]).data_dir(dir.path().join("wiped"));
     let error = wiped.clone().start().await.unwrap_err();
     assert!(error.to_string().contains("different address or disk"), "{error}");
+    assert!(error.to_string().contains("a new ID"), "{error}");
     with_retries(async || first.remove(3).await).await;
     let error = wiped.start().await.unwrap_err();
     assert!(error.to_string().contains("belonged to a removed member"), "{error}");

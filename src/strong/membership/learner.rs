@@ -53,7 +53,9 @@ impl<R: Runtime> MembershipService<R> {
             Some(existing) if *existing != member => {
                 return Err(Error::invalid(format!(
                     "node {node} is already a member, with a different address or disk than the \
-                     node being added. Its registered address is {}",
+                     node being added. Its registered address is {}. If its data directory was \
+                     lost, replace it with a node that has a new ID; see \
+                     docs/members.md#replace-a-node",
                     existing.addr
                 )));
             }
