@@ -60,16 +60,18 @@ pub(super) struct SkipResponder {
 }
 
 impl SkipResponder {
+    /// Describes the wait as a predicate, because a rejected handshake prefixes the node's name.
     fn waiting(&self) -> CodedError {
         let command = self.command;
-        ErrorCode::Panicked.because(format!("waiting for all members to skip command {command}"))
+        ErrorCode::Panicked.because(format!("is waiting for all members to skip command {command}"))
     }
 }
 
 impl Service for SkipResponder {
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
-        let stopped = Err(Error::from_coded(Error::Stopped, self.waiting()));
+        let reason = ErrorCode::Panicked.because(format!("it {}", self.waiting().text));
+        let stopped = Err(Error::from_coded(Error::Stopped, reason));
         Box::pin(ready(match (kind, decode(&body)) {
             (Kind::Status, Ok(StatusRequest::Skip { command, members })) => {
                 let stance = if command == self.command {
