@@ -102,7 +102,8 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
             "node {node} runs an older sixbells build, which would not skip it. Upgrade that node"
         ))),
         Some(Err(error)) => Err(Step::Wait(format!(
-            "node {node} has not responded ({error}). Start that node with the same setting"
+            "node {node} has not responded ({error}). Start that node with the same setting. If it \
+             has panicked on an older sixbells build, deploy a fix instead"
         ))),
         Some(Ok(_)) => Err(Step::Wait(format!(
             "node {node} was not asked to skip it. Restart that node with the same setting"
