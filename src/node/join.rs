@@ -52,6 +52,7 @@ impl NodeSetup {
 /// A node's request to become a voter.
 pub(super) struct Join {
     cluster: AdminClient,
+    seeds: Vec<String>,
     node_id: u64,
     addr: String,
 }
@@ -74,7 +75,7 @@ impl Join {
             return Err(StartError::Config(problem.into()));
         }
         let cluster = AdminClient::new(&seeds, setup.cluster.clone(), setup.encryption.clone())?;
-        Ok(Some(Self { cluster, node_id: setup.id, addr }))
+        Ok(Some(Self { cluster, seeds, node_id: setup.id, addr }))
     }
 
     /// Asks the leader to add this node, and waits until the node is a voter.
@@ -87,8 +88,17 @@ impl Join {
             if !error.is_definite() {
                 // The node may still be catching up, or the leader may have changed.
                 deadline = Instant::now() + JOIN_TIMEOUT;
-            } else if !error.is_retryable() || Instant::now() >= deadline {
+            } else if !error.is_retryable() {
                 return Err(error);
+            } else if Instant::now() >= deadline {
+                let reason = error.code().because(format!(
+                    "no leader accepted this node within {JOIN_TIMEOUT:?} ({}). Check that the \
+                     seeds ({}) are running, and that the members can reach this node at {}",
+                    error.nested_message(),
+                    self.seeds.join(", "),
+                    self.addr
+                ));
+                return Err(Error::from_coded(Error::Unavailable, reason));
             }
             tracing::warn!(error = error.nested_message(), "cannot join the cluster yet; retrying");
             TokioRuntime::sleep(RETRY_DELAY).await;
