@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     advice,
     finding::{Finding, UnreachableMember},
+    progress,
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
@@ -358,6 +359,9 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                     "Node {node} is not responding. It is a learner, so writes are not \
                      affected."
                 )
+            }
+            _ if progress::writes_are_waiting(view) => {
+                format!("Node {node} is not responding. The cluster has a leader, but writes are waiting.")
             }
             0 => format!(
                 "Node {node} is not responding. The cluster is available, but cannot \

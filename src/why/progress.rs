@@ -52,14 +52,35 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
         if view.leader_id == Some(id) {
             evidence.push(format!("node {id} is the leader, so all writes wait for it"));
         }
-        Some(finding(
-            cause,
-            summary,
-            evidence,
-            &advice_for_slow_node(view, id, advice::for_cause(cause)),
-        ))
+        let mut next_step = advice::for_cause(cause).to_owned();
+        let live_voters = view.live_voter_count();
+        let has_lost_redundancy =
+            live_voters == view.quorum_size() && live_voters < view.voters.len();
+        if cause == Cause::ApplyBlocked && has_lost_redundancy && view.voters.contains(&id) {
+            next_step.push_str(
+                " If possible, start the missing voters first. Without them, the cluster has no \
+                 majority while this node restarts and replays its log.",
+            );
+        }
+        Some(finding(cause, summary, evidence, &advice_for_slow_node(view, id, &next_step)))
     });
     findings.collect()
+}
+
+/// Returns whether a write has been waiting on the leader for seconds.
+pub(super) fn writes_are_waiting(view: &ClusterView<'_>) -> bool {
+    view.leader.is_some_and(|leader| leader.write_delay_us >= SLOW_WRITE_US)
+}
+
+/// Returns the advice for a slow link, which is urgent if the leader cannot commit its entries.
+pub(super) fn advice_for_slow_replication(view: &ClusterView<'_>) -> &'static str {
+    let waits_for_apply = view.leader.is_some_and(|leader| leader.apply_delay_us >= SLOW_WRITE_US);
+    if waits_for_apply || !writes_are_waiting(view) {
+        return advice::for_cause(Cause::SlowReplication);
+    }
+    "Writes are waiting for a majority to receive them. Start any voters that are down. Check the \
+     bandwidth from the leader to the slow nodes; if all followers are slow, suspect the leader's \
+     own link. Meanwhile, send fewer or smaller commands."
 }
 
 /// Extends `advice` if `prefer_leader` would move leadership back to the slow node `id`.
@@ -68,8 +89,8 @@ pub(super) fn advice_for_slow_node(view: &ClusterView<'_>, id: u64, advice: &str
         return advice.to_owned();
     }
     format!(
-        "{advice} Node {id} is the preferred leader, so leadership returns to it after a transfer. \
-         To prevent that, change `prefer_leader` on every member."
+        "{advice} Node {id} is the preferred leader, so leadership returns to it whenever it is \
+         ready. To prevent that, change `prefer_leader` on every member."
     )
 }
 

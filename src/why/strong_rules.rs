@@ -287,6 +287,11 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
         report.recent_samples(RECENT_SECONDS).filter_map(|sample| sample.sync_p99_us).max()
     };
     let mut slow: Vec<&Report> = view.reports.iter().filter(slow).collect();
+    let has_healthy_disk = |voter: &u64| {
+        view.report(*voter).is_some() && slow.iter().all(|report| report.status.id != *voter)
+    };
+    // An election needs several fsyncs, so a transfer between slow disks only stalls writes.
+    let transfer_helps = view.voters.iter().any(has_healthy_disk);
     // List stalled disks first.
     slow.sort_by_key(|report| report.log_waits_us < STUCK_FSYNC_US);
     let findings = slow.into_iter().map(|report| {
@@ -303,6 +308,16 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
                 format_micros(worst_fsync_us(report)?)
             ))
         }));
+        let next_step = if transfer_helps {
+            progress::advice_for_slow_node(
+                view,
+                id,
+                "Check the disk for competing I/O and hardware faults. If the node is the leader, \
+                 move leadership to a node with a faster disk using `sixbells members transfer`.",
+            )
+        } else {
+            advice::for_cause(Cause::SlowDisk).to_owned()
+        };
         finding(
             Cause::SlowDisk,
             match u128::from(report.log_waits_us) >= DISK_STALL_TIMEOUT.as_micros() {
@@ -310,12 +325,7 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
                 false => format!("The disk of node {id} is slow."),
             },
             evidence,
-            &progress::advice_for_slow_node(
-                view,
-                id,
-                "Check the disk for competing I/O and hardware faults. If the node is the leader, \
-                 move leadership to a node with a faster disk using `sixbells members transfer`.",
-            ),
+            &next_step,
         )
     });
     findings.collect()
@@ -333,10 +343,11 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
     let slow: Vec<(u64, u64, u64)> = slow.collect();
     let Some((from, to, _)) = slow.iter().max_by_key(|(_, _, us)| *us) else { return Vec::new() };
     let count = |node: u64| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
+    let is_one_link = count(*from) == slow.len() && count(*to) == slow.len();
     let summary = match [*from, *to].into_iter().find(|node| count(*node) == slow.len()) {
-        Some(node) if slow.len() > 2 => format!("The network to node {node} is slow."),
-        _ if slow.len() <= 2 => format!("The network between nodes {from} and {to} is slow."),
-        _ => "The network between the members is slow.".into(),
+        _ if is_one_link => format!("The network between nodes {from} and {to} is slow."),
+        Some(node) => format!("The network to node {node} is slow."),
+        None => "The network between the members is slow.".into(),
     };
     let limit_us =
         view.reports.iter().map(|report| report.round_trip_max_us).max().unwrap_or_default();
@@ -717,7 +728,10 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
                     warning.cause,
                     summary,
                     vec![source],
-                    advice::for_cause(warning.cause),
+                    match warning.cause {
+                        Cause::SlowReplication => progress::advice_for_slow_replication(view),
+                        cause => advice::for_cause(cause),
+                    },
                 )),
             }
         }

@@ -156,3 +156,15 @@ async fn long_replay_is_not_diagnosed_as_a_hang() {
     let ((), why) = tokio::join!(cluster.start_node(3), diagnose);
     assert!(matches!(&why.findings[..], [only] if only.summary.contains("replaying")), "{why}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn why_accounts_for_a_missing_voter_while_apply_is_blocked() {
+    let cluster = start().await;
+    cluster.node(3).shutdown().await;
+    set_cost(1, Duration::MAX);
+    set_cost(2, Duration::MAX);
+    cluster.increment(1, 0, 1).await.unwrap_err();
+    let why = cluster.node(1).why().await.to_string();
+    assert!(why.contains("has a leader, but writes are waiting"), "{why}");
+    assert!(why.contains("start the missing voters first"), "{why}");
+}

@@ -144,6 +144,34 @@ fn advice_for_slow_preferred_leader_mentions_the_preference() {
 }
 
 #[test]
+fn transfer_is_advised_only_if_a_voter_has_a_healthy_disk() {
+    let mut reports = healthy();
+    reports[0].log_waits_us = 2_000_000;
+    reports[1].log_waits_us = 2_000_000;
+    assert!(top_finding(&reports, &[]).next.contains("transfer"));
+    reports[2].log_waits_us = 2_000_000;
+    assert!(!top_finding(&reports, &[]).next.contains("transfer"));
+}
+
+#[test]
+fn slow_replication_advice_mentions_waiting_writes() {
+    let mut reports = healthy();
+    reports[0].troubles.push(MemberWarning { cause: Cause::SlowReplication, text: "slow".into() });
+    assert!(top_finding(&reports, &[]).next.contains("let it catch up"));
+    reports[0].write_delay_us = 6_000_000;
+    assert!(top_finding(&reports, &[]).next.starts_with("Writes are waiting"));
+}
+
+#[test]
+fn two_slow_links_name_their_common_node() {
+    let mut reports = healthy();
+    reports[0].ways.insert(3, Ok(180_000));
+    assert_eq!(top_finding(&reports, &[]).summary, "The network between nodes 1 and 3 is slow.");
+    reports[1].ways.insert(3, Ok(180_000));
+    assert_eq!(top_finding(&reports, &[]).summary, "The network to node 3 is slow.");
+}
+
+#[test]
 fn distinguishes_member_down_from_quorum_loss() {
     let found = top_finding(&healthy()[..2], &[down(3)]);
     assert_eq!(found.cause, Cause::MemberDown);
