@@ -8,7 +8,7 @@ use sixbells::{
     why::Cause,
 };
 
-use crate::cluster::{Cluster, eventually, sleep_secs};
+use crate::cluster::{Cluster, Command, eventually, sleep_secs};
 
 thread_local! {
     static COSTS: RefCell<BTreeMap<u64, Duration>> = RefCell::default();
@@ -159,12 +159,22 @@ async fn long_replay_is_not_diagnosed_as_a_hang() {
 
 #[tokio::test(start_paused = true)]
 async fn why_accounts_for_a_missing_voter_while_apply_is_blocked() {
-    let cluster = start().await;
-    cluster.node(3).shutdown().await;
+    let mut cluster = start().await;
+    cluster.crash(3).await;
     set_cost(1, Duration::MAX);
     set_cost(2, Duration::MAX);
     cluster.increment(1, 0, 1).await.unwrap_err();
     let why = cluster.node(1).why().await.to_string();
     assert!(why.contains("has a leader, but writes are waiting"), "{why}");
     assert!(why.contains("start the missing voters first"), "{why}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_batch_is_not_reported_as_one_slow_call() {
+    let cluster = start().await;
+    set_cost(1, Duration::from_millis(100));
+    let results = cluster.node(1).handle().write_many((0..5).map(|key| Command::Add(key, 1))).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    let status = cluster.status(1).to_string();
+    assert!(status.contains("(total for 5 commands)"), "{status}");
 }

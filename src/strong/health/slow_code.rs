@@ -38,11 +38,12 @@ pub(in crate::strong) fn check_apply<R: Runtime>(
         return;
     }
     if timing.tick > timing.apply {
-        return report_slow_call(warnings, "tick", "", timing.tick);
+        return report_slow_call(warnings, "tick", "", 1, timing.tick);
     }
     let names = batch.proposals().map(|proposal| variant_name(proposal.command()).to_owned());
     let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX).collect();
-    report_slow_call(warnings, "apply", &names.join("` or `"), timing.apply);
+    let calls = batch.proposals().filter(|proposal| !proposal.command().is_empty()).count();
+    report_slow_call(warnings, "apply", &names.join("` or `"), calls, timing.apply);
 }
 
 /// Reports a slow query.
@@ -51,25 +52,29 @@ pub(in crate::strong) fn report_query<R: Runtime>(
     query: &[u8],
     elapsed: Duration,
 ) {
-    report_slow_call(warnings, "query", variant_name(query), elapsed);
+    report_slow_call(warnings, "query", variant_name(query), 1, elapsed);
 }
 
 /// Reports a slow closure of `Node::read_with`, which delays commands as a query does.
 pub(in crate::strong) fn report_read_with<R: Runtime>(warnings: &Warnings<R>, elapsed: Duration) {
-    report_slow_call(warnings, "query", "read_with", elapsed);
+    report_slow_call(warnings, "query", "read_with", 1, elapsed);
 }
 
 /// Counts and warns of a slow call to `method`. `name` is the command or query, or empty.
+/// `elapsed` is the total for all `calls`, because the commands of an entry are timed together.
 fn report_slow_call<R: Runtime>(
     warnings: &Warnings<R>,
     method: &'static str,
     name: &str,
+    calls: usize,
     elapsed: Duration,
 ) {
     metric::SLOW_CODE.add_labelled(&[("op", method)], 1);
     let subject = if name.is_empty() { String::new() } else { format!(" for `{name}`") };
+    let total = if calls > 1 { format!(" (total for {calls} commands)") } else { String::new() };
     let text = format!(
-        "`{method}` took {} ms{subject}, which delays other requests; do less work in each call",
+        "`{method}` took {} ms{subject}{total}, which delays other requests; do less work in each \
+         call",
         elapsed.as_millis()
     );
     warnings.raise(WarningKind::SlowCode, text);
