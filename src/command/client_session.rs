@@ -136,7 +136,9 @@ impl ClientSession {
         let opened: BoxFuture<'static, _> = Box::pin(opened.in_current_span());
         let opened = R::spawn(opened).await;
         opened.unwrap_or_else(|_| {
-            Err(Error::Unavailable("the caller's runtime has shut down".into()))
+            Err(Error::Unavailable(
+                "the async runtime that submitted the command has shut down".into(),
+            ))
         })
     }
 

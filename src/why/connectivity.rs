@@ -348,7 +348,8 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                 ),
                 evidence,
                 advice::for_rpc_error(code).unwrap_or(
-                    "Check the network path to that node, and whether the node is overloaded.",
+                    "Check the network path between the queried node and the unreachable node, \
+                     and whether the unreachable node is overloaded.",
                 ),
             ));
         }

@@ -138,9 +138,14 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                     "Node {id} found corrupt data on its disk and is trying to repair it \
                      from its peers."
                 );
-                let next_step = "Start any members that are down, and keep this node's disk. If the \
-                            repair fails, follow the instructions in the startup error.";
-                return Some(finding(Cause::DamagedDisk, summary, vec![fault.text.clone()], next_step));
+                let next_step = "Start any members that are down, and keep the corrupt disk. If \
+                    the repair fails, follow the instructions in the startup error.";
+                return Some(finding(
+                    Cause::DamagedDisk,
+                    summary,
+                    vec![fault.text.clone()],
+                    next_step,
+                ));
             }
             ErrorCode::Unreadable => (
                 Cause::ReleasesDiffer,
@@ -148,8 +153,8 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                     "Node {id} cannot read data written by a different application version, \
                      so it"
                 ),
-                "Restart the node with a version that can read the data; see its error message \
-                 for details.",
+                "Restart the node with a version that can read the data; see the node's error \
+                 message for details.",
             ),
             ErrorCode::EntriesLost => (
                 Cause::CopiedDisk,
@@ -222,19 +227,19 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     let next_step = match view.live_voter_count() >= view.quorum_size() {
         true => {
-            "If the old disk still exists, restart the node with it. Otherwise, stop the node. \
-             Then start a new node with an empty data directory and a new ID, and run `sixbells \
-             members replace`."
+            "If the old disk still exists, restart the node with that disk. Otherwise, stop the \
+             node. Then start a new node with an empty data directory and a new ID, and run \
+             `sixbells members replace`."
         }
         false => {
-            "If the old disk still exists, restart the node with it. If a majority of the \
+            "If the old disk still exists, restart the node with that disk. If a majority of the \
              disks are permanently lost, see docs/recovery.md."
         }
     };
     let lost = view.lost_disks.iter().map(|(node, message)| {
         let next_step = match view.is_read_replica(*node) {
             true => {
-                "If the old disk still exists, restart the node with it. Otherwise, add a \
+                "If the old disk still exists, restart the node with that disk. Otherwise, add a \
                  learner with a new ID (`sixbells members add --reader`) and remove the old \
                  learner."
             }
@@ -479,8 +484,8 @@ fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
         Cause::ChangeWaiting,
         format!("A membership change has been incomplete for {} s.", ms / 1_000),
         vec![
-            "until it completes, writes need a majority of both the old and the new voters \
-             (joint consensus)"
+            "until the change completes, writes need a majority of both the old and the new \
+             voters (joint consensus)"
                 .into(),
         ],
         "Start any members that are down. If the membership change was interrupted, retry it.",
@@ -635,7 +640,7 @@ fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) ->
                 .to_owned(),
             false => format!(
                 "Free disk space on node {id}, the leader. The leader ran low on space and \
-                 discarded log entries that the lagging node still needs. That node will \
+                 discarded log entries that the lagging node still needs. The lagging node will \
                  therefore need another snapshot after this transfer."
             ),
         },

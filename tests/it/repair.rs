@@ -174,7 +174,7 @@ async fn unrepairable_node_is_reported_by_error_and_why() {
         .await;
     }
     cluster.flip_in_log(1, 10);
-    let finding = wait_for_finding(async || others[0].why().await, "keep this node's disk");
+    let finding = wait_for_finding(async || others[0].why().await, "keep the corrupt disk");
     let error = tokio::join!(
         finding,
         cluster

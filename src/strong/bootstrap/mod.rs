@@ -192,8 +192,8 @@ impl<R: Runtime> Bootstrap<R> {
                     let text = match peer_list_mismatch(*node, &peers, &self.ctx.cluster_meta.peers)
                     {
                         _ if removed => format!(
-                            "node {node} is in a cluster that has removed this node's ID. Start \
-                             this node with a new ID, then add it to that cluster"
+                            "node {node} is in a cluster that has removed the local node's ID. \
+                             Start the local node with a new ID, then add it to that cluster"
                         ),
                         Some(mismatch) => {
                             format!(
@@ -202,9 +202,9 @@ impl<R: Runtime> Bootstrap<R> {
                             )
                         }
                         None => format!(
-                            "node {node} is already in a cluster, and this node is waiting to be \
-                             added to that cluster. If this node was a member and lost its disk, \
-                             replace this node using a new ID"
+                            "node {node} is already in a cluster, so the local node is waiting to \
+                             be added to that cluster. If the local node was a member and lost \
+                             its disk, replace it using a new ID"
                         ),
                     };
                     self.ctx.warnings.raise_with_cause(

@@ -141,9 +141,9 @@ impl<R: Runtime> HealthMonitor<R> {
             (Some(suggested), _) => Some(suggested.instructions("one surviving node")),
             (None, Some(last)) => Some(format!(
                 "this node has moved to a new address, and other members may have moved too. To \
-                 reconnect them, restart each member with the new addresses of all members in \
-                 `peers`. (This node's last log entry is {last}. You need that value only if the \
-                 other members are permanently lost.)"
+                 reconnect the cluster, restart each member with the new addresses of all members \
+                 in `peers`. (This node's last log entry is {last}. You need that value only for \
+                 a forced recovery, if the other members are permanently lost.)"
             )),
             (None, None) => None,
         };

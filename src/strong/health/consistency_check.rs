@@ -201,8 +201,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
                         node,
                         release,
                         "this node's state differs from that of a member that runs a different \
-                         application version than this node. The mismatch is expected if the \
-                         schema changed"
+                         application version. The mismatch is expected if the schema changed"
                     );
                 }
             }

@@ -53,8 +53,8 @@ impl<R: Runtime> MembershipService<R> {
             Some(existing) if *existing != member => {
                 return Err(Error::invalid(format!(
                     "node {node} is already a member, with a different address or disk than the \
-                     node being added. Its registered address is {}. If its data directory was \
-                     lost, replace it with a node that has a new ID; see \
+                     node being added. The existing member's address is {}. If that member's data \
+                     directory was lost, replace it with a node that has a new ID; see \
                      docs/members.md#replace-a-node",
                     existing.addr
                 )));

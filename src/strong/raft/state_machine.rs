@@ -279,8 +279,8 @@ impl<R: Runtime> StateMachineStore<R> {
         self.warnings.raise(WarningKind::Undecodable, text);
         let stop = |failure: &str, cause: String| {
             let reason = ErrorCode::Unreadable.because(format!(
-                "{error}. {writer}. This node tried to skip the entry by loading a snapshot, but \
-                 {failure}. To recover, {}. Snapshot error: {cause}",
+                "{error}. {writer}. To recover, {}. (Automatic recovery failed because {failure}: \
+                 {cause})",
                 writer.advice()
             ));
             self.state.fail(reason.clone());

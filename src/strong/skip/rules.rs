@@ -52,7 +52,7 @@ pub(super) enum Step {
     Decide,
 }
 
-const DEPLOY_A_FIX: &str = "Remove the setting, and deploy a version that can apply the command";
+const DEPLOY_A_FIX: &str = "Unset SIXBELLS_SKIP, and deploy a version that can apply the command";
 
 /// Returns the next step for the member `local`.
 pub(super) fn next_step(local: u64, stances: &Stances) -> Step {
@@ -90,8 +90,8 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
     if required.is_empty() {
         // Only a log that contains the entry shows who the members are.
         return Err(Step::Wait(
-            "no responding member has it in its log. Check the setting, and start all members \
-             with it"
+            "no responding member has the command in its log. Check that SIXBELLS_SKIP is \
+             correct, and start all members with the same value"
                 .into(),
         ));
     }
@@ -99,14 +99,16 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
     let evidence = required.into_iter().map(|node| match stances.get(&node) {
         Some(Ok(Stance::Undecided(evidence))) => Ok((node, evidence)),
         Some(Err(error)) if error.fact == ErrorCode::OlderBuild => Err(Step::Reject(format!(
-            "node {node} runs an older sixbells build, which would not skip it. Upgrade that node"
+            "node {node} runs an older sixbells build, which would not skip the command. Upgrade \
+             that node"
         ))),
         Some(Err(error)) => Err(Step::Wait(format!(
-            "node {node} has not responded ({error}). Start that node with the same setting. If it \
-             has panicked on an older sixbells build, deploy a fix instead"
+            "node {node} has not responded ({error}). Start that node with the same SIXBELLS_SKIP \
+             value. If that node has panicked on an older sixbells build, deploy a fix instead"
         ))),
         Some(Ok(_)) => Err(Step::Wait(format!(
-            "node {node} was not asked to skip it. Restart that node with the same setting"
+            "node {node} was not asked to skip the command. Restart that node with the same \
+             SIXBELLS_SKIP value"
         ))),
         None => Err(Step::Wait(format!("node {node} has not been polled yet"))),
     });
@@ -117,14 +119,15 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
 fn objection(evidence: &BTreeMap<u64, &Evidence>) -> Option<String> {
     if !evidence.values().any(|evidence| evidence.saw_panic) {
         return Some(
-            "no member has recorded a panic for it. Copy the setting from the latest error of a \
-             stopped node"
+            "no member has recorded a panic for the command. Copy the SIXBELLS_SKIP value from \
+             the latest error of a stopped node"
                 .into(),
         );
     }
     if let Some((node, _)) = evidence.iter().find(|(_, evidence)| evidence.replays_without_panic) {
         return Some(format!(
-            "it does not panic on node {node}, so that node may have applied it. {DEPLOY_A_FIX}"
+            "the command does not panic on node {node}, so that node may have applied it. \
+             {DEPLOY_A_FIX}"
         ));
     }
     let mut terms = evidence.values().flat_map(|evidence| &evidence.command_terms);

@@ -126,9 +126,9 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     });
     if let Some(alive) = join_all(probes).await.into_iter().flatten().next() {
         return Err(StartError::Config(format!(
-            "recover: {alive}. Stop that node permanently first, or omit it from the list of \
-             lost nodes. If you are sure that a different node now uses its address, append `!` \
-             to its ID, as in `2!`"
+            "recover: {alive}. Stop that node permanently first, or omit it from the list of lost \
+             nodes. If you are sure that a different node now uses that address, append `!` to \
+             the lost node's ID, as in `2!`"
         )));
     }
     let local = members.get(&identity.node).cloned().unwrap_or_default();

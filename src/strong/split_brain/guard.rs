@@ -91,30 +91,30 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 || self.ctx.state.version().is_some() && !self.fence.is_new_cluster(now_us),
         };
         let evidence = format!(
-            "node {from} belongs to a cluster with the same name, in which node \
-             {to} has a different data directory"
+            "node {from} belongs to a second cluster with the same name, in which node {to} has a \
+             different data directory"
         );
         let text = match (bootstrap.must_fence(), bootstrap.is_single_node) {
             (true, true) => {
                 format!(
-                    "{evidence}. Evidently, this node has lost its data and formed a cluster of \
-                     its own. Stop this node and replace it with one that has an empty data \
-                     directory, a new ID and no `peers`. To keep this node's new cluster \
-                     instead, stop the other cluster"
+                    "{evidence}. This means that this node has lost its data and formed a cluster \
+                     of its own. Stop this node and replace it with one that has an empty data \
+                     directory, a new ID and no `peers`. To keep the new cluster instead, stop \
+                     node {from}'s cluster"
                 )
             }
             (true, false) => {
                 format!(
-                    "{evidence}. Evidently, this cluster has formed on empty disks, and node \
-                     {from} has the data. Stop this cluster and recover from node {from} as \
-                     described in docs/recovery.md. To keep the empty cluster instead, stop node \
-                     {from}"
+                    "{evidence}. This means that the local cluster has formed on empty disks, and \
+                     node {from} has the data. Stop the local cluster and recover from node \
+                     {from} as described in docs/recovery.md. To keep the empty cluster instead, \
+                     stop node {from}"
                 )
             }
             (false, _) => {
                 format!(
-                    "{evidence}. Node {from} is probably a decommissioned machine. This cluster \
-                     remains available, so stop node {from} unless you need its data"
+                    "{evidence}. Node {from} is probably a decommissioned machine. The local \
+                     cluster remains available. Stop node {from} unless you need its data"
                 )
             }
         };
@@ -155,8 +155,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// Rejects writes, and raises a warning that quotes `evidence`.
     pub(super) fn fence_writes_and_warn(&self, evidence: &str) {
         let text = format!(
-            "split brain: {evidence}. This cluster is rejecting writes. Decide which of the two \
-             clusters to keep, and stop the other"
+            "split brain: {evidence}. The local cluster is rejecting writes. Decide which of the \
+             two clusters to keep, and stop the other"
         );
         self.ctx.warnings.raise(WarningKind::SplitBrain, text.clone());
         self.fence.fence_writes(text, self.ctx.stats.now_us());
@@ -195,7 +195,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         if probe.split_brain && probe.cluster_id == cluster_id && !bug_injected(Bug::RivalKeptQuiet)
         {
             self.fence_writes_and_warn(&format!(
-                "this cluster was force-recovered, but node {node} reports that the original \
+                "the local cluster was force-recovered, but node {node} reports that the original \
                  cluster is still serving"
             ));
         }

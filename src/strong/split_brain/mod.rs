@@ -156,7 +156,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 SplitBrainAction::FenceWrites => {
                     self.fence.record_original_serving(self.ctx.stats.now_us());
                     return self.split_brain_guard.fence_writes_and_warn(&format!(
-                        "this cluster was force-recovered, but the original cluster is still \
+                        "the local cluster was force-recovered, but the original cluster is still \
                          serving on nodes {responders}"
                     ));
                 }
@@ -219,8 +219,9 @@ impl<R: Runtime> SplitBrainDetector<R> {
         match (fork.original_may_write(), self.fence.had_leader()) {
             (true, _) if fork.has_grown => {
                 let text = format!(
-                    "split brain: {evidence}. This cluster never lost its leader and remains \
-                     available. The recovered cluster is rejecting writes; stop its nodes"
+                    "split brain: {evidence}. Stop the nodes of that recovered cluster, which is \
+                     rejecting writes. The original cluster never lost its leader and remains \
+                     available"
                 );
                 self.ctx.warnings.raise(WarningKind::SplitBrain, text);
             }
