@@ -210,9 +210,9 @@ fn encoding_mismatch(payload_kind: &str, encoding: Encoding) -> Error {
     Error::refused(
         ErrorCode::Misconfigured,
         format!(
-            "this cluster takes {payload_kind} in {encoding} encoding. The client either uses an older \
-             sixbells build, or was previously connected to another cluster. To fix this, \
-             upgrade the client and reconnect"
+            "this cluster takes {payload_kind} in {encoding} encoding, but the client sent a \
+             different encoding. If the client runs an older sixbells build, upgrade the client. \
+             If the client is still using the encoding of another cluster, reconnect the client"
         ),
     )
 }

@@ -115,7 +115,7 @@ impl StartupSchemaCheck {
         for field in &self.comparison.lost_fields {
             tracing::warn!(
                 "this node was rolled back to an application version without `{field}`, and will \
-                 lose that field's values. Upgrading it again will not bring them back. If other \
+                 lose that field's values. Upgrading again will not restore the values. If other \
                  members still have the values, replace this node, so that the new node copies \
                  their state"
             );

@@ -289,9 +289,9 @@ impl<R: Runtime> Eventual<R> {
         if replica.correct_implausible_clock(wall_clock.now_ms()) {
             tracing::warn!(
                 node = identity.node,
-                "the wall clock is behind this node's last operation, or more than a year ahead \
-                 of it. Until another member responds, the node ignores the wall clock and \
-                 counts time from that operation"
+                "the wall clock is behind this node's last operation, or more than a year ahead, \
+                 so the clock may be wrong. Until another member responds, this node counts time \
+                 from the timestamp of that operation instead"
             );
         }
         if replica

@@ -101,8 +101,8 @@ impl<S: Grouped> Groups<S> {
     fn command_shard_index(&self, command: &S::Command) -> Result<usize, Error> {
         let key = S::key(command).ok_or_else(|| {
             Error::invalid(
-                "this command has no key, so it cannot be routed to a shard. Send it \
-                 to one of the shards that `Groups::all` returns",
+                "this command has no key, so it cannot be routed to a shard. Send the command to \
+                 one of the shards that `Groups::all` returns",
             )
         })?;
         self.shard_index(&key)
@@ -117,7 +117,7 @@ impl<S: Grouped> Groups<S> {
         let key = S::asked(query).ok_or_else(|| {
             Error::invalid(
                 "this query has no key, so it cannot be routed to a shard. Use `read_all`, or \
-                 send it to one of the shards that `Groups::all` returns",
+                 send the query to one of the shards that `Groups::all` returns",
             )
         })?;
         self.group(&key)

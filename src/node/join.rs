@@ -28,7 +28,10 @@ impl NodeSetup {
     /// Rejects settings that conflict with `join` or `advertise`.
     pub(super) fn check_join(&self, mode: Mode) -> Result<(), &'static str> {
         if self.advertise.is_some() && !self.peers.is_empty() {
-            return Err("advertise: `peers` already sets the addresses. Set only one of the two");
+            return Err(
+                "advertise: `peers` already sets the addresses. Set either `advertise` or \
+                `peers`, not both",
+            );
         }
         if self.seeds.is_none() {
             return Ok(());
@@ -40,10 +43,12 @@ impl NodeSetup {
             return Err("join: not supported with a custom `Environment`. Use `Node::add`");
         }
         if !self.peers.is_empty() {
-            return Err("join: `peers` would bootstrap a new cluster. Set only one of the two");
+            return Err("join: `peers` would bootstrap a new cluster. Set either `join` or \
+                `peers`, not both");
         }
         if self.listen.is_none() {
-            return Err("join: this node has no address. Set `listen`");
+            return Err("join: this node has no address for the members to connect to. Set \
+                `listen`");
         }
         Ok(())
     }

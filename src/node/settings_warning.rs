@@ -31,13 +31,13 @@ impl NodeSetup {
             return None;
         }
         let risk = if self.encryption.is_some() {
-            " Unless its transport uses TLS, anyone who can connect can read and write."
+            " Unless the custom transport uses TLS, anyone who can connect can read and write."
         } else {
             ""
         };
         Some(format!(
             "the node runs on a custom `Environment`, so it ignores these settings: {}.{risk} \
-             Remove them, or start the node with `start` or `start_eventual`",
+             Remove the ignored settings, or start the node with `start` or `start_eventual`",
             ignored.join(", ")
         ))
     }
@@ -45,8 +45,8 @@ impl NodeSetup {
     fn volatile_data_dir(&self) -> Option<String> {
         let dir = self.data_dir.as_ref().filter(|dir| is_volatile(dir))?;
         Some(format!(
-            "the data directory {} is on tmpfs, so a reboot erases it. Stop the node, and move \
-             the directory to a disk",
+            "the data directory {} is on tmpfs, so a reboot erases its data. Stop the node, and \
+             move the directory to a disk",
             dir.display()
         ))
     }
@@ -66,8 +66,8 @@ pub(super) fn warn_if_panics_abort() {
     if cfg!(panic = "abort") {
         tracing::warn!(
             "this program was built with `panic = \"abort\"`, so a panic in `query` ends the \
-             process. A client that retries the query can end every node. Remove the setting \
-             from your Cargo profile"
+             process. A client that retries the query can crash every node in turn. Remove `panic \
+             = \"abort\"` from your Cargo profile"
         );
     }
 }

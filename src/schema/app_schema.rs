@@ -165,8 +165,8 @@ impl WriterSchema {
                 Incompatibility::Unreadable(reason) => Some(format!(
                     "a table has a row that this application version cannot read. {}: {reason}. \
                      Keep the types of existing rows and add `#[serde(default)]` to new fields. \
-                     Alternatively, take a backup with the previous version and restore it with \
-                     this one",
+                     Alternatively, take a backup with the previous version and restore the \
+                     backup with this version",
                     found.subject()
                 )),
                 _ => None,

@@ -29,8 +29,8 @@ impl Difference {
                 let (owner, field) = place.split_once('.')?;
                 let (_, added) = added.iter().find(|added| !may_lose(added))?.split_once('.')?;
                 Some(format!(
-                    "`{field}` of `{owner}` is on disk but missing from this application \
-                     version. If it was renamed to `{added}`, add `#[serde(alias = \"{field}\")]`. \
+                    "`{field}` of `{owner}` is on disk but missing from this application version. \
+                     If the field was renamed to `{added}`, add `#[serde(alias = \"{field}\")]`. \
                      To drop the field, {may_lose_hint}"
                 ))
             }
@@ -48,7 +48,7 @@ impl Difference {
             format!(
                 "the table {} has a different key type than on disk, or is no longer a table. \
                  Keep the original type. Alternatively, take a backup with the previous \
-                 application version and restore it with this one",
+                 application version and restore the backup with this version",
                 self.subject()
             )
         })

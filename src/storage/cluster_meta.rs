@@ -148,7 +148,7 @@ impl ClusterMeta {
                 let others = format_peers(agreed);
                 return Err(Error::invalid(format!(
                     "has already agreed to bootstrap a cluster with {others}. To abandon that \
-                     cluster, start the node on an empty directory"
+                     agreement, empty the data directory of the node that agreed, and restart it"
                 )));
             }
             None => return Err(Error::invalid("is already part of a cluster")),

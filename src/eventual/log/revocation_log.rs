@@ -134,8 +134,8 @@ impl OperationLog {
         {
             tracing::warn!(
                 node = self.author.node,
-                "this node took over the revocation notices of node {removed} but did not \
-                 receive all of that node's responses. Some notices may never be delivered"
+                "this node took over the revocation notices of node {removed} but did not receive \
+                 all of that node's responses. As a result, some notices may never be delivered"
             );
         }
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);

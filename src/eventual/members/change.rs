@@ -287,8 +287,8 @@ impl<R: Runtime> MembershipService<R> {
             }
             let unreplicated_writes_note = self.prober.record_exclusion(&next).await;
             let reason = format!(
-                "node {node_id} was removed. To rejoin, add it again and start it on an empty \
-                 directory. Before you delete the old directory, note that \
+                "node {node_id} was removed. To rejoin, add node {node_id} again and start it on \
+                 an empty directory. Before you delete the old directory, note that \
                  {unreplicated_writes_note}"
             );
             self.context.halt(ErrorCode::Removed.because(&reason));
@@ -318,8 +318,8 @@ impl<R: Runtime> MembershipService<R> {
             tracing::warn!(
                 node = node_id,
                 "node {removed} was removed without handing over its writes to this node, so its \
-                 last writes may be lost. If the removed node's disk is readable, start that \
-                 node once, then list those writes with `sixbells unreplicated`"
+                 last writes may be lost. If the disk of node {removed} is readable, start node \
+                 {removed} once, then list those writes with `sixbells unreplicated`"
             );
         }
         self.context.schemas.retain_members(|node| next.nodes.contains_key(&node));

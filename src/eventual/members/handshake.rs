@@ -149,9 +149,9 @@ impl<R: Runtime> HandshakeService<R> {
             let addr =
                 self.context.membership().members.nodes.get(&node).cloned().unwrap_or_default();
             return Err(Error::Unavailable(format!(
-                "node {node} of this cluster runs at {addr} with a different data directory. \
-                 List each node in the `peers` of one cluster only, and give each cluster a \
-                 unique name"
+                "node {node} of this cluster runs at {addr} with a different data directory, so \
+                 two clusters may be using the same addresses. List each node in the `peers` of \
+                 one cluster only, and give each cluster a unique name"
             )));
         }
         self.membership.adopt_membership(members).await?;

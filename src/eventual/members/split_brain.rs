@@ -238,9 +238,9 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let removal_step = if is_removed { "" } else { "remove it and then " };
         let reason = format!(
             "node {node_id} was force-recovered while other members were still alive, and those \
-             members have overridden the recovery. Note that {}. When you no longer need its \
-             data, the node can rejoin. First, use `sixbells members` to {removal_step}add it again. \
-             Then start it on an empty directory",
+             members have overridden the recovery. Note that {}. Node {node_id} can rejoin once \
+             you no longer need its data. First, use `sixbells members` to {removal_step}add it \
+             again. Then start it on an empty directory",
             self.prober.record_exclusion(&winners).await
         );
         self.context.halt(ErrorCode::Removed.because(reason));

@@ -68,9 +68,9 @@ impl Replica {
                  start it on an empty directory"
             }
             FenceReason::Contested => {
-                "another member was force-recovered without this node. Too few members are \
-                 reachable to override the recovery. If the unreachable members are permanently \
-                 lost, restart this node"
+                "another member was force-recovered without this node. The recovery cannot be \
+                 overridden, because too few members are reachable. If the unreachable members \
+                 are permanently lost, restart this node"
             }
         };
         Some(format!("node {} is rejecting writes: {reason}", self.author.node))

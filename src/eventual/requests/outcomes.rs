@@ -97,9 +97,8 @@ impl<R: Runtime> ReceiptService<R> {
         match is_final {
             _ if is_local && (is_final.is_none() || !log.has_all_responses_of(id.author)) => {
                 return refused(
-                    "does not know what it answered, because its disk was lost. Its record of \
-                     the write's response was on that disk. Among the other members, find the \
-                     one with the lowest ID, and check the receipt there",
+                    "does not know what it answered, because its disk was lost. Check the receipt \
+                     on another member instead: choose the one with the lowest ID",
                 );
             }
             // The issuer may be a new member that this node does not know yet.

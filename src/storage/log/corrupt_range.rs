@@ -70,7 +70,10 @@ pub(crate) enum RepairError {
     Missing,
     #[error("that member's entries cannot be verified to match the lost entries")]
     Unverified,
-    #[error("the corruption extends beyond log entries and may include a vote")]
+    #[error(
+        "the corruption extends beyond log entries and may include a vote, which cannot be \
+        copied from another member"
+    )]
     VoteMayBeLost,
 }
 

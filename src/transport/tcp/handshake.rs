@@ -257,7 +257,7 @@ async fn admit_hello(
     let lane = Lane::from_byte(hello.lane);
     let lane = lane.ok_or_else(|| {
         ErrorCode::Refused.because(format!(
-            "the caller requested connection lane {}, which does not exist",
+            "the handshake requested connection lane {}, which does not exist",
             hello.lane
         ))
     })?;
@@ -269,15 +269,15 @@ async fn admit_hello(
     match hello.from {
         Some(node) if !peer_identity.may_act_as(Some(&identity.cluster_name), node) => {
             return Err(ErrorCode::CertificateName.because(format!(
-                "the caller is not node {node}, as it claims. Either it has a client credential, \
-                 or its certificate lacks the name {}",
+                "node {node} failed to prove its identity. Either node {node} is configured with \
+                 a client credential, or its certificate lacks the name {}",
                 member_name(&identity.cluster_name, node)
             )));
         }
         None if matches!(&peer_identity.member_scope, MemberScope::Named(names) if names.is_empty()) =>
         {
             return Err(ErrorCode::CertificateName
-                .because(format!("{NO_DNS_NAME}, so the node cannot identify the caller")));
+                .because(format!("{NO_DNS_NAME}, so the connecting client cannot be identified")));
         }
         None if peer_identity.rights.is_none() => {
             let name = peer_identity.name.as_deref().unwrap_or("without a name");

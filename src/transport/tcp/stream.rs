@@ -66,7 +66,7 @@ impl StreamError {
                     ErrorCode::OneSidedTls.because("the other side uses TLS, and this one does not")
                 }
                 TLS_HANDSHAKE => {
-                    ErrorCode::OneSidedTls.because("it uses TLS, and this node does not")
+                    ErrorCode::OneSidedTls.because("the peer uses TLS, and this node does not")
                 }
                 _ => with_code(ErrorCode::Unknown),
             },

@@ -52,7 +52,7 @@ pub(super) fn warn_if_world_accessible(path: &Path) {
     const OTHERS_MASK: u32 = 0o007;
     if fs::metadata(path).is_ok_and(|file| file.permissions().mode() & OTHERS_MASK != 0) {
         tracing::warn!(
-            "the secret in {} is accessible to all users; run `chmod o-rwx` on it",
+            "the secret in {} is accessible to all users; run `chmod o-rwx` on the file",
             path.display()
         );
     }

@@ -391,8 +391,8 @@ impl Encryption for Tls {
             }
             let configs = self.reload_if_due().await?;
             let server = configs.server.clone().ok_or(
-                "a node cannot accept connections with a client credential; give it the cluster \
-                 secret",
+                "a node cannot accept connections with a client credential; give the node the \
+                 cluster secret",
             )?;
             let accepted = TlsAcceptor::from(server).accept(stream).await;
             let stream = accepted.map_err(|error| {
@@ -508,11 +508,13 @@ impl Tls {
         }
         match (self.access.default_rights, &self.source) {
             (None, CredentialSource::Secret(_)) => Err(
-                "only_granted: a client with a credential has no name; use certificates instead"
+                "only_granted: access is granted by name, but a client with a credential has no \
+                 name; use certificates instead"
                     .into(),
             ),
             (None, _) if self.allow_plaintext => {
-                Err("only_granted: a client without TLS has no name; remove also_plain first"
+                Err("only_granted: access is granted by name, but a client without TLS has no \
+                    name; remove also_plain first"
                     .into())
             }
             _ => Ok(()),

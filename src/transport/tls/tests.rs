@@ -124,9 +124,9 @@ async fn credentials_grant_only_their_rights() {
     .with_encryption(open_tls(credential(&secret, Rights::Administer), None));
     assert_rejected(
         call(&impostor, &to, Lane::Log, Kind::Append).await,
-        "not node 2, as it claims",
+        "node 2 failed to prove its identity",
     );
-    assert_rejected(write(&impostor, &to).await, "not node 2, as it claims");
+    assert_rejected(write(&impostor, &to).await, "node 2 failed to prove its identity");
 }
 
 #[tokio::test]
@@ -311,7 +311,7 @@ async fn certificate_names_determine_identity() {
     // A member of another cluster with the same CA, a different member, and a client.
     for name in ["node-2.whistles", "node-22.bells", "two.example"] {
         let other = posing(ours.sign("other", &[name], 2999));
-        assert_rejected(append(other).await, "not node 2, as it claims");
+        assert_rejected(append(other).await, "node 2 failed to prove its identity");
     }
     let app = client(Some(ours.sign("app", &["app.example", "ops.example"], 2999)));
     write(&app, &to).await.unwrap();
