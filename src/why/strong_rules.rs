@@ -119,7 +119,8 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 Cause::StateDiffers,
                 format!("Node {id} has diverged from the other members' state, so it"),
                 "Fix the nondeterminism in `apply`, such as `HashMap` iteration, a clock or a \
-                 random number. Then replace the node.",
+                 random number. Then replace the node. If a majority has diverged, replacing is \
+                 not possible; follow the runbook instead.",
             ),
             ErrorCode::DiskFull => (
                 Cause::FullDisk,
