@@ -60,7 +60,9 @@ impl DiagnosisRun {
                 }
             }
             DiagnosisCase::LongSnapshot => self.cluster.configure(|config| {
-                (config.snapshot_entries, config.log_keep_entries) = (20, 0);
+                // Simulated disks report no free space, so the log kept during a transfer is limited
+                // to a multiple of this. With too little, one snapshot would follow another.
+                (config.snapshot_entries, config.log_keep_entries) = (20, 300);
                 config.keys_max = 1_000;
                 // With tiny chunks and short timeouts, a few KiB of state behave like several GiB.
                 config.snapshot_chunk_bytes = 2;
