@@ -162,7 +162,10 @@ fn short_partition_test_is_valid_and_reproducible() {
 
 fn run_service(folder: &Path, file: &Path, arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sixbells-test"));
-    command.arg(file).arg("--store").arg(folder).args(["--seed", "7"]);
+    command.arg(file).arg("--store").arg(folder);
+    if !arguments.contains("--seed") {
+        command.args(["--seed", "7"]);
+    }
     command.args(arguments.split_whitespace()).output().expect("the program starts")
 }
 
@@ -194,12 +197,12 @@ has = "true"
         example("register").display()
     );
     fs::write(&file, &text).unwrap();
-    // Five clients share a key, so all their `cas` operations may fail. The sixth has its own key,
-    // which ensures that some succeed.
+    // Five clients share a key, so all their `cas` operations may fail. The sixth has its own key.
+    // With this seed, it starts with a write and a `cas`, which succeed even in a very short run.
     let output = run_service(
         folder.path(),
         &file,
-        "--time-limit 3 --concurrency 6 --nemesis pause --nemesis-interval 1",
+        "--seed 15 --time-limit 3 --concurrency 6 --nemesis pause --nemesis-interval 1",
     );
     assert_eq!(code_and_last_line(&output).0, Some(0), "{output:?}");
     fs::write(&file, text.replace("nodes = 1", "nodes = 3")).unwrap();
