@@ -1,6 +1,6 @@
 //! Plans the faults that slow a member down: a bandwidth limit, or a slow or blocked `apply`.
 //!
-//! A [`SlowPlan`] complements a [`Plan`], whose types are exhaustive and therefore cannot gain
+//! A `SlowPlan` complements a [`Plan`], whose types are exhaustive and therefore cannot gain
 //! fields or variants. It has its own random stream, and an empty one has no effect on the run.
 
 use std::{num::NonZeroU32, time::Duration};
