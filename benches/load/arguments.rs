@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use clap::Parser;
 use sixbells::{LogEngine, Mode};
-use sixbells_gauge::{ConfigOverrides, Setup};
+use sixbells_gauge::{ConfigOverrides, Setup, ValueType};
+
+use crate::ratios::Case;
 
 /// Measure the throughput, latency and failover time of a cluster of real processes.
 #[derive(Parser)]
@@ -37,11 +39,18 @@ pub(crate) struct Arguments {
     pub(crate) groups: Vec<u32>,
     /// Pin the nodes and clients to separate cores, and report the bottleneck. Can only be combined
     /// with `--quick`.
-    #[arg(long, conflicts_with_all = ["full", "only", "log", "mode", "tls", "nodes", "groups", "value", "clients", "rate", "kills", "svg"])]
+    #[arg(long, conflicts_with_all = ["full", "only", "log", "mode", "tls", "nodes", "groups", "value", "value_type", "write_many", "clients", "rate", "kills", "svg"])]
     pub(crate) cores: bool,
-    /// Value sizes, in bytes.
+    /// Value sizes, in bytes. Also compares the write throughput with that of plain writers.
     #[arg(long, value_delimiter = ',')]
     value: Vec<usize>,
+    /// Rust types of the value: blob (an `Arc<[u8]>` that is encoded as bytes), string, vec, bytes.
+    #[arg(long, value_delimiter = ',', default_value = "blob")]
+    value_type: Vec<ValueType>,
+    /// After each `writes` row, measure one caller of `write_many` with as many commands per call as
+    /// that row has clients.
+    #[arg(long, conflicts_with = "rate")]
+    pub(crate) write_many: bool,
     /// Numbers of concurrent requests. With `--rate`, these are upper limits.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=4_096))]
     clients: Vec<u16>,
@@ -73,6 +82,7 @@ pub(crate) struct Matrix {
     engines: Vec<LogEngine>,
     nodes: Vec<usize>,
     tls: bool,
+    value_types: Vec<ValueType>,
     pub(crate) values: Vec<usize>,
     pub(crate) clients: Vec<usize>,
 }
@@ -80,6 +90,10 @@ pub(crate) struct Matrix {
 impl Arguments {
     pub(crate) fn is_selected(&self, name: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|only| only == name)
+    }
+
+    pub(crate) fn has_value_sizes(&self) -> bool {
+        !self.value.is_empty()
     }
 
     pub(crate) fn seconds(&self) -> f64 {
@@ -100,6 +114,7 @@ impl Arguments {
             ),
             engines: self.given_or_default(&self.log, &BOTH_LOGS, &BOTH_LOGS),
             tls: self.tls,
+            value_types: self.value_type.clone(),
             nodes: self.given_or_default(&sizes(&self.nodes), &[3], &[1, 3, 5, 7]),
             values: self.given_or_default(&self.value, &[128], &[16, 128, 1_024, 16_384]),
             clients: self.given_or_default(
@@ -122,8 +137,20 @@ impl Arguments {
 const BOTH_LOGS: [LogEngine; 2] = [LogEngine::Wal, LogEngine::Sled];
 
 impl Matrix {
+    /// Returns every combination of cluster settings, value type and value size.
+    pub(crate) fn cases(&self) -> Vec<Case> {
+        let mut all = Vec::new();
+        for setup in self.setups() {
+            for &value_type in &self.value_types {
+                let case = |&value_bytes| Case { setup, value_type, value_bytes };
+                all.extend(self.values.iter().map(case));
+            }
+        }
+        all
+    }
+
     /// Returns every combination of mode, log engine and cluster size.
-    pub(crate) fn setups(&self) -> Vec<Setup> {
+    fn setups(&self) -> Vec<Setup> {
         let mut all = Vec::new();
         for mode in &self.modes {
             for engine in &self.engines {

@@ -12,6 +12,8 @@
 //! | `--only writes,failover --log sled --clients 1,16,1000` | Runs a subset |
 //! | `--rate 5000 --only writes` | Uses an open loop |
 //! | `--mode eventual --svg load.svg` | Measures eventual mode, and draws a chart |
+//! | `--value 128,16384 --value-type string,vec,bytes` | Varies the value's size and Rust type |
+//! | `--write-many` | Also measures one caller of `write_many` |
 //! | `--tls` | Encrypts connections |
 //! | `--groups 1,4,8` | Measures only the overhead of sharding |
 //! | `--cores` | Only finds the bottleneck on a multi-core machine |
@@ -30,6 +32,17 @@
 //! - `MiB` is the resident memory of the largest node.
 //! - The `bare` row is a lower bound: one 4 KiB `fdatasync` and one loopback round trip.
 //! - The `quorum` row is the raw I/O of a write to a leader and two followers.
+//! - A `many` row is one caller of `write_many`, with `clients` commands per call. Its latencies are
+//!   per call.
+//!
+//! The last table relates the `writes` rows to other measurements of the same run:
+//!
+//! - `/smallest` and `/strong` divide writes/s by those of the smallest value and of strong mode.
+//! - `MB/s` counts the bytes of acknowledged values once, however many nodes store them.
+//! - `plain MB/s` is measured if `--value` is given. One plain writer per node appends `clients`
+//!   values at a time to its own file, and fsyncs. The figure is the rate of one of these writers,
+//!   and `/plain` divides `MB/s` by it.
+//! - `many/writes` divides the throughput of the `many` row by that of the `writes` row.
 //!
 //! Eventual mode has no linearizable reads, so it omits the `reads` row, and `mix` reads locally.
 
@@ -41,17 +54,24 @@
 mod arguments;
 mod cores;
 mod groups;
+mod ratios;
+mod write_many;
 
 use std::{path::Path, time::Duration};
 
+use bytes::Bytes;
 use clap::Parser;
 use sixbells::Mode;
 use sixbells_gauge::{
-    CpuLayout, Keys, Line, OpKind, Plan, Row, Setup, Sixbells, StopCondition, System, bare,
-    failover, first_write, measure, pin, preload, quorum, serve, svg, transfer, until_signal,
+    Blob, CpuLayout, Keys, Line, OpKind, Plan, Row, Setup, Sixbells, StopCondition, System, Value,
+    ValueType, bare, failover, first_write, measure, pin, plain_writers, preload, quorum, serve,
+    svg, transfer, until_signal,
 };
 
-use crate::arguments::{Arguments, Matrix};
+use crate::{
+    arguments::Arguments,
+    ratios::{Case, Throughput},
+};
 
 /// Large values use fewer keys, to keep the state within this size.
 const STATE_BYTES_MAX: usize = 16 << 20;
@@ -90,35 +110,68 @@ async fn run(arguments: &Arguments) -> anyhow::Result<()> {
             println!("{}", tokio::task::spawn_blocking(move || floor(time)).await??);
         }
     }
-    let mut lines: Vec<Line> = Vec::new();
-    for setup in matrix.setups() {
-        for (number, value_bytes) in matrix.values.iter().copied().enumerate() {
-            let mut cluster = Sixbells::start(setup)?;
-            let measured =
-                measure_workloads(&mut cluster, arguments, &matrix, (setup, value_bytes)).await;
-            lines.extend(measured?);
-            // Leader changes always use 128-byte values, so measure them only once.
-            if number == 0 {
-                measure_leader_changes(&mut cluster, arguments, setup).await?;
-            }
-            cluster.processes().kill_all().await?;
+    let mut results = Results::default();
+    for case in matrix.cases() {
+        match case.value_type {
+            ValueType::Blob => measure_case::<Blob>(arguments, case, &mut results).await?,
+            ValueType::String => measure_case::<String>(arguments, case, &mut results).await?,
+            ValueType::Vec => measure_case::<Vec<u8>>(arguments, case, &mut results).await?,
+            ValueType::Bytes => measure_case::<Bytes>(arguments, case, &mut results).await?,
         }
     }
+    if !results.writes.is_empty() {
+        print!("\n{}", ratios::table(&results.writes));
+    }
     match &arguments.svg {
-        Some(file) => write_chart(file, &lines),
+        Some(file) => write_chart(file, &results.lines),
         None => Ok(()),
     }
 }
 
-/// Measures every selected operation and concurrency level on one cluster.
-async fn measure_workloads(
-    cluster: &mut Sixbells,
+/// The input of the chart and the summary.
+#[derive(Default)]
+struct Results {
+    lines: Vec<Line>,
+    writes: Vec<Throughput>,
+}
+
+/// Starts a cluster, takes every selected measurement on it, and stops it.
+async fn measure_case<V: Value>(
     arguments: &Arguments,
-    matrix: &Matrix,
-    (setup, value_bytes): (Setup, usize),
-) -> anyhow::Result<Vec<Line>> {
+    case: Case,
+    results: &mut Results,
+) -> anyhow::Result<()> {
+    let mut cluster = Sixbells::<V>::start_typed(case.setup)?;
+    measure_workloads(&mut cluster, arguments, case, results).await?;
+    // Leader changes always use 128-byte values, so measure them for only one value size.
+    if arguments.matrix().values.first() == Some(&case.value_bytes) {
+        measure_leader_changes(&mut cluster, arguments, case.setup).await?;
+    }
+    cluster.processes().kill_all().await?;
+    drop(cluster);
+    if !arguments.has_value_sizes() {
+        return Ok(());
+    }
+    // Measure the baseline right after each cluster, because the disk's speed drifts.
+    let time = Duration::from_secs_f64(arguments.seconds());
+    for row in results.writes.iter_mut().filter(|row| row.case == case) {
+        let batch_bytes = row.clients * case.value_bytes;
+        let baseline = move || plain_writers(case.setup.nodes, batch_bytes, time);
+        row.plain_bytes_per_second = Some(tokio::task::spawn_blocking(baseline).await??);
+    }
+    Ok(())
+}
+
+/// Measures every selected operation and concurrency level on one cluster.
+async fn measure_workloads<V: Value>(
+    cluster: &mut Sixbells<V>,
+    arguments: &Arguments,
+    case: Case,
+    results: &mut Results,
+) -> anyhow::Result<()> {
+    let Case { setup, value_type, value_bytes } = case;
     let since_spawn = first_write(&cluster.connect_any().await?, cluster.spawned()).await?;
-    println!("\n{setup}: first write {} ms after spawn", since_spawn.as_millis());
+    println!("\n{setup}, {value_type}: first write {} ms after spawn", since_spawn.as_millis());
     let mut plan = Plan {
         verb: OpKind::Write,
         clients: 1,
@@ -136,23 +189,39 @@ async fn measure_workloads(
     if !verbs.is_empty() {
         preload(cluster, &plan).await?;
     }
-    let mut lines = Vec::new();
     for verb in verbs {
         let mut points = Vec::new();
-        for clients in &matrix.clients {
-            plan = Plan { verb, clients: *clients, ..plan };
+        for clients in arguments.matrix().clients {
+            plan = Plan { verb, clients, ..plan };
             let row = measure(cluster, &plan).await?;
             println!("{row}");
-            points.push((*clients as f64, row.ops_per_second));
+            points.push((clients as f64, row.ops_per_second));
+            if verb != OpKind::Write {
+                continue;
+            }
+            let mut write_many_per_second = None;
+            if arguments.write_many {
+                let batched = write_many::measure(cluster, &plan).await?;
+                println!("{batched}");
+                write_many_per_second = Some(batched.ops_per_second);
+            }
+            results.writes.push(Throughput {
+                case,
+                clients,
+                writes_per_second: row.ops_per_second,
+                write_many_per_second,
+                plain_bytes_per_second: None,
+            });
         }
-        lines.push(Line { name: format!("{verb}, {setup}, {value_bytes} B"), points });
+        let name = format!("{verb}, {setup}, {value_bytes} B {value_type}");
+        results.lines.push(Line { name, points });
     }
-    Ok(lines)
+    Ok(())
 }
 
 /// Measures leadership transfer and failover. Requires strong mode and at least three nodes.
-async fn measure_leader_changes(
-    cluster: &mut Sixbells,
+async fn measure_leader_changes<V: Value>(
+    cluster: &mut Sixbells<V>,
     arguments: &Arguments,
     setup: Setup,
 ) -> anyhow::Result<()> {

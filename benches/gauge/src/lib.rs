@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`System`], [`Connection`] | The interfaces to a system under test |
 //! | [`Sixbells`], [`serve`], [`Values`] | A sixbells cluster, its nodes and its state machine |
+//! | [`Value`] | The Rust types of values |
 //! | [`ConfigOverrides`] | Overrides of the default node configuration |
 //! | [`Processes`], [`Resources`] | Process control, resource usage and free resources |
 //! | [`CpuLayout`] | CPU pinning and utilization |
@@ -11,6 +12,7 @@
 //! | [`measure`] | Throughput, latency and resource usage, as one table row |
 //! | [`first_write`], [`failover`] | Downtime at startup and during leader changes |
 //! | [`bare`], [`quorum`] | Raw disk and network latency, as a lower bound |
+//! | [`plain_writers`] | Raw disk throughput, as a baseline for large values |
 //! | [`svg`] | Line charts |
 //! | [`Baseline`] | Regression checks for instruction counts |
 //!
@@ -32,6 +34,7 @@ mod load;
 mod measurement;
 mod node;
 mod outage;
+mod plain_writers;
 mod plot;
 mod process;
 mod raw_io;
@@ -39,6 +42,7 @@ mod resources;
 mod sixbells;
 mod state_machine;
 mod system;
+mod value;
 
 pub use self::{
     baseline::{Baseline, BaselineReport, InstructionCount},
@@ -48,11 +52,13 @@ pub use self::{
     measurement::{Row, measure, measure_during, measure_on, preload},
     node::serve,
     outage::{Durations, failover, first_write, transfer},
+    plain_writers::plain_writers,
     plot::{Line, svg},
     process::{Memory, Processes, ResourceUsage, free_addrs, temp_data_dir, until_signal},
     raw_io::{bare, quorum},
     resources::{Resources, open_files_max},
     sixbells::{ClientFactory, PausedNode, RecoveryTimes, Setup, Sixbells},
-    state_machine::{Blob, Values},
+    state_machine::Values,
     system::{Connection, System, connections},
+    value::{Blob, Shared, Value, ValueType},
 };

@@ -9,12 +9,17 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context;
+use bytes::Bytes;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use sixbells::{Error, EventualNode, LogEngine, Mode, Node};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::{limits::ConfigOverrides, state_machine::Values};
+use crate::{
+    limits::ConfigOverrides,
+    state_machine::Values,
+    value::{Blob, Value, ValueType},
+};
 
 /// The settings of one node process.
 #[derive(Debug, PartialEq)]
@@ -23,6 +28,7 @@ pub(crate) struct NodeSpec {
     pub(crate) mode: Mode,
     pub(crate) engine: LogEngine,
     pub(crate) limits: ConfigOverrides,
+    pub(crate) value_type: ValueType,
     /// The cluster secret, or `None` to disable TLS.
     pub(crate) secret: Option<String>,
     /// The shard index and shard count. A count of 0 means that the cluster is not sharded.
@@ -39,21 +45,24 @@ const PLAIN: &str = "plain";
 impl NodeSpec {
     /// Encodes the settings as one argument. The directory is last, because it may contain spaces.
     pub(crate) fn to_argument(&self) -> String {
-        let Self { id, mode, engine, limits, secret, group: (index, count), dir, listen, peers } =
-            self;
-        let secret = secret.as_deref().unwrap_or(PLAIN);
-        let (peers, dir) = (peers.join(","), dir.display());
-        format!("{id} {mode} {engine} {limits} {secret} {index} {count} {listen} {peers} {dir}")
+        let Self { id, mode, engine, limits, value_type, group: (index, count), listen, .. } = self;
+        let secret = self.secret.as_deref().unwrap_or(PLAIN);
+        let (peers, dir) = (self.peers.join(","), self.dir.display());
+        format!(
+            "{id} {mode} {engine} {limits} {value_type} {secret} {index} {count} {listen} {peers} \
+             {dir}"
+        )
     }
 
     fn parse(line: &str) -> anyhow::Result<Self> {
-        let mut parts = line.splitn(10, ' ');
+        let mut parts = line.splitn(11, ' ');
         let mut next = || parts.next().context("the node's specification is too short");
         Ok(Self {
             id: next()?.parse()?,
             mode: next()?.parse().map_err(anyhow::Error::msg)?,
             engine: next()?.parse().map_err(anyhow::Error::msg)?,
             limits: next()?.parse()?,
+            value_type: next()?.parse()?,
             secret: Some(next()?.to_owned()).filter(|secret| secret != PLAIN),
             group: (next()?.parse()?, next()?.parse()?),
             listen: next()?.to_owned(),
@@ -63,9 +72,9 @@ impl NodeSpec {
     }
 }
 
-enum RunningNode {
-    Strong(Node<Values>),
-    Eventual(EventualNode<Values>),
+enum RunningNode<V: Value> {
+    Strong(Node<Values<V>>),
+    Eventual(EventualNode<Values<V>>),
 }
 
 /// Runs the node that `line` specifies, until stdin closes.
@@ -77,6 +86,15 @@ pub async fn serve(line: &str) -> anyhow::Result<()> {
     // parent.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let spec = NodeSpec::parse(line)?;
+    match spec.value_type {
+        ValueType::Blob => run::<Blob>(spec).await,
+        ValueType::String => run::<String>(spec).await,
+        ValueType::Vec => run::<Vec<u8>>(spec).await,
+        ValueType::Bytes => run::<Bytes>(spec).await,
+    }
+}
+
+async fn run<V: Value>(spec: NodeSpec) -> anyhow::Result<()> {
     let metrics = PrometheusBuilder::new().install_recorder()?;
     let samples = metrics.clone();
     tokio::spawn(async move {
@@ -86,7 +104,7 @@ pub async fn serve(line: &str) -> anyhow::Result<()> {
             samples.run_upkeep();
         }
     });
-    let builder = Node::<Values>::builder(spec.id).data_dir(spec.dir).listen(spec.listen);
+    let builder = Node::<Values<V>>::builder(spec.id).data_dir(spec.dir).listen(spec.listen);
     let builder = builder.log_engine(spec.engine).peers((1..).zip(spec.peers));
     let mut builder = builder.config(spec.limits.config());
     if let (index, count @ 1..) = spec.group {
@@ -110,7 +128,11 @@ pub async fn serve(line: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn handle_command(node: &RunningNode, metrics: &PrometheusHandle, command: &str) -> String {
+async fn handle_command<V: Value>(
+    node: &RunningNode<V>,
+    metrics: &PrometheusHandle,
+    command: &str,
+) -> String {
     let words: Vec<&str> = command.split(' ').collect();
     let result = match (words.as_slice(), node) {
         (["syncs"], _) => return parse_sync_count(&metrics.render()),
@@ -120,7 +142,10 @@ async fn handle_command(node: &RunningNode, metrics: &PrometheusHandle, command:
     result.map_or_else(|error| error.to_string(), |()| "done".into())
 }
 
-async fn handle_admin_command(node: &Node<Values>, command: &[&str]) -> Result<(), Error> {
+async fn handle_admin_command<V: Value>(
+    node: &Node<Values<V>>,
+    command: &[&str],
+) -> Result<(), Error> {
     let id = |text: &str| {
         text.parse().map_err(|error| Error::Refused(format!("invalid node ID {text:?}: {error}")))
     };
@@ -153,6 +178,7 @@ mod tests {
                 mode: Mode::Eventual,
                 engine: LogEngine::Sled,
                 limits: ConfigOverrides::manual_snapshots(),
+                value_type: ValueType::Vec,
                 secret,
                 dir: "/a directory/2".into(),
                 listen: "127.0.0.1:2".into(),

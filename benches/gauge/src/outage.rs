@@ -18,6 +18,7 @@ use crate::{
     load::{Keys, Load, OpKind, Plan, StopCondition},
     sixbells::Sixbells,
     system::{Connection, System},
+    value::Value,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
@@ -133,8 +134,8 @@ pub async fn failover<S: System>(system: &mut S, kills: usize) -> anyhow::Result
 ///
 /// # Errors
 /// Fails if a transfer or a write fails.
-pub async fn transfer(
-    system: &mut Sixbells,
+pub async fn transfer<V: Value>(
+    system: &mut Sixbells<V>,
     nodes: usize,
     rounds: usize,
 ) -> anyhow::Result<(Durations, Durations)> {

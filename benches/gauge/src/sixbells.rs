@@ -4,7 +4,7 @@
 //! deadline, which makes overload show up as latency rather than errors. The leader is elected
 //! normally, and every wait for a node has a timeout.
 
-use std::{fmt, path::PathBuf, process::Stdio, sync::Arc, time::Duration};
+use std::{fmt, marker::PhantomData, path::PathBuf, process::Stdio, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use sixbells::{
@@ -25,6 +25,7 @@ use crate::{
     process::{Processes, free_addrs, temp_data_dir},
     state_machine::Values,
     system::{Connection, System},
+    value::{Blob, Value},
 };
 
 /// The timeout for a control command. It exceeds the timeout of a snapshot transfer.
@@ -107,9 +108,11 @@ impl fmt::Debug for PausedNode {
     }
 }
 
-/// A cluster of node processes, which are killed when it is dropped.
-pub struct Sixbells {
+/// A cluster of node processes, which are killed when it is dropped. Its commands carry values of
+/// type `V`.
+pub struct Sixbells<V = Blob> {
     setup: Setup,
+    value_type: PhantomData<V>,
     secret: Option<Secret>,
     /// The shard index and shard count. A count of 0 means that the cluster is not sharded.
     group: (u32, u32),
@@ -123,7 +126,7 @@ pub struct Sixbells {
     dir: TempDir,
 }
 
-impl fmt::Debug for Sixbells {
+impl<V> fmt::Debug for Sixbells<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Sixbells").field(&self.setup).finish()
     }
@@ -143,12 +146,49 @@ impl Sixbells {
     /// # Errors
     /// Fails if a process cannot be spawned.
     pub fn start_group(setup: Setup, group: (u32, u32)) -> anyhow::Result<Self> {
+        Self::spawn(setup, group)
+    }
+
+    /// Returns a factory for clients that share connections, and initially contact node `first`.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be configured with the cluster secret.
+    pub fn client_factory(&self, first: usize) -> anyhow::Result<ClientFactory> {
+        let (addrs, config) = self.client_settings(first);
+        let mut network = TcpTransport::client(config.cluster.clone());
+        if let Some(secret) = &self.secret {
+            network = network.tls(secret.clone())?;
+        }
+        Ok(ClientFactory { network: Arc::new(network), addrs, config })
+    }
+}
+
+impl<V: Value> Sixbells<V> {
+    /// Like [`Sixbells::start`], but for any value type.
+    ///
+    /// # Errors
+    /// Fails if a process cannot be spawned.
+    pub fn start_typed(setup: Setup) -> anyhow::Result<Self> {
+        Self::spawn(setup, (0, 0))
+    }
+
+    fn spawn(setup: Setup, group: (u32, u32)) -> anyhow::Result<Self> {
         let (addrs, dir) = (free_addrs(setup.nodes)?, temp_data_dir()?);
         let (processes, controls) = (Processes::default(), Vec::new());
         let (paused_syncs, spawned) = (0, Instant::now());
         let secret = setup.tls.then(Secret::generate);
-        let mut cluster =
-            Self { setup, secret, group, addrs, processes, controls, paused_syncs, spawned, dir };
+        let mut cluster = Self {
+            setup,
+            value_type: PhantomData,
+            secret,
+            group,
+            addrs,
+            processes,
+            controls,
+            paused_syncs,
+            spawned,
+            dir,
+        };
         cluster.controls.resize_with(setup.nodes, || None);
         for node_index in 0..setup.nodes {
             cluster.restart(node_index)?;
@@ -329,20 +369,7 @@ impl Sixbells {
         Ok(bytes)
     }
 
-    /// Returns a factory for clients that share connections, and initially contact node `first`.
-    ///
-    /// # Errors
-    /// Fails if TLS cannot be configured with the cluster secret.
-    pub fn client_factory(&self, first: usize) -> anyhow::Result<ClientFactory> {
-        let (addrs, config) = self.client_settings(first);
-        let mut network = TcpTransport::client(config.cluster.clone());
-        if let Some(secret) = &self.secret {
-            network = network.tls(secret.clone())?;
-        }
-        Ok(ClientFactory { network: Arc::new(network), addrs, config })
-    }
-
-    async fn client(&self, first: usize) -> anyhow::Result<Client<Values>> {
+    async fn client(&self, first: usize) -> anyhow::Result<Client<Values<V>>> {
         let (addrs, config) = self.client_settings(first);
         Ok(match &self.secret {
             Some(secret) => Client::connect_tls(addrs, config, secret.clone()).await?,
@@ -371,8 +398,8 @@ impl Sixbells {
     }
 
     /// Performs a write, then returns whether the leader reports all followers as caught up.
-    async fn probe_caught_up(&self, client: &Client<Values>) -> anyhow::Result<bool> {
-        client.write((0, Vec::new().into())).await?;
+    async fn probe_caught_up(&self, client: &Client<Values<V>>) -> anyhow::Result<bool> {
+        client.write((0, V::from_bytes(Vec::new())?)).await?;
         let status = client.status().await?;
         let has_all_followers = status.lag.len() + 1 == self.addrs.len();
         Ok(status.role == Role::Leader
@@ -400,8 +427,8 @@ impl ClientFactory {
     }
 }
 
-impl System for Sixbells {
-    type Connection = Client<Values>;
+impl<V: Value> System for Sixbells<V> {
+    type Connection = Client<Values<V>>;
 
     fn name(&self) -> String {
         format!("sixbells {}", self.setup)
@@ -413,11 +440,11 @@ impl System for Sixbells {
 
     /// In strong mode, the client finds the leader. In eventual mode, it stays on its first node,
     /// so `number` spreads the load.
-    async fn connect(&self, number: usize) -> anyhow::Result<Client<Values>> {
+    async fn connect(&self, number: usize) -> anyhow::Result<Client<Values<V>>> {
         self.client(number).await
     }
 
-    async fn connect_any(&self) -> anyhow::Result<Client<Values>> {
+    async fn connect_any(&self) -> anyhow::Result<Client<Values<V>>> {
         self.client(0).await
     }
 
@@ -455,6 +482,7 @@ impl System for Sixbells {
             mode: self.setup.mode,
             engine: self.setup.engine,
             limits: self.setup.limits,
+            value_type: V::TYPE,
             secret: self.secret.as_ref().map(|secret| secret.to_text().to_owned()),
             group: self.group,
             dir: self.data_dir(node_index),
@@ -486,9 +514,9 @@ impl System for Sixbells {
     }
 }
 
-impl Connection for Client<Values> {
+impl<V: Value> Connection for Client<Values<V>> {
     async fn write(&self, key: u64, value: Vec<u8>) -> anyhow::Result<()> {
-        Ok(Client::write(self, (key, value.into())).await?)
+        Ok(Client::write(self, (key, V::from_bytes(value)?)).await?)
     }
 
     async fn read(&self, key: u64) -> anyhow::Result<()> {

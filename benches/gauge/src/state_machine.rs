@@ -3,72 +3,42 @@
 //! Clones share both the map's tree nodes and its values. Without shared values, each write to a
 //! tree node that a snapshot still holds would copy dozens of neighbouring values.
 
-use std::{fmt, sync::Arc};
-
 use imbl::OrdMap;
-use serde::{
-    Deserialize, Deserializer, Serialize, Serializer,
-    de::{Error, Visitor},
-};
+use serde::{Deserialize, Serialize};
 use sixbells::{Grouped, StateMachine};
 
+use crate::value::{Blob, Value};
+
 /// A persistent (copy-on-write) map from integer keys to values.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Values(OrdMap<u64, Blob>);
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub struct Values<V: Value = Blob>(OrdMap<u64, V::Stored>);
 
-/// A reference-counted byte string.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Blob(Arc<[u8]>);
-
-impl From<Vec<u8>> for Blob {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self(bytes.into())
+impl<V: Value> Default for Values<V> {
+    fn default() -> Self {
+        Self(OrdMap::new())
     }
 }
 
-impl Serialize for Blob {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
-    }
-}
-
-impl<'de> Deserialize<'de> for Blob {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Bytes;
-        impl Visitor<'_> for Bytes {
-            type Value = Blob;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("bytes")
-            }
-
-            fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Blob, E> {
-                Ok(Blob(bytes.into()))
-            }
-        }
-        deserializer.deserialize_bytes(Bytes)
-    }
-}
-
-impl StateMachine for Values {
-    type Command = (u64, Blob);
+impl<V: Value> StateMachine for Values<V> {
+    type Command = (u64, V);
     type Response = ();
     type Query = u64;
-    type Answer = Option<Blob>;
+    type Answer = Option<V::Stored>;
 
-    fn apply(&mut self, (key, value): (u64, Blob)) {
-        self.0.insert(key, value);
+    fn apply(&mut self, (key, value): (u64, V)) {
+        self.0.insert(key, value.into());
     }
 
-    fn query(&self, key: u64) -> Option<Blob> {
+    fn query(&self, key: u64) -> Option<V::Stored> {
         self.0.get(&key).cloned()
     }
 }
 
-impl Grouped for Values {
+impl<V: Value> Grouped for Values<V> {
     type Key = u64;
 
-    fn key((key, _): &(u64, Blob)) -> Option<u64> {
+    fn key((key, _): &(u64, V)) -> Option<u64> {
         Some(*key)
     }
 
