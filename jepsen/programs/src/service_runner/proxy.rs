@@ -127,9 +127,10 @@ fn proxy_connection(
     target: u16,
     state: &Arc<ProxyState>,
 ) {
+    let Ok(proxy) = downstream.local_addr() else { return };
     // Retry, because a node that has just started may not be registered yet.
     let from = (0..OWNER_LOOKUP_ATTEMPTS).find_map(|_| {
-        let owner = socket_owner(source.port(), state);
+        let owner = socket_owner(source.port(), proxy.port(), state);
         if owner.is_none() {
             sleep(POLL_INTERVAL);
         }
@@ -236,23 +237,33 @@ fn is_cut(state: &ProxyState, link: Link) -> bool {
     state.cut_links.lock().unwrap_or_else(PoisonError::into_inner).contains(&link)
 }
 
-/// Finds the node whose process tree owns the socket with local port `port`.
-fn socket_owner(port: u16, state: &ProxyState) -> Option<u64> {
+/// Returns the inode of the open socket that connects `local_port` to `remote_port`. `table` has
+/// the format of `/proc/net/tcp`.
+///
+/// The local port alone is ambiguous: the kernel shares it between connections to different
+/// destinations, including closed ones in `TIME_WAIT`, which have the inode 0.
+fn socket_inode(table: &str, local_port: u16, remote_port: u16) -> Option<u64> {
+    let port_of = |address: &str| u16::from_str_radix(address.rsplit_once(':')?.1, 16).ok();
+    table.lines().skip(1).find_map(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let ports = (port_of(fields.get(1)?)?, port_of(fields.get(2)?)?);
+        let inode: u64 = fields.get(9)?.parse().ok()?;
+        (ports == (local_port, remote_port) && inode != 0).then_some(inode)
+    })
+}
+
+/// Finds the node whose process tree owns the connection from `source_port` to `proxy_port`.
+fn socket_owner(source_port: u16, proxy_port: u16, state: &ProxyState) -> Option<u64> {
     let node_pids = state.node_pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
-        let table = fs::read_to_string(table).ok()?;
-        table.lines().skip(1).find_map(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            let local = fields.get(1)?.rsplit_once(':')?.1;
-            (u16::from_str_radix(local, 16).ok()? == port)
-                .then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
-        })
-    })?;
+    let inode = ["/proc/net/tcp", "/proc/net/tcp6"]
+        .iter()
+        .find_map(|path| socket_inode(&fs::read_to_string(path).ok()?, source_port, proxy_port))?;
+    let socket = format!("socket:[{inode}]");
     let owns_socket = |pid: u32| {
         let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         files
             .filter_map(|file| fs::read_link(file.path()).ok())
-            .any(|file| file.to_string_lossy() == inode)
+            .any(|file| file.to_string_lossy() == socket)
     };
     (0..)
         .zip(node_pids)
@@ -311,6 +322,21 @@ mod tests {
             end.set_write_timeout(Some(TIMEOUT)).unwrap();
         }
         (proxies, client, accepted)
+    }
+
+    /// A connection that is attributed to no node would bypass every partition.
+    #[test]
+    fn socket_is_found_among_others_with_the_same_local_port() {
+        let table = "\
+sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout inode
+0: 0200007F:A000 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 11
+1: 0100007F:A000 0100007F:B001 06 00000000:00000000 03:00001000 00000000 0 0 0
+2: 0100007F:A000 0100007F:B002 01 00000000:00000000 00:00000000 00000000 0 0 12
+3: 0200007F:A000 0100007F:B000 06 00000000:00000000 03:00001000 00000000 0 0 0
+4: 0100007F:A000 0100007F:B000 01 00000000:00000000 00:00000000 00000000 0 0 13
+";
+        assert_eq!(socket_inode(table, 0xA000, 0xB000), Some(13));
+        assert_eq!(socket_inode(table, 0xA000, 0xB001), None);
     }
 
     #[test]
