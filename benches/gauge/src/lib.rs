@@ -32,6 +32,7 @@ mod cores;
 mod limits;
 mod load;
 mod measurement;
+mod median;
 mod node;
 mod outage;
 mod plain_writers;
@@ -50,6 +51,7 @@ pub use self::{
     limits::ConfigOverrides,
     load::{Keys, Load, LoadResult, OpKind, Plan, StopCondition, drive, drive_on},
     measurement::{Row, measure, measure_during, measure_on, preload},
+    median::median,
     node::serve,
     outage::{Durations, failover, first_write, transfer},
     plain_writers::plain_writers,

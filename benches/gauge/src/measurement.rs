@@ -7,6 +7,7 @@ use std::{fmt, time::Duration};
 
 use crate::{
     load::{Load, LoadResult, OpKind, Plan, StopCondition, drive, drive_on},
+    median::median,
     process::ResourceUsage,
     system::{Connection, System, connections},
 };
@@ -92,9 +93,7 @@ impl Row {
             true => f64::NAN,
             false => outcome.latencies_us.value_at_quantile(quantile) as f64 / 1e3,
         };
-        let mut p99s_us = outcome.p99s_us.clone();
-        p99s_us.sort_unstable();
-        let p99_median_us = p99s_us.get(p99s_us.len() / 2);
+        let p99_median_us = median(outcome.p99s_us.iter().map(|us| *us as f64));
         let bytes = outcome.writes as f64 * (plan.value_bytes + KEY_BYTES) as f64;
         let syncs = usage.syncs.map_or(f64::NAN, |syncs| syncs as f64);
         Self {
@@ -104,7 +103,7 @@ impl Row {
             ops_per_second: count / seconds,
             p50_ms: ms(0.5),
             p99_ms: ms(0.99),
-            p99_median_ms: p99_median_us.map_or_else(|| ms(0.99), |us| *us as f64 / 1e3),
+            p99_median_ms: p99_median_us.map_or_else(|| ms(0.99), |us| us / 1e3),
             p999_ms: ms(0.999),
             max_ms: ms(1.0),
             cpu_us_per_op: usage.cpu_seconds * 1e6 / count,

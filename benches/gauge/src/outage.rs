@@ -16,6 +16,7 @@ use tokio::{
 
 use crate::{
     load::{Keys, Load, OpKind, Plan, StopCondition},
+    median::median,
     sixbells::Sixbells,
     system::{Connection, System},
     value::Value,
@@ -61,7 +62,7 @@ impl Durations {
 
     /// Returns the median in milliseconds.
     pub fn median_ms(&self) -> f64 {
-        self.0[self.0.len() / 2].as_secs_f64() * 1e3
+        median(self.0.iter().map(|time| time.as_secs_f64() * 1e3)).unwrap_or(f64::NAN)
     }
 }
 
