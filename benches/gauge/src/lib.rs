@@ -10,6 +10,7 @@
 //! | [`CpuLayout`] | CPU pinning and utilization |
 //! | [`Load`] | Closed-loop and open-loop load generation |
 //! | [`measure`] | Throughput, latency and resource usage, as one table row |
+//! | [`Embedded`], [`measure_embedded`] | The same, with callers inside the nodes' processes |
 //! | [`first_write`], [`failover`] | Downtime at startup and during leader changes |
 //! | [`bare`], [`quorum`] | Raw disk and network latency, as a lower bound |
 //! | [`plain_writers`] | Raw disk throughput, as a baseline for large values |
@@ -29,6 +30,7 @@
 
 mod baseline;
 mod cores;
+mod embedded;
 mod limits;
 mod load;
 mod measurement;
@@ -48,6 +50,7 @@ mod value;
 pub use self::{
     baseline::{Baseline, BaselineReport, InstructionCount},
     cores::{CpuLayout, CpuSample, CpuUsage, pin},
+    embedded::{Embedded, handle_load_command, measure_embedded},
     limits::ConfigOverrides,
     load::{Keys, Load, LoadResult, OpKind, Plan, StopCondition, drive, drive_on},
     measurement::{Row, measure, measure_during, measure_on, preload},

@@ -31,7 +31,7 @@ use tokio::{
 use crate::system::{Connection, System, connections};
 
 /// The histograms' upper bound, which exceeds every request deadline.
-const LATENCY_US_MAX: u64 = 120_000_000;
+pub(crate) const LATENCY_US_MAX: u64 = 120_000_000;
 
 /// The p99 latency is also recorded per window of this length, so a brief host stall affects only
 /// one sample.

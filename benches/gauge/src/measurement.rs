@@ -205,7 +205,7 @@ pub async fn measure_during<S: System, T>(
     Ok((summarize(plan, &outcome, &usage), output))
 }
 
-fn summarize(plan: &Plan, outcome: &LoadResult, usage: &ResourceUsage) -> Row {
+pub(crate) fn summarize(plan: &Plan, outcome: &LoadResult, usage: &ResourceUsage) -> Row {
     if let Some(error) = &outcome.first_error {
         eprintln!("{}: {} requests failed; first error: {error}", plan.verb, outcome.errors);
     }

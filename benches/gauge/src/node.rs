@@ -4,6 +4,7 @@
 //! executes one command per line of stdin, in order, and shuts down when stdin closes:
 //!
 //! - `syncs` prints the number of log fsyncs.
+//! - `load ...` runs a load through the node's `Handle`, and prints the result.
 //! - `transfer ID`, `snapshot` and `add ID ADDR` print `done` or an error.
 
 use std::{path::PathBuf, time::Duration};
@@ -16,6 +17,7 @@ use sixbells::{Error, EventualNode, LogEngine, Mode, Node};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::{
+    embedded::handle_load_command,
     limits::ConfigOverrides,
     state_machine::Values,
     value::{Blob, Value, ValueType},
@@ -117,9 +119,16 @@ async fn run<V: Value>(spec: NodeSpec) -> anyhow::Result<()> {
         Mode::Strong => RunningNode::Strong(builder.start().await?),
         Mode::Eventual => RunningNode::Eventual(builder.start_eventual().await?),
     };
+    let handle = match &node {
+        RunningNode::Strong(node) => node.handle(),
+        RunningNode::Eventual(node) => node.handle(),
+    };
     let mut commands = BufReader::new(tokio::io::stdin()).lines();
     while let Some(command) = commands.next_line().await? {
-        println!("{}", handle_command(&node, &metrics, &command).await);
+        match handle_load_command(handle.clone(), &command).await? {
+            Some(reply) => println!("{reply}"),
+            None => println!("{}", handle_command(&node, &metrics, &command).await),
+        }
     }
     match node {
         RunningNode::Strong(node) => node.shutdown().await,

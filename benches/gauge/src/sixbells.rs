@@ -8,7 +8,7 @@ use std::{fmt, marker::PhantomData, path::PathBuf, process::Stdio, sync::Arc, ti
 
 use anyhow::Context;
 use sixbells::{
-    Client, ClientConfig, LogEngine, Mode, Role, Secret, Status,
+    Client, ClientConfig, Handle, LogEngine, Mode, Role, Secret, Status,
     runtime::TokioRuntime,
     transport::{Transport, tcp::TcpTransport},
 };
@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use crate::{
+    embedded::Embedded,
     limits::ConfigOverrides,
     node::NodeSpec,
     process::{Processes, free_addrs, temp_data_dir},
@@ -511,6 +512,32 @@ impl<V: Value> System for Sixbells<V> {
             sleep(Duration::from_millis(10)).await;
         }
         anyhow::bail!("a node did not catch up")
+    }
+}
+
+impl<V: Value> Embedded for Sixbells<V> {
+    async fn send_line(&mut self, node_index: usize, line: &str) -> anyhow::Result<()> {
+        Ok(self.control(node_index)?.commands.write_all(format!("{line}\n").as_bytes()).await?)
+    }
+
+    async fn receive_line(&mut self, node_index: usize) -> anyhow::Result<String> {
+        self.control(node_index)?.responses.next_line().await?.context("the node exited")
+    }
+}
+
+impl<V: Value> Connection for Handle<Values<V>> {
+    async fn write(&self, key: u64, value: Vec<u8>) -> anyhow::Result<()> {
+        Ok(Handle::write(self, (key, V::from_bytes(value)?)).await?)
+    }
+
+    async fn read(&self, key: u64) -> anyhow::Result<()> {
+        Handle::read(self, key).await?;
+        Ok(())
+    }
+
+    async fn read_local(&self, key: u64) -> anyhow::Result<()> {
+        Handle::read_local(self, key).await?;
+        Ok(())
     }
 }
 
