@@ -1,17 +1,25 @@
-//! Collects each system's results, and formats the comparison as a table or chart.
+//! Collects each system's results, and formats the comparison as Markdown or as a chart.
 //!
-//! Each ratio divides the median for sixbells by the other system's median from the same run.
-//! Missing results appear as hyphens, and a system without any results is omitted.
+//! Each figure is the median across rounds. A ratio divides a median of sixbells by another system's
+//! median from the same run. Missing results appear as hyphens, and a column without any results is
+//! omitted. `docs/images/chart.py` reads the first table, once it is in `docs/performance.md`.
 
 use std::time::Duration;
 
-use sixbells_gauge::{Durations, Line, OpKind, Row, svg};
+use sixbells_gauge::{Line, OpKind, Row, median, svg};
 
 use crate::{FEW, MANY};
 
-/// One system's results from all rounds.
+/// The label of the fixed-rate row, in which every system receives the same load.
+pub(crate) const STEADY: &str = "steady";
+
+/// Caveats to print below the tables.
+const HIQLITE_NOTE: &str = "\nhiqlite: the first write may be stored on only one node. Failover \
+    is probed with new clients every 250 ms; a long-lived client takes longer to recover.\n";
+
+/// The results of all rounds for one system and one kind of client.
 #[derive(Default)]
-pub(crate) struct SystemResults {
+pub(crate) struct Column {
     /// Times from spawning the processes to the first acknowledged write.
     pub(crate) starts: Vec<Duration>,
     pub(crate) rows: Vec<Row>,
@@ -20,13 +28,10 @@ pub(crate) struct SystemResults {
     pub(crate) resident_mib: Option<f64>,
 }
 
-impl SystemResults {
-    /// Returns the upper median of one metric across all rounds: with two rounds, the larger value.
+impl Column {
     fn median(&self, label: &str, clients: usize, metric: impl Fn(&Row) -> f64) -> Option<f64> {
         let matching = self.rows.iter().filter(|row| row.what == label && row.clients == clients);
-        let mut values: Vec<f64> = matching.map(metric).collect();
-        values.sort_unstable_by(f64::total_cmp);
-        values.get(values.len() / 2).copied()
+        median(matching.map(metric))
     }
 
     fn line(&self, name: &str, verb: OpKind) -> Line {
@@ -42,106 +47,203 @@ impl SystemResults {
     }
 }
 
+/// The results of a system that is a library.
+#[derive(Default)]
+pub(crate) struct Library {
+    /// Callers inside the nodes' processes.
+    pub(crate) embedded: Column,
+    /// Clients in the benchmark's process.
+    pub(crate) remote: Column,
+}
+
 /// The results of all systems.
 #[derive(Default)]
 pub(crate) struct Comparison {
-    pub(crate) sixbells: SystemResults,
-    pub(crate) etcd: SystemResults,
+    pub(crate) sixbells: Library,
+    pub(crate) etcd: Column,
     /// Empty unless the `hiqlite` feature is enabled.
-    pub(crate) hiqlite: SystemResults,
+    pub(crate) hiqlite: Library,
+    pub(crate) etcd_version: String,
+    pub(crate) hiqlite_version: &'static str,
+    /// The rounds in which hiqlite failed, and which therefore lack some of its results.
+    pub(crate) hiqlite_aborted_rounds: Vec<usize>,
 }
 
-/// Extracts one metric from a system's results, or `None` if it was not measured.
-type Metric = Box<dyn Fn(&SystemResults) -> Option<f64>>;
+/// Extracts one figure from a column, or `None` if it was not measured.
+type Extractor = Box<dyn Fn(&Column) -> Option<f64>>;
 
-/// The label of the fixed-rate row, in which every system receives the same load.
-pub(crate) const STEADY: &str = "steady";
-
-const HIGHER: &str = "higher";
-const LOWER: &str = "lower";
-
-/// Caveats to print below the table.
-const HIQLITE_NOTE: &str = "\nhiqlite: the first write may be stored on only one node. Failover \
-    is probed with new clients every 250 ms; a long-lived client takes longer to recover.\n";
-
-/// Returns each metric's label, whether higher or lower is better, and its extractor.
-fn rows(clients: &[usize]) -> Vec<(String, &'static str, Metric)> {
-    let mut rows = Vec::new();
-    let mut add = |name: &str, better, metric| rows.push((name.to_owned(), better, metric));
-    let median = |label: &str, clients, metric: fn(&Row) -> f64| -> Metric {
+/// Returns the label, the unit and the extractor of each table row.
+fn metrics(clients: &[usize]) -> Vec<(String, &'static str, Extractor)> {
+    let mut metrics = Vec::new();
+    let mut add = |label: &str, unit, extract| metrics.push((label.to_owned(), unit, extract));
+    let median = |label: &str, clients, metric: fn(&Row) -> f64| -> Extractor {
         let label = label.to_owned();
-        Box::new(move |side| side.median(&label, clients, metric))
+        Box::new(move |column| column.median(&label, clients, metric))
     };
-    let (writes, reads) = (OpKind::Write.to_string(), OpKind::Read.to_string());
-    for clients in clients {
-        let name = format!("writes/s, clients: {clients}");
-        add(&name, HIGHER, median(&writes, *clients, |row| row.ops_per_second));
+    let writes = OpKind::Write.to_string();
+    for clients in clients.iter().filter(|clients| **clients != FEW) {
+        let label = format!("Writes/s, {clients} clients");
+        add(&label, "", median(&writes, *clients, |row| row.ops_per_second));
     }
-    add("write p99 ms, 256 clients", LOWER, median(&writes, MANY, |row| row.p99_ms));
-    add("write p99 ms, fixed 1,000 writes/s", LOWER, median(STEADY, MANY, |row| row.p99_ms));
-    add("write p50 ms, 1 client", LOWER, median(&writes, FEW, |row| row.p50_ms));
-    let reads = median(&reads, MANY, |row| row.ops_per_second);
-    add("linearizable reads/s, 256 clients", HIGHER, reads);
+    let reads = median(&OpKind::Read.to_string(), MANY, |row| row.ops_per_second);
+    add("Linearizable reads/s, 256 clients", "", reads);
+    add("Median write latency, 1 client", " ms", median(&writes, FEW, |row| row.p50_ms));
+    add("p99 write latency, 256 clients", " ms", median(&writes, MANY, |row| row.p99_ms));
+    let steady = median(STEADY, MANY, |row| row.p99_ms);
+    add("p99 write latency at a fixed 1,000 writes/s", " ms", steady);
     let cpu = median(&writes, MANY, |row| row.cpu_us_per_op);
-    add("CPU us per write, all nodes, 256 clients", LOWER, cpu);
-    add("failover ms, median", LOWER, Box::new(|side| median_ms(&side.failovers)));
-    add("spawn to first write ms, median", LOWER, Box::new(|side| median_ms(&side.starts)));
-    add("memory MiB per node, after bulk load", LOWER, Box::new(|side| side.resident_mib));
-    rows
+    add("CPU time per write, summed over all nodes, 256 clients", " µs", cpu);
+    add("Failover time", " ms", Box::new(|column| median_ms(&column.failovers)));
+    add(
+        "Time from startup to the first write",
+        " ms",
+        Box::new(|column| median_ms(&column.starts)),
+    );
+    add("Memory per node after a bulk load", " MiB", Box::new(|column| column.resident_mib));
+    metrics
 }
 
 fn median_ms(times: &[Duration]) -> Option<f64> {
-    Durations::new(times.to_vec()).ok().map(|spread| spread.median_ms())
+    median(times.iter().map(|time| time.as_secs_f64() * 1e3))
 }
 
 impl Comparison {
-    /// Returns the other systems that have results.
-    fn others(&self) -> Vec<(&'static str, &SystemResults)> {
-        let mut others = vec![("etcd", &self.etcd), ("hiqlite", &self.hiqlite)];
-        others.retain(|(_, side)| !side.rows.is_empty());
-        others
+    /// Returns the columns that have results, with their headings.
+    fn columns(&self) -> Vec<(String, &Column)> {
+        let mut columns = vec![
+            ("sixbells, embedded".into(), &self.sixbells.embedded),
+            ("sixbells, remote".into(), &self.sixbells.remote),
+            (format!("hiqlite {}, embedded", self.hiqlite_version), &self.hiqlite.embedded),
+            (format!("hiqlite {}, remote", self.hiqlite_version), &self.hiqlite.remote),
+            (format!("etcd {}", self.etcd_version), &self.etcd),
+        ];
+        columns.retain(|(_, column)| !column.rows.is_empty());
+        columns
     }
 
-    /// Formats the comparison as a Markdown table for `docs/performance.md`.
-    pub(crate) fn table(&self, clients: &[usize]) -> String {
-        let others = self.others();
-        let mut out = String::from("| medians | sixbells |");
-        for (name, _) in &others {
-            out += &format!(" {name} | sixbells / {name} |");
-        }
-        out += &format!(" better |\n|---|---|{}---|\n", "---|---|".repeat(others.len()));
-        for (label, better, metric) in rows(clients) {
-            let Some(ours) = metric(&self.sixbells) else { continue };
-            out += &format!("| {label} | {} |", short(ours));
-            for (_, side) in &others {
-                out += &match metric(side) {
-                    Some(theirs) => format!(" {} | {:.2} |", short(theirs), ours / theirs),
-                    None => " - | - |".into(),
-                };
+    /// Returns the heading, the numerator and the denominator of each ratio. Both sides use the
+    /// same kind of client.
+    fn pairs(&self) -> Vec<(&'static str, &Column, &Column)> {
+        let Self { sixbells, hiqlite, etcd, .. } = self;
+        let mut pairs = vec![
+            ("sixbells / hiqlite, embedded", &sixbells.embedded, &hiqlite.embedded),
+            ("sixbells / hiqlite, remote", &sixbells.remote, &hiqlite.remote),
+            ("sixbells / etcd, remote", &sixbells.remote, etcd),
+        ];
+        pairs.retain(|(_, _, theirs)| !theirs.rows.is_empty());
+        pairs
+    }
+
+    /// Formats a table of medians and a table of ratios, for `docs/performance.md`.
+    pub(crate) fn markdown(&self, clients: &[usize]) -> String {
+        let columns = self.columns();
+        let pairs = self.pairs();
+        let mut medians = header("Measurement", columns.iter().map(|(name, _)| name.as_str()));
+        let mut ratios = header("Ratio", pairs.iter().map(|(name, ..)| *name));
+        for (label, unit, extract) in metrics(clients) {
+            if extract(&self.sixbells.remote).is_none() {
+                continue;
             }
-            out += &format!(" {better} |\n");
+            let figure = |column| Some(format!("{}{unit}", rounded(extract(column)?)));
+            medians += &table_row(&label, columns.iter().map(|(_, column)| figure(column)));
+            let ratio = |ours, theirs| Some(rounded(extract(ours)? / extract(theirs)?));
+            ratios += &table_row(&label, pairs.iter().map(|(_, ours, theirs)| ratio(ours, theirs)));
         }
-        if !self.hiqlite.rows.is_empty() {
-            out += HIQLITE_NOTE;
+        let mut text = format!("{medians}\n{ratios}");
+        if !self.hiqlite.remote.rows.is_empty() {
+            text += HIQLITE_NOTE;
         }
-        out
+        for round in &self.hiqlite_aborted_rounds {
+            text += &format!("\nhiqlite failed in round {round}, so it has fewer samples.\n");
+        }
+        text
     }
 
     pub(crate) fn plot(&self) -> anyhow::Result<String> {
         let mut lines = Vec::new();
         for verb in [OpKind::Write, OpKind::Read] {
-            lines.push(self.sixbells.line("sixbells", verb));
-            lines.extend(self.others().iter().map(|(name, side)| side.line(name, verb)));
+            lines.extend(self.columns().iter().map(|(name, column)| column.line(name, verb)));
         }
         Ok(svg("Three nodes, 128-byte values", "clients", "requests/s", &lines)?)
     }
 }
 
-/// Formats a number with at least three digits, and no decimals from 100 upwards.
-fn short(value: f64) -> String {
-    match value {
+fn header<'a>(label: &str, headings: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let rule = "---|".repeat(headings.len() + 1);
+    format!("{}|{rule}\n", table_row(label, headings.map(|heading| Some(heading.to_owned()))))
+}
+
+fn table_row(label: &str, cells: impl Iterator<Item = Option<String>>) -> String {
+    let cells: Vec<String> = cells.map(|cell| cell.unwrap_or_else(|| "-".into())).collect();
+    format!("| {label} | {} |\n", cells.join(" | "))
+}
+
+/// Formats a number with thousands separators, and no decimals from 100 upwards.
+fn rounded(value: f64) -> String {
+    let mut text = match value {
         100.0.. => format!("{value:.0}"),
-        10.0.. => format!("{value:.1}"),
-        _ => format!("{value:.2}"),
+        10.0.. => return format!("{value:.1}"),
+        0.1.. => return format!("{value:.2}"),
+        _ => return format!("{value:.3}"),
+    };
+    for position in (1..text.len().saturating_sub(2)).rev().step_by(3) {
+        text.insert(position, ',');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn column(writes_per_second: &[f64]) -> Column {
+        let row = |ops_per_second: &f64| Row {
+            what: OpKind::Write.to_string(),
+            clients: MANY,
+            value_bytes: 128,
+            ops_per_second: *ops_per_second,
+            p50_ms: 1.0,
+            p99_ms: 1.0,
+            p99_median_ms: 1.0,
+            p999_ms: 1.0,
+            max_ms: 1.0,
+            cpu_us_per_op: 1.0,
+            syncs_per_second: 1.0,
+            syncs_per_op: 1.0,
+            written_per_byte: 1.0,
+            resident_mib: 1.0,
+            errors: 0,
+            stolen_percent: 0.0,
+        };
+        Column { rows: writes_per_second.iter().map(row).collect(), ..Column::default() }
+    }
+
+    #[test]
+    fn tables_show_medians_and_ratios_of_like_clients() {
+        let mut comparison = Comparison {
+            sixbells: Library { embedded: column(&[9e4, 11e4]), remote: column(&[5e4]) },
+            hiqlite: Library { embedded: column(&[2e3]), remote: Column::default() },
+            etcd: column(&[1e4]),
+            etcd_version: "3.4".into(),
+            hiqlite_version: "0.15",
+            hiqlite_aborted_rounds: vec![2],
+        };
+        comparison.sixbells.remote.failovers.push(Duration::from_millis(400));
+        let text = comparison.markdown(&[FEW, MANY]);
+        for expected in [
+            "| sixbells, remote | hiqlite 0.15, embedded | etcd 3.4 |\n|---|---|---|---|---|\n",
+            "| Writes/s, 256 clients | 100,000 | 50,000 | 2,000 | 10,000 |\n",
+            "| Failover time | - | 400 ms | - | - |\n",
+            "| Writes/s, 256 clients | 50.0 | 5.00 |\n",
+            "hiqlite failed in round 2",
+        ] {
+            assert!(text.contains(expected), "{expected:?} is missing from:\n{text}");
+        }
+    }
+
+    #[test]
+    fn numbers_are_rounded_and_grouped() {
+        let numbers = [0.0123, 0.534, 12.34, 999.4, 999.6, 1_234_567.0].map(rounded);
+        assert_eq!(numbers, ["0.012", "0.53", "12.3", "999", "1,000", "1,234,567"]);
     }
 }

@@ -42,7 +42,7 @@ const SYNC_COUNTERS: [&str; 2] = [
 pub(crate) async fn version() -> Option<String> {
     let output = Command::new("etcd").arg("--version").output().await.ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
-    Some(text.lines().next()?.replace("etcd Version: ", "etcd "))
+    Some(text.lines().next()?.replace("etcd Version: ", ""))
 }
 
 /// A cluster of etcd processes, which are killed when it is dropped.

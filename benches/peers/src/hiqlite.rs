@@ -1,4 +1,4 @@
-//! A three-node hiqlite cluster under test, accessed through its own client.
+//! A three-node hiqlite cluster under test, accessed through its remote or its embedded client.
 //!
 //! A write upserts one row, and a read is a consistent query. A local read is an ordinary query,
 //! which the leader serves from its database. hiqlite uses its defaults, except for the settings in
@@ -15,6 +15,10 @@
 //!   while there is no leader. Clients are therefore reused, and [`in_own_runtime`] runs each round
 //!   in its own runtime, so that leftover tasks stop before the next system is measured.
 //!
+//! The embedded client is the one that `hiqlite::start_node` returns. On the leader, it passes a
+//! write directly to Raft. Followers' writes, and consistent queries on any node, go to the leader
+//! over one WebSocket per node.
+//!
 //! hiqlite bootstraps as a single node, which then admits the others. Its first write may thus be
 //! stored on only one node. All later measurements wait for three voters.
 
@@ -25,7 +29,9 @@ use std::{collections::BTreeMap, process::Stdio, sync::Arc, time::Duration};
 
 use ::hiqlite::{Client, Param, Params};
 use anyhow::Context;
-use sixbells_gauge::{Connection, Processes, System, free_addrs, temp_data_dir, until_signal};
+use sixbells_gauge::{
+    Connection, Embedded, Processes, System, free_addrs, temp_data_dir, until_signal,
+};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
@@ -80,7 +86,7 @@ pub(crate) fn in_own_runtime(work: impl Future<Output = anyhow::Result<()>>) -> 
     })
 }
 
-/// The pipes that carry status requests to a node process, and its responses.
+/// The pipes that carry commands to a node process, and its responses.
 struct ControlPipe {
     questions: ChildStdin,
     answers: Lines<BufReader<ChildStdout>>,
@@ -148,6 +154,10 @@ impl Hiqlite {
         Ok(client)
     }
 
+    fn control(&mut self, node_index: usize) -> anyhow::Result<&mut ControlPipe> {
+        self.control_pipes[node_index].as_mut().context("a node is not running")
+    }
+
     async fn statuses(&mut self) -> anyhow::Result<Vec<Status>> {
         let mut all = Vec::new();
         for control in &mut self.control_pipes {
@@ -197,7 +207,7 @@ async fn make_table(client: &Client) -> anyhow::Result<()> {
 }
 
 impl System for Hiqlite {
-    type Connection = Remote;
+    type Connection = HiqliteClient;
 
     fn name(&self) -> String {
         "hiqlite".into()
@@ -207,14 +217,14 @@ impl System for Hiqlite {
         self.spawned
     }
 
-    async fn connect(&self, number: usize) -> anyhow::Result<Remote> {
-        Ok(Remote::Steady(self.client(number).await?))
+    async fn connect(&self, number: usize) -> anyhow::Result<HiqliteClient> {
+        Ok(HiqliteClient::Steady(self.client(number).await?))
     }
 
-    async fn connect_any(&self) -> anyhow::Result<Remote> {
+    async fn connect_any(&self) -> anyhow::Result<HiqliteClient> {
         // Ensure that the table exists.
         self.client(0).await?;
-        Ok(Remote::Probing(Arc::new(Prober::new(&self.apis))))
+        Ok(HiqliteClient::Probing(Arc::new(Prober::new(&self.apis))))
     }
 
     fn processes(&mut self) -> &mut Processes {
@@ -253,14 +263,24 @@ impl System for Hiqlite {
     }
 }
 
+impl Embedded for Hiqlite {
+    async fn send_line(&mut self, node_index: usize, line: &str) -> anyhow::Result<()> {
+        Ok(self.control(node_index)?.questions.write_all(format!("{line}\n").as_bytes()).await?)
+    }
+
+    async fn receive_line(&mut self, node_index: usize) -> anyhow::Result<String> {
+        self.control(node_index)?.answers.next_line().await?.context("the node exited")
+    }
+}
+
 /// A hiqlite client. Clones share its WebSocket.
 #[derive(Clone)]
-pub(crate) enum Remote {
+pub(crate) enum HiqliteClient {
     Steady(Client),
     Probing(Arc<Prober>),
 }
 
-impl Remote {
+impl HiqliteClient {
     async fn client(&self) -> anyhow::Result<Client> {
         match self {
             Self::Steady(client) => Ok(client.clone()),
@@ -269,7 +289,7 @@ impl Remote {
     }
 }
 
-impl Connection for Remote {
+impl Connection for HiqliteClient {
     async fn write(&self, key: u64, value: Vec<u8>) -> anyhow::Result<()> {
         let row = vec![Param::from(i64::try_from(key)?), Param::from(value)];
         timeout(CALL_MAX, self.client().await?.execute(WRITE, row)).await??;

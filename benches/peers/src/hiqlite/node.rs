@@ -1,7 +1,8 @@
 //! The child process that runs one hiqlite node, when started with `--hiqlite-node`.
 //!
-//! It prints its [`Status`] for each line of stdin, and exits when stdin closes. Only addresses,
-//! the directory, secrets and the fsync policy are configured. No log subscriber is installed.
+//! It runs each load command on stdin through the embedded client, prints its [`Status`] for any
+//! other line, and exits when stdin closes. Only addresses, the directory, secrets and the fsync
+//! policy are configured. No log subscriber is installed.
 //!
 //! # Durability
 //!
@@ -19,7 +20,10 @@ use std::path::PathBuf;
 
 use ::hiqlite::{Client, LogSync, Node, NodeConfig, start_node};
 use anyhow::Context;
+use sixbells_gauge::handle_load_command;
 use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::HiqliteClient;
 
 /// A fixed secret for these loopback-only nodes. hiqlite requires at least 16 characters.
 pub(super) const SECRET: &str = "of-nodes-on-loopback";
@@ -131,9 +135,16 @@ pub(crate) async fn serve(line: &str) -> anyhow::Result<()> {
             request = requests.next_line() => match (request?, &client) {
                 (None, _) => return Ok(()),
                 (Some(_), None) => println!("{}", Status::default().line()),
-                (Some(_), Some(client)) => println!("{}", Status::of(client).await?.line()),
+                (Some(line), Some(client)) => println!("{}", handle_command(client, &line).await?),
             },
         }
+    }
+}
+
+async fn handle_command(client: &Client, line: &str) -> anyhow::Result<String> {
+    match handle_load_command(HiqliteClient::Steady(client.clone()), line).await? {
+        Some(reply) => Ok(reply),
+        None => Ok(Status::of(client).await?.line()),
     }
 }
 
