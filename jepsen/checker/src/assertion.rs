@@ -6,13 +6,14 @@
 use std::fmt;
 
 use crate::linearizable::{Verdict, Witness};
+use crate::plural::counted;
 
 impl fmt::Display for Verdict {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Verdict::Linearizable { witness } => {
                 let calls: usize = witness.orders.iter().map(|order| order.judged).sum();
-                write!(out, "linearizable: found a valid order for all {calls} operations")
+                write!(out, "linearizable: found a valid order for {}", counted(calls, "operation"))
             }
             Verdict::Violation { explanation, .. } => {
                 write!(out, "not linearizable: {explanation}")?;

@@ -6,6 +6,7 @@
 //! A search overruns its deadline by at most [`STEPS_PER_LOOK`] steps. Memory use is an estimate of
 //! the search's live data structures, and excludes the history itself.
 
+use crate::plural::counted;
 use std::fmt;
 use std::time::{Duration, Instant};
 
@@ -51,7 +52,9 @@ impl fmt::Display for Exhausted {
             Exhausted::Memory(limit) => {
                 write!(out, "exceeded the memory budget of {} MiB", limit >> 20)
             }
-            Exhausted::Steps(limit) => write!(out, "exceeded the limit of {limit} search steps"),
+            Exhausted::Steps(limit) => {
+                write!(out, "exceeded the limit of {}", counted(*limit, "search step"))
+            }
             Exhausted::Room => write!(
                 out,
                 "ran out of memory because too many operations were concurrent or had an unknown \

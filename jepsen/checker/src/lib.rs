@@ -58,6 +58,7 @@ pub mod linearizable;
 pub mod model;
 pub mod nodes;
 pub mod page;
+mod plural;
 pub mod recorder;
 pub mod report;
 pub mod set;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde_json::{Value as Json, json};
 
+use crate::plural::counted;
 use crate::stats::{FunctionStats, Stats};
 use crate::terminal::{self, ColorChoice, Tone};
 use crate::time_format::duration;
@@ -187,7 +188,7 @@ impl Report {
         line(colour.paint(Tone::Strong, &terminal::escape_line(&self.subject)));
         // `--follow` does not keep operations, so its report has no counts.
         if count > 0 {
-            line(format!("  {count} operations: {ok} ok, {fail} fail, {info} info"));
+            line(format!("  {}: {ok} ok, {fail} fail, {info} info", counted(count, "operation")));
         }
         for (f, stats) in &self.stats.functions {
             line(format!("    {}", terminal::escape_line(&format_function_stats(f, stats))));
@@ -279,10 +280,10 @@ pub fn worst(reports: &[Report]) -> Exit {
 fn format_valid(name: &str, verdict: &Verdict) -> String {
     match verdict {
         Verdict::Valid { operations, partitions: 1 } => {
-            format!("{name} holds for {operations} operations")
+            format!("{name} holds for {}", counted(*operations, "operation"))
         }
         Verdict::Valid { operations, partitions } => {
-            format!("{name} holds for {operations} operations on {partitions} keys")
+            format!("{name} holds for {} on {partitions} keys", counted(*operations, "operation"))
         }
         Verdict::Invalid { .. } | Verdict::Unknown { .. } => String::new(),
     }

@@ -175,6 +175,7 @@ fn explain(lost: &[(&Value, &Operation, &Operation)], unexpected: &[&Value]) -> 
         let reader = read.process;
         let others = match lost.len() {
             1 => String::new(),
+            2 => "; 1 more acknowledged element was lost".to_owned(),
             count => format!("; {} more acknowledged elements were lost", count - 1),
         };
         parts.push(format!(
@@ -185,6 +186,7 @@ fn explain(lost: &[(&Value, &Operation, &Operation)], unexpected: &[&Value]) -> 
     if let Some(element) = unexpected.first() {
         let others = match unexpected.len() {
             1 => String::new(),
+            2 => ", and so was 1 other".to_owned(),
             count => format!(", and so were {} others", count - 1),
         };
         parts.push(format!("{element} was read, but never successfully added{others}"));

@@ -113,7 +113,7 @@ fn injected_stale_reads_are_detected_and_explained() {
     let verdict = last_line(&output);
     // The anomaly depends on timing. Most involve two operations and are explained in one sentence.
     // With a compare-and-set in between, the checker lists the possible states or the operations.
-    let explained = ["but process", "lost update", "can only have led to", "no order of these"];
+    let explained = ["but process", "lost update", "can only have led to", "valid for the"];
     let explained = explained.iter().any(|text| verdict.contains(text));
     let names_key = verdict.split(": ").nth(1).is_some_and(|headline| headline.contains("key "));
     assert!(verdict.starts_with("invalid: ") && names_key && explained, "{verdict}");

@@ -24,6 +24,7 @@ use crate::history::{
 };
 use crate::junit::{self, Undecided};
 use crate::page::Page;
+use crate::plural::counted;
 use crate::report::{self, Check, Exit, Report};
 use crate::stats::Stats;
 use crate::terminal::ColorChoice;
@@ -637,8 +638,6 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
 
 const LINE_ORDER_NOTE: &str = "the history has no timestamps, so events are ordered by line";
 
-const UNKNOWN_FIELDS: &str = "unknown fields";
-
 /// The maximum number of unknown fields to list by name.
 const LISTED_FIELDS_MAX: usize = 8;
 
@@ -649,10 +648,9 @@ fn ignored_reads_note(operations: &[Operation]) -> Option<String> {
     let reads = unknown.filter(|operation| matches!(&*operation.f, "read" | "r" | "get"));
     let mut errors = reads.filter_map(Operation::error);
     let first = errors.next()?;
-    let count = 1 + errors.count();
-    let reads = if count == 1 { "read" } else { "reads" };
+    let reads = counted(1 + errors.count(), "read");
     Some(format!(
-        "ignored {count} {reads} that returned an error (first error: {:?})",
+        "ignored {reads} that returned an error (first error: {:?})",
         format!("{first:.80}")
     ))
 }
@@ -667,26 +665,34 @@ fn notation_notes(hints: InputHints, scale: &TimeScale) -> Vec<String> {
 fn skipped_notes(skipped: &Skipped, unknown_fields: &[SmolStr]) -> Vec<String> {
     let Skipped { nemesis_events, other_processes, unknown_keys, early_times, other_lines } =
         skipped;
-    let counts = [
-        (nemesis_events, "nemesis events, which do not affect the verdict"),
-        (other_processes, "events of processes that are not clients"),
-        (unknown_keys, UNKNOWN_FIELDS),
-        (other_lines, "lines that are not events"),
-    ];
-    let nonzero = counts.into_iter().filter(|(count, _)| **count > 0);
-    let mut notes: Vec<_> =
-        nonzero.map(|(count, what)| format!("skipped {count} {what}")).collect();
-    if let Some(note) = notes.iter_mut().find(|note| note.ends_with(UNKNOWN_FIELDS)) {
-        let named: Vec<&str> =
-            unknown_fields.iter().take(LISTED_FIELDS_MAX).map(SmolStr::as_str).collect();
-        let more = if unknown_fields.len() > LISTED_FIELDS_MAX { ", .." } else { "" };
-        *note += &format!(": {}{more}", named.join(", "));
+    let mut notes = Vec::new();
+    if *nemesis_events > 0 {
+        let events = counted(*nemesis_events, "nemesis event");
+        notes.push(format!("skipped {events}, which cannot affect the verdict"));
+    }
+    if *other_processes > 0 {
+        notes.push(format!("skipped {}", counted(*other_processes, "non-client event")));
+    }
+    if *unknown_keys > 0 {
+        notes.push(unknown_fields_note(unknown_fields));
+    }
+    if *other_lines > 0 {
+        notes.push(format!("skipped {} without an event", counted(*other_lines, "line")));
     }
     if *early_times > 0 {
-        notes.push(format!(
-            "{early_times} timestamps were negative, so all times are relative to the earliest \
-             one"
-        ));
+        let timestamps = counted(*early_times, "negative timestamp");
+        notes.push(format!("found {timestamps}, so all times are relative to the earliest one"));
     }
     notes
+}
+
+/// Lists the distinct `names` of the skipped fields, however often each occurs.
+fn unknown_fields_note(names: &[SmolStr]) -> String {
+    // The key of a nemesis event is skipped without recording its name.
+    if names.is_empty() {
+        return "skipped unknown fields".to_owned();
+    }
+    let listed: Vec<&str> = names.iter().take(LISTED_FIELDS_MAX).map(SmolStr::as_str).collect();
+    let more = if names.len() > LISTED_FIELDS_MAX { ", .." } else { "" };
+    format!("skipped {}: {}{more}", counted(names.len(), "unknown field"), listed.join(", "))
 }

@@ -13,6 +13,7 @@ use crate::model::{
     Queue, Register, Set,
 };
 use crate::page::Step;
+use crate::plural::counted;
 use crate::report::Check;
 use crate::time_format::moment;
 use crate::transactions::Workload;
@@ -248,7 +249,9 @@ fn describe_methods(verdict: &Verdict) -> Vec<String> {
             let line = |(method, (objects, calls)): (&linearizable::Method, &(usize, usize))| {
                 let name = method.name();
                 let description = method.describe();
-                format!("decided by {name}: {objects} objects, {calls} operations ({description})")
+                let objects = counted(*objects, "object");
+                let calls = counted(*calls, "operation");
+                format!("decided by {name}: {objects}, {calls} ({description})")
             };
             methods.iter().map(line).collect()
         }

@@ -24,6 +24,7 @@ use super::{
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::model::Model;
+use crate::plural::counted;
 
 /// The minimum number of calls for which multiple threads are worthwhile.
 const PARALLEL_MIN: usize = 50_000;
@@ -386,6 +387,6 @@ impl HistoryChecker<'_> {
             Some(_) => "try fewer clients, fewer operations per key, or unique values",
             None => "try fewer clients or fewer operations per key",
         };
-        format!("{why}{key} ({size} operations); {advice}")
+        format!("{why}{key} ({}); {advice}", counted(size, "operation"))
     }
 }

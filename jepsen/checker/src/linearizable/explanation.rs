@@ -487,8 +487,11 @@ impl Explainer<'_> {
             1 => ", regardless of the outcome of the related operation".to_owned(),
             more => format!(", regardless of the outcomes of the {more} related operations"),
         };
-        let claim =
-            format!("no order of these {count} operations is valid for the {object} model{others}");
+        let subject = match count {
+            1 => "this operation is not".to_owned(),
+            _ => format!("no order of these {count} operations is"),
+        };
+        let claim = format!("{subject} valid for the {object} model{others}");
         let completed =
             counterexample.iter().copied().filter(|entry| entry.call.returned.is_some());
         let sentence = match completed.max_by_key(|entry| entry.call.returned) {

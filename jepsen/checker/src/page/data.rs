@@ -20,6 +20,7 @@ use crate::collection::Map;
 use crate::faults::FaultInterval;
 use crate::history::{Clock, Operation, Outcome, Value};
 use crate::nodes::NodeLane;
+use crate::plural::counted;
 
 /// The maximum length of a string. Reads of a whole set can be far too long to display.
 const TEXT_CHARS_MAX: usize = 2000;
@@ -170,7 +171,7 @@ pub(super) fn json(page: &Page<'_>, metadata: &FileMetadata) -> String {
         LinearizationColumns { operation, state }
     });
     let hidden = page.nodes.len().checked_sub(NODES_MAX).filter(|hidden| *hidden > 0);
-    let hidden = hidden.map(|hidden| format!("{hidden} more nodes are not shown").into());
+    let hidden = hidden.map(|hidden| format!("{} not shown", counted(hidden, "more node")).into());
     let data = PageData {
         title: truncate(&page.title),
         finding: page.finding.label(),

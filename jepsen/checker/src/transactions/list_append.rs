@@ -14,6 +14,7 @@ use super::rw_register::{Version, Versions};
 use crate::collection::Map;
 use crate::datum::Datum;
 use crate::history::Outcome;
+use crate::plural::counted;
 
 /// Records the non-cycle anomalies. Returns the dependency edges, whether each transaction
 /// committed, and the edges of internally inconsistent reads. The latter apply only at levels that
@@ -165,8 +166,8 @@ fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
             if writes && let Some(other) = updates.insert((op.key, op.length), txn) {
                 let key = history.format_key(op.key);
                 let text = format!(
-                    "{{0}} and {{1}} both read {key} with {} elements, and both appended to it",
-                    op.length
+                    "{{0}} and {{1}} both read {key} with {}, and both appended to it",
+                    counted(op.length, "element")
                 );
                 found.push((Fault::LostUpdate, vec![other, txn], text));
             }

@@ -109,7 +109,7 @@ fn time_field_flag_selects_timestamp() {
     assert_eq!(check_with("timestamp").status.code(), Some(1));
     let by_line = check_with("none");
     assert_eq!(by_line.status.code(), Some(1), "read before it was written");
-    assert!(stdout(&by_line).contains("unknown fields: timestamp"), "{}", stdout(&by_line));
+    assert!(stdout(&by_line).contains("1 unknown field: timestamp"), "{}", stdout(&by_line));
     let followed = check(&history, "--model register --follow --idle 0 --time-field timestamp");
     assert_eq!(followed.status.code(), Some(1), "{followed:?}");
 }

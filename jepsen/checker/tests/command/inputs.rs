@@ -92,9 +92,9 @@ fn infinite_return_time_is_an_unknown_outcome() {
 fn timeout_is_a_boolean_only_if_it_holds_both_0_and_1() {
     let history = include_str!("../histories/register_timeout-as-0-and-1_valid.jsonl");
     let printed = assert_check(history, "register", 0, "write: 0 ok, 0 fail, 1 info");
-    assert!(!printed.contains("unknown fields"), "{printed}");
+    assert!(!printed.contains("unknown field"), "{printed}");
     let setting = r#"{"client":2,"f":"read","value":2,"call":5,"return":6,"timeout":5}"#;
-    assert_check(&format!("{history}{setting}"), "register", 1, "unknown fields: timeout");
+    assert_check(&format!("{history}{setting}"), "register", 1, "unknown field: timeout");
     let only_ones = history.replace(r#","timeout":0"#, "");
     let printed = assert_check(&only_ones, "register", 1, "write: 1 ok");
     assert!(printed.lines().last().unwrap().contains("`timeout` is always 1"), "{printed}");
@@ -279,7 +279,7 @@ fn messages_about_outcome_columns_are_accurate() {
     };
     for column in ["timeout", "timed_out"] {
         let printed = assert_check(&table(column, "True", "False"), "register", 0, "1 info");
-        assert!(!printed.contains("unknown fields"), "{printed}");
+        assert!(!printed.contains("unknown field"), "{printed}");
     }
     assert_check(&table("success", "0", "1"), "register", 254, "(success is false)");
     assert_check(&table("status", "timeout", "ok"), "register", 254, "as after a timeout");

@@ -15,6 +15,7 @@ use crate::command::offline::CheckResults;
 use crate::history::Clock;
 use crate::history::stream::{StreamSource, StreamedHistory, each_with_hints};
 use crate::page::Page;
+use crate::plural::counted;
 use crate::report::{Check, Report};
 use crate::transactions::{Judgement, Level, Transactions, Workload};
 
@@ -75,7 +76,10 @@ impl CheckArgs {
         let mut notes = skipped_notes(&skipped, &others);
         notes.insert(
             0,
-            format!("{} transactions: {ok} ok, {fail} fail, {info} info", ok + fail + info),
+            format!(
+                "{}: {ok} ok, {fail} fail, {info} info",
+                counted(ok + fail + info, "transaction")
+            ),
         );
         if clock == Clock::Positions {
             notes.push(LINE_ORDER_NOTE.to_owned());

@@ -24,6 +24,7 @@ use super::{AppendAction, AppendInput, AppendList, Prefix};
 use crate::datum::Datum;
 use crate::linearizable::{Contradiction, Decision, Object, Piece};
 use crate::model::rank::{self, Inversion};
+use crate::plural::counted;
 
 /// The calls of one list.
 struct ListCalls<'a> {
@@ -151,7 +152,7 @@ impl<'a> ListCalls<'a> {
     /// Explains a read of an element that was never appended.
     fn explain_unknown_element(&self, read: u32, offset: usize, symbol: Datum) -> Contradiction {
         let description = if self.list.is_text {
-            format!("the text after the first {offset} characters")
+            format!("the text after the first {}", counted(offset, "character"))
         } else {
             self.list.format_element(symbol)
         };

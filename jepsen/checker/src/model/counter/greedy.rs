@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use super::CounterInput;
 use crate::linearizable::{Contradiction, Decision, Object, Piece};
 use crate::model::rank::call_index;
+use crate::plural::counted;
 
 type CounterObject<'a, 'b> = &'b Object<'a, CounterInput, i64>;
 
@@ -152,7 +153,8 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
         let finished = adds().filter(|(_, add)| add.precedes(read_call)).map(|(add, _)| add);
         let finished: Vec<u32> = finished.collect();
         if finished.len() as u64 > seen {
-            let argument = format!(", but {} adds had finished before it began", finished.len());
+            let argument =
+                format!(", but {} had finished before it began", counted(finished.len(), "add"));
             // One more add than the read observed is enough for a counterexample.
             let enough = usize::try_from(seen).unwrap_or(usize::MAX).saturating_add(1);
             let calls = [read].into_iter().chain(finished.into_iter().take(enough)).collect();
@@ -161,7 +163,10 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
         }
         let begun = adds().filter(|(_, add)| !read_call.precedes(add)).count();
         if (begun as u64) < seen {
-            let argument = format!(", but only {begun} adds had begun when it ended");
+            let argument = match begun {
+                0 => ", but no add had begun when it ended".to_owned(),
+                _ => format!(", but only {} had begun when it ended", counted(begun, "add")),
+            };
             let argument = vec![Piece::Subject(read), argument.into()];
             return Some(Contradiction { calls: vec![read], argument });
         }

@@ -23,6 +23,7 @@ use std::collections::BinaryHeap;
 use super::MutexInput;
 use crate::linearizable::{Contradiction, Decision, Object, Piece};
 use crate::model::rank::call_index;
+use crate::plural::counted;
 
 type MutexObject<'a, 'b> = &'b Object<'a, MutexInput, ()>;
 
@@ -156,9 +157,9 @@ impl<'a, 'b> AlternationBuilder<'a, 'b> {
         let argument = vec![
             Piece::Subject(last),
             format!(
-                ", but the {acquires} acquires and {} releases up to that point cannot be \
-                 ordered so that they alternate",
-                calls.len() - acquires
+                ", but the {} and {} up to that point cannot be ordered so that they alternate",
+                counted(acquires, "acquire"),
+                counted(calls.len() - acquires, "release")
             )
             .into(),
         ];
