@@ -162,6 +162,9 @@ impl Report {
                 .unwrap_or_default(),
             Exit::Unknown => checks()
                 .find_map(|(name, verdict)| match verdict {
+                    Verdict::Unknown { why } if self.weak_evidence() == Some(why) => {
+                        Some(format!("there was {why}"))
+                    }
                     Verdict::Unknown { why } => Some(format!("{name}: {why}")),
                     Verdict::Valid { .. } | Verdict::Invalid { .. } => None,
                 })
