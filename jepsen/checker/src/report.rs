@@ -202,13 +202,8 @@ impl Report {
         for check in &self.checks {
             let word = check.verdict.word();
             line(format!("  {}: {}", check.name, colour.verdict(word)));
-            // Explain why the verdict counts fewer operations than the total above.
-            if let Verdict::Valid { operations, .. } = check.verdict
-                && check.name.starts_with("linearizable")
-                && fail > 0
-                && operations + fail <= count
-            {
-                line("    failed operations had no effect, so they are not counted".to_owned());
+            if let Some(note) = self.count_note(check) {
+                line(format!("    {note}"));
             }
             if let Verdict::Invalid { explanation } = &check.verdict {
                 for operation in &explanation.operations {
@@ -230,6 +225,35 @@ impl Report {
             line(format!("  replay: {}", terminal::escape_line(replay)));
         }
         out + &self.verdict_in(colour)
+    }
+
+    /// Explains why the count in a valid verdict differs from the number of recorded operations.
+    fn count_note(&self, check: &Check) -> Option<String> {
+        let Verdict::Valid { operations: checked, .. } = check.verdict else { return None };
+        let (ok, fail, info) = self.stats.totals();
+        let recorded = ok + fail + info;
+        let is_linearizable = check.name.starts_with("linearizable");
+        if recorded == 0 || checked == recorded {
+            return None;
+        }
+        let has_drain = self.stats.functions.get("drain").is_some_and(|f| f.ok + f.info > 0);
+        let rules = [
+            (check.name == "set", "only successful reads and one add per element are counted"),
+            (is_linearizable && fail > 0, "failed operations are not counted"),
+            (
+                is_linearizable && info > 0 && checked + fail < recorded,
+                "reads with an unknown outcome are not counted",
+            ),
+            (
+                is_linearizable && has_drain,
+                "a drain counts as one dequeue per element, plus one that finds the queue empty",
+            ),
+        ];
+        let rules: Vec<&str> =
+            rules.into_iter().filter_map(|(applies, rule)| applies.then_some(rule)).collect();
+        let recorded = counted(recorded, "operation");
+        (!rules.is_empty())
+            .then(|| format!("{recorded} recorded, {checked} checked: {}", rules.join("; ")))
     }
 
     /// Like [`verdict`](Self::verdict), but coloured according to `colour`.
