@@ -1,5 +1,7 @@
 //! The names of common anomalies, which lead the explanation of a violation.
 
+use super::Piece;
+
 /// A recognized way in which a history violates its model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Anomaly {
@@ -18,6 +20,26 @@ pub(crate) enum Anomaly {
 }
 
 impl Anomaly {
+    const ALL: [Self; 6] = [
+        Self::StaleRead,
+        Self::LostWrite,
+        Self::LostUpdate,
+        Self::UnwrittenValue,
+        Self::FutureRead,
+        Self::ConflictingReads,
+    ];
+
+    /// Returns the piece with which a model's own argument starts to name this anomaly. It is
+    /// text, because a new variant of [`Piece`] would break programs that match on it.
+    pub(crate) fn heading(self) -> Piece {
+        self.describe(None, "").into()
+    }
+
+    /// Returns the anomaly whose [`heading`](Self::heading) is `piece`.
+    pub(super) fn from_heading(piece: &Piece) -> Option<Self> {
+        Self::ALL.into_iter().find(|anomaly| anomaly.heading() == *piece)
+    }
+
     /// Puts the name of the anomaly, and the key if there is one, in front of `facts`.
     pub(crate) fn describe(self, key: Option<&str>, facts: &str) -> String {
         let (name, preposition) = match self {

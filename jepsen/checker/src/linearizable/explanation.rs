@@ -153,10 +153,11 @@ impl Explainer<'_> {
 
     /// Looks for an explanation that depends only on the calls that it mentions.
     fn explain_directly(&self, counterexample: &[IndexedCall]) -> Option<Reasoning> {
-        if !self.argument.is_empty() {
-            let sentence =
-                self.argument.iter().map(|fragment| self.format_fragment(fragment)).collect();
-            return Some(Reasoning { anomaly: None, sentence, mentioned: counterexample.to_vec() });
+        if let [first, rest @ ..] = self.argument {
+            let anomaly = Anomaly::from_heading(first);
+            let facts = if anomaly.is_some() { rest } else { self.argument };
+            let sentence = facts.iter().map(|fragment| self.format_fragment(fragment)).collect();
+            return Some(Reasoning { anomaly, sentence, mentioned: counterexample.to_vec() });
         }
         let completed = |entry: &IndexedCall| entry.call.returned.is_some();
         // The counterexample is large if shrinking timed out, which leaves no time to compare all

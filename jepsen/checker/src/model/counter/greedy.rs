@@ -20,7 +20,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use super::CounterInput;
-use crate::linearizable::{Contradiction, Decision, Object, Piece};
+use crate::linearizable::{Anomaly, Contradiction, Decision, Object, Piece};
 use crate::model::rank::call_index;
 use crate::plural::counted;
 
@@ -92,6 +92,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
     fn linearize(&self) -> Result<Vec<u32>, Option<Contradiction>> {
         if let Some(impossible_read) = self.impossible_read {
             let argument = vec![
+                Anomaly::UnwrittenValue.heading(),
                 Piece::Subject(impossible_read),
                 ", which no number of adds can produce".into(),
             ];
@@ -158,7 +159,8 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
             // One more add than the read observed is enough for a counterexample.
             let enough = usize::try_from(seen).unwrap_or(usize::MAX).saturating_add(1);
             let calls = [read].into_iter().chain(finished.into_iter().take(enough)).collect();
-            let argument = vec![Piece::Subject(read), argument.into()];
+            let argument =
+                vec![Anomaly::StaleRead.heading(), Piece::Subject(read), argument.into()];
             return Some(Contradiction { calls, argument });
         }
         let begun = adds().filter(|(_, add)| !read_call.precedes(add)).count();
@@ -167,7 +169,10 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
                 0 => ", but no add had begun when it ended".to_owned(),
                 _ => format!(", but only {} had begun when it ended", counted(begun, "add")),
             };
-            let argument = vec![Piece::Subject(read), argument.into()];
+            let is_reached_later = adds().count() as u64 >= seen;
+            let anomaly =
+                if is_reached_later { Anomaly::FutureRead } else { Anomaly::UnwrittenValue };
+            let argument = vec![anomaly.heading(), Piece::Subject(read), argument.into()];
             return Some(Contradiction { calls: vec![read], argument });
         }
         let observed_more = |other: &u32| {
@@ -176,6 +181,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
         let earlier = all().filter(|(_, other)| other.precedes(read_call)).map(|(other, _)| other);
         let other = earlier.into_iter().find(observed_more)?;
         let argument = vec![
+            Anomaly::StaleRead.heading(),
             Piece::Subject(read),
             ", but ".into(),
             Piece::Noun(other),
