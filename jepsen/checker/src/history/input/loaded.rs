@@ -12,6 +12,7 @@ use crate::history::events::parsed_event::Fields;
 use crate::history::events::process_names::ProcessNames;
 use crate::history::pairing::{Clock, Operation, PairingError, pair, pair_owned};
 use crate::history::{Event, InputHints, Skipped, Value};
+use crate::terminal::escape_line;
 
 /// A history that was read from a file.
 #[derive(Clone, Debug)]
@@ -69,9 +70,11 @@ pub struct InputError {
 
 impl fmt::Display for InputError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The reason may quote input that contains line breaks.
+        let reason = escape_line(&self.reason);
         match self.line {
-            0 => write!(out, "{}: {}", self.name, self.reason),
-            line => write!(out, "{}:{line}: {}", self.name, self.reason),
+            0 => write!(out, "{}: {reason}", self.name),
+            line => write!(out, "{}:{line}: {reason}", self.name),
         }
     }
 }

@@ -16,6 +16,9 @@ const SEARCH_LINES: usize = 100;
 /// The number of recognized column names that distinguishes a header from a title.
 const KNOWN_COLUMNS_MIN: usize = 3;
 
+/// How a row of units below the header describes a time column.
+const TIME_UNITS: [&str; 5] = ["s", "ms", "us", "µs", "ns"];
+
 /// The position and columns of a table's header.
 pub(super) struct Header {
     offset: usize,
@@ -109,11 +112,20 @@ impl Header {
 
     /// Converts a row to fields. An empty cell is an absent field, except that the value is nil.
     pub(super) fn fields(&self, cells: &StringRecord) -> Result<Fields, String> {
-        // Padding cannot be told from the spaces in a string value, which are significant.
         let row = cells.as_slice();
-        if row.contains("---") && row.chars().all(|symbol| "-+: ".contains(symbol)) {
+        let is_dashes = row.chars().all(|symbol| "-+: ".contains(symbol));
+        let is_ruler = is_dashes
+            && (self.delimiter == b'|' || cells.len() == 1)
+            && cells.iter().any(|cell| cell.contains("--"));
+        // Padding cannot be told from the spaces in a string value, which are significant.
+        if is_ruler {
             return Err("the table is aligned for display: export it as CSV, for example with \
                         `psql --csv` or `sqlite3 -csv -header`"
+                .to_owned());
+        }
+        if is_dashes || self.has_time_unit(cells) {
+            return Err("this row holds units or placeholders instead of data: remove it, and \
+                        pass `--time-unit` if the timestamps need a unit"
                 .to_owned());
         }
         let has_excess =
@@ -136,6 +148,14 @@ impl Header {
             }
         }
         Ok(fields)
+    }
+
+    /// Whether a time column holds a unit, such as `ms` or `[s]`, instead of a timestamp.
+    fn has_time_unit(&self, cells: &StringRecord) -> bool {
+        self.kinds.iter().zip(cells).any(|(kind, cell)| {
+            *kind == Some(FieldKind::Time)
+                && TIME_UNITS.contains(&cell.trim_matches([' ', '(', ')', '[', ']']))
+        })
     }
 
     /// Whether the column `name` holds the results of reads, so that an empty cell means nil.
