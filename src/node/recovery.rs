@@ -271,7 +271,8 @@ pub(crate) fn require_log(dir: &Path) -> Result<(), StartError> {
     if dir.join(LOG_FORMAT_FILE).is_file() {
         return Ok(());
     }
-    let reason = "this node was started before, but its log is gone".to_owned();
+    let reason =
+        "this node was started before, but its log is missing from the data directory".to_owned();
     Err(StartError::Damaged(Corruption { file: dir.to_owned(), offset: 0, reason }))
 }
 

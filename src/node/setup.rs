@@ -319,7 +319,11 @@ impl NodeSetup {
             && self.force_recovery.last_log_id.is_none()
             && !self.force_recovery.lost_node_ids.is_empty()
         {
-            return Err(StartError::Config("recover: there is no data in `data_dir`".into()));
+            return Err(StartError::Config(
+                "recover: there is no data in `data_dir`. A forced recovery needs the \
+                 data directory of a surviving member"
+                    .into(),
+            ));
         }
         if self.restore_from.is_some() && !is_empty {
             tracing::info!(

@@ -102,7 +102,8 @@ impl NodeSetup {
                 .find(|other| address::are_equivalent(effective_addr(other), effective_addr(peer)))
             {
                 return Err(format!(
-                    "peers: nodes {other} and {peer} have the same address, {}; give each its own",
+                    "peers: nodes {other} and {peer} have the same address, {}; give each its own \
+                     address",
                     effective_addr(peer)
                 ));
             }

@@ -211,8 +211,12 @@ impl Repair {
             }
             Ok(())
         };
-        let unrepairable =
-            || format!("the corruption affects more than log entries. {REPLACE_ADVICE}");
+        let unrepairable = || {
+            format!(
+                "the log cannot be repaired, because the corruption affects more than log \
+                 entries, and peers can supply only entries. {REPLACE_ADVICE}"
+            )
+        };
         while let Some(log) = &inspection.log {
             if log.lock().is_beyond_repair() {
                 return Err(unrepairable());

@@ -49,9 +49,9 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              call returns quickly."
         }
         Cause::SlowReplication => {
-            "If the node has just started, let it catch up. Otherwise, check that the bandwidth \
-             from the leader to that node exceeds the write rate. Until the node has caught up, \
-             stopping another voter can stall writes."
+            "If the node has just started, let it catch up. If it stays behind, check that the \
+             bandwidth from the leader to that node exceeds the write rate. Until the node has \
+             caught up, stopping another voter can stall writes."
         }
         Cause::UnappliedLog => {
             "Find out why `apply` is slow on that node, or reduce the write load. Keep the other \
@@ -59,8 +59,8 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         }
         Cause::Connections => {
             "Identify the source of the connections. If they come from your clients, share one \
-             `Client` per process, or raise the connection limit. Otherwise, block the \
-             connections with a firewall."
+             `Client` per process, or raise the connection limit. If they come from unknown \
+             hosts, block the connections with a firewall."
         }
         Cause::SlowWatches => {
             "Make the watched queries cheaper, watch fewer distinct queries, or use a change feed."
@@ -71,8 +71,8 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              catch up with cluster time."
         }
         Cause::Unexplained => {
-            "If the node has just started or joined, check again in a few seconds. Otherwise, \
-             check its log, CPU, disk and network."
+            "If the node has just started or joined, check again in a few seconds. If the problem \
+             persists, check the node's log, CPU, disk and network."
         }
         _ => "See the runbook.",
     }

@@ -385,7 +385,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             }
             code => advice::for_rpc_error(code).unwrap_or(
                 "Check that the machine is up and reachable. If the process is still starting, \
-                 wait for it. Otherwise, it is hung or paused: resume or restart it.",
+                 wait for it. If the process is hung or paused, resume or restart it.",
             ),
         };
         Some(finding(Cause::MemberDown, summary, evidence, next_step))

@@ -47,7 +47,7 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
         evidence.push(if applied(furthest) > applied(report) {
             format!("node {} has applied {}", furthest.status.id, applied(furthest))
         } else {
-            "no reachable member has applied more".into()
+            "no reachable member has applied more entries than that node".into()
         });
         if view.leader_id == Some(id) {
             evidence.push(format!("node {id} is the leader, so all writes wait for it"));

@@ -119,8 +119,8 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 Cause::StateDiffers,
                 format!("Node {id} has diverged from the other members' state, so it"),
                 "Fix the nondeterminism in `apply`, such as `HashMap` iteration, a clock or a \
-                 random number. Then replace the node. If a majority has diverged, replacing is \
-                 not possible; follow the runbook instead.",
+                 random number. Then replace the node. Replacing a node requires a majority, so \
+                 if most members have stopped, follow the runbook instead.",
             ),
             ErrorCode::DiskFull => (
                 Cause::FullDisk,
@@ -208,8 +208,8 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
             split_brain
                 .map(|warning| format!("node {} reports: {}", report.status.id, warning.text))
         });
-        let formed = "the learner's former voters have formed another cluster with different \
-             data directories";
+        let formed = "the voters of the learner's cluster now run on different data directories, \
+             and have formed a new cluster";
         finding(
             Cause::TwoClusters,
             format!("A learner from an earlier cluster still runs: {}.", format_nodes(&ids)),
@@ -228,9 +228,9 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     let next_step = match view.live_voter_count() >= view.quorum_size() {
         true => {
-            "If the old disk still exists, restart the node with that disk. Otherwise, stop the \
-             node. Then start a new node with an empty data directory and a new ID, and run \
-             `sixbells members replace`."
+            "If the old disk still exists, restart the node with that disk. If that disk is lost, \
+             stop the node. Then start a new node with an empty data directory and a new ID, and \
+             run `sixbells members replace`."
         }
         false => {
             "If the old disk still exists, restart the node with that disk. If a majority of the \
@@ -240,9 +240,9 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     let lost = view.lost_disks.iter().map(|(node, message)| {
         let next_step = match view.is_read_replica(*node) {
             true => {
-                "If the old disk still exists, restart the node with that disk. Otherwise, add a \
-                 learner with a new ID (`sixbells members add --reader`) and remove the old \
-                 learner."
+                "If the old disk still exists, restart the node with that disk. If that disk is \
+                 lost, add a learner with a new ID (`sixbells members add --reader`) and remove \
+                 the old learner."
             }
             false => next_step,
         };

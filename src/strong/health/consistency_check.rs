@@ -117,7 +117,8 @@ impl<R: Runtime> ConsistencyChecker<R> {
                         index,
                         node,
                         "the local state hash differs from a peer's. Too few members have a hash \
-                         at this index to break the tie, so a later comparison will decide"
+                         at this index to show which node has diverged, so a later comparison \
+                         will decide"
                     );
                     continue;
                 }

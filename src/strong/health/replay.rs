@@ -55,7 +55,10 @@ pub(crate) fn announce_replay<R: Runtime>(
     };
     spawn_scoped::<R>(async move {
         R::sleep(NOTICE_INTERVAL).await;
-        tracing::info!(committed, "replaying the log; requests are served once it is applied");
+        tracing::info!(
+            committed,
+            "replaying the log; the node will serve requests once the replay has finished"
+        );
         while let Some((applied, membership)) = progress() {
             let entries_left = committed.saturating_sub(applied.map_or(0, |id| id.index));
             let body = codec::encode(&StatusRequest::Replaying { node, entries_left }).into();

@@ -88,7 +88,11 @@ impl<R: Runtime> LeaderService<R> {
         let tokens_enabled = self.ctx.state.with_summary(|state| state.fencing_token)? > 0;
         let all_support = self.ctx.peers_support(FENCING_TOKEN_PROTOCOL);
         if !tokens_enabled && all_support.is_none() && wait_for_peers {
-            return Err(Error::Unavailable("not every member has connected yet".into()));
+            return Err(Error::Unavailable(
+                "the leader task cannot start yet, because the leader does not know \
+                 whether every member supports fencing tokens"
+                    .into(),
+            ));
         }
         // Injected bug `TokenRepeated`: skip the start entry, so that a task reuses a fencing
         // token.

@@ -72,7 +72,7 @@ pub(in crate::strong) fn describe_write<R: Runtime>(
                  learner"
             }
             ChangeMembershipError::UnsupportedMembershipTransition(_) => {
-                "the voters cannot be changed this way in one step"
+                "the requested set of voters cannot be reached in a single membership change"
             }
             ChangeMembershipError::UncommittedLeaderLog(_) => {
                 "the leader has not committed an entry in its term yet"

@@ -116,7 +116,9 @@ impl<R: Runtime> RaftLog<R> {
 pub(crate) async fn wait_durable(write: impl FnOnce(FlushCallback)) -> io::Result<()> {
     let (sender, receiver) = oneshot::channel();
     write(Box::new(move |result| drop(sender.send(result))));
-    receiver.await.map_err(|_dropped| io::Error::other("the log store dropped a write"))?
+    receiver.await.map_err(|_dropped| {
+        io::Error::other("the log store discarded a write without confirming that it was durable")
+    })?
 }
 
 impl<R: Runtime> RaftLogReader<TypeConfig<R>> for RaftLog<R> {

@@ -83,7 +83,10 @@ impl<R: Runtime> ReadBarrier<R> {
                     return Err(Error::Stopped(errors::SHUT_DOWN.into()));
                 }
                 Err(_elapsed) => {
-                    let reason = format!("this node has not applied entry {read_index} yet");
+                    let reason = format!(
+                        "this node has not applied entry {read_index} yet, which the read \
+                         must wait for"
+                    );
                     return Err(Error::Unavailable(reason));
                 }
             }

@@ -117,9 +117,9 @@ impl SkipStartup {
             let reason = if startup.skipped.contains(command) {
                 "the command has already been skipped"
             } else if command.cluster_id != cluster_id {
-                "the command is not in this node's cluster"
+                "the command belongs to a different cluster"
             } else if command.entry.index < next_index {
-                "this node's snapshot is already past the command"
+                "this node's snapshot already includes the command's log entry"
             } else {
                 return true;
             };

@@ -74,7 +74,9 @@ pub(super) fn next_step(local: u64, stances: &Stances) -> Step {
         return objection(&evidence).map_or(Step::Pledge, Step::Reject);
     }
     match evidence.iter().find(|(_, evidence)| !evidence.is_pledged) {
-        Some((node, _)) => Step::Wait(format!("node {node} has not agreed yet. Check its log")),
+        Some((node, _)) => Step::Wait(format!(
+            "node {node} has not agreed yet. Check that node's log for the reason"
+        )),
         None => Step::Decide,
     }
 }

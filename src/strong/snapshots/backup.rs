@@ -95,7 +95,9 @@ impl<R: Runtime> SnapshotService<R> {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         if must_cover.is_some() && self.ctx.state.with_summary(StateSummary::applied)? < must_cover
         {
-            return Err(Error::Unavailable("the node has not applied the requested entry".into()));
+            return Err(Error::Unavailable(
+                "the node has not yet applied the log entry that the backup must include".into(),
+            ));
         }
         loop {
             // Injected bug `BackupAtOnce`: take a backup without the read barrier.

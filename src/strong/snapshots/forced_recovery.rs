@@ -91,7 +91,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         replayed.membership().nodes().map(|(node, member)| (*node, member.clone())).collect();
     let lost_members: Vec<_> = members.iter().filter(|(node, _)| lost.contains(node)).collect();
     if lost_members.is_empty() {
-        tracing::info!(?lost, "skipping forced recovery: the listed nodes are not members");
+        tracing::info!(?lost, "skipping forced recovery: the nodes listed as lost are not members");
         return Ok(None);
     }
     for voters in replayed.membership().get_joint_config() {

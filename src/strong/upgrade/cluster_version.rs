@@ -102,7 +102,10 @@ impl<R: Runtime> VersionGate<R> {
         result.map_or(Err(Error::NotLeader { leader: None }), |result| {
             self.ctx.result_or_stopped(result)
         })?;
-        tracing::info!(encoding = %version.encoding, "the members have agreed on an encoding");
+        tracing::info!(
+            encoding = %version.encoding,
+            "the members have agreed on the encoding of the application's data"
+        );
         Ok(version)
     }
 

@@ -263,7 +263,10 @@ async fn admit_hello(
     })?;
     if let Some(name) = &peer_identity.denied_name {
         let role = if hello.from.is_some() { "member" } else { "client" };
-        return Err(ErrorCode::ShutOut.because(format!("the {role} {name} {ACCESS_DENIED}")));
+        return Err(ErrorCode::ShutOut.because(format!(
+            "a name in the certificate is on the deny list, so the {role} {name} \
+             {ACCESS_DENIED}"
+        )));
     }
     // Authorize the caller as the node that it claims to be, or as a client (`None`).
     match hello.from {
@@ -281,7 +284,10 @@ async fn admit_hello(
         }
         None if peer_identity.rights.is_none() => {
             let name = peer_identity.name.as_deref().unwrap_or("without a name");
-            return Err(ErrorCode::ShutOut.because(format!("the client {name} {ACCESS_DENIED}")));
+            return Err(ErrorCode::ShutOut.because(format!(
+                "the first DNS name in the certificate has not been granted access, so the client \
+                 {name} {ACCESS_DENIED}"
+            )));
         }
         None if lane != Lane::Client && !matches!(peer_identity.member_scope, MemberScope::All) => {
             return Err(ErrorCode::Refused.because("clients may only connect on the client lane"));

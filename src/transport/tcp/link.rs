@@ -169,7 +169,10 @@ async fn reconnect_loop(
                 let error = tokio::select! {
                     biased;
                     error = run_connection(target, pending, &mut reader, &mut writer, &mut has_replied) => error,
-                    () = revoked => Some(StreamError::Other("the other side is no longer trusted")),
+                    () = revoked => Some(StreamError::Other(
+                        "the other side is no longer trusted, because its certificate expired, or \
+                         its CA or secret was removed",
+                    )),
                 };
                 pending.on_disconnected();
                 if has_replied {

@@ -531,7 +531,9 @@ impl TcpServer {
             Lane::Control => Ok(None),
             Lane::Log | Lane::Snapshot => {
                 let turn = connection.ticket.acquire_turn().await;
-                turn.map(Some).ok_or(StreamError::Other("the caller has a newer connection"))
+                turn.map(Some).ok_or(StreamError::Other(
+                    "the caller has replaced this connection with a newer one",
+                ))
             }
             Lane::Client => {
                 let permits = match connection.client {

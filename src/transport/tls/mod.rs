@@ -137,7 +137,7 @@ impl TlsState {
         let host = self.host.as_ref().filter(|_| self.lacks_host)?;
         Some(format!(
             "{source} does not cover this node's host {host}, so new connections to that address \
-             will fail. Reissue the certificate with that host"
+             will fail. Reissue the certificate with that host as a subjectAltName"
         ))
     }
 }
@@ -495,10 +495,10 @@ impl Encryption for Tls {
 /// The warning for as long as a node accepts plaintext connections.
 const PLAINTEXT_WARNING: &str = "this node accepts connections without TLS (`also_plain`), so \
      anyone who can reach it can read and change all data. Once all nodes and clients use TLS, \
-     restart them without `also_plain`";
+     restart the nodes without `also_plain`";
 
-const INEFFECTIVE_REFUSAL_WARNING: &str = "`Tls::refuse` has no effect with a shared secret, because credentials \
-        have no names; rotate the secret instead";
+const INEFFECTIVE_REFUSAL_WARNING: &str = "`Tls::refuse` has no effect with a shared secret, \
+     because credentials have no names. To lock out a client, rotate the secret instead";
 
 impl Tls {
     /// Rejects access rules that could never match a client.
@@ -508,13 +508,15 @@ impl Tls {
         }
         match (self.access.default_rights, &self.source) {
             (None, CredentialSource::Secret(_)) => Err(
-                "only_granted: access is granted by name, but a client with a credential has no \
-                 name; use certificates instead"
+                "`Tls::only_granted` cannot be used with a shared secret. It identifies clients \
+                 by the names in their certificates, and a credential derived from a secret has \
+                 no name. Use certificates, or remove `only_granted`"
                     .into(),
             ),
             (None, _) if self.allow_plaintext => {
-                Err("only_granted: access is granted by name, but a client without TLS has no \
-                    name; remove also_plain first"
+                Err("`Tls::only_granted` cannot be used with `also_plain`. It identifies \
+                     clients by the names in their certificates, and a client without TLS \
+                     has no name. Remove one of the two calls"
                     .into())
             }
             _ => Ok(()),
