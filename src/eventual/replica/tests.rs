@@ -2,5 +2,6 @@
 
 mod clients;
 mod convergence;
+mod relay;
 mod reordering;
 mod safety;
