@@ -381,13 +381,15 @@ async fn data_loss_note(cluster: &AdminClient, id: u64) -> String {
     let is_member = replicas.iter().any(|replica| replica.members.contains_key(&id));
     match is_member && !replicas.iter().any(|replica| replica.left.contains(&id)) {
         true => format!(
-            "\nwarning: no member saw node {id} hand off its writes, so its last writes may be \
-             lost. If its disk is readable, start the node once, then list the lost writes with \
-             `sixbells unreplicated --data-dir DIR`."
+            "\nwarning: node {id} did not confirm that its writes were replicated, so its last \
+             writes may be lost. If its disk is readable, start the node so that it learns which \
+             writes the members have. After it stops, list the lost writes with `sixbells \
+             unreplicated --data-dir DIR`."
         ),
         false if is_member => {
-            "\nThe node handed off its writes when it last shut down. If it has since run while \
-             partitioned from the cluster, any writes it accepted then are lost."
+            "\nThe node replicated all its writes when it last shut down. If it was restarted \
+             after that while partitioned from the cluster, any writes that it accepted during \
+             the partition are lost."
                 .into()
         }
         false => String::new(),

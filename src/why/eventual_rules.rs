@@ -201,10 +201,10 @@ fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
             .iter()
             .map(|(node, members)| format!("node {node} lists members {}", format_list(members)))
             .collect(),
-        "If the membership has just changed, check again shortly. If `recover` was run on a \
-         node, repair the network and do not restart any node. The majority can override a \
-         forced recovery only if it has been running throughout. If the membership has never \
-         changed, give all nodes the same `peers` and restart them.",
+        "If the membership has just changed, check again shortly. If `recover` was run on a node, \
+         repair the network and do not restart any node. The majority can override a forced \
+         recovery only if its nodes have kept running since the recovery. If the membership has \
+         never changed, give all nodes the same `peers` and restart them.",
     )]
 }
 
@@ -314,8 +314,8 @@ fn finality_blockers(
 ) -> Vec<Finding> {
     let tentative = replicas.iter().map(|replica| replica.tentative).max().unwrap_or(0);
     let blocked = match tentative {
-        0 => "No operations are waiting for it yet.".to_owned(),
-        count => format!("{count} operations cannot become final without it."),
+        0 => "No operations are waiting for that node yet.".to_owned(),
+        count => format!("{count} operations cannot become final without that node."),
     };
     // A relayed member is running. A TLS failure needs its own remedy even then.
     let is_relayed = |node: &u64| replicas.iter().any(|replica| replica.relayed.contains_key(node));

@@ -50,7 +50,9 @@ impl<R: Runtime> HealthReporter<R> {
             (replica.fence_message(), replica.is_draining())
         };
         let write_rejection = write_rejection.or(fence_message).or(is_draining.then(|| {
-            "rejecting writes while handing over this node's writes to the other members".into()
+            "rejecting new writes while replicating this node's remaining writes to the other \
+             members"
+                .into()
         }));
         let write_rejection =
             write_rejection.or_else(|| self.health.warnings.message(WarningKind::UnsupportedTimer));

@@ -121,8 +121,8 @@ impl<R: Runtime> HealthReporter<R> {
             let id = self.context.identity.node;
             let draining_message = || {
                 format!(
-                    "node {id} is rejecting writes while it hands over its earlier writes to the \
-                     other members. To decommission the node, shut it down and remove it"
+                    "node {id} is rejecting new writes while it replicates its remaining writes \
+                     to the other members. To decommission the node, shut it down and remove it"
                 )
             };
             replica.fence_message().or_else(|| replica.is_draining().then(draining_message))

@@ -268,7 +268,7 @@ impl<R: Runtime> MembershipService<R> {
             }
             if membership.is_surrendering {
                 return Err(Error::Unavailable(format!(
-                    "node {node_id} is handing over its writes and will then stop"
+                    "node {node_id} is replicating its remaining writes and will then stop"
                 )));
             }
             membership.members.ids()
@@ -317,9 +317,10 @@ impl<R: Runtime> MembershipService<R> {
         {
             tracing::warn!(
                 node = node_id,
-                "node {removed} was removed without handing over its writes to this node, so its \
-                 last writes may be lost. If the disk of node {removed} is readable, start node \
-                 {removed} once, then list those writes with `sixbells unreplicated`"
+                "node {removed} was removed before it confirmed that its writes were replicated, \
+                 so its last writes may be lost. To list them, start the removed node on its old \
+                 data directory. It will record which writes the members have, and stop. Then run \
+                 `sixbells unreplicated` on that directory"
             );
         }
         self.context.schemas.retain_members(|node| next.nodes.contains_key(&node));
@@ -428,6 +429,9 @@ pub(in crate::eventual) fn undecided_error(reason: &str) -> Error {
 pub(in crate::eventual) fn still_running_error(node: u64) -> Error {
     Error::refused(
         ErrorCode::NotNow,
-        format!("node {node} still runs; shut it down first so that it can hand over its writes"),
+        format!(
+            "node {node} still runs; shut it down first so that it can replicate its \
+             remaining writes"
+        ),
     )
 }

@@ -223,9 +223,10 @@ impl<R: Runtime> HandshakeService<R> {
             || response.members.has_force_removed(self.context.identity.node, &local_members);
         if response.is_caller_retired && !peer_may_be_outranked {
             let reason = format!(
-                "this data directory is obsolete, because node {} was removed or has since run \
-                 on a different directory. Restart the node on an empty directory. If the node \
-                 was removed, add it again. Before you delete the old directory, note that {}",
+                "this data directory is obsolete, because node {} was removed, or because a newer \
+                 data directory has replaced this one. To rejoin, restart the node on an empty \
+                 directory. If `sixbells members` does not list the node, also run `sixbells \
+                 members add`. Before you delete the old directory, note that {}",
                 self.context.identity.node,
                 self.prober.record_exclusion(&response.members).await
             );

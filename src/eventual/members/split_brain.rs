@@ -193,8 +193,8 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 tracing::warn!(
                     node = self.context.identity.node,
                     ?rivals,
-                    "the listed nodes were force-recovered while a majority was still running. \
-                     The majority overrides the recovery and takes over their writes"
+                    "the nodes listed in `rivals` were force-recovered while a majority was still \
+                     running. The majority overrides the recovery and takes over their writes"
                 );
                 Ok(next)
             }

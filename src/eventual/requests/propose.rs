@@ -211,9 +211,10 @@ impl<R: Runtime> Proposer<R> {
                 tracing::warn!(
                     node = self.context.identity.node,
                     lead = ?Duration::from_millis(ms),
-                    "an incorrect wall clock pushed timestamps into the future. To compensate, \
-                     members will subtract the offset shown as `lead` from the time of each new \
-                     command"
+                    "an incorrect wall clock pushed timestamps into the future, and timestamps \
+                     cannot move back. So that new commands still see the correct time, members \
+                     will subtract the excess from each timestamp. The `lead` field of this log \
+                     line shows the excess"
                 );
                 let responses = vec![replica.record_local_response(&operation).1];
                 log.append(
