@@ -47,7 +47,7 @@ pub(crate) struct Arguments {
     /// Rust types of the value: blob (an `Arc<[u8]>` that is encoded as bytes), string, vec, bytes.
     #[arg(long, value_delimiter = ',', default_value = "blob")]
     value_type: Vec<ValueType>,
-    /// After each `writes` row, measure one caller of `write_many` with as many commands per call as
+    /// After each `writes` row, measure one caller of `write_many` with as many commands per batch as
     /// that row has clients.
     #[arg(long, conflicts_with = "rate")]
     pub(crate) write_many: bool,

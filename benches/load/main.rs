@@ -32,7 +32,7 @@
 //! - `MiB` is the resident memory of the largest node.
 //! - The `bare` row is a lower bound: one 4 KiB `fdatasync` and one loopback round trip.
 //! - The `quorum` row is the raw I/O of a write to a leader and two followers.
-//! - A `many` row is one caller of `write_many`, with `clients` commands per call. Its latencies are
+//! - A `many` row is one caller of `write_many`, with `clients` commands per batch. Its latencies are
 //!   per call.
 //!
 //! The last table relates the `writes` rows to other measurements of the same run:

@@ -2,7 +2,14 @@
 //! `write` that have the same number of commands in flight.
 
 use sixbells::Client;
-use sixbells_gauge::{Connection, Plan, Row, Sixbells, System, Value, Values, measure_on};
+use sixbells_gauge::{Connection, Plan, Row, Sixbells, Value, Values, measure_on};
+
+/// The encoded size of a command, apart from its value.
+const COMMAND_OVERHEAD_BYTES: usize = 15;
+
+/// The approximate size of one call. `write_many` starts each call with small batches, so a call of
+/// only one full batch would mostly measure that ramp-up.
+const CALL_BYTES: usize = 4 << 20;
 
 /// A client that turns each write into one `write_many` call with `size` commands.
 #[derive(Clone)]
@@ -29,16 +36,18 @@ impl<V: Value> Connection for BatchingClient<V> {
     }
 }
 
-/// Measures calls of `plan.clients` commands each. In the row, latencies and errors are per call,
-/// and all other figures are per command.
+/// Measures long calls that are sent in batches of about `plan.clients` commands. In the row,
+/// latencies and errors are per call, and all other figures are per command.
 pub(crate) async fn measure<V: Value>(
     cluster: &mut Sixbells<V>,
     plan: &Plan,
 ) -> anyhow::Result<Row> {
-    let client = cluster.connect(0).await?;
-    let client = BatchingClient { client, size: plan.clients as u64, keys: plan.keys.count() };
+    let command_bytes = plan.value_bytes + COMMAND_OVERHEAD_BYTES;
+    let client = cluster.connect_with_batch_limit(plan.clients * command_bytes).await?;
+    let size = (CALL_BYTES / command_bytes).clamp(plan.clients, 100 * plan.clients);
+    let client = BatchingClient { client, size: size as u64, keys: plan.keys.count() };
     let calls = measure_on(cluster, &[client], &Plan { clients: 1, ..*plan }).await?;
-    let size = plan.clients as f64;
+    let size = size as f64;
     Ok(Row {
         what: "many".into(),
         clients: plan.clients,

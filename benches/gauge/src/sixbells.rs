@@ -370,8 +370,29 @@ impl<V: Value> Sixbells<V> {
         Ok(bytes)
     }
 
+    /// Connects a client whose `write_many` puts at most `bytes` of commands into one request.
+    ///
+    /// # Errors
+    /// Fails if no node can be reached.
+    pub async fn connect_with_batch_limit(
+        &self,
+        bytes: usize,
+    ) -> anyhow::Result<Client<Values<V>>> {
+        let (addrs, mut config) = self.client_settings(0);
+        config.command_bytes_max = config.command_bytes_max.min(bytes);
+        self.client_with(addrs, config).await
+    }
+
     async fn client(&self, first: usize) -> anyhow::Result<Client<Values<V>>> {
         let (addrs, config) = self.client_settings(first);
+        self.client_with(addrs, config).await
+    }
+
+    async fn client_with(
+        &self,
+        addrs: Vec<String>,
+        config: ClientConfig,
+    ) -> anyhow::Result<Client<Values<V>>> {
         Ok(match &self.secret {
             Some(secret) => Client::connect_tls(addrs, config, secret.clone()).await?,
             None => Client::connect(addrs, config).await?,
