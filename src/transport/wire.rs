@@ -15,8 +15,8 @@
 //!   carries the sender's [`HandshakeInfo`](super::HandshakeInfo).
 //!
 //! A frame with an invalid version, kind, length or checksum closes the connection, because the
-//! rest of the stream cannot be trusted. Lengths are checked against a limit, and buffers grow only
-//! as bytes arrive. Message bodies are opaque, and share the read buffer without copying.
+//! rest of the stream cannot be trusted. Lengths are checked against a limit. Message bodies are
+//! opaque, and share the read buffer without copying.
 
 use std::time::Duration;
 
@@ -34,9 +34,6 @@ pub(crate) const FRAME_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
 
 /// Longest frame before the handshake is done.
 pub(crate) const HELLO_BYTES_MAX: usize = 1 << 12;
-
-/// Initial buffer space reserved for the rest of a partial frame.
-const RESERVE_BYTES: usize = 1 << 14;
 
 const LENGTH_BYTES: usize = 4;
 /// The header bytes included in `length`.
@@ -176,8 +173,26 @@ pub(crate) enum FrameError {
 
 /// Appends a frame to `out`.
 pub(crate) fn write_frame(frame: &Frame, out: &mut Vec<u8>) {
-    let Frame { call_id, remaining, message } = frame;
     let start = out.len();
+    write_unsealed_header(frame, out);
+    out.extend_from_slice(&frame.message.body);
+    let (crc, covered) = out[start + LENGTH_BYTES..].split_at_mut(CRC_BYTES);
+    crc.copy_from_slice(&crc32fast::hash(covered).to_le_bytes());
+}
+
+/// Appends a frame without its body to `out`. The caller must send the body right after it.
+pub(crate) fn write_header(frame: &Frame, out: &mut Vec<u8>) {
+    let start = out.len();
+    write_unsealed_header(frame, out);
+    let (crc, covered) = out[start + LENGTH_BYTES..].split_at_mut(CRC_BYTES);
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(covered);
+    hasher.update(&frame.message.body);
+    crc.copy_from_slice(&hasher.finalize().to_le_bytes());
+}
+
+/// Appends a frame's length and header, with zeros in place of the checksum.
+fn write_unsealed_header(Frame { call_id, remaining, message }: &Frame, out: &mut Vec<u8>) {
     let length = u32::try_from(HEADER_BYTES + message.body.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&[0; CRC_BYTES]);
@@ -190,10 +205,13 @@ pub(crate) fn write_frame(frame: &Frame, out: &mut Vec<u8>) {
     let remaining = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
     out.extend_from_slice(&remaining.to_le_bytes());
     out.extend_from_slice(&message.request.to_le_bytes());
-    out.extend_from_slice(&message.body);
-    let framed = &mut out[start + LENGTH_BYTES..];
-    let crc = crc32fast::hash(&framed[CRC_BYTES..]);
-    framed[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// Returns how many bytes of the first frame in `input` have not arrived yet, or 0 if its length is
+/// not known. The result comes from the peer, so it must not be trusted.
+pub(crate) fn missing_bytes(input: &[u8]) -> usize {
+    let Some(length) = input.first_chunk::<LENGTH_BYTES>() else { return 0 };
+    (u32::from_le_bytes(*length) as usize).saturating_sub(input.len() - LENGTH_BYTES)
 }
 
 /// Takes the next whole frame from the front of `input`; `None` if more bytes are needed.
@@ -209,9 +227,6 @@ pub(crate) fn read_frame(input: &mut BytesMut, limit: usize) -> Result<Option<Fr
         return Err(FrameError::Version { found: version });
     }
     if input.len() < LENGTH_BYTES + length {
-        // Do not trust the declared length. Double the buffer only as bytes arrive.
-        let missing = LENGTH_BYTES + length - input.len();
-        input.reserve(missing.min(input.len().max(RESERVE_BYTES)));
         return Ok(None);
     }
     input.advance(LENGTH_BYTES);
@@ -387,14 +402,5 @@ mod tests {
         let mut input = BytesMut::from(&u32::MAX.to_le_bytes()[..]);
         let error = read_frame(&mut input, 1 << 20).unwrap_err();
         assert_eq!(error, FrameError::Length { found: u32::MAX as usize, limit: 1 << 20 });
-    }
-
-    /// A 4-byte length prefix must not be able to allocate 32 MiB per connection.
-    #[test]
-    fn buffer_grows_only_as_bytes_arrive() {
-        let length = u32::try_from(FRAME_BYTES_MAX).unwrap();
-        let mut input = BytesMut::from(&length.to_le_bytes()[..]);
-        assert_eq!(read_frame(&mut input, FRAME_BYTES_MAX), Ok(None));
-        assert!(input.capacity() <= 2 * RESERVE_BYTES, "{}", input.capacity());
     }
 }

@@ -13,7 +13,7 @@
 //! [`PeerIdentity`], so another process on a node's host cannot impersonate it. Over plaintext, a
 //! peer can claim any ID.
 
-use std::{sync::Arc, time::Duration};
+use std::{io::IoSlice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -347,7 +347,7 @@ where
     let frame = Frame { call_id: 0, remaining: Duration::ZERO, message };
     let mut batch = Vec::new();
     wire::write_frame(&frame, &mut batch);
-    stream::write_batch(writer, &mut batch).await
+    stream::write_all(writer, &mut [IoSlice::new(&batch)]).await
 }
 
 #[cfg(test)]

@@ -23,10 +23,11 @@ use tokio::{
 
 use super::{
     dns::Resolver,
+    frame_batch::FrameBatch,
     handshake,
     pending::PendingRequests,
     socket,
-    stream::{self, FrameReader, StreamError},
+    stream::{FrameReader, StreamError},
 };
 use crate::{
     compat::legacy_display::reword,
@@ -343,7 +344,7 @@ async fn write_requests<W>(
 where
     W: AsyncWrite + Unpin + Send,
 {
-    let mut batch = Vec::new();
+    let mut batch = FrameBatch::default();
     loop {
         if pending.is_busy() {
             // Let concurrent callers enqueue their requests, so that one write covers them all.
@@ -351,7 +352,7 @@ where
         }
         pending.drain(&mut batch);
         if !batch.is_empty() {
-            if let Err(error) = stream::write_batch(writer, &mut batch).await {
+            if let Err(error) = batch.write_to(writer).await {
                 return Some(error);
             }
             continue;

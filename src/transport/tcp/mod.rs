@@ -16,6 +16,7 @@
 
 mod dns;
 mod fd_budget;
+mod frame_batch;
 pub(crate) mod handshake;
 mod link;
 mod long_polls;

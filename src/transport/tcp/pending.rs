@@ -16,7 +16,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
-use super::stream::BATCH_BYTES;
+use super::frame_batch::FrameBatch;
 use crate::{
     command::seq_map::SeqMap,
     error_code::{CodedError, ErrorCode},
@@ -207,19 +207,19 @@ impl PendingRequests {
     }
 
     /// Encodes queued requests into `batch` until it is full, and marks them as sent.
-    pub(super) fn drain(&self, batch: &mut Vec<u8>) {
+    pub(super) fn drain(&self, batch: &mut FrameBatch) {
         let mut state = self.lock();
         if state.queued.is_empty() {
             return;
         }
         let now = Instant::now();
-        while batch.len() < BATCH_BYTES
+        while !batch.is_full()
             && let Some((call_id, QueuedCall { message, deadline, reply_tx, .. })) =
                 state.queued.pop_first()
         {
             state.queued_bytes -= message.body.len();
             let remaining = deadline.saturating_duration_since(now);
-            wire::write_frame(&Frame { call_id, remaining, message }, batch);
+            batch.push(Frame { call_id, remaining, message });
             state.sent.push(call_id, SentCall { sent_at: now, deadline, reply_tx });
         }
         state.silent_since.get_or_insert(now);

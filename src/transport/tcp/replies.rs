@@ -11,13 +11,10 @@ use tokio::{
     task::yield_now,
 };
 
-use super::stream::{self, BATCH_BYTES, StreamError};
+use super::{frame_batch::FrameBatch, stream::StreamError};
 use crate::{
     runtime::sync::{Mutex, MutexGuard},
-    transport::{
-        Message,
-        wire::{self, Frame},
-    },
+    transport::{Message, wire::Frame},
 };
 
 /// Flow-control slots per connection. A small request takes one. Clients keep at most half as many
@@ -64,7 +61,8 @@ pub(super) async fn write_replies<W>(
 where
     W: AsyncWrite + Unpin + Send,
 {
-    let (mut batch, mut held_slots) = (Vec::new(), None::<OwnedSemaphorePermit>);
+    let mut batch = FrameBatch::default();
+    let mut held_slots = None::<OwnedSemaphorePermit>;
     loop {
         let Some(first) = replies.pop() else {
             replies.added.notified().await;
@@ -76,14 +74,14 @@ where
         }
         let mut next = Some(first);
         while let Some(QueuedReply { call_id, message, slots }) = next {
-            wire::write_frame(&Frame { call_id, remaining: Duration::ZERO, message }, &mut batch);
+            batch.push(Frame { call_id, remaining: Duration::ZERO, message });
             match &mut held_slots {
                 Some(held_slots) => held_slots.merge(slots),
                 none => *none = Some(slots),
             }
-            next = if batch.len() < BATCH_BYTES { replies.pop() } else { None };
+            next = if batch.is_full() { None } else { replies.pop() };
         }
-        if let Err(error) = stream::write_batch(writer, &mut batch).await {
+        if let Err(error) = batch.write_to(writer).await {
             return error;
         }
         // Release the slots of the replies just written.

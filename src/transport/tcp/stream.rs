@@ -1,10 +1,13 @@
 //! Reads and writes frames on a plaintext or TLS stream, batching I/O to save system calls.
 //!
 //! [`FrameReader::fill`] is cancellation-safe. A write fails after making no progress for
-//! [`WRITE_STALL_TIMEOUT`], so a peer that stops reading cannot pin resources. Idle streams keep
-//! only small buffers.
+//! [`WRITE_STALL_TIMEOUT`], so a peer that stops reading cannot pin resources. The read buffer is sized
+//! by the bytes that have actually arrived, so a peer cannot allocate memory by declaring a length.
 
-use std::{io, time::Duration};
+use std::{
+    io::{self, IoSlice},
+    time::Duration,
+};
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -25,8 +28,11 @@ pub(super) const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A batch is written once it is this long; a longer frame is a batch of its own.
 pub(super) const BATCH_BYTES: usize = 1 << 18;
 
-/// Minimum free buffer space for a read.
+/// The smallest read buffer.
 const READ_BYTES: usize = 1 << 13;
+
+/// A new read buffer holds this many frames of the recent size, but at most [`BATCH_BYTES`].
+const FRAMES_PER_BUFFER: usize = 16;
 
 /// Why a stream carries no more frames.
 #[derive(Debug, thiserror::Error)]
@@ -84,18 +90,25 @@ impl StreamError {
 pub(super) struct FrameReader<R> {
     inner: R,
     buffer: BytesMut,
+    /// The size of the largest recent frame body. It decays with each smaller frame.
+    recent_body_bytes: usize,
     /// Longest frame accepted.
     pub(super) frame_bytes_max: usize,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(super) fn new(inner: R, limit: usize) -> Self {
-        Self { inner, buffer: BytesMut::new(), frame_bytes_max: limit }
+        Self { inner, buffer: BytesMut::new(), recent_body_bytes: 0, frame_bytes_max: limit }
     }
 
     /// The next frame if it has arrived already.
     pub(super) fn next_buffered(&mut self) -> Result<Option<Frame>, StreamError> {
-        Ok(wire::read_frame(&mut self.buffer, self.frame_bytes_max)?)
+        let frame = wire::read_frame(&mut self.buffer, self.frame_bytes_max)?;
+        if let Some(Frame { message, .. }) = &frame {
+            let decayed = self.recent_body_bytes - self.recent_body_bytes / 4;
+            self.recent_body_bytes = decayed.max(message.body.len());
+        }
+        Ok(frame)
     }
 
     /// Discards the body of the next frame, which is oversized, and returns its header.
@@ -116,7 +129,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads more bytes into the buffer.
     pub(super) async fn fill(&mut self) -> Result<(), StreamError> {
-        self.buffer.reserve(READ_BYTES.min(self.frame_bytes_max));
+        let additional = bytes_to_reserve(&self.buffer, self.recent_body_bytes);
+        self.buffer.reserve(additional.min(self.frame_bytes_max));
         let count = match self.inner.read_buf(&mut self.buffer).await {
             // The peer closed a TLS stream without `close_notify`.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
@@ -137,29 +151,81 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Writes a batch and empties it.
-pub(super) async fn write_batch<W>(writer: &mut W, batch: &mut Vec<u8>) -> Result<(), StreamError>
+/// Returns how much free space `buffer` needs for the next read, or 0 if it has enough.
+///
+/// Earlier frames usually still share the buffer, so reserving allocates a new one and copies the
+/// partial frame into it. A buffer that holds many frames makes that copy rare.
+fn bytes_to_reserve(buffer: &BytesMut, recent_body_bytes: usize) -> usize {
+    let trusted = buffer.len().max(2 * recent_body_bytes).max(READ_BYTES);
+    let rest_of_frame = wire::missing_bytes(buffer).min(trusted);
+    let needed = if rest_of_frame == 0 { READ_BYTES / 2 } else { rest_of_frame };
+    if buffer.capacity() - buffer.len() >= needed {
+        return 0;
+    }
+    (FRAMES_PER_BUFFER * recent_body_bytes).clamp(READ_BYTES, BATCH_BYTES).max(rest_of_frame)
+}
+
+/// Writes all of `slices`, and flushes the stream.
+pub(super) async fn write_all<W>(
+    writer: &mut W,
+    mut slices: &mut [IoSlice<'_>],
+) -> Result<(), StreamError>
 where
     W: AsyncWrite + Unpin + Send,
 {
-    let mut rest = &batch[..];
-    while !rest.is_empty() {
-        let Ok(count) = TokioRuntime::timeout(WRITE_STALL_TIMEOUT, writer.write(rest)).await else {
-            return Err(StreamError::Other("the other side has stopped reading"));
+    let stalled = |_elapsed| StreamError::Other("the other side has stopped reading");
+    let total_bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+    while !slices.is_empty() {
+        let write = async {
+            match &*slices {
+                // A plain write is cheaper than a vectored one.
+                [slice] => writer.write(slice).await,
+                slices => writer.write_vectored(slices).await,
+            }
         };
-        match count? {
+        match TokioRuntime::timeout(WRITE_STALL_TIMEOUT, write).await.map_err(stalled)?? {
             0 => return Err(StreamError::Closed),
-            count => rest = &rest[count..],
+            count => IoSlice::advance_slices(&mut slices, count),
         }
     }
     // TLS buffers the last bytes until the stream is flushed.
-    match TokioRuntime::timeout(WRITE_STALL_TIMEOUT, writer.flush()).await {
-        Ok(flushed) => flushed?,
-        Err(_) => return Err(StreamError::Other("the other side has stopped reading")),
-    }
-    let count = batch.len() as u64;
-    metric::PEER_BYTES.add_labelled(&[("direction", "out")], count);
-    batch.clear();
-    batch.shrink_to(BATCH_BYTES);
+    TokioRuntime::timeout(WRITE_STALL_TIMEOUT, writer.flush()).await.map_err(stalled)??;
+    metric::PEER_BYTES.add_labelled(&[("direction", "out")], total_bytes as u64);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::{Kind, Message, wire::FRAME_BYTES_MAX};
+
+    /// A 4-byte length prefix must not be able to allocate 32 MiB per connection.
+    #[tokio::test]
+    async fn buffer_grows_only_as_bytes_arrive() {
+        let input = [&u32::try_from(FRAME_BYTES_MAX).unwrap().to_le_bytes()[..], &[0; 4]].concat();
+        let mut reader = FrameReader::new(&input[..], FRAME_BYTES_MAX);
+        assert!(matches!(reader.next().await, Err(StreamError::Closed)));
+        assert!(reader.buffer.capacity() <= 4 * READ_BYTES, "{}", reader.buffer.capacity());
+    }
+
+    #[tokio::test]
+    async fn large_frames_share_read_buffers() {
+        const FRAMES: usize = 150;
+        let message = Message { kind: Kind::Propose, request: 1, body: vec![7; 16 << 10].into() };
+        let frame = Frame { call_id: 1, remaining: Duration::ZERO, message };
+        let mut input = Vec::new();
+        (0..FRAMES).for_each(|_| wire::write_frame(&frame, &mut input));
+        let mut reader = FrameReader::new(&input[..], FRAME_BYTES_MAX);
+        let (mut frames, mut reads) = (Vec::new(), 0);
+        while frames.len() < FRAMES {
+            if let Some(frame) = reader.next_buffered().unwrap() {
+                frames.push(frame);
+            } else {
+                reader.fill().await.unwrap();
+                reads += 1;
+            }
+        }
+        assert!(frames.iter().all(|read| *read == frame));
+        assert!(reads < FRAMES / 5, "{reads} reads");
+    }
 }

@@ -135,8 +135,8 @@ async fn non_reading_peer_gets_backpressure() {
 #[tokio::test(start_paused = true)]
 async fn stalled_write_times_out() {
     let (mut writer, reader): (DuplexStream, DuplexStream) = duplex(64);
-    let mut batch = vec![0; 1_000];
-    let ended = super::stream::write_batch(&mut writer, &mut batch).await.unwrap_err();
+    let mut slices = [std::io::IoSlice::new(&[0; 1_000])];
+    let ended = super::stream::write_all(&mut writer, &mut slices).await.unwrap_err();
     assert!(matches!(ended, StreamError::Other(reason) if reason.contains("stopped reading")));
     drop(reader);
 }
@@ -146,7 +146,8 @@ async fn stalled_write_times_out() {
 async fn stalled_flush_times_out() {
     let (writer, reader) = duplex(64);
     let mut writer = tokio::io::BufWriter::with_capacity(10_000, writer);
-    let ended = super::stream::write_batch(&mut writer, &mut vec![0; 1_000]).await.unwrap_err();
+    let mut slices = [std::io::IoSlice::new(&[0; 1_000])];
+    let ended = super::stream::write_all(&mut writer, &mut slices).await.unwrap_err();
     assert!(matches!(ended, StreamError::Other(reason) if reason.contains("stopped reading")));
     drop(reader);
 }
