@@ -25,7 +25,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::proposal::Proposal;
 use crate::{
-    encoding::codec::{CodecError, FORMAT_VERSION},
+    encoding::{
+        codec::{CodecError, FORMAT_VERSION},
+        shared_bytes,
+    },
     types::time::Time,
 };
 
@@ -193,7 +196,8 @@ impl Serialize for ProposalBatch {
 
 impl<'de> Deserialize<'de> for ProposalBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        ProposalBatch::from_bytes(Bytes::deserialize(deserializer)?).map_err(de::Error::custom)
+        ProposalBatch::from_bytes(shared_bytes::deserialize(deserializer)?)
+            .map_err(de::Error::custom)
     }
 }
 

@@ -6,3 +6,4 @@
 mod bounded_de;
 pub(crate) mod codec;
 pub(crate) mod payload;
+pub(crate) mod shared_bytes;

@@ -13,6 +13,7 @@
 
 use std::{pin::pin, sync::Arc};
 
+use bytes::Bytes;
 use futures_util::future::{Either, select};
 use openraft::{
     alias::VoteOf,
@@ -25,6 +26,7 @@ use openraft::{
 
 use super::dispatch::decode;
 use crate::{
+    encoding::shared_bytes,
     error::Error,
     error_code::ErrorCode,
     runtime::Runtime,
@@ -74,7 +76,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         &self,
         kind: Kind,
         header: RaftHeader,
-        body: &[u8],
+        body: &Bytes,
     ) -> Message {
         let RaftHeader { cluster_id: cluster, prev_acked } = header;
         if let Err(error) =
@@ -151,10 +153,11 @@ impl<R: Runtime> RaftRpcHandler<R> {
     /// acknowledging `prev_log_id`.
     async fn handle_append_entries(
         &self,
-        body: &[u8],
+        body: &Bytes,
         prev_acked: bool,
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, Error> {
-        let request: AppendEntriesRequest<TypeConfig<R>> = decode(body)?;
+        let request: AppendEntriesRequest<TypeConfig<R>> =
+            shared_bytes::with_input(body, || decode(body))?;
         let prev_log_id = request.prev_log_id.as_ref().map(log_id_from_raft::<R>);
         let last_log_id = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
         let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);
