@@ -52,6 +52,16 @@ pub trait RandomAccessFile: Send + Sync + fmt::Debug {
     /// Truncates the file to `bytes` bytes, or extends it with zeros.
     fn set_length(&self, bytes: u64) -> io::Result<()>;
 
+    /// Durably zeroes a range and reserves its disk space, without writing the zeros. This is fast,
+    /// but the first write to each block is then slower to sync.
+    ///
+    /// # Errors
+    /// Returns `Unsupported` by default. After an error, any part of the range may be zeroed.
+    fn zero_range(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        let _ = (offset, bytes);
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Makes the file's contents and length durable (fsync). After an error, unsynced data may be
     /// lost, so the call must not be retried.
     fn sync(&self) -> io::Result<()>;
@@ -169,6 +179,12 @@ impl RandomAccessFile for OsFile {
 
     fn set_length(&self, bytes: u64) -> io::Result<()> {
         self.0.set_len(bytes)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn zero_range(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::ZERO_RANGE, offset, bytes)?;
+        self.0.sync_all()
     }
 
     fn sync(&self) -> io::Result<()> {

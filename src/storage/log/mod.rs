@@ -23,6 +23,7 @@
 mod aligned_buf;
 pub(super) mod corrupt_range;
 pub(super) mod file_system;
+mod fill_policy;
 mod group_commit;
 pub(super) mod index;
 pub(super) mod log_dir;

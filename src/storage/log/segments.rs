@@ -4,6 +4,10 @@
 //! to such a file takes one write and one device flush. Extending a file would double that, because
 //! the file system would also have to record the new length and blocks.
 //!
+//! Zero-filling doubles the bytes written, however, which halves the throughput of a bulk load. The
+//! log then asks for [`SegmentAllocator::skip_filling`], and the file system marks the blocks as
+//! zero instead.
+//!
 //! # Invariants
 //!
 //! - A segment gets its final name only once it is durable and contains nothing but zeros.
@@ -49,7 +53,7 @@ pub(in crate::storage) const PREALLOC_PARTS: u64 = 128;
 /// makes many segments obsolete at once.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size of one write of zeros. It is small because it delays other I/O.
-const ZERO_CHUNK_BYTES: usize = 128 << 10;
+pub(in crate::storage) const ZERO_CHUNK_BYTES: usize = 128 << 10;
 /// How many bytes of zeros are written between fsyncs.
 const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
@@ -60,6 +64,8 @@ pub(in crate::storage) struct AllocatedSegment {
     /// Opened for block-aligned writes.
     pub(in crate::storage) file: Arc<dyn RandomAccessFile>,
     pub(in crate::storage) bytes: u64,
+    /// The offset from which the blocks are only marked as zero, and so are slower to sync.
+    pub(in crate::storage) unfilled_from: Option<u64>,
 }
 
 /// The directory that contains the segments.
@@ -87,6 +93,8 @@ enum SegmentJob {
     },
     /// Zero-fills the pending segment up to this many [`PREALLOC_PARTS`].
     Fill(u64),
+    /// Completes the pending segment without writing more zeros, if the file system can.
+    SkipFilling,
     Remove(Vec<PathBuf>),
 }
 
@@ -151,6 +159,12 @@ impl SegmentAllocator {
     /// Requests that the pending segment be filled up to `parts` out of [`PREALLOC_PARTS`].
     pub(in crate::storage) fn fill_to(&self, parts: u64) {
         self.submit(SegmentJob::Fill(parts));
+    }
+
+    /// Requests that the rest of the pending segment be marked as zero. If the file system cannot do
+    /// that, [`Self::fill_to`] continues to fill it.
+    pub(in crate::storage) fn skip_filling(&self) {
+        self.submit(SegmentJob::SkipFilling);
     }
 
     /// Requests the rest of the pending segment, and waits until it is ready.
@@ -218,6 +232,11 @@ impl AllocatorWorker {
                 }
             }
             SegmentJob::Fill(parts) => self.fill_to(parts),
+            SegmentJob::SkipFilling => {
+                if self.pending.as_mut().is_some_and(PendingSegment::try_skip_filling) {
+                    self.fill_to(PREALLOC_PARTS);
+                }
+            }
             SegmentJob::Remove(paths) => {
                 self.removals.paths.extend(paths);
                 self.removals.remove_one();
@@ -280,6 +299,13 @@ pub(in crate::storage) fn allocate(
     file.finish(segment_dir)
 }
 
+/// Returns a block-aligned buffer of zeros.
+pub(in crate::storage) fn zero_chunk() -> AlignedBuf {
+    let mut zeros = AlignedBuf::new(ZERO_CHUNK_BYTES);
+    zeros.as_mut_vec().extend_from_slice(&[0; ZERO_CHUNK_BYTES]);
+    zeros
+}
+
 /// A segment that is being zero-filled.
 struct PendingSegment {
     /// The final path. Until the segment is complete, it is named [`PENDING_FILE`].
@@ -288,6 +314,7 @@ struct PendingSegment {
     bytes: u64,
     written_bytes: u64,
     synced_bytes: u64,
+    unfilled_from: Option<u64>,
     zeros: AlignedBuf,
 }
 
@@ -304,9 +331,29 @@ impl PendingSegment {
         let bytes = bytes.next_multiple_of(BLOCK_BYTES as u64);
         file.set_length(bytes)?;
         let path = dir.join(format!("{number:020}.{EXTENSION}"));
-        let mut zeros = AlignedBuf::new(ZERO_CHUNK_BYTES);
-        zeros.as_mut_vec().extend_from_slice(&[0; ZERO_CHUNK_BYTES]);
-        Ok(Self { path, file, bytes, written_bytes: 0, synced_bytes: 0, zeros })
+        let zeros = zero_chunk();
+        Ok(Self {
+            path,
+            file,
+            bytes,
+            written_bytes: 0,
+            synced_bytes: 0,
+            unfilled_from: None,
+            zeros,
+        })
+    }
+
+    /// Marks the rest of the file as zero. Returns `false` if it still has to be filled.
+    fn try_skip_filling(&mut self) -> bool {
+        // Include the zeros that are not synced yet, because a failed call may have lost them.
+        let offset = self.synced_bytes;
+        if self.file.zero_range(offset, self.bytes - offset).is_err() {
+            self.written_bytes = offset;
+            return false;
+        }
+        self.unfilled_from = Some(offset);
+        self.written_bytes = self.bytes;
+        true
     }
 
     fn is_filled(&self) -> bool {
@@ -332,7 +379,7 @@ impl PendingSegment {
 
     /// Fsyncs the segment and durably gives it its final name.
     fn finish(self, SegmentDir { files, dir }: &SegmentDir) -> io::Result<AllocatedSegment> {
-        let Self { path, file, bytes, .. } = self;
+        let Self { path, file, bytes, unfilled_from, .. } = self;
         // Injected bug: skip the file's fsync.
         if !bug_injected(Bug::LogFileUnsynced) {
             file.sync()?;
@@ -342,7 +389,7 @@ impl PendingSegment {
         if !bug_injected(Bug::LogNameUnsynced) {
             files.sync_names(dir)?;
         }
-        Ok(AllocatedSegment { path, file, bytes })
+        Ok(AllocatedSegment { path, file, bytes, unfilled_from })
     }
 }
 

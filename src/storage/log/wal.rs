@@ -24,6 +24,7 @@ use super::{
     LogState, Record, SEGMENT_BYTES_MAX,
     aligned_buf::{AlignedBuf, BLOCK_BYTES},
     file_system::{FileSystem, OpenMode, RandomAccessFile},
+    fill_policy::FillPolicy,
     group_commit::{OpenedEngine, StorageEngine, record_sync_metrics},
     index::{Segment, SegmentSpan, WalIndex},
     log_dir::LogDir,
@@ -68,6 +69,7 @@ struct WalWriter {
     /// How many [`PREALLOC_PARTS`] of the next segment have been requested. Zero until
     /// preallocation starts.
     requested_parts: u64,
+    fill_policy: FillPolicy,
     /// The position of the next record.
     end_position: u64,
     /// The position up to which the buffer has been written.
@@ -189,6 +191,7 @@ impl WalWriter {
             allocator: SegmentAllocator::start(segment_dir.clone(), mode)?,
             files: segment_dir.files.clone(),
             requested_parts: 0,
+            fill_policy: FillPolicy::default(),
             end_position: *end,
             written_position: *end,
             durable_position: *end,
@@ -300,6 +303,13 @@ impl WalWriter {
     }
 
     fn sync(&mut self) -> io::Result<()> {
+        let bytes = self.end_position - self.durable_position;
+        if let Some(range) = self.fill_policy.on_sync(bytes, self.used_bytes(), self.segment_bytes)
+        {
+            let length = usize::try_from(range.end - range.start).map_err(io::Error::other)?;
+            self.file
+                .write_all_at(&segments::zero_chunk().pad_to_block()[..length], range.start)?;
+        }
         let stopwatch = Stopwatch::start();
         self.file.sync()?;
         record_sync_metrics(stopwatch);
@@ -312,6 +322,9 @@ impl WalWriter {
         if parts > self.requested_parts {
             if self.requested_parts == 0 {
                 self.allocator.start_allocation(self.segment_number + 1, self.next_segment_bytes);
+            }
+            if self.fill_policy.try_skip_next() {
+                self.allocator.skip_filling();
             }
             self.allocator.fill_to(parts);
             self.requested_parts = parts;
@@ -331,11 +344,12 @@ impl WalWriter {
             self.allocator.start_allocation(self.segment_number + 1, self.next_segment_bytes);
             self.allocator.wait_for_segment()
         });
-        let AllocatedSegment { path, file, bytes } = next?;
+        let AllocatedSegment { path, file, bytes, unfilled_from } = next?;
         let readable = self.files.open(&path, OpenMode::Existing)?;
         self.active_segment = Segment { path, file: readable, start_position: self.end_position };
         (self.segment_number, self.segment_bytes, self.requested_parts) =
             (self.segment_number + 1, bytes, 0);
+        self.fill_policy = FillPolicy::new(unfilled_from);
         self.file = file;
         self.buffer.clear();
         Ok(())

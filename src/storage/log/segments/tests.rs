@@ -38,6 +38,25 @@ fn removed_segment_is_recycled() {
     assert_eq!(dir.path().read_dir().unwrap().count(), 2);
 }
 
+/// Old records that survived in a recycled segment would look like corruption after a restart.
+#[test]
+fn recycled_segment_is_zeroed_without_filling() {
+    const BYTES: usize = 4 << 20;
+    for parts in [0, 1, 40] {
+        let dir = tempfile::tempdir().unwrap();
+        let probe = OsFiles.open(&dir.path().join("probe"), OpenMode::Created).unwrap();
+        let is_supported = probe.zero_range(0, BLOCK_BYTES as u64).is_ok();
+        fs::write(dir.path().join(SPARE_FILE), vec![7; BYTES]).unwrap();
+        let allocator = start(dir.path());
+        allocator.start_allocation(1, BYTES as u64);
+        allocator.fill_to(parts);
+        allocator.skip_filling();
+        let segment = allocator.wait_for_segment().unwrap();
+        assert_eq!(segment.unfilled_from.is_some(), is_supported);
+        assert!(fs::read(segment.path).unwrap() == vec![0; BYTES], "after {parts} parts");
+    }
+}
+
 /// Replicas rotate at the same time. If three of them share a disk and each fills 16 MiB in one go,
 /// write latency rises to 13-40 ms for about 100 ms.
 #[test]

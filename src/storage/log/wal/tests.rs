@@ -48,6 +48,22 @@ fn truncate_and_append_in_one_group() {
     assert_eq!(engine.read(3..99, 100).unwrap(), expected[3..4], "at least one, as many as fit");
 }
 
+/// Small writes after a bulk load write zeros ahead of themselves, which must not touch a record.
+#[test]
+fn small_writes_after_a_bulk_load_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || {
+        let log_dir = LogDir::open(dir.path(), LogEngine::Wal).unwrap();
+        open(log_dir, 2 << 20, AllocatorMode::Thread).unwrap().engine
+    };
+    let log = start();
+    let size = |index| if index < 10 { 600 << 10 } else { 5_008 };
+    let records: Vec<Record> = (0..110).map(|index| record(1, index, size(index))).collect();
+    records.chunks(1).for_each(|record| append(&log, record));
+    drop(log);
+    assert!(start().read(0..u64::MAX, u64::MAX).unwrap() == records);
+}
+
 /// A regularly purged log keeps few segments, and reads work across segment boundaries.
 #[test]
 fn purging_bounds_segment_count() {
