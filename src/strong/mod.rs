@@ -37,6 +37,7 @@
 
 mod bootstrap;
 mod context;
+// The `plant` feature compiles in the test kit's hooks, such as injected bugs and fuzz targets.
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
 mod health;

@@ -56,8 +56,8 @@ impl<R: Runtime> Prober<R> {
         self.send_probe(node_id, addr, codec::encode(&self.probe_request(cluster_id))).await
     }
 
-    /// Builds the body of a probe that identifies this node. `cluster_id` is 0 except in a request to
-    /// commit to a bootstrap.
+    /// Builds the body of a probe that identifies this node. `cluster_id` is 0 except in a request
+    /// to commit to a bootstrap.
     pub(super) fn probe_request(&self, cluster_id: u64) -> ProbeRequest {
         let node = self.ctx.identity.node;
         let disk = self.ctx.identity.disk;

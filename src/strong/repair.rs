@@ -268,7 +268,9 @@ impl Repair {
     fn peers(&self, inspection: &DirInspection) -> Vec<Peer> {
         let members = inspection.member_addrs.lock();
         let others = members.iter().filter(|(node, _)| *node != self.fetcher.node_id);
-        // Omit the disk ID, so that the peer does not treat this node as an active member.
+        // Omit the peer's disk ID. A handshake that names it claims that the caller is a running
+        // member of the peer's cluster, and the peer would then check this node for removal and
+        // record its restart.
         others
             .map(|(node, addr)| Peer { addr: addr.clone(), node: Some(*node), disk: None })
             .collect()
@@ -316,8 +318,11 @@ impl Repair {
     ) -> Result<Vec<u8>, PeerRepairError> {
         let SnapshotFetcher { transport, config, .. } = &self.fetcher;
         let cluster = self.cluster_meta.cluster_id();
+        // This travels as `Kind::Status`, because older builds close the connection on an unknown
+        // kind. No client request is involved, so the request ID (`request`) is 0.
         let body = codec::encode(&StatusRequest::Entries { cluster, range }).into();
         let request = Message { kind: Kind::Status, request: 0, body };
+        // `call_explained` returns an error code on failure, and sends only to a node of `cluster`.
         let call =
             transport.call_explained(cluster, peer, Lane::Client, request, config.request_timeout);
         let reply =
@@ -429,7 +434,8 @@ impl<R: Runtime> Service for RepairService<R> {
                 rpc::reply(id, &read_entries_for_peer::<R>(clusters, read).await)
             });
         }
-        // A member is announcing its address. It need not be verified, because all fetched data is.
+        // A member is announcing its address. The address need not be verified, because all data
+        // that is fetched from it is.
         if let (Kind::Probe, Ok(ProbeRequest { node_id: node, addr: Some(addr), .. })) =
             (kind, decode(&body))
         {
@@ -452,9 +458,10 @@ impl<R: Runtime> Service for RepairService<R> {
         Box::pin(async { admitted.await.map_err(|reason| reason.text) })
     }
 
-    /// Accepts the caller, or rejects it with an error code.
+    /// Like `admit`, but a rejection carries an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
-        // Accept members of this cluster. Reject clients, which have no node ID.
+        // Accept a node whose handshake metadata (`passport`) names this cluster. Reject clients,
+        // which have no node ID.
         Box::pin(ready(match caller.node {
             Some(_) => self.handshake.check_same_cluster(caller.passport),
             None => Err(self.reason.clone()),

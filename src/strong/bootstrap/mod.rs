@@ -173,7 +173,7 @@ impl<R: Runtime> Bootstrap<R> {
         Ok(())
     }
 
-    /// Exchanges `peers` lists with the members that have not agreed yet.
+    /// Exchanges `peers` lists with the members whose list is not known to match yet.
     async fn poll_initial_members(&self, progress: &mut BootstrapProgress<R>) {
         for (node, addr) in &self.ctx.cluster_meta.peers {
             if *node == self.ctx.identity.node || progress.matching_members.contains_key(node) {

@@ -98,7 +98,8 @@ impl<R: Runtime> NodeContext<R> {
         if replica_ids.is_empty() {
             return BTreeSet::new();
         }
-        // A node keeps its marker after a promotion or removal, so check that it is a learner.
+        // A node stays marked as a read replica after a promotion or removal, so check that it is a
+        // learner.
         self.membership().learner_ids().filter(|node| replica_ids.contains(node)).collect()
     }
 

@@ -93,6 +93,7 @@ impl<R: Runtime> NodeContext<R> {
         for _ in 0..2 {
             if rtt > round_trip_max(&self.config) {
                 let started = R::Instant::now();
+                // The reply is not decoded, so `request` need not carry a protocol version.
                 let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
                 let timeout = self.config.append_timeout;
                 let call = self.transport.call_explained(0, peer, Lane::Control, probe, timeout);

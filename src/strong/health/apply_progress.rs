@@ -1,8 +1,8 @@
 //! Tracks how far `apply` lags the committed log, on this node and on its peers.
 //!
 //! Raft itself does not notice a slow `apply`, because the member still replicates and votes. The
-//! apply task only publishes which call it is in. Everything else is sampled from other tasks,
-//! without the state lock, so it keeps working while a call is blocked.
+//! apply task only publishes which call into the state machine is running. Everything else is
+//! sampled from other tasks, without the state lock, so it keeps working while a call is blocked.
 //!
 //! A peer's applied index comes from the probes that all members exchange on each tick. Comparing
 //! with the peers distinguishes a slow node from a command that is slow on every member.
@@ -76,7 +76,8 @@ pub(in crate::strong) struct PeerLag {
     pub(in crate::strong) delay: Duration,
     /// How long ago the peer applied the entry that this node must apply next.
     pub(in crate::strong) ahead_for: Duration,
-    /// How long the peer needed for that entry, or zero unless it was seen to be slow.
+    /// How long the peer needed for that entry, if that was more than half of `LIVENESS_TIMEOUT`,
+    /// and otherwise zero.
     pub(in crate::strong) next_entry_took: Duration,
     /// Whether the response is recent.
     pub(in crate::strong) is_current: bool,
@@ -84,7 +85,8 @@ pub(in crate::strong) struct PeerLag {
 
 impl ApplyLag {
     /// Returns why the node should be restarted: one call has not returned for a minute, although a
-    /// peer needed at most half as long. A restart would not speed up a call that is slow everywhere.
+    /// peer needed at most half as long. A restart would not speed up a call that is slow
+    /// everywhere.
     pub(super) fn liveness_problem(&self) -> Option<String> {
         if self.running_for < LIVENESS_TIMEOUT {
             return None;
@@ -139,7 +141,8 @@ impl PeerHistory {
         }
     }
 
-    /// Forgets the steps up to `applied`, and returns the duration of the slow step after it, if any.
+    /// Forgets the steps up to `applied`, and returns the duration of the slow step after it, if
+    /// any.
     fn slow_step_after(&mut self, applied: u64) -> Option<Duration> {
         self.slow_steps.retain(|(step, _)| step.end > applied);
         self.slow_steps.iter().find(|(step, _)| step.contains(&applied)).map(|(_, took)| *took)

@@ -58,7 +58,8 @@ use crate::{
 /// How often to poll the members that do not have the hash yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many comparisons may end in a tie because a member's hash is missing, before this node stops.
+/// How many comparisons may end in a tie because a member's hash is missing, before this node
+/// stops.
 const DEFERRED_TIES_MAX: u32 = 8;
 
 /// A member's application version and incarnation.
@@ -149,7 +150,8 @@ impl<R: Runtime> ConsistencyChecker<R> {
     }
 
     /// Collects the peers' hashes at `index`, until all have one, a majority agrees or the request
-    /// timeout elapses. Also returns whether the vote is decided, which it is not after a timeout.
+    /// timeout elapses. Also returns whether the comparison is conclusive: all peers had a hash, or
+    /// a majority agrees.
     ///
     /// Peers with a different version or schema are left out. Their mismatches are logged once per
     /// incarnation.

@@ -63,7 +63,8 @@ pub(crate) fn announce_replay<R: Runtime>(
             let entries_left = committed.saturating_sub(applied.map_or(0, |id| id.index));
             let body = codec::encode(&StatusRequest::Replaying { node, entries_left }).into();
             let notice = Message { kind: Kind::Status, request: REQUEST_HEADER, body };
-            // Omit the disk ID, so that Raft does not reuse a connection from before startup ended.
+            // Omit the peer's disk ID. Raft's connections name it, so Raft will not reuse a
+            // connection that was made before startup ended.
             let peers: Vec<Peer> = membership
                 .nodes()
                 .filter(|(id, _)| **id != node)

@@ -26,7 +26,8 @@ const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// that a member that has just crashed is not called slow.
 const RESPONSIVE_WITHIN: Duration = Duration::from_secs(3);
 
-/// How promptly the other voters must acknowledge entries for a voter to be paused.
+/// How promptly the other voters must acknowledge entries before the leader may pause replication
+/// to a voter that has an apply backlog.
 const KEEPING_UP_WITHIN: Duration = Duration::from_secs(1);
 
 /// A member's progress, as the leader sees it.

@@ -92,6 +92,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let members = self.ctx.membership();
         // A failed snapshot transfer matters only while this node leads and the peer is a member.
         let is_relevant = |node| is_leader && members.get_node(&node).is_some();
+        // `warnings_explained` includes each warning's error code (`fact`).
         let transport_warnings = self.ctx.transport.warnings_explained().into_iter();
         let transport_warnings = transport_warnings
             .map(|warning| (Cause::from_warning_code(warning.fact), warning.text));

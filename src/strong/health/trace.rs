@@ -153,8 +153,9 @@ fn search_log<R: Runtime>(
     None
 }
 
-/// Counts the commands in a record, or returns `None` if `required_request_id` is not among them. Opening a
-/// session does not count, although it has the request ID of the command that needed the session.
+/// Counts the commands in a record, or returns `None` if `required_request_id` is not among them.
+/// Opening a session does not count, although it has the request ID of the command that needed the
+/// session.
 fn count_commands<R: Runtime>(
     record: crate::storage::Record,
     required_request_id: Option<RequestId>,

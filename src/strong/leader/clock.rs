@@ -8,8 +8,8 @@
 //! - It jumps forward only to a time that a majority of wall clocks has reached. One wrong clock is
 //!   therefore harmless, even the leader's.
 //! - It never goes backwards. While it is ahead of a majority, it runs at half speed.
-//! - Between those two bounds it runs at normal speed, so one wrong clock is harmless even while
-//!   another member is down.
+//! - If the wall clocks disagree, there is a range between those two cases. In it, the clock runs
+//!   at normal speed, so one wrong clock is harmless even while another member is down.
 //! - Until a majority has been sampled, it continues from the last entry's timestamp.
 
 use std::{

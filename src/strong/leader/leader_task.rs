@@ -124,7 +124,7 @@ impl<R: Runtime> LeaderService<R> {
     pub(super) async fn end_leader_tasks(&self) -> PendingLeaderTransfer<'_> {
         let term = self.ctx.raft.metrics().borrow_watched().current_term;
         let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
-        // Term 0 blocks no tasks.
+        // Only a leader has tasks to block. Passing term 0 blocks none.
         let transfer = self.leader_transfer.block_leader_tasks(if is_leader { term } else { 0 });
         if self.leader_transfer.has_leader_tasks.load(Ordering::Relaxed) {
             // Tasks poll every half heartbeat, so each gets two chances to notice.

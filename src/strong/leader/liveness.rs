@@ -38,9 +38,9 @@ struct LeaderObservation<R: Runtime> {
     last_contact: R::Instant,
     /// Whether a remote leader last reported that it has a quorum.
     has_quorum: bool,
-    /// On the leader, the last round-trip time to a majority that exceeded the limit.
+    /// On the leader, the last round-trip time to a majority that exceeded `round_trip_max`.
     slow_rtt: Duration,
-    /// When the round-trip time last did not exceed the limit.
+    /// When the round-trip time last did not exceed `round_trip_max`.
     last_fast_rtt_at: R::Instant,
 }
 
@@ -91,7 +91,8 @@ impl<R: Runtime> LeaderLiveness<R> {
         }
     }
 
-    /// The round-trip time to a majority, if it has exceeded the limit for the whole given period.
+    /// The round-trip time to a majority, if it has exceeded `round_trip_max` throughout the last
+    /// `period`.
     pub(in crate::strong) fn sustained_slow_rtt(&self, period: Duration) -> Option<Duration> {
         let observed = self.lock();
         let observed = observed

@@ -1,8 +1,8 @@
 //! Transfers leadership away from a leader whose `apply` is blocked or far behind.
 //!
-//! The leader responds to a write only after applying it, but keeps sending heartbeats meanwhile, so
-//! no election would end the outage. Elections themselves ignore the backlog, because a member with
-//! a backlog may be the only one that can win.
+//! The leader responds to a write only after applying it, but keeps sending heartbeats meanwhile,
+//! so no election would end the outage. Elections themselves ignore the backlog, because a member
+//! with a backlog may be the only one that can win.
 //!
 //! A voter must be well ahead to take over, so a command that is slow on every member causes no
 //! transfer.
@@ -22,7 +22,8 @@ use crate::{
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The bounds on how long a voter must have been ahead. Between them, it is half the leader's delay.
+/// The bounds on how long a voter must have been ahead of the leader in applying. Between them, it
+/// is half the time that the leader's oldest unapplied entry has waited.
 const AHEAD_MIN: Duration = Duration::from_secs(2);
 const AHEAD_MAX: Duration = Duration::from_secs(10);
 
@@ -42,7 +43,8 @@ fn successors(lag: &ApplyLag) -> Vec<u64> {
     peers.into_iter().map(|(node, _)| *node).collect()
 }
 
-/// Returns the wait after a transfer that came `quiet_for` after the `previous` wait had ended.
+/// Returns how long to wait after this transfer. `previous` is the last such wait, and `quiet_for`
+/// is the time since it ended.
 fn next_backoff(previous: Duration, quiet_for: Duration) -> Duration {
     if quiet_for > BACKOFF_MAX {
         BACKOFF_MIN
@@ -125,7 +127,8 @@ mod tests {
     use super::*;
     use crate::strong::health::apply_progress::PeerLag;
 
-    /// Each peer is its ID, which is also its applied index, and the seconds that it has been ahead.
+    /// Each peer is its ID, which is also its applied index, and the seconds that it has been
+    /// ahead.
     fn successors_at(delay_secs: u64, peers: &[(u64, u64)]) -> Vec<u64> {
         let peers = peers.iter().map(|&(node, secs)| {
             let ahead_for = Duration::from_secs(secs);

@@ -106,7 +106,7 @@ impl<R: Runtime> LeaderService<R> {
         let unpromoted = if change_is_stuck { self.ctx.unpromoted_learners() } else { Vec::new() };
         for (node, age) in ack_ages {
             // A member that has never responded to this leader may have responded to the previous
-            // one.
+            // one, so count its silence only from the election.
             let age = age.unwrap_or(time_as_leader);
             match self.ctx.membership().get_node(&node) {
                 Some(member) if age > threshold => {

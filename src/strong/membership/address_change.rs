@@ -115,8 +115,9 @@ impl<R: Runtime> AddressTracker<R> {
                 .filter(|_| known_moves.is_none() && changed_addr.is_some())
             {
                 Some(addr) => {
-                    // Verify the address before announcing. The announcement can confirm the peer's
-                    // incarnation, and a confirmed incarnation is never redirected.
+                    // Verify the address before announcing. The announcement can record the peer's
+                    // incarnation as confirmed at its known address, and RPCs to such an
+                    // incarnation are never redirected.
                     self.verify_and_redirect(*node, member.disk, addr).await;
                     (*node, self.announce_address_to(*node, member, addr).await)
                 }
@@ -155,7 +156,8 @@ impl<R: Runtime> AddressTracker<R> {
         };
         match self.prober.send_probe(node, addr, codec::encode(&request)).await {
             Ok(info) if info.disk_id == member.disk => {
-                // Confirm only the address in use. A new one must be verified first.
+                // Record that this incarnation responded at the member's known address. If `addr`
+                // is a new one, `verify_and_redirect` must check it first.
                 if self.ctx.transport.resolve(node, &member.addr) == addr {
                     self.ctx.transport.confirm_address(node, info.incarnation);
                 }
@@ -220,6 +222,7 @@ impl<R: Runtime> AddressTracker<R> {
         &self,
         caller: Caller,
     ) -> Result<(), CodedError> {
+        // `passport.start` is the incarnation from the caller's handshake.
         let (Some(node), incarnation) = (caller.node, caller.passport.start) else { return Ok(()) };
         let latest = self.ctx.transport.latest_incarnation(node);
         // Incarnation 0 means that the caller reported none.

@@ -301,8 +301,9 @@ impl<R: Runtime> MembershipService<R> {
         (responsive.len(), missing)
     }
 
-    /// Commits a membership change, through joint consensus if the voters change. If `retain_as_learner` is
-    /// set, a voter that the change removes stays in the cluster as a learner.
+    /// Commits a membership change, through joint consensus if the voters change. If
+    /// `retain_as_learner` is set, a voter that the change removes stays in the cluster as a
+    /// learner.
     ///
     /// openraft's errors do not show which step failed, so after one, the change may be partly or
     /// fully applied.

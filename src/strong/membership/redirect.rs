@@ -161,7 +161,8 @@ impl Transport for RedirectingTransport {
         }
     }
 
-    /// Sends an RPC. A failure includes its error code.
+    /// Like `call`, but sends only to a node of `cluster_id` (any if 0), and a failure includes its
+    /// error code.
     fn call_explained<'a>(
         &'a self,
         cluster_id: u64,

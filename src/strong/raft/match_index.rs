@@ -4,7 +4,7 @@
 //! committed on the strength of those acknowledgements, so the follower must no longer count
 //! towards a quorum. openraft assumes that a match index never regresses, and would panic or stop
 //! replicating. [`MatchIndexGuard`] therefore hides the conflict from openraft and raises a
-//! warning. The follower detects the loss from a flag in the request, and stops itself.
+//! warning. The follower detects the loss from the request's `prev_acked` flag, and stops itself.
 //!
 //! A conflict is compared only with what the follower had acknowledged before the request was sent,
 //! in the same term. A new leader starts with no such record.

@@ -123,7 +123,8 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         request: VoteRequest<TypeConfig<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        // openraft's own timeout is shorter than ours, so a timeout drops this future.
+        // openraft's own timeout is shorter than ours, so a timeout drops this future. Dropping
+        // `pending` then records the timeout for `SlowDiskElection`.
         let pending = self.shared.pre_vote_guard.track_vote_request();
         let response = self.call(Lane::Control, Kind::Vote, &request, 2 * option.hard_ttl()).await;
         pending.complete();

@@ -75,7 +75,8 @@ impl<R: Runtime> RaftPeerClient<R> {
         self.shared.config.append_bytes_max
     }
 
-    /// Whether the follower must apply its backlog before it gets more entries or a snapshot.
+    /// Whether the follower is *paused*: it has too many unapplied entries, and gets no more
+    /// entries or snapshots until it has applied them.
     pub(super) fn is_paused(&self) -> bool {
         self.shared.compaction.backpressure.is_paused(self.target_id)
     }
@@ -96,8 +97,9 @@ impl<R: Runtime> RaftPeerClient<R> {
         Ok(())
     }
 
-    /// Like [`append`](Self::append), but uses and updates the send window. `queued_bytes` covers
-    /// this request and the unacknowledged ones ahead of it.
+    /// Like [`append`](Self::append), but takes its timeout from the send window, which tracks how
+    /// many bytes the link can carry in time, and updates that window. `queued_bytes` covers this
+    /// request and the unacknowledged ones ahead of it.
     pub(super) async fn append_large(
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,

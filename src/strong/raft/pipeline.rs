@@ -2,7 +2,7 @@
 //!
 //! [`ReplicationPipeline`] turns openraft's stream of `AppendEntries` requests into a stream of
 //! results. Up to [`IN_FLIGHT_MAX`] requests are in flight, so entries do not wait for earlier
-//! round trips. A lagging follower gets smaller requests, so its window is larger.
+//! round trips. A lagging follower gets smaller requests, so more of them may be in flight.
 //!
 //! An empty request only carries the commit index. It is deferred for [`COMMIT_UPDATE_DELAY`], in
 //! case a request with entries can carry the index instead. Otherwise every write would cost two
@@ -10,17 +10,18 @@
 //!
 //! On a slow link, a request is truncated to the [send window](crate::transfer::send_window), and
 //! ends the stream. openraft treats the reply as a partial success, and starts a new stream with
-//! the remaining entries. A request that is held back for a follower with an apply backlog also
-//! ends the stream.
+//! the remaining entries. A follower with too many unapplied entries is *paused*: its next request
+//! is held back until it has applied them, and also ends the stream.
 //!
 //! # Invariants
 //!
 //! - Requests are sent, and results are returned, in openraft's order.
 //! - A request is dropped only if it is empty and a later request supersedes it.
-//! - A successful reply is suppressed if the next request is empty. openraft matches replies to
-//!   requests by log position, so it would credit the reply to the newer, empty request, which may
-//!   not even have been sent. It would then wrongly consider its leadership confirmed as of that
-//!   request. The next reply carries the same information safely.
+//! - A successful reply is *suppressed*, that is, not passed to openraft, if the next request is
+//!   empty. openraft matches replies to requests by log position, so it would credit the reply to
+//!   the newer, empty request, which may not even have been sent. It would then wrongly consider
+//!   its leadership confirmed as of that request. The next reply carries the same information
+//!   safely.
 //! - The stream ends with the first reply that is not a full success. openraft then works out what
 //!   the follower needs, and starts a new stream.
 
@@ -129,14 +130,16 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             let is_paused = self.client.is_paused();
             if is_paused && let Some(deferred) = superseded {
                 let wait_out_pause = false;
-                // Its reply may stand in for a suppressed one, which must not wait out the pause.
+                // Send the deferred request ahead of the pause. If the previous reply was
+                // suppressed, openraft learns of that progress only from this request's reply.
                 self.send(deferred.request, wait_out_pause);
             }
             return self.send(request, is_paused);
         }
         if let Some((last, next_is_empty)) = self.in_flight_meta.back_mut() {
             *next_is_empty = true;
-            // The suppressed reply might have committed an entry, so do not delay its replacement.
+            // The previous request's reply will now be suppressed. It might have committed an
+            // entry, so send this request at once: its reply reports the same progress.
             if *last > request.leader_commit {
                 let wait_out_pause = false;
                 return self.send(request, wait_out_pause);

@@ -13,7 +13,8 @@
 //! ranked by last log ID, then term, then node ID. All nodes use this order, so at most one of two
 //! withdraws. A candidate denies only pre-votes, and for at most `Config::election_timeout.start`.
 //!
-//! **During an election on slow disks.** See `SlowDiskElection`.
+//! **During an election on slow disks.** A node whose vote was slow to fsync neither requests nor
+//! grants pre-votes until that election has had time to finish. See `SlowDiskElection`.
 //!
 //! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
 //! won the election, and then identifies the leader.

@@ -181,8 +181,9 @@ pub(crate) struct SharedState<R: Runtime> {
     /// When the state machine's next timer is due, or [`UNSET`] if no timer is pending.
     next_timer_ms: AtomicU64,
     next_timer_changed: Notify,
-    /// The last index of a peer's snapshot that is ahead of openraft's applied index. It is
-    /// normally 0, and [`UNSET`] while such a snapshot is being fetched.
+    /// The last index of a peer's snapshot that is ahead of openraft's applied index. Entries up to
+    /// it are already in the state, and are not applied again. It is normally 0, and [`UNSET`]
+    /// while such a snapshot is being fetched.
     skip_through_index: AtomicU64,
     /// The decoded state of a received snapshot that openraft has yet to install.
     staged_state: Mutex<Option<ReplicatedState<R>>>,
@@ -373,8 +374,9 @@ impl<R: Runtime> SharedState<R> {
         }
     }
 
-    /// Waits asynchronously for a slow mutation to finish, and then for a query permit. Otherwise
-    /// each query would block a thread on the lock.
+    /// Waits asynchronously for a slow mutation to finish, because each query would otherwise block
+    /// a thread on the lock. Then waits for a query permit, which limits how many queries run at
+    /// once while user code is slow.
     pub(in crate::strong) async fn query_permit(&self) -> SlowQueryPermit {
         while recently_blocked() {
             let changed = self.changed.notified();
@@ -420,7 +422,8 @@ impl<R: Runtime> SharedState<R> {
             return self.with_state(|state| f(state.applied, &state.applier));
         }
         let cloned = self.with_state(|state| {
-            // A clone that shares data could expose a command that is only half applied.
+            // If the application's `Clone` shares mutable data with the original, a clone could
+            // expose a command that is only half applied.
             let is_shared = state.applier.clones().is_shared();
             (!is_shared).then(|| (state.applied, state.applier.capture_for_query()))
         })?;
@@ -608,7 +611,8 @@ impl<R: Runtime> SharedState<R> {
     /// Replaces the state. Returns the old one, which may be large, so that the caller can drop it
     /// without blocking reads or applies.
     ///
-    /// `skip_through_index` is the new state's last index if that is ahead of openraft, and otherwise 0.
+    /// `skip_through_index` is the new state's last index if that is ahead of openraft, and
+    /// otherwise 0.
     pub(super) fn replace(
         &self,
         new_state: ReplicatedState<R>,
@@ -628,8 +632,8 @@ impl<R: Runtime> SharedState<R> {
         ReplicatedState::from_snapshot(fresh, file, ReadPacing::Cooperative, &self.checkpointer)
     }
 
-    /// Decodes a received snapshot before openraft sees it, because openraft treats a decode error
-    /// as fatal.
+    /// Decodes a received snapshot into `staged_state` before openraft sees it, because openraft
+    /// treats a decode error as fatal.
     pub(in crate::strong) fn stage_snapshot(&self, file: &SnapshotFile) -> io::Result<()> {
         if self.with_summary(StateSummary::applied).map_err(io::Error::other)? < file.meta.last {
             *self.lock_staged_state() = Some(self.decode_snapshot(file)?);

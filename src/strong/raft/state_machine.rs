@@ -363,7 +363,8 @@ impl<R: Runtime> StateMachineStore<R> {
         self.pending_peer_snapshot.lock()
     }
 
-    /// Records a skipped entry, and exposes the peer's snapshot once openraft has reached its end.
+    /// Records an entry that was not applied because a peer's snapshot covers it, and exposes the
+    /// peer's snapshot once openraft has reached its end.
     fn on_entry_skipped(&self, id: LogId, payload: &EntryPayload<ProposalBatch, u64, Member>) {
         let mut pending = self.pending_peer_snapshot();
         if let Some(pending) = &mut *pending {
@@ -380,8 +381,9 @@ impl<R: Runtime> StateMachineStore<R> {
         }
     }
 
-    /// Replaces the state with that of a published snapshot, and drops the old one in the
-    /// background.
+    /// Replaces the state with that of a snapshot that is already durable, and drops the old one in
+    /// the background. `skip_through_index` is the snapshot's last index if openraft has yet to
+    /// deliver entries up to it, and otherwise 0.
     fn replace_state(
         &self,
         file: &SnapshotFile,
@@ -457,7 +459,8 @@ impl<R: Runtime> StateMachineStore<R> {
         }
     }
 
-    /// Waits for the time that the simulator charges for the commands in `batch`.
+    /// Waits for the time that the simulator charges for the commands in `batch`. The `plant`
+    /// feature compiles in such test hooks.
     #[cfg(any(test, feature = "plant"))]
     async fn simulate_apply_cost(&self, id: LogId, batch: Option<&ProposalBatch>) {
         use crate::test_hooks::apply_cost::{apply_cost, simulate_call};
@@ -640,7 +643,8 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         // steal them.
         yield_now().await;
         let start_us = self.stats.now_us();
-        // The first and last index that this call has applied.
+        // Despite its name, this holds both the first and the last index that this call has
+        // applied.
         let mut first = None;
         let mut commands = 0;
         let mut slice_start = R::Instant::now();
@@ -744,9 +748,9 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
         let read = low_priority::<R, _>(move || {
-            // Decode the snapshot before publishing it, so that the old one survives if it is
-            // unreadable. Publish it durably before returning, because openraft purges the log
-            // next.
+            // Publishing gives the file its final name and retires older snapshots. Decode it
+            // first, so that the old one survives if it is unreadable. Publish it durably before
+            // returning, because openraft purges the log next.
             let staged = state
                 .lock_staged_state()
                 .take()
@@ -793,8 +797,8 @@ fn count_session_retries(id: LogId, batch: &ProposalBatch, duplicates: &[u64]) -
     batch.proposals().enumerate().filter(is_retry).count() as u64
 }
 
-/// Completes a local proposal that was skipped by a peer's snapshot. Its outcome is unknown here,
-/// but a retry will retrieve it.
+/// Completes a local proposal whose entry was not applied here, because a peer's snapshot covers
+/// it. Its outcome is unknown here, but a retry will retrieve it.
 fn respond_unknown<R: Runtime>(
     responder: Option<ApplyResponder<TypeConfig<R>>>,
     batch: Option<&ProposalBatch>,

@@ -54,7 +54,7 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
     }
 
     fn check_leadership(&self, term_guard: &TermGuard) -> bool {
-        // Injected bug `DutyGoesOn`: let a leader task outlive its leadership.
+        // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
         let is_leader = self.leadership.term_with_valid_lease() == Some(term_guard.term)
             || bug_injected(Bug::DutyGoesOn);
         if !is_leader || self.ctx.ensure_running().is_err() {

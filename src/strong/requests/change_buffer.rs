@@ -184,8 +184,8 @@ impl ChangeBuffer {
         Ok(take_page(backfilled.chain(next).filter(|applied| applied.position > after_position)).0)
     }
 
-    /// Returns the page of commands that ends at `last_position`, or `None` if they have been evicted. This
-    /// node must have applied `last_position`.
+    /// Returns the page of commands that ends at `last_position`, or `None` if they have been
+    /// evicted. This node must have applied `last_position`.
     pub(super) fn page_before(&self, last_position: u64) -> Option<ChangeBackfill> {
         let inner = self.lock();
         let entries = inner.entries.range(
@@ -203,14 +203,16 @@ impl ChangeBuffer {
             .then(|| ChangeBackfill { after: next.unwrap_or(inner.start_after_position), commands })
     }
 
-    /// Returns the position up to which commands are missing, if another page would fit.
+    /// Returns the position up to which commands should be fetched from peers. `None` if none are
+    /// missing, or the buffer has no room for another page.
     pub(super) fn backfill_position(&self) -> Option<u64> {
         let inner = self.lock();
         (inner.start_after_position > 0 && inner.bytes + PAGE_BYTES <= CAPACITY_BYTES)
             .then_some(inner.start_after_position)
     }
 
-    /// Prepends a backfilled page that ends at `last_position`, unless the buffer no longer starts there.
+    /// Prepends a backfilled page that ends at `last_position`, unless the buffer no longer starts
+    /// there.
     pub(super) fn prepend(
         &self,
         last_position: u64,

@@ -350,6 +350,7 @@ impl<R: Runtime> Strong<R> {
     /// the first caller that addresses it as a member.
     async fn admit_connection(&self, caller: Caller) -> Result<(), CodedError> {
         let reject = |error: &Error| ErrorCode::Refused.because(error.nested_message());
+        // `passport` is the metadata from the caller's handshake.
         let caller_cluster_id = caller.passport.cluster;
         // A caller that knows this node's disk ID has it in its membership. Cluster ID 0 means that
         // the caller has no cluster ID.
@@ -380,7 +381,7 @@ impl<R: Runtime> Strong<R> {
         if caller.knows_disk {
             self.addresses.check_incarnation(caller).await?;
         }
-        // Record the protocol version from the caller's handshake.
+        // Record the highest protocol version that the caller supports (`reads`).
         self.ctx.peer_versions.on_connected(caller.node, caller.passport.reads);
         self.ctx.schemas.on_connected(caller);
         Ok(())

@@ -48,8 +48,8 @@ impl InflightDedup {
         self.has_requests.load(Ordering::Relaxed) && self.lock().contains_key(&request_id)
     }
 
-    /// Subscribes to the result of `request_id`, if it is tracked. The channel closes without a value
-    /// if the request was never proposed.
+    /// Subscribes to the result of `request_id`, if it is tracked. The channel closes without a
+    /// value if the request was never proposed.
     pub(super) fn join(&self, request_id: RequestId) -> Option<oneshot::Receiver<RetryResult>> {
         if !self.has_requests.load(Ordering::Relaxed) {
             return None;

@@ -2,12 +2,14 @@
 //!
 //! [`Proposer::propose`] admits a proposal, and [`Proposer::submit_and_wait`] queues it and waits
 //! for its [`Outcome`]. A background task drains the queue in batches and hands each batch to
-//! openraft as one log entry. Retrying is up to the caller.
+//! openraft as one log entry. Retrying is up to the caller. Before admission,
+//! `VersionGate::prepare_to_propose` rejects the proposal if writes are fenced because of a split
+//! brain.
 //!
-//! The task waits at most [`BATCH_DELAY_MAX`] for the previous batch, so batches are pipelined when
-//! an fsync and a round trip take longer than that. It also means that a leader without a quorum
-//! keeps submitting batches, which openraft rejects with a definite error. If tables change faster
-//! than they can be checkpointed, the task pauses after each batch to apply backpressure.
+//! That task waits at most [`BATCH_DELAY_MAX`] for the previous batch, so batches are pipelined
+//! when an fsync and a round trip take longer than that. It also means that a leader without a
+//! quorum keeps submitting batches, which openraft rejects with a definite error. If tables change
+//! faster than they can be checkpointed, the task pauses after each batch to apply backpressure.
 //!
 //! # Invariants
 //!
@@ -17,8 +19,8 @@
 //!
 //! # Terms
 //!
-//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type and, for
-//!   a command, the session or idempotency key that deduplicates retries.
+//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type
+//!   and, for a command, the session or idempotency key that deduplicates retries.
 //! - *Admission* limits the requests in flight. An admitted request holds a permit until it
 //!   completes.
 //! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
@@ -313,7 +315,8 @@ impl<R: Runtime> Proposer<R> {
         result.map(|(_, outcomes)| outcomes).inspect_err(|error| self.record_failed_proposal(error))
     }
 
-    /// Validates and admits a proposal, and stamps it with this leader's limits.
+    /// Validates and admits a proposal, and attaches this leader's retention limits for idempotency
+    /// keys.
     fn admit_proposal(
         &self,
         proposal: Proposal,

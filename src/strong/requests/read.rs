@@ -10,11 +10,12 @@
 //! acknowledged before the read started. This guarantee does not depend on clocks.
 //!
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
-//! A local read always skips it. No read writes anything, so a failed read is safe to retry.
+//! A local read (`stale_read` in this file) always skips it. No read writes anything, so a failed
+//! read is safe to retry.
 //!
 //! *Admission* limits the requests in flight. An admitted request holds a permit until it
-//! completes. The *split-brain fence* makes this node reject requests while a conflicting cluster
-//! may be serving.
+//! completes. The *split-brain fence* rejects linearizable and bounded-staleness reads if this
+//! cluster was bootstrapped by accident while the real one exists.
 
 use std::{
     any::Any,
@@ -182,7 +183,8 @@ impl<R: Runtime> ReadService<R> {
         if !self.staleness.is_within(max_age, self.read_clocks()) {
             return Ok(None);
         }
-        // Permits are needed only while user code is slow, so avoid the timer otherwise.
+        // Query permits limit how many queries run at once while user code is slow. They are needed
+        // only then, so avoid the timer otherwise.
         let _permit = if recently_blocked() {
             let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
             permit.map_err(|_elapsed| query_expired())?
@@ -270,7 +272,8 @@ impl<R: Runtime> ReadService<R> {
         self.run_query(query)
     }
 
-    /// Waits for a read barrier, and then for a permit to run a query.
+    /// Waits for a read barrier, and then for a query permit, which limits how many queries run at
+    /// once while user code is slow.
     pub(super) async fn wait_until_readable(
         &self,
         request_id: RequestId,
@@ -284,8 +287,9 @@ impl<R: Runtime> ReadService<R> {
         permit.map_err(|_elapsed| Error::NotLeader { leader: None })
     }
 
-    /// Queries the local state without a barrier. This works even after a disk failure has stopped
-    /// the node.
+    /// Performs a local read, which queries the state without a barrier. It promises nothing about
+    /// freshness, so it ignores the split-brain fence. It works even after a disk failure has
+    /// stopped the node.
     pub(super) fn stale_read(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
         self.run_query(query)
@@ -327,7 +331,7 @@ impl<R: Runtime> ReadService<R> {
         self.query_after_barrier(request_id, query, deadline).await
     }
 
-    /// Handles a client's read of the local state, which may be stale.
+    /// Handles a client's request for `stale_read`.
     pub(super) async fn handle_local_read(
         &self,
         id: RequestId,

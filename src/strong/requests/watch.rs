@@ -1,8 +1,10 @@
 //! Watches, which wait until the result of a query changes.
 //!
 //! A watcher sends its query with a cursor: the position and hash of the last result that it saw.
-//! It gets the first different result from a state that is no older. The node stores no results
-//! between polls.
+//! It gets the first different result from a state that is no older. A watcher waits in a *long
+//! poll*, a request that ends after a timeout and is then renewed. The node stores no results
+//! between polls. After a state change, it evaluates every watched query in turn, which is a
+//! *round*.
 //!
 //! # Invariants
 //!
@@ -297,7 +299,8 @@ impl<R: Runtime> WatchService<R> {
         self.ctx.warnings.raise(WarningKind::SlowWatches, text);
     }
 
-    /// Evaluates one query, notifies the watchers whose result is out of date, and parks the rest.
+    /// Evaluates one query, notifies the watchers whose result is out of date, and parks the rest
+    /// until the next state change.
     fn evaluate_watch(&self, query: Bytes, watchers: Vec<Watcher>) {
         let mut watchers = self.watches.park_up_to_date(&query, watchers);
         if watchers.is_empty() {

@@ -88,7 +88,7 @@ impl WatchRegistry {
         }
     }
 
-    /// Takes the newly registered watchers, or all watchers if the state has `state_changed`.
+    /// Takes the newly registered watchers, or all watchers if `state_changed` is set.
     pub(super) fn take_for_evaluation(&self, state_changed: bool) -> WatcherGroups {
         let mut queries = self.queries();
         let pending = mem::take(&mut queries.pending);
@@ -108,8 +108,8 @@ impl WatchRegistry {
         self.queries().pending.remove(query).map(|group| group.watchers).unwrap_or_default()
     }
 
-    /// Takes the newly registered watchers of the `missed` queries, and removes their queries from
-    /// that set.
+    /// Takes the newly registered watchers of the `missed` queries, which had no open long poll
+    /// when their turn to be evaluated came. Removes those queries from `missed`.
     pub(super) fn take_renewed(&self, missed: &mut BTreeSet<Bytes>) -> WatcherGroups {
         self.queries().pending.extract_if(.., |query, _| missed.remove(query)).collect()
     }
@@ -144,8 +144,9 @@ impl WatchRegistry {
     pub(super) fn prune(&self) {
         let queries = &mut *self.queries();
         queries.pending.retain(|_, group| group.prune());
-        // Renewed polls stay pending during a long round. Dropping their query's latest cursor
-        // would cause another long round, even if the state has not changed.
+        // During a long round of evaluations, watchers that have renewed their long poll wait in
+        // `pending`. Dropping their query's latest cursor would cause another long round, even if
+        // the state has not changed.
         queries.parked.retain(|query, group| group.prune() || queries.pending.contains_key(query));
     }
 

@@ -1,6 +1,9 @@
 //! Runs the agreement on a skip: polls the members, and performs the steps that the rules choose.
 //!
-//! A pledge or a decision is durable before any other member can see it.
+//! A *skip* makes all members pass over a committed command that panics in `apply`. It is a
+//! two-phase commit: each member *pledges* not to apply the command, and *decides* once all have
+//! pledged. A member's *stance* is its response to a poll. A pledge or a decision is durable before
+//! any other member can see it.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -97,7 +100,9 @@ impl Agreement<'_> {
                 }
                 Step::Wait(reason) | Step::Reject(reason) => return Ok(Err(reason)),
                 Step::Abort(reason) => {
-                    // An earlier skip may still need the marker. Startup removes it later.
+                    // The skip-in-progress marker keeps older builds from opening the data
+                    // directory. An earlier skip may still need it, in which case startup removes
+                    // it later.
                     let is_first_skip = responder.skipped.is_empty();
                     let withdraw = move || {
                         skip_files::set_pledge(&*disk, None)?;
@@ -163,8 +168,10 @@ impl Agreement<'_> {
         request: Message,
     ) -> Result<Stance, CodedError> {
         let poll_at = async |addr: &String| {
-            // Omit the disk ID, so that Raft does not reuse this connection.
+            // Omit the peer's disk ID. Raft's connections name it, so Raft will not reuse this one,
+            // which the peer accepts without its usual checks.
             let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
+            // Cluster ID 0 does not require the peer to be in a particular cluster.
             let call = self.transport.call_explained(
                 0,
                 &peer,

@@ -1,4 +1,5 @@
-//! Works out from a node's own data whether it may have applied a command.
+//! Works out from a node's own data whether it may have applied a command that the operator wants
+//! to skip. The result is the node's *stance*, which the other members poll.
 
 use std::io;
 
@@ -57,7 +58,8 @@ pub(super) fn gather<R: Runtime>(
             evidence.saw_panic = record.command == command;
             evidence.led_terms = record.led_terms;
         }
-        // The node passed the checks before it pledged, and has applied nothing since.
+        // The node passed these checks before it pledged not to apply the command, and has applied
+        // nothing since.
         _ if is_pledged => {}
         Some(_) => return Ok((Stance::Applied, members)),
         None if log.state().committed.is_some_and(|last| last.index >= index) => {

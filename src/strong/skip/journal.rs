@@ -1,4 +1,6 @@
-//! Reports a panic in `apply`, and maintains the [`PanicRecord`] that allows a skip.
+//! Reports a panic in `apply`, and maintains the [`PanicRecord`] that allows an operator to skip
+//! the command. The record is durable evidence that this node has never applied the entries from
+//! some index on.
 //!
 //! # Invariants
 //!
@@ -28,7 +30,8 @@ use crate::{
     types::ids::LogId,
 };
 
-/// How many entries a record may advance in one run. Each one costs a file update.
+/// How many entries a record's `unapplied_from` may advance in one run. Each one costs a file
+/// update.
 const ADVANCE_MAX: u64 = 1_000;
 
 /// Owns the node's panic record.
@@ -39,7 +42,7 @@ pub(crate) struct PanicJournal {
     has_record: AtomicBool,
     /// No earlier run is known to have applied the entry at this index, or a later one.
     unapplied_from: u64,
-    /// The terms in the record of an earlier run.
+    /// The terms in which this node was the leader, according to the record of an earlier run.
     led_terms: BTreeSet<u64>,
     /// The node's term at startup. It can only lead later terms in this run.
     startup_term: u64,
@@ -49,7 +52,8 @@ pub(crate) struct PanicJournal {
 }
 
 impl PanicJournal {
-    /// Loads the record, and extends its validity to the boot that is about to be counted.
+    /// Loads the record, and raises its `boot_count_max` to cover this boot. A build that does not
+    /// maintain the record leaves that limit unchanged, so running such a build voids the record.
     pub(super) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {
         // If the record cannot be read or extended, this boot voids it.
         let mut record = skip_files::read_panic(&**disk).ok().flatten();

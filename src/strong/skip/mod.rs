@@ -93,7 +93,8 @@ pub(crate) struct SkipStartup {
     data_name: &'static str,
     /// All commands that this node has decided to skip.
     skipped: Vec<CommandId>,
-    /// The undecided command, this node's stance on it, and the members that this node knows.
+    /// The undecided command, this node's stance on it (its response to polls), and the members
+    /// that this node knows.
     undecided: Option<(CommandId, Stance, Members)>,
 }
 
@@ -134,7 +135,8 @@ impl SkipStartup {
                     .map_err(skip_error)?;
             startup.undecided = Some((command, stance, members));
         } else if startup.skipped.is_empty() {
-            // A crash or the operator may have left the marker without a pledge.
+            // A crash or the operator may have left the skip-in-progress marker without a pledge.
+            // The marker keeps older builds from opening the data directory.
             markers::set_skip_in_progress(&**disk, data_name, false).map_err(skip_error)?;
         }
         Ok(startup)
@@ -220,7 +222,8 @@ async fn compact_through<R: Runtime>(
     }
     let snapshot = store.get_current_snapshot().await?;
     let mut is_covered = snapshot.is_some_and(|current| current.snapshot.meta.last >= Some(entry));
-    // Try twice, because a snapshot is discarded if it reveals that clones of the state share data.
+    // Try twice, because a snapshot is discarded if it reveals that the application's `Clone`
+    // shares mutable data.
     for _ in 0..2 {
         is_covered = is_covered || store.build_snapshot().await?.snapshot.meta.last >= Some(entry);
     }

@@ -24,7 +24,8 @@ use crate::{
     },
 };
 
-/// Returns the disk ID and the stance of a node that has started Raft.
+/// Responds to a poll on a node that has started Raft. Returns the node's disk ID, and its stance:
+/// whether it has skipped or applied `command`.
 pub(in crate::strong) async fn handle_skip_poll<R: Runtime>(
     ctx: &NodeContext<R>,
     command: CommandId,
@@ -60,7 +61,8 @@ pub(super) struct SkipResponder {
 }
 
 impl SkipResponder {
-    /// Describes the wait as a predicate, because a rejected handshake prefixes the node's name.
+    /// Returns the reason for rejecting callers. The text has no subject, because a rejected
+    /// handshake prefixes the node's name.
     fn waiting(&self) -> CodedError {
         let command = self.command;
         ErrorCode::Panicked.because(format!("is waiting for all members to skip command {command}"))
@@ -104,7 +106,8 @@ impl Service for SkipResponder {
 
     /// Accepts the caller, or rejects it with an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
-        // Connections outlive the switch, so reject those that the regular service has to check.
+        // Connections outlive the switch to the regular service, which would not check them again.
+        // So accept only nodes that omit this node's disk ID, as polls and probes do.
         let is_probing_node = caller.node.is_some() && !caller.knows_disk;
         Box::pin(ready(if is_probing_node { Ok(()) } else { Err(self.waiting()) }))
     }

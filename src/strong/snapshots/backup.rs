@@ -40,7 +40,8 @@ impl<R: Runtime> SnapshotService<R> {
         Ok(info)
     }
 
-    /// Returns the chunk at byte `offset` of the download that the caller identifies by `download_id`.
+    /// Returns the chunk at byte `offset` of the download that the caller identifies by
+    /// `download_id`.
     ///
     /// A peer that only needs a snapshot passes the entry that it must cover. That skips the read
     /// barrier, so it works without a leader.

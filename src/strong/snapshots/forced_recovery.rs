@@ -77,7 +77,8 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
 ) -> Result<Option<SnapshotFile>, StartError> {
     let Survivor { identity, cluster_meta, state, snapshots, log, transport } = survivor;
     let io_error = |e| StartError::io("recover without the lost members", e);
-    // If the recovery is skipped, the node runs on `state`, which a shallow clone would modify.
+    // If the recovery is skipped, the node runs on `state`, so replay the log on a deep copy. A
+    // clone may share mutable data with `state`.
     let captured = match state.capture().map_err(io_error)?.into_deep_copy() {
         Some(copy) => copy,
         None => state.capture().map_err(io_error)?,
@@ -201,6 +202,7 @@ async fn probe_lost_member<R: Runtime>(
             request: protocol_version::REQUEST_HEADER,
             body: Bytes::new(),
         };
+        // Cluster ID 0 does not require the peer to be in a particular cluster.
         match transport.call_explained(0, &peer, Lane::Control, probe, PROBE_TIMEOUT).await {
             Ok(reply) => match versioned::read_reply::<NodeInfo>(&reply) {
                 Ok(NodeInfo { disk_id: disk, .. }) => {

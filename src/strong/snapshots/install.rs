@@ -98,8 +98,8 @@ impl<R: Runtime> SnapshotService<R> {
                     buggify::random_delay::<R>().await;
                 }
                 let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
-                // If openraft ignored the snapshot or its sender as stale, the staged state would
-                // leak.
+                // If openraft ignored the snapshot or its sender as stale, the state that
+                // `prepare_install` decoded would leak.
                 drop(self.ctx.state.lock_staged_state().take());
                 let discarded = R::blocking(move || file.discard()).await;
                 discarded.and_then(|discarded| discarded).map_err(stopped)?;

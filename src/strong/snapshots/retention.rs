@@ -7,10 +7,11 @@
 //!   `Config::log_keep_bytes` have been applied after it.
 //! - For a responsive follower that lags, [`LAGGING_FACTOR`] times as much is kept. A follower that
 //!   lags further gets a snapshot.
-//! - The log after a snapshot is pinned while that snapshot is sent, and until the follower has
-//!   caught up. If disk space is low, the pin is also limited to [`LAGGING_FACTOR`] times the
-//!   normal retention.
-//! - A follower loses its pin if it falls further behind while it is paused for an apply backlog.
+//! - The log after a snapshot is *pinned*, that is, kept from being purged, while that snapshot is
+//!   sent, and until the follower has caught up. If disk space is low, the pin is also limited to
+//!   [`LAGGING_FACTOR`] times the normal retention.
+//! - A follower loses its pin if it falls further behind while it is *paused*: the leader sends it
+//!   no entries until it has applied its backlog.
 //!
 //! A *window* is the normal retention, in entries or bytes. Instead of storing every entry's size,
 //! the policy records a few *marks* per window, each an index with the total bytes up to it.
@@ -200,8 +201,8 @@ impl LogRetention {
         inner.normal_cutoff_index > previous_cutoff
     }
 
-    /// Advances the purge index, up to the index of the last `snapshot_index`. Also returns whether
-    /// further entries are waiting for a snapshot or a pin.
+    /// Advances the purge index, at most to `snapshot_index`, the last entry of the latest
+    /// snapshot. Also returns whether further entries are waiting for a snapshot or a pin.
     pub(super) fn advance_purge_index(
         &self,
         snapshot_index: u64,
@@ -303,7 +304,7 @@ impl LogRetention {
 }
 
 impl LogRetentionInner {
-    /// Whether `mark` is more than `times / parts` retention windows old.
+    /// Whether `mark` is more than `numerator / denominator` retention windows old.
     fn is_older_than(&self, mark: RetentionMark, numerator: u64, denominator: u64) -> bool {
         let limit = |window: u64| window.saturating_mul(numerator) / denominator;
         self.last_applied.index.saturating_sub(mark.index) > limit(self.keep_entries)

@@ -150,7 +150,8 @@ impl<R: Runtime> SnapshotService<R> {
 /// The interval between triggers for a requested snapshot.
 const RETRIGGER_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The polling interval while a purge is waiting for a snapshot or a pin.
+/// The polling interval while a purge is waiting for a snapshot, or for a follower that still needs
+/// the entries.
 const PURGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The polling interval after triggering a checkpoint, which openraft may have ignored.

@@ -12,7 +12,7 @@ use std::{
 
 use crate::{config::Config, runtime::sync::Mutex};
 
-/// The granularity of the accounting: the number of marks within the limit.
+/// The granularity of the accounting: the number of marks, sampled log positions, within the limit.
 const MARKS_PER_LIMIT: u64 = 16;
 
 /// How long entries may be unapplied regardless of their size, so that a burst is tolerated.

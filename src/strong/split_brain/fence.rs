@@ -1,11 +1,20 @@
 //! The fence that makes a node reject requests during a split brain.
 //!
-//! [`SplitBrainFence`] has two levels. Writes are fenced while both an original cluster and its
-//! fork may be serving. Reads are fenced as well if this cluster was bootstrapped by accident,
-//! because its state is then not the real one.
+//! [`SplitBrainFence`] has two levels:
 //!
-//! It also stores the evidence that split-brain detection collects. Evidence expires, so the fence
-//! lifts once the other cluster is gone. All times are in microseconds of uptime.
+//! - The *write fence* rejects commands, new sessions and the start of a leader task. It is up
+//!   while both an original cluster and its fork may be serving.
+//! - The *read-write fence* also rejects linearizable and bounded-staleness reads, and everything
+//!   else that needs a read barrier: new watches, backups, membership changes and leadership
+//!   transfers on request. It is up if this cluster was bootstrapped by accident on empty disks,
+//!   because its state is then not the real one.
+//!
+//! Local (stale) reads are never fenced, because they promise nothing about freshness. Nor are
+//! status requests and Raft's own RPCs.
+//!
+//! The fence also stores the evidence on which `SplitBrainDetector` and `SplitBrainGuard` raise it.
+//! Evidence expires, so the fence lifts once the other cluster is gone. All times are in
+//! microseconds of uptime.
 //!
 //! # Terms
 //!
@@ -27,11 +36,13 @@ use crate::{
     status::strong::Member,
 };
 
-/// How long a contact from an older cluster counts. A live member reconnects within seconds.
+/// How long a `ForeignContact` counts as evidence. A live member reconnects within seconds.
 const CONTACT_TTL_US: u64 = 30_000_000;
 
-/// The time allowed for another member to restart. A write fence also lasts this long after it was
-/// last confirmed, and the lifetimes of related evidence are fractions of it.
+/// The time allowed for another member to restart. A node waits this long before it believes that
+/// it has a leader, or that a fork has removed it. A write fence lasts this long after it was last
+/// confirmed. Evidence that is passed between nodes expires after a half or a third of this time,
+/// so that it never outlasts the fence that it stands for.
 const RESTART_GRACE_US: u64 = 15_000_000;
 
 /// How long a cluster counts as new, even if clients have written to it. A member that has the real
@@ -67,9 +78,9 @@ pub(super) struct KnownFork {
 struct SplitBrainEvidence {
     /// The known forks, keyed by the member that each was recovered from.
     forks: BTreeMap<u64, KnownFork>,
-    /// The last contact with this node.
+    /// The last contact from another cluster with this node.
     direct_contact: Option<ForeignContact>,
-    /// The last contact that a peer reported.
+    /// The last such contact that a peer reported.
     reported_contact: Option<ForeignContact>,
     /// When this node last took part in bootstrapping its cluster.
     bootstrap_us: Option<u64>,
@@ -92,7 +103,7 @@ pub(crate) struct SplitBrainFence {
     first_check_pending: AtomicBool,
     /// Why writes are fenced, and when that was last confirmed.
     write_fence: Mutex<Option<(String, u64)>>,
-    /// Why all requests are fenced.
+    /// Why both reads and writes are fenced.
     read_write_fence: Mutex<Option<String>>,
     /// The members that now belong to a fork.
     forked_members: Mutex<BTreeSet<u64>>,
@@ -104,8 +115,8 @@ pub(crate) struct SplitBrainFence {
 }
 
 impl SplitBrainFence {
-    /// Creates the fence. A `is_recovered` node starts with writes fenced, because the original
-    /// cluster may still exist.
+    /// Creates the fence. If `is_recovered`, the node belongs to a fork and starts with writes
+    /// fenced, because the original cluster may still exist.
     pub(in crate::strong) fn new(is_recovered: bool) -> Self {
         Self {
             is_active: AtomicBool::new(is_recovered),
@@ -124,10 +135,10 @@ impl SplitBrainFence {
         self.had_leader.load(Ordering::Relaxed)
     }
 
-    /// Checks that reads are allowed.
+    /// Checks that read barriers and bounded-staleness reads are allowed.
     ///
     /// # Errors
-    /// `Unavailable`, which is definite, if all requests are fenced.
+    /// `Unavailable`, which is definite, if the read-write fence is up.
     pub(in crate::strong) fn check_read(&self) -> Result<(), Error> {
         if !self.is_active.load(Ordering::Relaxed) {
             return Ok(());
@@ -198,8 +209,8 @@ impl SplitBrainFence {
         now_us: u64,
     ) -> ForkedCluster {
         let evidence = self.evidence.lock();
-        // This works like a lease: the fork stays fenced for twice as long as this node relies on
-        // it.
+        // This works like a lease: the fork stays fenced for `RESTART_GRACE_US` after its
+        // confirmation, and this node relies on that for only half as long.
         let is_fenced = evidence
             .fork_fenced_us
             .get(&member_id)
@@ -214,8 +225,9 @@ impl SplitBrainFence {
         self.evidence.lock().original_seen_us = Some(now_us);
     }
 
-    /// Whether this node has recent first-hand evidence that the original is serving. Peers'
-    /// reports are not relayed, or they would circulate and never expire.
+    /// Whether this node has recent first-hand evidence that the original is serving. Probe
+    /// responses carry this flag, and make the other members fence their writes. Peers' reports are
+    /// not relayed, or they would circulate and never expire.
     pub(in crate::strong) fn saw_original_serving(&self, now_us: u64) -> bool {
         self.evidence
             .lock()
@@ -273,7 +285,7 @@ impl SplitBrainFence {
         !self.had_leader.load(Ordering::Relaxed) && now_us - since >= RESTART_GRACE_US
     }
 
-    /// Fences all requests with the given reason, or lifts that fence.
+    /// Raises the read-write fence with the given reason, or lifts it if `reason` is `None`.
     pub(super) fn set_read_write_fence(&self, reason: Option<String>) {
         let mut read_write_fence = self.read_write_fence.lock();
         self.is_active.fetch_or(reason.is_some(), Ordering::Relaxed);

@@ -1,14 +1,14 @@
 //! Evaluates the evidence of a split brain in connections, probe responses and notices.
 //!
-//! The guard sends no RPCs. Active polling is the job of
-//! [`SplitBrainDetector`](super::SplitBrainDetector).
+//! The guard is the passive half of split-brain detection, and sends no RPCs. Polling the other
+//! cluster is the job of [`SplitBrainDetector`](super::SplitBrainDetector).
 //!
 //! # Terms
 //!
 //! - A *fork* is a cluster that an operator created from one survivor by forced recovery. The
 //!   *original* is the cluster that the survivor belonged to.
-//! - The *split-brain fence* makes this node reject requests while a conflicting cluster may be
-//!   serving.
+//! - The *split-brain fence* makes this node reject writes while a conflicting cluster may be
+//!   serving. After an accidental bootstrap, it also rejects all reads except local ones.
 //! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 //! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
@@ -45,7 +45,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// Handles a handshake from a peer that expected this node ID on a different disk.
     ///
     /// If the peer belongs to another cluster, this node has probably lost its disk and
-    /// bootstrapped an empty cluster while the real one still exists. This may fence all requests.
+    /// bootstrapped an empty cluster while the real one still exists. This may fence writes, and
+    /// all reads except local ones.
     pub(in crate::strong) fn on_disk_id_mismatch(&self, caller: Caller) {
         let node_id = self.ctx.identity.node;
         let cluster_id = self.ctx.cluster_meta.cluster_id();
@@ -65,8 +66,9 @@ impl<R: Runtime> SplitBrainGuard<R> {
         }
     }
 
-    /// Raises or lifts the fence for an accidental bootstrap, depending on recent contacts from an
-    /// older cluster. Returns whether it raised a warning.
+    /// Raises or lifts the read-write fence for a cluster that was bootstrapped by accident on
+    /// empty disks, depending on recent contacts from an older cluster. Returns whether it raised a
+    /// warning.
     pub(super) fn update_bootstrap_fence(&self) -> bool {
         let node_id = self.ctx.identity.node;
         let now_us = self.ctx.stats.now_us();
@@ -191,7 +193,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.update_bootstrap_fence();
         }
         // Trust a peer's report: the leader may be the one member that cannot reach the original.
-        // Injected bug `RivalKeptQuiet`: ignore the peer's report of a split brain.
+        // Injected bug `RivalKeptQuiet`: ignore the peer's report that the original (the rival) is
+        // serving.
         if probe.split_brain && probe.cluster_id == cluster_id && !bug_injected(Bug::RivalKeptQuiet)
         {
             self.fence_writes_and_warn(&format!(

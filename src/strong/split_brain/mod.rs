@@ -5,15 +5,21 @@
 //! Restarting nodes on empty disks can bootstrap a new cluster by accident while the old one
 //! exists.
 //!
-//! This module gathers the evidence by RPC, applies the decision rules and raises the fence. An
-//! operator must then choose one cluster and stop the other.
+//! The *fence* (`fence`) holds the evidence of a second cluster, and rejects requests while that
+//! cluster may be serving. Two components raise it, following `rules`: the *detector* in this file,
+//! which polls the other cluster, and the *guard* (`guard`), which only inspects messages that
+//! arrive anyway. An operator must then choose one cluster and stop the other.
 //!
 //! | Cluster | Evidence | Action |
 //! |---|---|---|
 //! | Fork | The original's members have a leader | Stops if it has one voter, else fences writes |
 //! | Fork | The original notifies it | Fences writes |
 //! | Original | A member now belongs to a fork | Notifies the fork; fences writes unless safe |
-//! | Accidental | A peer expects a different disk ID | Fences all requests |
+//! | Accidental | A peer expects a different disk ID | Fences writes and reads |
+//!
+//! Fencing reads rejects linearizable and bounded-staleness reads, and everything else that needs a
+//! read barrier, such as backups and membership changes. Local (stale) reads are never fenced,
+//! because they promise nothing about freshness.
 //!
 //! # Invariants
 //!
@@ -25,8 +31,6 @@
 //!
 //! # Terms
 //!
-//! - The *split-brain fence* makes this node reject requests while a conflicting cluster may be
-//!   serving.
 //! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 //! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 //! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
@@ -123,7 +127,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// Runs one split-brain check, and stops the node or updates the fence as needed.
     async fn detect_split_brain(&self) {
         let mut keep_warning = self.split_brain_guard.update_bootstrap_fence();
-        // Injected bug `SchismUnnoticed`: skip the checks for forks.
+        // Injected bug `SchismUnnoticed`: skip the checks for a split brain (a schism) between a
+        // fork and its original.
         if bug_injected(Bug::SchismUnnoticed) {
             return;
         }
@@ -203,8 +208,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
         forks
     }
 
-    /// Notifies a fork that this cluster is serving, and fences this node's writes unless it is
-    /// safe to continue. Returns whether the split brain is ongoing.
+    /// Notifies a fork that this cluster is serving, and fences this node's writes unless
+    /// `ForkedCluster::original_may_write` allows them. Returns whether the split brain is ongoing.
     async fn handle_fork(&self, node: u64, disk_id: u64, fork_node: ForeignNode) -> bool {
         let sent_us = self.ctx.stats.now_us();
         if self.notify_fork(node, disk_id, &fork_node).await {
@@ -249,10 +254,11 @@ impl<R: Runtime> SplitBrainDetector<R> {
         ForeignNode { addr, status, .. }: &ForeignNode,
     ) -> bool {
         let timeout = self.ctx.config.append_timeout;
-        // Injected bug `RivalUntold`: do not notify the fork.
+        // Injected bug `RivalUntold`: do not tell the fork (the rival) that this cluster serves.
         if bug_injected(Bug::RivalUntold) {
             return false;
         }
+        // No client request is involved, so the request ID is 0.
         if self.barrier.read_barrier(0, R::Instant::now() + timeout).await.is_err() {
             return false;
         }
@@ -320,8 +326,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
         join_all(calls).await.into_iter().flatten().collect()
     }
 
-    /// Whether `node_id` leads `cluster_id` with a quorum. The cluster ID is checked because the node may
-    /// have been recovered since, and may even be this node.
+    /// Whether `node_id` leads `cluster_id` with a quorum. The cluster ID is checked because the
+    /// node may have been recovered since, and may even be this node.
     async fn verify_foreign_leader(&self, cluster_id: u64, node_id: u64, addr: &str) -> bool {
         let info = self.prober.probe_node(node_id, addr).await;
         info.is_ok_and(|info| info.cluster_id == cluster_id)

@@ -15,8 +15,8 @@
 //!   that was only notified, rejects writes.
 //! - Alongside a fork that has added voters, the original accepts writes only if it never lost its
 //!   leader and the fork has confirmed that it rejects writes.
-//! - A cluster that was bootstrapped on empty disks rejects all requests while a member of an older
-//!   cluster contacts it, unless it is already in use.
+//! - A cluster that was bootstrapped on empty disks rejects writes, and all reads except local
+//!   ones, while a member of an older cluster contacts it, unless it is already in use.
 //!
 //! # Terms
 //!
@@ -114,8 +114,8 @@ pub(crate) struct AccidentalBootstrap {
 }
 
 impl AccidentalBootstrap {
-    /// Whether it must reject all requests. Otherwise it only warns, because one decommissioned
-    /// machine must not take a cluster down.
+    /// Whether it must reject writes, and all reads except local ones. Otherwise it only warns,
+    /// because one decommissioned machine must not take a cluster down.
     pub(crate) fn must_fence(self) -> bool {
         // Injected bug `EmptyServes`: treat an unused cluster as being in use.
         let is_unused = !self.is_in_use && !bug_injected(Bug::EmptyServes);
@@ -134,8 +134,8 @@ pub(crate) enum LostMemberProbe {
 
 /// Returns the evidence that a member is still alive, if any, as a clause for an error message.
 ///
-/// `is_addr_reassigned` means that the operator knows that the node rejecting connections at this address is
-/// not the member.
+/// `is_addr_reassigned` means that the operator knows that the node rejecting connections at this
+/// address is not the member.
 pub(crate) fn liveness_evidence(
     member: &Member,
     probe: &LostMemberProbe,

@@ -1,4 +1,5 @@
-//! Negotiates a new cluster's initial [`ClusterVersion`], and downgrades commands to it.
+//! Negotiates a new cluster's initial [`ClusterVersion`], and downgrades commands to it: the member
+//! with the oldest application version decodes and re-encodes them.
 //!
 //! The version fixes the command encoding and the application version. The leader proposes it on
 //! demand, just before the first command.
@@ -7,14 +8,14 @@
 //!
 //! - Nothing is proposed until the version is known.
 //! - A version is proposed only if every member can decode the entry. For an unreachable member,
-//!   its report from the bootstrap counts.
+//!   the version that it reported during the bootstrap counts.
 //! - A cluster whose first command was logged without a version stays unversioned.
 //!
 //! # Terms
 //!
 //! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
 //!   sixbells *build*, the version of this library.
-//! - The *split-brain fence* makes this node reject requests while a conflicting cluster may be
+//! - The *split-brain fence* makes this node reject writes while a conflicting cluster may be
 //!   serving.
 
 use bytes::Bytes;
@@ -80,7 +81,8 @@ impl<R: Runtime> VersionGate<R> {
             return Ok(version);
         }
         let app_version = self.lowest_app_version().await;
-        // The probes above may have revealed an accidental bootstrap.
+        // The probes above may have revealed that this cluster was bootstrapped by accident while
+        // the real one exists, which raises the fence.
         self.fence.check_write()?;
         let Some(app_version) = app_version else { return Ok(ClusterVersion::LEGACY) };
         let version = ClusterVersion { encoding: self.ctx.machine.encoding, app_version };

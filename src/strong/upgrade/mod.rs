@@ -19,6 +19,7 @@ use super::{
 use crate::runtime::Runtime;
 
 /// Negotiates and advances the cluster version, and holds back proposals until it is known.
+/// `prepare_to_propose` is also where the leader checks the split-brain fence for writes.
 pub(super) struct VersionGate<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     barrier: Arc<ReadBarrier<R>>,

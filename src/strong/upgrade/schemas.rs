@@ -201,8 +201,9 @@ impl<R: Runtime> SchemaChecker<R> {
                 self.reencode_on_any(&nodes, command, deadline).await?;
                 continue;
             };
-            // If the schema does not cover the command, ask every member. One that decodes it
-            // anyway may just have been upgraded, which says nothing about the others.
+            // If the recorded schema predicts that the command decodes, one member's response
+            // stands for the group. Otherwise ask every member: one that decodes it anyway may just
+            // have been upgraded, which says nothing about the others.
             let group_size = if self.ctx.schemas.predict_decoding(fingerprint, command)
                 == Readability::Readable
             {
@@ -306,6 +307,7 @@ impl<R: Runtime> SchemaChecker<R> {
         let member = member
             .ok_or_else(|| Error::Unavailable(format!("node {node} is no longer a member")))?;
         let body = Bytes::from(codec::encode(&AdminRequest::Reencode { command, local: true }));
+        // No client request is involved, so the request ID is 0.
         let request = Message { kind: Kind::Admin, request: 0, body };
         let rpc_deadline = deadline.min(R::Instant::now() + self.ctx.config.append_timeout);
         match self.ctx.call_member(node, &member, request, rpc_deadline).await {

@@ -20,7 +20,8 @@ use crate::{
 /// How often to check whether the backlog has ended before the offer was taken.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A staged snapshot that is waiting for the apply loop, and the channel that returns its file.
+/// A received snapshot that is already decoded (*staged*) and is waiting for the apply loop, and
+/// the channel that returns its file.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct SnapshotOffer(
     Mutex<Option<(SnapshotFile, oneshot::Sender<SnapshotFile>)>>,

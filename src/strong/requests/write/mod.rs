@@ -14,8 +14,8 @@
 //!
 //! # Terms
 //!
-//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type and, for
-//!   a command, the session or idempotency key that deduplicates retries.
+//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type
+//!   and, for a command, the session or idempotency key that deduplicates retries.
 //! - The *cluster version* is the command encoding and application version that the members have
 //!   agreed on through the log.
 //! - *Admission* limits the requests in flight. An admitted request holds a permit until it
@@ -202,7 +202,9 @@ impl<R: Runtime> WriteService<R> {
                     first_indefinite.or_else(|| (!error.is_definite()).then_some(error));
                 continue;
             }
-            // A skip is the outcome of the earlier attempts too.
+            // `Skipped` means that the command panicked in `apply` and an operator had it skipped.
+            // The session caches that error as the response to all attempts, so no earlier attempt
+            // was applied either.
             return Err(if error.is_definite() && error.code() != ErrorCode::Skipped {
                 first_indefinite.unwrap_or(error)
             } else {
@@ -260,7 +262,7 @@ impl<R: Runtime> WriteService<R> {
         let command = self.encode_command(command, deadline).await?;
         let sequence = self.reserve_sequence(request, deadline).await?;
         let proposal = Proposal::new(request, sequence.proposal_kind(), &command);
-        // Injected bug `DutyGoesOn`: let a leader task outlive its leadership.
+        // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
         let term_guard = if !bug_injected(Bug::DutyGoesOn) { Some(term_guard) } else { None };
         let result = self.proposer.propose(term_guard, proposal, deadline).await;
         let response = result.and_then(Outcome::into_response);
