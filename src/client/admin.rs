@@ -200,7 +200,7 @@ impl AdminClient {
                 // An older sixbells build can only report its status.
                 let reply = self.query_node(addr, &StatusRequest::Status, STATUS_TIMEOUT).await?;
                 let status: Status = versioned::read_reply(&reply)?;
-                // Mark the other members as unreachable, so that `diagnosis` contacts them directly.
+                // Mark the other members as unreachable, so that `why` contacts them directly.
                 let others = status.voters.iter().chain(&status.learners);
                 let others = others.filter(|(node_id, _)| **node_id != status.id).map(
                     |(node_id, member)| {
@@ -394,6 +394,7 @@ impl AdminClient {
             None => op,
         };
         // An admin operation has no request ID (0), and is sent regardless of the cluster ID (0).
+        // `call_explained` adds an error code (`fact`) to any failure.
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         let to = peer_at(addr);
         self.transport.call_explained(0, &to, Lane::Client, message, ADMIN_OP_TIMEOUT).await
@@ -418,7 +419,8 @@ impl AdminClient {
                     if best_error
                         .as_ref()
                         .is_some_and(|previous| is_less_specific(&error, previous)) => {}
-                // Keep the rejection from a node in eventual mode: the caller falls back on it.
+                // A node in eventual mode refuses this request. Keep that error, because it makes
+                // `send_to_leader` try eventual mode.
                 Err(_) if matches!(best_error, Some(Error::Refused(_))) => {}
                 Err(error) => best_error = Some(error),
             }
@@ -462,7 +464,8 @@ impl AdminClient {
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
         let (to, started) = (peer_at(addr), Instant::now());
-        // Cluster ID 0 matches any cluster.
+        // Cluster ID 0 matches any cluster. In place of a request ID, `REQUEST_HEADER` tells the
+        // node this build's protocol version.
         let call =
             |timeout| self.transport.call_explained(0, &to, Lane::Client, request.clone(), timeout);
         let mut reply = call(timeout).await;
@@ -497,7 +500,8 @@ fn peer_at(addr: &str) -> Peer {
     Peer { addr: addr.to_owned(), node: None, disk: None }
 }
 
-/// Decodes the reply to an admin operation. A transport error is definite only if nothing was sent.
+/// Decodes the reply to an admin operation. After a transport error, the outcome is unknown unless
+/// nothing was sent.
 fn op_result(reply: Result<Message, RpcError>) -> Result<(), Error> {
     let rpc_error = match reply {
         Ok(reply) => return rpc::read_reply(&reply),

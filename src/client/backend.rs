@@ -86,7 +86,8 @@ const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Placeholder for the session and key limits in a proposal. The leader substitutes its own.
 const USE_LEADER_LIMIT: u64 = u64::MAX;
 
-/// Requests the status of the node that the next write would go to.
+/// Requests the status of the node that the next write would go to. In place of a request ID,
+/// `REQUEST_HEADER` tells the node this build's protocol version.
 pub(super) const STATUS_REQUEST: ClientRequest<'static, Status> = ClientRequest {
     kind: Kind::Status,
     id: protocol_version::REQUEST_HEADER,
@@ -422,7 +423,7 @@ impl<R: Runtime> ClientCore<R> {
             self.call_with_retry(&request, deadline).await
         };
         match self.run_request("read_within", work).await {
-            // The node may be partitioned, or run an older sixbells build.
+            // The nearest node may be too stale, partitioned, or on an older sixbells build.
             Err(_) => self.query("read", Kind::Read, RouteTarget::Leader, query).await,
             answer => answer,
         }

@@ -54,8 +54,8 @@ pub(super) struct RetryBudget {
     tokens_per_request: u64,
     /// The tokens credited for each elapsed second.
     tokens_per_second: u64,
-    /// The time up to which `tokens_per_second` has been credited. It is measured from one token lifetime
-    /// before the client's creation, so a new client starts with a full bucket.
+    /// The time up to which `tokens_per_second` has been credited. It is measured from one token
+    /// lifetime before the client's creation, so a new client starts with a full bucket.
     refilled_until_ms: u64,
     /// Unused tokens as `(second credited, amount)`, oldest first.
     tokens: VecDeque<(u64, u64)>,

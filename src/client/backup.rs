@@ -77,6 +77,7 @@ impl<R: Runtime> ClientCore<R> {
         loop {
             let message = Message { kind: Kind::Admin, request: backup_id, body: body.clone() };
             let (to, cluster_id) = (any_node_at(addr), self.current_cluster_id());
+            // `call_explained` sends the RPC, and adds an error code to any failure.
             let reply =
                 self.transport.call_explained(cluster_id, &to, Lane::Client, message, timeout);
             let error = match reply.await {

@@ -5,8 +5,9 @@
 //! observed.
 //!
 //! A client and its clones share one *clock*: the highest timestamp in any write response. Each
-//! command carries the clock, and the accepting node assigns a later timestamp. A causal session
-//! (read-your-writes) also sends its own token.
+//! command carries the clock, and the accepting node assigns a later timestamp. A *causal session*,
+//! which provides read-your-writes, also sends its own token. A plain *session* here is the one
+//! that deduplicates retries.
 //!
 //! Deduplication depends on this order. Each command carries a *floor*, the lowest sequence number
 //! that the client may still retry, and any command ordered after it with a lower sequence number
@@ -41,7 +42,8 @@ use crate::{
     types::ids::RequestId,
 };
 
-/// Requests the status of the client's current node in eventual mode.
+/// Requests the status of the client's current node in eventual mode. In place of a request ID,
+/// `REQUEST_HEADER` tells the node this build's protocol version.
 pub(super) const EVENTUAL_STATUS_REQUEST: ClientRequest<'static, EventualStatus> = ClientRequest {
     kind: Kind::Status,
     id: protocol_version::REQUEST_HEADER,
@@ -52,8 +54,8 @@ pub(super) const EVENTUAL_STATUS_REQUEST: ClientRequest<'static, EventualStatus>
 };
 
 impl<R: Runtime> ClientCore<R> {
-    /// Submits a proposal that is ordered after `causal_token` and after the client's clock. Returns the
-    /// result and the node's token.
+    /// Submits a proposal that is ordered after `causal_token` and after the client's clock.
+    /// Returns the result and the node's token.
     pub(super) async fn propose_after<T>(
         &self,
         request_id: RequestId,

@@ -46,7 +46,8 @@ pub(super) struct ClusterTracker {
     /// When the next membership refresh is due.
     refresh_at: Duration,
     refresh_interval: Duration,
-    /// Whether the addresses have been resolved to a single cluster.
+    /// Whether `choose_cluster` has succeeded, so that the configured addresses need not be checked
+    /// for other clusters again.
     pub(super) is_resolved: bool,
 }
 

@@ -5,7 +5,8 @@
 //! so an error during discovery never means an unknown outcome.
 //!
 //! The status also reports the application version (`release` in the API) that all members support.
-//! A client with a newer version has the cluster check and downgrade each command first.
+//! A client with a newer version first has the cluster *downgrade* each command: re-encode it with
+//! the oldest member's types. The command is rejected if that loses information.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
@@ -71,7 +72,8 @@ impl<R: Runtime> ClientCore<R> {
             None => Box::pin(self.ensure_encoding(deadline)).await?,
         };
         let encoded = self.encode_payload(command, encoding)?;
-        // Eventual mode has no agreed application version.
+        // A command needs no downgrade if the cluster already runs its application version.
+        // Downgrading is supported only with MessagePack in strong mode.
         if command.app_version() <= self.encoding.app_version.load(Ordering::Relaxed)
             || encoding == Encoding::Bincode
             || self.config.mode == Mode::Eventual
@@ -133,7 +135,8 @@ impl<R: Runtime> ClientCore<R> {
             if let Some(encoding) = self.fetch_encoding(deadline).await? {
                 return Ok(encoding);
             }
-            // A new cluster chooses its encoding before it opens the first session.
+            // Open a session, because a new cluster chooses its encoding before it opens the first
+            // one.
             drop(self.reserve_sequence(random_request_id::<R>(), deadline).await?);
         }
     }

@@ -213,7 +213,8 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     /// Returns whether `follower` has caught up. A lagging follower cannot tell how far behind it
-    /// is, so this fetches the leader's applied index first.
+    /// is, so this fetches the leader's applied index first, and then checks that the follower has
+    /// reached it.
     async fn is_caught_up(&self, follower: &str, leader: &str, timeout: Duration) -> bool {
         match self.probe_status(leader, timeout).await {
             Some(leader) if leader.leads_a_quorum(QUORUM_ACK_TIMEOUT) => {

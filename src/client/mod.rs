@@ -363,7 +363,8 @@ impl<S: StateMachine> Client<S> {
         Receipt::<S>::wait_for_outcome(&*self.backend, receipt).await
     }
 
-    /// Subscribes to the revocation notices of the node at `addr`. Eventual mode only. See
+    /// Subscribes to the revocation notices of the node at `addr`. Each reports that reordering has
+    /// changed a response that the node returned. Eventual mode only. See
     /// [`EventualNode::revoked_answers`](crate::EventualNode::revoked_answers).
     ///
     /// A client with only [`Rights::Read`](crate::Rights::Read) receives the notices, but does not

@@ -119,8 +119,9 @@ impl From<AttemptFailure> for Error {
         match failure {
             AttemptFailure::Response(error) => error,
             AttemptFailure::Transport(lost) if lost.was_sent() => lost.error.into(),
-            // Nodes map an unsent request to `NotLeader`, because they only try the leader. A
-            // client has tried every node, so it reports the actual cause.
+            // The default conversion maps an unsent request to `NotLeader`, which suits a node,
+            // because it only tries the leader. A client has tried every node, so it reports the
+            // actual cause, the error code in `fact`. `Full` is the node's connection limit.
             AttemptFailure::Transport(full) if full.fact == ErrorCode::Full => {
                 overloaded("connections", full.reason().text)
             }

@@ -15,7 +15,8 @@
 //!   latter is extended while a healthy node is working on the request; see [`TimeoutPolicy`].
 //! - Every attempt after the first is charged to the retry budget, except for following a leader
 //!   redirect and for the first failover to each other node after one did not respond. If the
-//!   selector retries a load balancer in place of such a failover, that retry is exempt too.
+//!   selector retries a suspected load balancer in place of such a failover, that retry is exempt
+//!   too.
 
 use std::time::Duration;
 
@@ -90,7 +91,8 @@ impl AttemptErrors {
         match (self.last_error, self.unknown_outcome) {
             // This error already implies that an earlier attempt may have been executed.
             (Some(Error::SessionExpired), _) => Error::SessionExpired,
-            // A skip is the outcome of the earlier attempts too.
+            // An operator skipped the command because it panics. All attempts are deduplicated to
+            // that outcome, so none of them took effect.
             (Some(error), _) if error.code() == ErrorCode::Skipped => error,
             (_, Some(reason)) => Error::Unknown(reason),
             (Some(definite), None) => definite,
@@ -265,6 +267,7 @@ impl<R: Runtime> ClientCore<R> {
         };
         // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
+        // `call_explained` sends the RPC, and adds an error code (`fact`) to any failure.
         let message = request.message(forward);
         let mut call =
             self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
@@ -280,7 +283,9 @@ impl<R: Runtime> ClientCore<R> {
                 if let Ok(reply) = R::timeout_at(now + attempt_timeout / 2, &mut call).await {
                     break 'reply reply.map_err(AttemptFailure::Transport);
                 }
-                // If the client cannot reach the leader, it has to keep waiting for this node.
+                // If the client cannot reach the leader, it depends on this node to relay the
+                // request. It then keeps waiting while the node is alive, even if it is not the
+                // leader.
                 let is_leader_unroutable = forward
                     || request.kind != Kind::Propose
                         && self.selector().is_forwarding(self.uptime(now));

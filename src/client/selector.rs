@@ -21,8 +21,9 @@
 //! - Configured addresses come before advertised ones, which may be hidden.
 //! - If the leader's advertised address has never responded and no configured address reaches the
 //!   leader, the client asks other nodes to forward its commands.
-//! - If all members appear hidden, a configured address is assumed to be a load balancer. After it
-//!   loses a request, it is retried before each hidden member.
+//! - If all members appear hidden, a configured address is assumed to be a load balancer. If a
+//!   request sent to it gets no response, it is retried before each hidden member, because it may
+//!   pick another node.
 //! - Memory use is bounded, however many addresses the nodes advertise.
 
 use std::{
@@ -105,8 +106,8 @@ pub(super) struct RouteState {
     permanent_failures: BTreeSet<String>,
     /// Whether an address belonged to another cluster, and rediscovery has not run since.
     saw_other_cluster: bool,
-    /// The last configured address that lost a request after having responded before. It may be a
-    /// load balancer.
+    /// The last configured address that did not respond to this request, although it has responded
+    /// before. It may be a load balancer that picked a failed node.
     suspected_balancer: Option<String>,
     /// Whether the current attempt is a retry of `suspected_balancer`.
     is_retrying_balancer: bool,
@@ -123,8 +124,8 @@ pub(super) enum RetryAction {
     Redirect,
     /// Try the next address without backoff.
     Failover,
-    /// Like `Failover`, but not charged to the retry budget: no node has responded yet, and the
-    /// next address has no recorded failures.
+    /// Like `Failover`, but not charged to the retry budget: the failed attempt got no response,
+    /// and the next address has no recorded failures.
     FreeFailover,
     /// Retry after a backoff delay.
     Backoff,
@@ -213,7 +214,8 @@ impl EndpointSelector {
 
     /// Chooses the address for a request's next attempt, starting a new round if necessary.
     pub(super) fn pick(&mut self, route: &mut RouteState, now: Duration) -> String {
-        // Alternate between the load balancer and hidden members, in case the balancer is hung.
+        // Retry the suspected load balancer in place of a hidden member, but only on every other
+        // attempt, in case the balancer itself is hung.
         let balancer = route
             .suspected_balancer
             .clone()
@@ -248,8 +250,8 @@ impl EndpointSelector {
     fn is_candidate(&self, route: &RouteState, addr: &str, now: Duration) -> bool {
         let permitted = self.unreachable.allows_request(addr, now)
             && self.unresponsive.allows_request(addr, now);
-        // Reads from the nearest node ignore the cached leader, so without a cooldown they would
-        // keep returning to a paused node, and every breaker probe would stall one of them.
+        // Reads from the nearest node always start at the first address. Without a cooldown, one of
+        // them would stall on a paused node each time its circuit breaker allowed a probe.
         let cooling_down = route.target == RouteTarget::Nearest
             && self.unresponsive.failed_at(addr).is_some_and(|at| now < at + NEAREST_COOLDOWN);
         permitted && !cooling_down && !route.tried.contains(addr)
@@ -405,7 +407,8 @@ impl EndpointSelector {
         };
         self.on_response(addr, now);
         match error {
-            // An older build cannot forward commands, and treats the request as an admin operation.
+            // An older build cannot forward commands. It takes the request for an admin operation,
+            // and rejects it as unknown or forbidden.
             Error::Refused(_)
                 if route.is_forwarded
                     && matches!(error.code(), ErrorCode::OlderBuild | ErrorCode::Forbidden) =>
@@ -447,7 +450,7 @@ impl EndpointSelector {
         }
     }
 
-    /// Handles an attempt that received no response.
+    /// Handles an attempt that received no response. `error.fact` is the failure's error code.
     fn on_no_response(
         &mut self,
         route: &mut RouteState,
@@ -463,7 +466,8 @@ impl EndpointSelector {
                 self.tracker.request_refresh();
             }
             if matches!(error.fact, ErrorCode::Unknown | ErrorCode::Deadline) {
-                // The host may be down, in which case every retry would use up a full timeout.
+                // Stop treating the address as a load balancer: its host may be down, in which case
+                // every retry would use up a full timeout.
                 route.suspected_balancer.take_if(|balancer| balancer == addr);
             }
             route.saw_other_cluster |= error.fact == ErrorCode::OtherCluster;
@@ -475,7 +479,8 @@ impl EndpointSelector {
             }
             if error.fact.is_permanent() {
                 route.permanent_failures.insert(addr.to_owned());
-                // A load balancer may front several nodes, so try each address twice.
+                // Give up only in the second round, because a load balancer may pick a correctly
+                // configured node next time.
                 let all_permanent =
                     self.known_addrs().all(|known| route.permanent_failures.contains(known));
                 if all_permanent && !route.is_first_round {
@@ -517,8 +522,9 @@ impl EndpointSelector {
         }
     }
 
-    /// Returns whether the next address is probably hidden behind a load balancer. Trying it would
-    /// then waste a full attempt timeout.
+    /// Returns whether the next address is probably hidden behind a load balancer: it has never
+    /// responded, another advertised address has only failed, and only configured ones have
+    /// responded. Trying it would then waste a full attempt timeout.
     fn is_next_hidden(&self, route: &RouteState, now: Duration) -> bool {
         let is_hidden = |addr| self.may_be_hidden(addr) && self.has_only_failed(addr);
         let is_not_leader = |next: &str| self.preferred_addr.as_deref() != Some(next);

@@ -34,8 +34,8 @@ use crate::{
     types::ids::random_request_id,
 };
 
-/// The maximum number of pending watches and change feeds. This is half the number of requests that
-/// a node accepts from one client before it applies backpressure.
+/// The maximum number of watches and change feeds that wait for a response at once. This is half
+/// the number of requests that a node accepts from one client before it applies backpressure.
 pub(super) const WATCHES_MAX: usize = LONG_POLLS_MAX;
 
 /// A long poll's deadline allows for this many unresponsive nodes.
@@ -70,7 +70,8 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
-    /// Tries each node once after one reported a `gap_message`, because another may retain more history.
+    /// Tries each node once after one no longer had the changes at `from`, because another may
+    /// retain more history. `gap_message` is the first node's error text.
     async fn fetch_changes_from_any_node(
         &self,
         gap_message: String,

@@ -63,7 +63,8 @@ use crate::{
     types::time::Time,
 };
 
-/// Whether a proposal arrived after proposals that follow it in the order (eventual mode).
+/// Whether a proposal is *late*: in eventual mode, it arrived after proposals that follow it in the
+/// order had been applied.
 pub(crate) type IsLate = bool;
 
 /// The result of applying a proposal.
@@ -103,13 +104,15 @@ fn skipped_error() -> Error {
 }
 
 impl Outcome {
-    /// Whether this is the outcome of a skipped command, or of a retry of one.
+    /// Whether this is the outcome of a command that an operator skipped because it panicked, or of
+    /// a retry of one.
     pub(crate) fn is_skipped(&self) -> bool {
         matches!(self, Self::Response(bytes) | Self::KeyReused(bytes) if bytes == SKIPPED_RESPONSE)
     }
 
-    /// Like [`for_caller`](Self::for_caller), for one of several outcomes in a reply. An error would
-    /// wrongly reject the other commands too, so the caller detects a skipped command itself.
+    /// Like [`for_caller`](Self::for_caller), for one of several outcomes in a reply. It never
+    /// fails, because an error would reject the other commands too. The receiver recognizes a
+    /// skipped command by its response, in `into_response`.
     pub(crate) fn for_batch_caller(self) -> Self {
         match self {
             Outcome::KeyReused(response) => Outcome::Response(response),
@@ -122,8 +125,8 @@ impl Outcome {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
     }
 
-    /// Converts the outcome for the caller. A reused key is an error only if `rejects_reuse` is
-    /// set.
+    /// Converts the outcome for whoever submitted the proposal. A reused key is an error only if
+    /// `rejects_reuse` is set.
     pub(crate) fn for_caller(self, rejects_reuse: bool) -> Result<Self, Error> {
         match self {
             _ if self.is_skipped() => Err(skipped_error()),
@@ -197,12 +200,14 @@ pub(crate) struct Applier {
     keys_full_until: Option<Time>,
     /// The number of retries deduplicated since this process started. Not replicated.
     duplicate_count: u64,
-    /// The positions of the retries that the caller has not collected yet. Not replicated.
+    /// The positions of the retries deduplicated since the last `take_duplicate_positions`. Not
+    /// replicated.
     duplicate_positions: Vec<u64>,
     /// The positions of the commands that an operator skipped. Not saved; see `strong::skip`.
     skipped_positions: Vec<u64>,
-    /// The application version that is in effect until the members agree on one. Set only in
-    /// eventual mode; see `eventual::members::version`.
+    /// The application version that is in effect until the members agree on one. It is `Some`
+    /// exactly in eventual mode, so it also tells the modes apart. See
+    /// `eventual::members::version`.
     initial_app_version: Option<u32>,
     /// How far the HLC runs ahead of the wall clock in eventual mode. See
     /// `eventual::replica::clock_skew`.
@@ -211,14 +216,17 @@ pub(crate) struct Applier {
     /// promotion). Node IDs are not reused, so none is removed.
     learner_ids: Arc<BTreeSet<u64>>,
     trailer: StateTrailer,
-    /// Shared with all copies of this state. Not replicated.
+    /// Detects whether clones of the state machine share mutable data. Shared with all copies of
+    /// this state, and not replicated.
     clones: Arc<CloneCheck>,
-    /// Set on a copy that must be verified after it is saved or hashed.
+    /// Set on a copy that later commands could change through a shallow `Clone`. After the copy is
+    /// saved or hashed, the guard verifies that they did not.
     guard: Option<CloneGuard>,
 }
 
 impl Applier {
-    /// Creates an applier for eventual mode, where positions can change until the order is final.
+    /// Creates an applier for eventual mode, where a proposal's position can change until all
+    /// members agree on the order.
     pub(crate) fn new_eventual(
         machine: Box<dyn DynStateMachine>,
         initial_app_version: u32,
@@ -280,7 +288,8 @@ impl Applier {
     }
 
     /// Builds the [`At`] that tells the state machine a command's application version, log index,
-    /// client and time. The position must be final.
+    /// client and time. Strong mode only: the log index is the position without its low bits, which
+    /// hold the proposal's offset in its entry.
     fn apply_context(&self, position: u64, client: Option<&str>) -> At {
         let app_version = if !bug_injected(Bug::ReleaseAhead) {
             self.version.unwrap_or(ClusterVersion::LEGACY).app_version
@@ -440,8 +449,8 @@ impl Applier {
         }
     }
 
-    /// Passes a command to the state machine, unless it is skipped. A panic continues to unwind as a
-    /// [`CommandPanic`].
+    /// Passes a command to the state machine, unless it is skipped. A panic continues to unwind as
+    /// a [`CommandPanic`].
     fn run_command(
         &mut self,
         position: u64,
@@ -609,7 +618,7 @@ impl Applier {
         self.fencing_token
     }
 
-    /// Returns the cluster version, or `None` before the first proposal.
+    /// Returns the agreed encoding and application version, or `None` before the first proposal.
     pub(crate) fn version(&self) -> Option<ClusterVersion> {
         // Builds that predate cluster versions apply proposals without logging a version first.
         let has_applied = self.sessions.len() + self.sessions.key_count() > 0;
@@ -618,7 +627,8 @@ impl Applier {
 
     /// Fails if this binary's application version is older than the cluster's.
     fn check_app_version(&self, version: ClusterVersion) -> Result<(), CodecError> {
-        // Strong mode (`None`) and eventual mode (`Some`) store the version differently.
+        // Strong mode (`None`) stores the version as it is. Eventual mode (`Some`) stores it plus
+        // one, with 0 for "not agreed".
         let agreed = match self.initial_app_version {
             None => version.app_version,
             Some(_) => version.agreed_app_version().unwrap_or(0),
@@ -635,7 +645,8 @@ impl Applier {
             .map_responses(|response| machine.transcode_response(response, version.encoding))?;
         self.sessions = std::mem::take(&mut self.sessions).recount_key_bytes();
         if version.encoding != self.encoding() {
-            // Retries will be encoded differently, so the fingerprints would no longer match.
+            // Retries will be encoded differently, so they would no longer match the stored hashes
+            // of the commands that used each key. Discard those hashes.
             self.sessions = std::mem::take(&mut self.sessions).with_fingerprints(&[]);
         }
         self.version = Some(version);
@@ -651,8 +662,8 @@ impl Applier {
         self.cluster_time.get_or_insert_default();
     }
 
-    /// Makes future fencing tokens exceed `min_token`. A restored cluster needs this, because it does
-    /// not know the last tokens that the old cluster issued.
+    /// Makes future fencing tokens exceed `min_token`. A restored cluster needs this, because it
+    /// does not know the last tokens that the old cluster issued.
     pub(crate) fn raise_fencing_token(&mut self, min_token: u64) {
         // Injected bug: a restored cluster can issue lower tokens than the old cluster did.
         if !bug_injected(Bug::TokenFalls) {
@@ -681,7 +692,8 @@ impl Applier {
     }
 
     /// Returns the session table in the form that is saved and compared. In eventual mode, members
-    /// agree only on the order of positions, so the positions are replaced with their ranks.
+    /// agree on the order of proposals but not on their position numbers, so the positions are
+    /// renumbered from 1.
     fn canonical_sessions(&self) -> std::borrow::Cow<'_, SessionTable> {
         match self.initial_app_version {
             None => std::borrow::Cow::Borrowed(&self.sessions),

@@ -64,9 +64,10 @@ pub(crate) struct SequenceGuard {
 impl ClientSession {
     /// Reserves a sequence number for a new command.
     ///
-    /// `open` must propose an [`ProposalKind::OpenSession`]. It runs if there is no session or the
-    /// session's window is full, so that one stuck command cannot block later ones. Concurrent
-    /// callers wait for the same new session.
+    /// `open` must propose an [`ProposalKind::OpenSession`]. It runs if there is no session, or if
+    /// the next sequence number would be `SEQUENCE_WINDOW` above the floor. Opening a new session
+    /// then keeps one stuck command from blocking later ones. Concurrent callers wait for the same
+    /// new session.
     ///
     /// # Errors
     /// The command has not been sent yet, so every error except `Stopped` is definite.
@@ -132,7 +133,8 @@ impl ClientSession {
             drop(opening);
             Ok(guard)
         };
-        // Spawn a task, because each cancelled caller would otherwise leak a session.
+        // Open the session in its own task. Otherwise, a cancelled caller would leave behind a
+        // session that the cluster has opened but nobody uses.
         let opened: BoxFuture<'static, _> = Box::pin(opened.in_current_span());
         let opened = R::spawn(opened).await;
         opened.unwrap_or_else(|_| {
@@ -244,8 +246,8 @@ struct Sequencer {
 }
 
 impl Sequencer {
-    /// Returns the next sequence number, or `None` if it would be [`SEQUENCE_WINDOW`] or more above the
-    /// floor.
+    /// Returns the next sequence number, or `None` if it would be [`SEQUENCE_WINDOW`] or more above
+    /// the floor.
     fn acquire(&mut self) -> Option<u64> {
         if self.next_sequence - self.retry_floor() >= SEQUENCE_WINDOW {
             return None;

@@ -19,12 +19,13 @@ pub enum Content {
         /// required.
         voters: Vec<BTreeSet<u64>>,
     },
-    /// Opens a session.
+    /// Opens a client session, which deduplicates retries.
     Open,
     /// A cluster-wide setting: the encoding, the application version, or a node's status as a
     /// permanent learner.
     Agreement,
-    /// The start of a leader task. See [`Node::while_leading`](crate::Node::while_leading).
+    /// The start of a leader task, which issues its fencing token. See
+    /// [`Node::while_leading`](crate::Node::while_leading).
     Begin,
     /// Advances cluster time, which fires any due timers.
     Time,

@@ -52,9 +52,9 @@ const HEADER_BYTES: usize = 42;
 const KIND_OPEN_SESSION: u8 = 0;
 const KIND_SESSION: u8 = 1;
 const KIND_KEYED: u8 = 2;
-// Kind 3 is an untimed batch.
+// Kind 3 is a batch of proposals; see `batch`.
 const KIND_SET_VERSION: u8 = 4;
-// Kind 5 is a timed batch.
+// Kind 5 is a batch that also carries the cluster time.
 const KIND_LEADER_TASK: u8 = 6;
 const KIND_HLC_OFFSET: u8 = 7;
 const KIND_LEARNER: u8 = 8;

@@ -190,7 +190,8 @@ impl SessionTable {
     }
 
     /// Caches the response of the command at position `position`, after [`DedupResult::Apply`].
-    /// Without `eviction`, keys are evicted by count alone.
+    /// Without `eviction`, no retention period protects the keys, and the oldest are evicted above
+    /// `keys_max`.
     pub(crate) fn record(
         &mut self,
         position: u64,

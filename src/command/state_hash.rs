@@ -27,7 +27,8 @@ use crate::{
     },
 };
 
-/// A flag in a transmitted index, which hides the hash from builds that hash sets in order.
+/// A bit set in the index under which a hash is sent to peers. Builds that hash sets in iteration
+/// order look up only the plain index, so they never see such a hash.
 pub(crate) const UNORDERED_SETS_FLAG: u64 = 1 << 62;
 
 /// The number of field hashes kept with each state hash. A recursive type can have far more.
@@ -74,8 +75,10 @@ impl StateHash {
         Ok(Self { value, has_sets, fields })
     }
 
-    /// Returns the hash at `index` among those that a peer has
-    /// [published](StateHashes::published), provided that it is comparable with this one.
+    /// Returns a peer's hash at `index`, from those that it has
+    /// [published](StateHashes::published), provided that it is comparable with this one. A hash
+    /// under the plain index may come from an older build, so it counts only if the state has no
+    /// sets.
     pub(crate) fn counterpart(&self, index: u64, published: &BTreeMap<u64, u64>) -> Option<u64> {
         match published.get(&(index | UNORDERED_SETS_FLAG)) {
             None if !self.has_sets => published.get(&index).copied(),
@@ -133,8 +136,9 @@ impl StateHashes {
             .then(|| (index / self.interval_entries + 1) * self.interval_entries)
     }
 
-    /// Claims the hasher if a hash is due at `index`, and adapts the interval. If this returns
-    /// `true`, the caller must call [`spawn_hash`](Self::spawn_hash).
+    /// Returns whether to hash the state at `index`: a hash is due, and none is in progress.
+    /// Doubles the interval if one still is. If this returns `true`, the caller must call
+    /// [`spawn_hash`](Self::spawn_hash).
     pub(crate) fn try_claim(&self, index: u64) -> bool {
         if self.interval_entries == 0 || !index.is_multiple_of(self.interval_entries) {
             return false;
@@ -206,8 +210,9 @@ impl StateHashes {
         self.inner().recent.iter().map(|(index, hash)| (*index, hash.value)).collect()
     }
 
-    /// Returns the recent hashes for a probe response. Each appears under its flagged index, and
-    /// also under its plain index if older builds compute the same value.
+    /// Returns the recent hashes to send to a peer. Each appears under its index with
+    /// `UNORDERED_SETS_FLAG` set, and also under its plain index if older builds compute the same
+    /// value.
     pub(crate) fn published(&self) -> BTreeMap<u64, u64> {
         let mut published = BTreeMap::new();
         for (index, hash) in &self.inner().recent {

@@ -32,7 +32,8 @@ pub(crate) struct StateMonitor<R: Runtime> {
 struct CheckSchedule<R: Runtime> {
     /// When the next check may start, or `None` while one is running.
     next_at: Option<R::Instant>,
-    /// A state that is expensive to clone gets no canary until it has grown to this size.
+    /// If cloning the state turned out to copy all of it, checks pause until the state has grown to
+    /// this size, in case it has become cheap to clone.
     resume_at_bytes: u64,
 }
 
@@ -86,7 +87,8 @@ impl<R: Runtime> StateMonitor<R> {
         self.schedule.lock().next_at = Some(started + (R::Instant::now() - started) * PAUSE_FACTOR);
     }
 
-    /// Clones a large state, and makes the clone the canary in the background.
+    /// Clones a large state. In the background, verifies that the previous such clone (the
+    /// *canary*) has not changed, and keeps the new clone in its place.
     fn spawn_check(&self, live: &Applier) {
         let started = R::Instant::now();
         let Some(clone) = clone_for_canary(live.machine()) else { return };
@@ -108,10 +110,12 @@ impl<R: Runtime> StateMonitor<R> {
     }
 }
 
-/// Whether cloning copies much of a large state, as with a `BTreeMap`. A canary would then double
-/// the memory use, whereas hashing each clone at once only lengthens a pause that exists anyway.
+/// Whether cloning copies much of a large state, as with a `BTreeMap`. Keeping a canary would then
+/// double the memory use. The alternative is to hash each clone as it is taken, which only
+/// lengthens the pause that cloning already causes.
 ///
-/// The time that the check took is no basis for comparison, because the check runs at low priority.
+/// The clone time is compared with the state's size, not with the time that hashing took, because
+/// hashing runs at low priority.
 fn is_full_copy(clone_time: Duration, state_bytes: u64) -> bool {
     clone_time > Duration::from_millis(1)
         && clone_time > Duration::from_nanos(state_bytes / COPY_BYTES_PER_NS_MAX)

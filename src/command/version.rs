@@ -27,14 +27,14 @@ impl ClusterVersion {
     pub(crate) const LEGACY: ClusterVersion =
         ClusterVersion { encoding: Encoding::Bincode, app_version: 0 };
 
-    /// Creates a version for eventual mode, which stores `release + 1`. Zero means "not agreed",
-    /// because builds without version negotiation wrote that.
+    /// Creates a version for eventual mode, which stores `app_version + 1`. Zero means "not
+    /// agreed", because builds without version negotiation wrote that.
     pub(crate) fn with_agreed_app_version(encoding: Encoding, app_version: u32) -> Self {
         Self { encoding, app_version: app_version.saturating_add(1) }
     }
 
-    /// Decodes the application version stored by [`with_agreed_app_version`](Self::with_agreed_app_version), if one was
-    /// agreed on.
+    /// Returns eventual mode's agreed application version, if there is one. This reverses
+    /// [`with_agreed_app_version`](Self::with_agreed_app_version).
     pub(crate) fn agreed_app_version(self) -> Option<u32> {
         self.app_version.checked_sub(1)
     }

@@ -35,7 +35,8 @@ use crate::{
 /// A state up to this size, not counting its tables, is checked and copied while commands wait.
 const SMALL_STATE_BYTES: u64 = 64 << 10;
 
-/// The size limit for hashing a state of any size while commands wait, without yielding the CPU.
+/// A limit that no state reaches. Unlike `None`, it makes hashing run without yielding the CPU, for
+/// use while commands wait.
 const ANY_SIZE: Option<u64> = Some(u64::MAX);
 
 /// [`CloneCheck::check_sampled`] checks on this many calls before it starts to skip some.
@@ -65,9 +66,11 @@ pub(crate) enum CloneGuard {
 /// What is known about the clones in one lineage.
 #[derive(Debug, Default)]
 pub(crate) struct CloneCheck {
-    /// The path of the field that clones share, once one is found. It may be empty.
+    /// The path of the field that clones share, once one is found. The path is empty if the shared
+    /// data is outside any named field.
     shared_field: OnceLock<String>,
-    /// Whether the lineage has used deep copies from its start, so that all its copies are intact.
+    /// Whether sharing was already known when the lineage began. It has then used deep copies from
+    /// its start, so all its copies are intact.
     is_isolated: bool,
     canary: Mutex<Option<Arc<Canary>>>,
     /// The state's size when it was last hashed, or a lower bound if it was too large for that.
@@ -76,7 +79,8 @@ pub(crate) struct CloneCheck {
 }
 
 impl CloneCheck {
-    /// Returns the check for a new lineage of the same state type.
+    /// Returns the check for a new lineage of the same state type, which inherits any shared field
+    /// found so far.
     pub(crate) fn successor(&self) -> Arc<Self> {
         let shared_field = self.shared_field.clone();
         Arc::new(Self {
@@ -239,7 +243,8 @@ pub(crate) fn clone_for_canary(live: &dyn DynStateMachine) -> Option<Box<dyn Dyn
     catch_panic(|| table::with_empty_clones(|| live.capture())).ok()
 }
 
-/// Hashes a state without reading its tables. Returns `None` if that fails or exceeds `bytes_max`.
+/// Hashes each field of a state without reading table rows, so the result is comparable only
+/// between copies of one state. Returns `None` if that fails or exceeds `bytes_max`.
 fn fingerprint(
     machine: &dyn DynStateMachine,
     order: ListOrder,

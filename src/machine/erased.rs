@@ -54,9 +54,9 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     /// Returns the encoding for a new cluster.
     fn default_encoding(&self) -> Encoding;
 
-    /// Takes encoded commands in order, each with a flag. Returns whether every flagged command
-    /// commutes with every unflagged command after it, so that the flagged ones can be applied last
-    /// with the same result. See [`StateMachine::commutes`].
+    /// Takes encoded commands in their proper order, each with a flag that is `true` if it arrived
+    /// late. Returns whether every late command commutes with every on-time command after it, so
+    /// that the late ones can be applied last with the same result. See [`StateMachine::commutes`].
     fn commutes(&self, commands: &[(&[u8], bool)]) -> bool;
 
     /// See [`StateMachine::data_name`].
@@ -112,7 +112,7 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     fn digest(&self) -> io::Result<u64>;
 
     /// Hashes each field of the state. See [`hasher::state_fields`]. The caller selects how tables
-    /// are represented.
+    /// are hashed, with `table::with_cached_hashes` or `table::with_fingerprints`.
     fn field_hashes(&self, order: ListOrder, bytes_max: Option<u64>) -> io::Result<FieldHashes>;
 }
 
@@ -250,7 +250,7 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     }
 
     fn commutes(&self, commands: &[(&[u8], bool)]) -> bool {
-        // Walk backwards, collecting the unflagged commands that follow the current one.
+        // Walk backwards, collecting the on-time commands that follow the current one.
         let mut later_commands = Vec::new();
         commands.iter().rev().all(|(command, is_flagged)| {
             match payload::read::<S::Command>(command) {

@@ -52,7 +52,7 @@ pub trait Grouped: StateMachine {
     /// choose one.
     fn key(command: &Self::Command) -> Option<Self::Key>;
 
-    /// Returns the shard key of a query, or `None` if every shard can serve it.
+    /// Returns the shard key that a query asks about, or `None` if every shard can serve it.
     #[doc(alias = "query_key")]
     fn asked(query: &Self::Query) -> Option<Self::Key>;
 
@@ -97,8 +97,8 @@ impl Shard {
         }
     }
 
-    /// Rejects a backup from a cluster that does not hold all of this shard's keys. `cluster_name` is
-    /// that cluster's name, which includes its shard index and count if it was sharded.
+    /// Rejects a backup from a cluster that does not hold all of this shard's keys. `cluster_name`
+    /// is that cluster's name, which includes its shard index and count if it was sharded.
     ///
     /// Keys are assigned by hash modulo the shard count. One old shard therefore holds all of this
     /// shard's keys only if the new count is a multiple of the old one.

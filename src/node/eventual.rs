@@ -50,8 +50,8 @@ pub(crate) trait EventualControl:
     /// Runs a query against the final state, which is never rolled back.
     fn read_stable(&self, query: &dyn Payload) -> Result<Bytes, Error>;
     fn status(&self) -> EventualStatus;
-    /// Stops accepting writes and replicates the remaining ones. Returns whether the node can then
-    /// be removed without losing data.
+    /// Stops accepting writes and replicates those that the peers still lack. Returns whether the
+    /// node can then be removed without losing data.
     fn drain_for_removal(&self, timeout: Duration) -> BoxFuture<'_, bool>;
     fn shutdown(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
@@ -207,8 +207,9 @@ impl<S: StateMachine> EventualNode<S> {
         Receipt::<S>::wait_for_outcome(&*self.running.control, receipt).await
     }
 
-    /// Subscribes to revocation notices for the responses that this node returned to any client.
-    /// The feed starts after notice number `after`; pass 0 to start from the beginning.
+    /// Subscribes to revocation notices. Each reports that reordering has changed a response that
+    /// this node returned to some client. The feed starts after notice number `after`; pass 0 to
+    /// start from the beginning.
     ///
     /// Calling [`RevokedAnswers::next`] acknowledges the previous notice. When a member is removed,
     /// another member takes over its unacknowledged notices.
@@ -226,7 +227,8 @@ impl<S: StateMachine> EventualNode<S> {
         self.running.read_with(read).await
     }
 
-    /// Reads the final state, which excludes tentative operations and is never rolled back.
+    /// Reads the *final* state, which includes only the operations whose order all members have
+    /// agreed on, and is never rolled back.
     ///
     /// The final state does not advance while any member is down or isolated. If two nodes return
     /// different results, one of them is lagging.
@@ -293,13 +295,13 @@ impl<S: StateMachine> EventualNode<S> {
     /// one node. Does nothing if there is no such member.
     ///
     /// **Writes that only the removed member had are lost.** The remaining nodes log a warning
-    /// unless it has [handed over](Self::hand_over). If it starts again, it learns of its removal
-    /// and stops, and [`unreplicated_writes`](crate::unreplicated_writes) can then list those
-    /// writes.
+    /// unless it has first replicated its writes with [`hand_over`](Self::hand_over). If it starts
+    /// again, it learns of its removal and stops, and
+    /// [`unreplicated_writes`](crate::unreplicated_writes) can then list those writes.
     ///
     /// # Errors
-    /// - [`Error::Refused`] if the member is still running. Shut it down first, so that it hands
-    ///   over its writes.
+    /// - [`Error::Refused`] if the member is still running. Shut it down first, so that it
+    ///   replicates its writes.
     /// - [`Error::Unavailable`] unless a majority agrees, or exactly half of the members including
     ///   the one with the lowest ID. This prevents both sides of a partition from removing each
     ///   other. See [`recover`](Self::recover).

@@ -122,6 +122,7 @@ impl Join {
             }
             if is_current {
                 let Some(member) = status.learners.get(&status.id) else { return };
+                // `readers` are the permanent learners, which must not be promoted.
                 if status.readers.contains(&status.id) {
                     return;
                 }

@@ -120,8 +120,8 @@ impl<S: StateMachine> Node<S> {
     /// Runs the liveness check. Exit the process if the result is not [ok](Health::is_ok).
     ///
     /// The check fails if the node has stopped, or if one fsync has been pending for 60 s. It also
-    /// fails if one `apply` call has run for 60 s, although another member applied that entry in half
-    /// the time. The failure of another node never makes it fail.
+    /// fails if one `apply` call has run for 60 s, although another member applied that entry in
+    /// half the time. The failure of another node never makes it fail.
     #[doc(alias = "liveness", alias = "health")]
     pub fn alive(&self) -> Health {
         self.running.control.liveness()

@@ -43,8 +43,8 @@ const DRAIN_POLLS_MAX: u32 = 50;
 
 /// The last references to the log and disk. Dropping them unlocks the data directory.
 ///
-/// Weak references would not work, because the strong count reaches zero before the log has
-/// finished closing.
+/// Shutdown drops them itself so that it can wait for the log to close. Watching weak references
+/// would not work, because the strong count reaches zero before closing has finished.
 pub(crate) struct StorageHandles(Mutex<Option<LogAndDisk>>);
 
 type LogAndDisk = (Arc<dyn LogStore>, Arc<dyn Disk>);
@@ -91,8 +91,8 @@ pub(crate) trait NodeControl: Backend + AdminSource {
 
     /// Waits until the node has stopped, and returns the reason.
     fn stopped(&self) -> BoxFuture<'_, String>;
-    /// Returns the fault that has stopped the node, if any. Call this only before a shutdown, which
-    /// looks like a fault too.
+    /// Returns the fault that has stopped the node, if any. Call this only before a shutdown,
+    /// because a node that was shut down reports a fault too.
     fn fault(&self) -> Option<CodedError>;
 
     /// Whether any write or read is in flight.

@@ -126,9 +126,9 @@ pub(crate) struct NodeSetup {
     pub(crate) log_engine: Option<LogEngine>,
     /// The backup to bootstrap a new cluster from.
     pub(crate) restore_from: Option<PathBuf>,
-    /// The requested forced recovery, if it lists any nodes.
+    /// The requested forced recovery. None is requested if it lists no lost nodes.
     pub(crate) force_recovery: ForceRecovery,
-    /// The ID of a command to skip, as the operator wrote it.
+    /// The ID of a panicking command to skip, as the operator wrote it.
     pub(crate) skip_command: Option<String>,
     pub(crate) encryption: Option<Arc<dyn Encryption>>,
     /// The listen address of the admin HTTP server.
@@ -143,7 +143,7 @@ pub(crate) struct NodeSetup {
     pub(crate) has_custom_environment: bool,
 }
 
-/// A request for forced recovery after the permanent loss of `nodes`.
+/// A request for forced recovery after the permanent loss of `lost_node_ids`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ForceRecovery {
     pub(crate) lost_node_ids: BTreeSet<u64>,
@@ -220,6 +220,8 @@ impl NodeSetup {
             });
             let ((running, has_log), threads) = started.await?;
             let node = Arc::downgrade(&running.control);
+            // A node with a log has already been added, but may not have been promoted to voter. A
+            // node without one asks the seeds to add it, below.
             if join.is_some() && has_log {
                 drop(threads.spawn(Box::pin(Join::resume(running.control.clone()))));
             }
@@ -293,6 +295,8 @@ impl NodeSetup {
             let recovered = R::blocking(move || {
                 let recover = || recovery::recover::<R>(machine, expected.clone(), &disk, &*log);
                 let mut recovered = recover()?;
+                // Check whether a command that panics has to be skipped; see `strong::skip`. This
+                // may replay commands, in which case the state is loaded again.
                 let skip = SkipStartup::inspect(
                     requested,
                     (machine.data_name)(),
@@ -389,6 +393,8 @@ impl NodeSetup {
         }
         let (addr, config) = (self.advertised_addr(), Arc::new(self.config));
         let cluster_meta = Arc::new(ClusterMeta::open::<R>(disk.clone(), self.peers, addr).await?);
+        // If a command has to be skipped, agree on that with the other members. Doing so starts
+        // listening early, and `listener` hands over to the regular service at the end.
         let listener =
             skip.agree(&identity, &cluster_meta, &state, &disk, transport.clone()).await?;
         // Perform the forced recovery, if one is requested and still applies.
@@ -450,6 +456,7 @@ impl NodeSetup {
         });
         store.warnings.set(WarningKind::Settings, settings_warning);
         let store = store.with_panic_journal(skip.journal.clone());
+        // Replace any entry with a skipped command by a snapshot, before Raft can replicate it.
         skip.finish(&store, &disk).await.map_err(|error| {
             let error = match ErrorCode::from_io(&error) {
                 ErrorCode::Panicked => {
@@ -589,8 +596,8 @@ impl NodeSetup {
         warn_if_panics_abort();
         let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;
-        // With a custom log store, the engine is only a label in the identity file. Existing
-        // directories have the label for sled.
+        // With a custom log store, the engine is only a label in the identity file. Keep sled as
+        // the default, because existing directories have that label.
         let engine = self.log_engine.unwrap_or(LogEngine::Sled);
         let expected = self.new_identity::<R>(eventual_engine_name(engine));
         let found = {

@@ -27,7 +27,7 @@ pub(crate) struct AppSchema {
     pub(crate) command: Schema,
     pub(crate) query: Schema,
     pub(crate) state: Schema,
-    /// The fingerprints of `command` and `state`.
+    /// The hashes of `command` and `state`, by which members identify each other's schemas.
     pub(crate) fingerprints: (u64, u64),
 }
 
@@ -65,8 +65,8 @@ impl AppSchema {
         Self { app_version, may_lose, command, query, state, fingerprints }
     }
 
-    /// Returns the writer schema to store with a saved state. `row_schemas` lists the earlier schemas in
-    /// which table rows may still be encoded.
+    /// Returns the writer schema to store with a saved state. `row_schemas` lists the earlier
+    /// schemas in which table rows may still be encoded.
     pub(crate) fn writer_schema(&self, row_schemas: &[Schema]) -> WriterSchema {
         WriterSchema {
             state: self.state.clone(),
@@ -80,8 +80,8 @@ impl AppSchema {
         fingerprint(&(self.fingerprints, &self.query))
     }
 
-    /// Returns why this version must not replay the log and snapshots of `writer`. Fields that were
-    /// removed deliberately are exempt.
+    /// Returns why this version must not replay the log and snapshots of `writer`, or `None` if it
+    /// may. Fields that were removed deliberately are exempt.
     pub(crate) fn rejection_reason(
         &self,
         writer: &AppSchema,
@@ -94,6 +94,8 @@ impl AppSchema {
             .rejection_reason(&writer.command, &may_lose)
             .or_else(|| self.state.rejection_reason(&writer.state, &may_lose))
             .or_else(|| {
+                // Unlike a state field, a command field must not be missing even without a rename:
+                // replaying the commands without it could give a different state.
                 let mut diff = self.command.differences(&writer.command).into_iter();
                 let Difference { place: path, .. } = diff.find(|diff| {
                     matches!(diff.harm, Incompatibility::Gone(_)) && !may_lose(&diff.place)

@@ -35,11 +35,12 @@ pub enum Incompatibility {
     Unreadable(String),
     /// Some values change silently, for the given reason.
     Changed(String),
-    /// The reader ignores the field. Lists the struct's new fields, one of which may be a rename.
+    /// The reader lacks this field of the writer, and so ignores it. Lists the fields that only the
+    /// reader has, one of which may be a rename.
     Gone(Vec<String>),
     /// A table's key encoding has changed, or the type is no longer a table.
     Key,
-    /// One of the two types is opaque to the tracer.
+    /// One of the two types is opaque to the tracer, so they could not be compared.
     Unseen,
 }
 
@@ -103,7 +104,7 @@ impl SchemaComparison<'_> {
         {
             return;
         }
-        // The legacy tracer recorded `Page<A>` and `Page<B>` as one type. If the other schema has a
+        // A coarse schema records `Page<A>` and `Page<B>` as one type. If the other schema has a
         // second instance, `Page#2`, it is unknown which one to compare.
         let is_conflated = |coarse: &Schema, fine: &Schema, name: &str| {
             coarse.is_coarse && fine.types.contains_key(&format!("{name}#2"))

@@ -64,7 +64,8 @@ pub(crate) struct StartupCheck {
     pub(crate) lost_fields: BTreeSet<String>,
     /// Why this version must not replay commands, if the cluster has any in MessagePack.
     rejection: Option<String>,
-    /// Fields that only the previous version read. No logged command may set them.
+    /// Command fields that only the previous version read. Replay would drop them, so no command in
+    /// the log may set them.
     unsupported_fields: BTreeSet<String>,
 }
 
@@ -74,8 +75,8 @@ impl StartupCheck {
         self.rejection.is_some() || !self.unsupported_fields.is_empty()
     }
 
-    /// Returns why this version must not start on a directory with MessagePack commands. `logged_command`
-    /// is a command that it would replay.
+    /// Returns why this version must not start on a directory with MessagePack commands.
+    /// `logged_command` is a command that it would replay.
     pub(crate) fn rejection_reason(
         &self,
         current: &AppSchema,
@@ -162,8 +163,8 @@ impl SchemaHistory {
         self.command_schemas.entry(fingerprint).or_insert_with(|| command.clone());
     }
 
-    /// Merges the history received from `peer_id`. Its second-hand information is used only for
-    /// members that this node knows nothing about.
+    /// Merges the history received from `peer_id`. What the peer reports about other members may be
+    /// stale, so it is used only for members whose schema this node does not know.
     pub(crate) fn merge_from_peer(
         &mut self,
         local_id: u64,
@@ -249,8 +250,8 @@ impl SchemaHistory {
     }
 
     /// Masks each field of `command` that another member does not know and that has its default
-    /// value. `decodes_equal` detects a default value: it tests whether the masked bytes still decode to
-    /// the same command on this node.
+    /// value. `decodes_equal` detects a default value: it tests whether the masked bytes still
+    /// decode to the same command on this node.
     pub(crate) fn mask_unknown_defaults(
         &self,
         command: &[u8],
@@ -262,7 +263,8 @@ impl SchemaHistory {
             .values()
             .filter_map(|fingerprint| self.command_schemas.get(fingerprint))
         {
-            // Never mask a removed field: members that have not been upgraded still need it.
+            // Never mask a field that an upgrade has removed. The upgraded member ignores it
+            // anyway, and the other members still need it.
             for field in schema
                 .check_value(&masked)
                 .ignored_fields
@@ -286,8 +288,8 @@ impl SchemaHistory {
             .is_none_or(|schema| !schema.check_value(command).ignored_fields.is_empty())
     }
 
-    /// Checks how the schema with `fingerprint` would decode `command`. `decodes_equal` tests whether
-    /// modified bytes still decode to the same command on this node.
+    /// Checks how the schema with `fingerprint` would decode `command`. `decodes_equal` tests
+    /// whether modified bytes still decode to the same command on this node.
     pub(crate) fn readability(
         &self,
         fingerprint: u64,

@@ -108,7 +108,8 @@ pub struct Schema {
     /// Keyed by type name, or by `Type::Variant` for a struct variant.
     #[serde(rename = "names")]
     name_indexes: BTreeMap<String, NameIndex>,
-    /// Whether this schema comes from the legacy tracer, which detected neither sets nor `NonZero`.
+    /// Whether this schema comes from the test kit's earlier tracer, which detected neither sets
+    /// nor `NonZero`.
     #[serde(default)]
     is_coarse: bool,
 }
@@ -135,7 +136,8 @@ impl Schema {
         self.root.has_set() || self.types.values().any(Type::has_set)
     }
 
-    /// Creates a schema from a file written by the test kit's legacy tracer.
+    /// Creates a schema from a file written by the test kit's earlier tracer, which recorded less
+    /// detail.
     pub fn coarse(root: Type, types: BTreeMap<String, Type>) -> Self {
         Self { root, types, name_indexes: BTreeMap::new(), is_coarse: true }
     }
@@ -150,7 +152,8 @@ impl Schema {
         }
     }
 
-    /// Returns the paths whose types are opaque to the tracer.
+    /// Returns the paths whose types are opaque to the tracer, so that changes to them go
+    /// undetected.
     #[doc(alias = "opaque_paths")]
     pub fn unseen(&self) -> BTreeSet<String> {
         let differences = self.differences(self).into_iter();

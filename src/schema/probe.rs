@@ -158,7 +158,8 @@ pub(super) struct TracerState {
     pub(super) panic_aborts: bool,
     /// Whether the probe targets a table key in its stored form, which is not human-readable.
     pub(super) is_in_stored_key: bool,
-    /// Whether the samples have been refined, so that a retry may get further.
+    /// Whether this attempt has changed how samples are built, by choosing another string or
+    /// excluding a field or variant, so that a retry may get further.
     pub(super) should_retry: bool,
     /// The stack of fields and variants whose samples are being built.
     pub(super) sample_stack: Vec<FieldOrVariantId>,
@@ -171,7 +172,7 @@ pub(super) struct TracerState {
 
 impl TracerState {
     /// Excludes the innermost field or variant from future samples after its sample failed, unless
-    /// this attempt has already found another refinement to try.
+    /// `should_retry` shows that there already is another change to try.
     pub(super) fn exclude_failed_part(&mut self) {
         if let Some(part) = self.sample_stack.pop().filter(|_| !self.should_retry) {
             self.should_retry = self.excluded.insert(part);
@@ -276,8 +277,9 @@ impl<'a> TracingDeserializer<'a> {
         self.path.filter(|path| path.is_empty()).map(|_| &self.state.probe)
     }
 
-    /// Completes a `Kind` probe at the target, and rejects samples that could abort the process.
-    /// Takes the type names of the visitor and its output.
+    /// Completes a `Kind` probe at the target, and fails instead of building a sample on which user
+    /// code could panic, if a panic would abort the process. Takes the type names of the visitor
+    /// and its output.
     fn on_kind(
         &mut self,
         kind: SerdeKind,

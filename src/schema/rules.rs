@@ -24,8 +24,11 @@ impl Difference {
         let may_lose_hint = format!("list \"{place}\" in `StateMachine::MAY_LOSE`");
         match &self.harm {
             _ if may_lose(place) => None,
+            // `Gone` is a field that the running version lacks; `added` are that struct's new
+            // fields.
             Incompatibility::Gone(added) => {
-                // A removed field is rejected only if the struct also gained a field.
+                // A removed field is rejected only if the struct also gained a field, which
+                // suggests a rename.
                 let (owner, field) = place.split_once('.')?;
                 let (_, added) = added.iter().find(|added| !may_lose(added))?.split_once('.')?;
                 Some(format!(

@@ -35,7 +35,7 @@ const PATH_LEN_MAX: usize = 48;
 /// A longer tuple is assumed to be an array, so only its first element is traced.
 const TUPLE_LEN_MAX: usize = 32;
 
-/// The maximum number of attempts at one probe while its samples are being refined.
+/// The maximum number of attempts at one probe if the type keeps rejecting its samples.
 const PROBE_ATTEMPTS_MAX: usize = 1_000;
 
 type Name = &'static str;
@@ -106,7 +106,8 @@ impl<'a> SchemaTracer<'a> {
         Schema { root, ..self.schema }
     }
 
-    /// Runs a probe at the current path, retrying while the samples improve.
+    /// Runs a probe at the current path, retrying with different samples while the type rejects
+    /// them.
     fn run_probe(&mut self, probe: TypeProbe) -> Option<TypeProbeResult> {
         self.state.probe = probe;
         for _ in 0..PROBE_ATTEMPTS_MAX {

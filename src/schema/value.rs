@@ -40,7 +40,7 @@ pub(crate) struct IgnoredField {
     name_ranges: Vec<Range<usize>>,
 }
 
-/// The byte that overwrites a masked field name.
+/// The byte with which `IgnoredField::mask_in` overwrites a field's name.
 const MASK_BYTE: u8 = b'?';
 
 /// A value with more distinct unknown fields than this is reported as undecodable.
@@ -259,8 +259,8 @@ impl<'a> ValueChecker<'a> {
         Some(rest)
     }
 
-    /// Records the unknown field `name`, unless it is already masked. `value` is the input from the
-    /// field's value onwards. Returns the input after that value.
+    /// Records the unknown field `name`, unless `mask_in` has overwritten its name. `value` is the
+    /// input from the field's value onwards. Returns the input after that value.
     #[cold]
     fn record_ignored<'b>(
         &mut self,

@@ -1,8 +1,9 @@
 //! Small checksummed files that are replaced atomically.
 //!
 //! A file holds a format version, the encoded value, and the CRC-32 of both. It is written under a
-//! temporary name, fsynced and renamed, so a crash leaves either the old or the new contents.
-//! Corruption is reported with the file's path.
+//! temporary name, fsynced and renamed, and then the directory is fsynced (`sync_names`). A crash
+//! therefore leaves either the old or the new contents. Corruption is reported with the file's
+//! path.
 
 use std::io::{self, ErrorKind, Read, Write};
 

@@ -54,8 +54,9 @@ pub struct Backup {
 pub(crate) const STAGED_BACKUP: &str = "restore.backup";
 
 impl Backup {
-    /// Verifies a backup and stages it in an empty data directory. A node started on that directory
-    /// bootstraps a new cluster from it, as with [`Builder::restore`](crate::Builder::restore).
+    /// Verifies a backup and stages it by copying it into an empty data directory. A node started
+    /// on that directory bootstraps a new cluster from it, as with
+    /// [`Builder::restore`](crate::Builder::restore).
     ///
     /// # Errors
     /// Returns a [`StartError`] if the backup is incomplete or corrupt, or the directory is not

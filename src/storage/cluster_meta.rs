@@ -173,6 +173,7 @@ impl ClusterMeta {
 
     /// Returns the cluster that this one was force-recovered from, if any.
     pub(crate) fn previous_cluster(&self) -> Option<PreviousCluster> {
+        // A stored cluster with our own ID is an unfinished recovery; see `is_recovery_pending`.
         self.lock_previous().clone().filter(|previous| previous.cluster != self.cluster_id())
     }
 
@@ -193,7 +194,8 @@ impl ClusterMeta {
         .await
     }
 
-    /// Abandons a pending forced recovery, so that the node stays in its cluster.
+    /// Abandons an unfinished forced recovery, so that the node stays in its cluster. Removes the
+    /// file, and fsyncs the directory.
     pub(crate) async fn clear_previous_cluster<R: Runtime>(&self) -> Result<(), Error> {
         let remove =
             |disk: &dyn Disk| disk.remove(PREVIOUS_CLUSTER_FILE).and_then(|()| disk.sync_names());

@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - A file's contents are durable after [`DiskFile::sync`]. Creations, renames and removals are
-//!   durable only after [`Disk::sync_names`]; an earlier crash may or may not preserve them.
+//!   durable only after [`Disk::sync_names`], which fsyncs the directory; an earlier crash may or
+//!   may not preserve them.
 //! - [`OsDisk`] holds an exclusive lock on its directory until it is dropped.
 //! - New files and directories are accessible only to their owner. An existing directory keeps its
 //!   mode, because other users may have files in it.
@@ -63,7 +64,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     #[doc(alias = "list")]
     fn names(&self) -> io::Result<Vec<String>>;
 
-    /// Makes creations, renames and removals durable.
+    /// Fsyncs the directory, which makes creations, renames and removals durable.
     #[doc(alias = "sync_dir")]
     fn sync_names(&self) -> io::Result<()>;
 

@@ -14,9 +14,9 @@ const FILE: &str = "diverged";
 /// Records the comparison of state hashes that stopped this node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DivergenceMarker {
-    /// The log index, or in eventual mode the number of final operations.
+    /// The log index, or in eventual mode the number of operations whose order was final.
     pub(crate) index: u64,
-    /// The hash that outvoted this node's.
+    /// The state hash of the members that outvoted this node.
     pub(crate) expected_hash: u64,
     /// The addresses of the members that disagreed with this node, by node ID.
     pub(crate) peers: BTreeMap<u64, String>,
@@ -33,6 +33,7 @@ impl DivergenceMarker {
         atomic_file::write(disk, FILE, self)
     }
 
+    /// Removes the file, and fsyncs the directory.
     pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
         disk.remove(FILE)?;
         disk.sync_names()

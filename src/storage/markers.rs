@@ -24,8 +24,9 @@ const MACHINE_FILE: &str = "machine";
 const SCHEMA_FILE: &str = "types";
 const RESTORING_FILE: &str = "restoring";
 
-/// Follows the data name while a command is being skipped. An older build would apply the command,
-/// but it rejects a directory whose name differs, and shows this text in its error.
+/// Appended to the stored data name while the members skip a command that panics. An older build
+/// would apply the command, but it rejects a directory whose name differs, and shows this text in
+/// its error.
 const SKIP_SUFFIX: &str = " (skipping a command, which requires a newer sixbells build)";
 
 /// Returns whether the file may exist before the directory's identity file is written. Other files
@@ -61,7 +62,8 @@ pub(crate) fn write_data_name(disk: &dyn Disk, name: &str) -> Result<(), StartEr
     }
 }
 
-/// Locks older builds out of the directory, or lets them in again.
+/// Adds `SKIP_SUFFIX` to the stored data name, which locks older builds out of the directory, or
+/// removes it again.
 pub(crate) fn set_skip_in_progress(
     disk: &dyn Disk,
     name: &str,
@@ -114,7 +116,7 @@ pub(crate) fn begin_restore(disk: &dyn Disk, backup: &str) -> Result<(), StartEr
         .map_err(|e| atomic_file::write_error(disk, RESTORING_FILE, e))
 }
 
-/// Marks the restore as complete.
+/// Marks the restore as complete: removes the marker, and fsyncs the directory.
 pub(crate) fn end_restore(disk: &dyn Disk) -> std::io::Result<()> {
     match disk.remove(RESTORING_FILE) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),

@@ -21,6 +21,7 @@ mod cluster_meta;
 mod cooperative_io;
 mod disk;
 pub(crate) mod divergence_marker;
+// The `plant` feature enables the test kit's hooks, such as bug injection and fuzz targets.
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
 mod identity;

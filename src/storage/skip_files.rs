@@ -5,7 +5,8 @@
 //!   have decided whether to skip it.
 //! - "skipped" lists the commands that the members have decided to skip.
 //!
-//! Every change is durable on return. The types are encoded by position.
+//! Every change is durable on return. Fields are encoded by position, not by name, so their order
+//! must not change.
 
 use std::{collections::BTreeSet, fmt, io};
 
@@ -53,7 +54,8 @@ pub(crate) struct PanicRecord {
     pub(crate) command: CommandId,
     /// The node has never applied the entry at this index, or a later one.
     pub(crate) unapplied_from: u64,
-    /// Terms in which the node was the leader, and acknowledged none of those entries.
+    /// Terms in which the node was the leader. It acknowledged no entry from `unapplied_from` on in
+    /// those terms.
     pub(crate) led_terms: BTreeSet<u64>,
     /// The record is void if the node's boot counter exceeds this value. A build that does not
     /// maintain the record may then have applied the entries.
@@ -84,6 +86,7 @@ pub(crate) fn write_skipped(disk: &dyn Disk, commands: &[CommandId]) -> io::Resu
     atomic_file::write(disk, SKIPPED_FILE, &commands)
 }
 
+/// Writes `value`, or for `None` removes the file and fsyncs the directory.
 fn write_or_remove<T: Serialize>(disk: &dyn Disk, name: &str, value: Option<&T>) -> io::Result<()> {
     match value {
         Some(value) => atomic_file::write(disk, name, value),

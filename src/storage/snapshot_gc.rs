@@ -80,7 +80,8 @@ impl OpenFiles {
         Ok(())
     }
 
-    /// Clears and returns the pending flag. If it was set, the caller must run [`delete_retired`].
+    /// Returns whether any file was renamed for deletion since the last call. If so, the caller
+    /// must run [`delete_retired`].
     pub(super) fn take_gc_pending(&self) -> bool {
         self.gc_pending.swap(false, Ordering::Relaxed)
     }
@@ -99,9 +100,10 @@ impl Drop for OpenFileGuard {
 }
 
 /// Gradually deletes all files that were renamed for deletion. Blocks until they are gone or the
-/// disk is dropped.
+/// node drops its disk.
 pub(super) fn delete_retired(disk: &Weak<dyn Disk>) -> io::Result<()> {
     if let Some(disk) = disk.upgrade() {
+        // Fsync the directory, so that the renames are durable before any file is truncated.
         disk.sync_names()?;
     }
     loop {

@@ -185,7 +185,8 @@ impl ReadPacing {
 pub(crate) struct SnapshotStore {
     disk: Arc<dyn Disk>,
     open_files: OpenFiles,
-    /// Snapshots whose names sort before this one have been superseded.
+    /// Snapshots whose names sort before this one have been superseded. If one of them is missing,
+    /// it was retired, not lost.
     superseded_before: Arc<Mutex<String>>,
 }
 
@@ -241,8 +242,8 @@ impl SnapshotStore {
         ))
     }
 
-    /// Replaces a corrupt snapshot. The replacement may be older, or absent, if the log covers the
-    /// difference.
+    /// Replaces a corrupt snapshot, and fsyncs the directory. The replacement may be older, or
+    /// absent, if the log covers the difference.
     pub(crate) fn replace_corrupt(
         &self,
         corrupt: Option<&InspectedSnapshot>,
@@ -320,7 +321,7 @@ impl SnapshotStore {
         is_received: bool,
     ) -> io::Result<SnapshotFile> {
         let checkpoint = self.checkpoint_handle(meta, is_received);
-        // The suffix sorts after every snapshot name at this position.
+        // `~` sorts after `-built` and `-received`, so snapshots at this position are retired too.
         self.retire_before(&format!("{}~", name_prefix(&checkpoint)))?;
         Ok(checkpoint)
     }
@@ -346,7 +347,7 @@ impl SnapshotStore {
         self.superseded_before.lock()
     }
 
-    /// Deletes all snapshots whose names sort before `name`.
+    /// Retires all snapshots whose names sort before `name`.
     fn retire_before(&self, name: &str) -> io::Result<()> {
         {
             let mut superseded = self.lock_superseded();
@@ -411,7 +412,7 @@ impl SnapshotStore {
         let name = file_name(&file);
         if file.name != name {
             self.disk.rename(&file.name, &name)?;
-            // Injected bug: skip the directory's fsync.
+            // Fsync the directory, so that the rename is durable. The injected bug skips this.
             if !bug_injected(Bug::NamesUnsynced) {
                 self.disk.sync_names()?;
             }

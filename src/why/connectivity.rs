@@ -1,7 +1,8 @@
 //! Diagnostic rules for unreachable members and broken links in strong mode.
 //!
-//! The advice depends on the [`ErrorCode`] of the failed RPC. A member that rejects a connection is
-//! alive, so it must not be treated as crashed or permanently lost.
+//! The advice depends on the [`ErrorCode`] of the failed RPC, which is in its `fact` field. A
+//! member that rejects a connection is alive, so it must not be treated as crashed or permanently
+//! lost.
 //!
 //! Each member pings all others to build its [`Report`]. In a report, `ways` has the round-trip
 //! time or error for each peer, `heard` lists the peers whose pings arrived, and `follows` names a

@@ -4,7 +4,8 @@
 //! earlier one may still arrive from another member, and *final* once its place in the order is
 //! fixed. The possible problems are therefore that writes do not become final, or that a node does
 //! not serve requests. An unreachable member is always reported, because it blocks finality for all
-//! the others, unless another member relays for it. In that case, the broken link is reported.
+//! the others, unless another member relays its writes to them. In that case, the broken link is
+//! reported.
 //!
 //! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
@@ -69,7 +70,8 @@ fn unexplained(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Finds nodes that were restored from different backups or have different cluster IDs.
+/// Finds nodes that were restored from different backups, according to their version vectors
+/// (`have`), or that have different cluster IDs.
 fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
     let pairs = replicas.iter().flat_map(|one| replicas.iter().map(move |other| (one, other)));
     if let Some((one, other)) =
@@ -104,7 +106,7 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
     )]
 }
 
-/// Finds nodes that have stopped after a fatal error.
+/// Finds nodes that have stopped after a fatal error. `fault_fact` and `fact` are its error code.
 fn node_stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
     let findings = replicas.iter().filter_map(|replica| {
         let node = replica.id;
@@ -214,7 +216,8 @@ fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
     let mut by_warning = BTreeMap::<(Cause, &String, bool), Vec<String>>::new();
     for replica in replicas {
         for (nth, warning) in replica.warnings.iter().enumerate() {
-            // Older builds send no code, and warn only about TLS.
+            // `warning_facts` has each warning's code. Older builds send none, and warn only about
+            // TLS.
             let cause = replica
                 .warning_facts
                 .get(nth)
@@ -317,7 +320,8 @@ fn finality_blockers(
         0 => "No operations are waiting for that node yet.".to_owned(),
         count => format!("{count} operations cannot become final without that node."),
     };
-    // A relayed member is running. A TLS failure needs its own remedy even then.
+    // A member whose updates another member relays is running, so report it only for a TLS failure,
+    // which needs its own remedy.
     let is_relayed = |node: &u64| replicas.iter().any(|replica| replica.relayed.contains_key(node));
     let down = unreachable
         .iter()
@@ -339,6 +343,7 @@ fn finality_blockers(
             ),
             false => (Cause::MemberDown, format!("Node {node} is not responding.")),
         };
+        // `left` lists the members that replicated all their writes when they shut down.
         let has_left = replicas.iter().any(|replica| replica.left.contains(node));
         let shutdown_advice = has_left.then_some(
             "The node shut down cleanly. If it was decommissioned, run `sixbells \

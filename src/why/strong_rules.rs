@@ -7,7 +7,8 @@
 //!
 //! In a [`Report`], `troubles` holds the member's warnings, `seconds` its per-second statistics,
 //! `ways` its round-trip time to each peer, `copies` its running snapshot transfers and `snapshots`
-//! its failing ones.
+//! its failing ones. `log_waits_us` is how long its current log write has been pending. An error's
+//! `fact` is its error code.
 //!
 //! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
@@ -192,7 +193,8 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
     faults.collect()
 }
 
-/// Finds learners left over from an earlier cluster. They expect a different disk ID on the leader.
+/// Finds learners left over from an earlier cluster. They reject the current leader, because they
+/// know its node ID with a different disk ID.
 fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     view.leader.filter(|leader| view.lost_disks.contains_key(&leader.status.id))?;
     let sees_disk_mismatch = |report: &&Report| {
@@ -501,6 +503,7 @@ fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Fi
     };
     let learners = view.leader.into_iter().flat_map(move |leader| {
         let learners = leader.status.learners.iter();
+        // `readers` are the read replicas, which are meant to stay learners.
         let learners = learners.filter(|(node, _)| !leader.status.readers.contains(node));
         learners.filter(move |(node, _)| caught_up(leader, node) && view.report(**node).is_some())
     });
@@ -562,6 +565,7 @@ fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     let failed: u64 =
         view.reports.iter().map(|report| recent_sum(report, |sample| sample.failed)).sum();
     let storm = view.reports.iter().filter_map(|report| {
+        // `resent` counts automatic retries, and `repeated` the applied duplicates.
         let (resent, total) =
             (recent_sum(report, |s| s.resent), recent_sum(report, |s| s.commands));
         // Applications may reuse an idempotency key deliberately, so count duplicates only up to

@@ -57,6 +57,7 @@ impl<'a> ClusterView<'a> {
             unreachable.iter().map(|(node, member)| (*node, member.code().because(&member.reason)));
         let rpc_errors =
             reports.iter().flat_map(Report::unreachable_peers).chain(collection_errors);
+        // An error's `fact` is its code. `OtherDisk` means that the node has a new disk ID.
         let lost_disks = rpc_errors.filter(|(_, reason)| reason.fact == ErrorCode::OtherDisk);
         let lost_disks = lost_disks.map(|(node, reason)| (node, reason.text)).collect();
         let peer_reported = reports.iter().flat_map(Report::stopped_peers);
@@ -130,7 +131,7 @@ impl<'a> ClusterView<'a> {
 
     /// Returns a member that is in contact with `node_id`, preferring the leader.
     pub(super) fn find_member_reaching(&self, node_id: u64) -> Option<u64> {
-        // A closed port overrides a successful probe, which may predate the process's exit.
+        // If the node's port is closed, ignore successful pings, which may predate its exit.
         let may_be_alive = self.unreachable_code(node_id) != ErrorCode::NotListening;
         // `ways` holds the result of the member's ping to each peer.
         let reaches =

@@ -117,7 +117,7 @@ struct ActiveWarning<R: Runtime> {
     text: String,
     /// A remedy for operators, omitted from errors returned to clients.
     advice: Option<String>,
-    /// Whether it has had advice at any time.
+    /// Whether the warning has had advice at any time. It is logged again when it first gets some.
     had_advice: bool,
     /// When the warning was last raised. Its lifetime counts from then.
     raised_at: R::Instant,
@@ -189,7 +189,7 @@ impl<R: Runtime> Warnings<R> {
         let last = warnings.get(&kind);
         let was_advised = last.is_some_and(|last| last.had_advice);
         let is_advised = was_advised || advice.is_some();
-        // The first advice is logged at once.
+        // Log the warning again at once if it has advice for the first time.
         let logged_at = last.map(|last| last.logged_at).filter(|_| is_advised == was_advised);
         let logged_at = logged_at.filter(|logged_at| now - *logged_at < WARNING_REPEAT_INTERVAL);
         let warning = ActiveWarning {

@@ -36,8 +36,9 @@ impl Applier {
         self.version().map_or(self.machine.default_encoding(), |version| version.encoding)
     }
 
-    /// Takes the first canary of a new state, before any command is applied. Eventual mode needs
-    /// one even for a large state, because it keeps clones from the start.
+    /// Takes the first *canary* of a new state: a clone that must never change, and so reveals
+    /// shared data if it does. Call this before any command is applied. Eventual mode needs a
+    /// canary even for a large state, because it keeps clones from the start.
     pub(crate) fn start_clone_check(&self) {
         if self.is_eventual() {
             self.clones.check(self.machine());
@@ -46,12 +47,15 @@ impl Applier {
         }
     }
 
-    /// Carries over what was learned about the clones of another state. This state must have none.
+    /// Carries over whether another state's clones were found to share data. This state must not
+    /// have been cloned yet.
     pub(crate) fn inherit_clone_check(&mut self, other: &CloneCheck) {
         self.clones = other.successor();
     }
 
-    /// Copies the state machine for [`capture`](Self::capture).
+    /// Copies the state machine for [`capture`](Self::capture). The copy is a plain clone, unless
+    /// clones are known to share data and eventual mode may roll back to it. It is then a deep copy
+    /// or, if that fails, a clone whose guard rejects any use for saving or hashing.
     pub(super) fn copy_for_capture(&self) -> (Box<dyn DynStateMachine>, Option<CloneGuard>) {
         if !(self.clones.is_isolated() && self.is_eventual()) {
             return (self.machine.capture(), None);
@@ -87,8 +91,8 @@ impl Applier {
         self.guard.as_ref().map_or(Ok(()), |guard| self.clones.verify(self.machine(), guard))
     }
 
-    /// Like [`verify_copy`](Self::verify_copy), but saves a pass over the state if `current`, which
-    /// the caller has just computed, shows that the copy is unchanged.
+    /// Like [`verify_copy`](Self::verify_copy), but saves a pass over the state if `current`, the
+    /// field hashes that the caller has just computed, show that the copy is unchanged.
     pub(crate) fn verify_hashed_copy(&self, current: &FieldHashes) -> io::Result<()> {
         if let Some(CloneGuard::Hashes(original)) = &self.guard
             && original.hash == current.hash

@@ -14,8 +14,8 @@ use crate::command::{
     proposal::{Proposal, ProposalKind},
 };
 
-/// Returns the ID of the session that `proposal` opens. It derives from the request ID, because the
-/// proposal's position may change.
+/// Returns the ID of the session that `proposal` opens in eventual mode. It derives from the
+/// request ID, because the proposal's position may change.
 #[expect(clippy::cast_possible_truncation, reason = "the lower half of random bits")]
 pub(crate) fn stable_session_id(proposal: &Proposal) -> u64 {
     proposal.request_id() as u64
@@ -23,9 +23,9 @@ pub(crate) fn stable_session_id(proposal: &Proposal) -> u64 {
 
 impl SessionTable {
     /// Returns whether the late command `order[index]` can be applied out of order. `order` lists
-    /// proposals in their proper order, each with whether it is late.
-    /// `table_before` is the table that precedes `order`, and `tentative_count` is the number of
-    /// tentative commands.
+    /// proposals in their proper order, each with whether it is late. `table_before` is the table
+    /// that precedes `order`, and `tentative_count` is the number of commands that can still be
+    /// reordered.
     ///
     /// A full key table needs extra care: a retry's key may be the next one to be evicted, in which
     /// case the order decides whether the retry is applied again.
@@ -130,7 +130,8 @@ impl SessionTable {
             && let Some(session) = self.sessions.get_mut(&session)
             && session.last_used > position
         {
-            // Later commands may have raised the floor past this one, but it is known to be new.
+            // Later commands may have raised the floor past this command's sequence number, but
+            // `is_independent` has shown that it would have been applied at its proper position.
             session.raise_retry_floor(retry_floor);
             return DedupResult::Apply;
         }

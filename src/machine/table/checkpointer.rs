@@ -72,7 +72,7 @@ struct CurrentStore {
 /// The outcome of a checkpoint.
 #[derive(Debug)]
 pub(crate) enum CheckpointOutcome<S> {
-    /// The checkpoint is durable. The flag is `true` if the state was received from another node
+    /// The checkpoint is durable. The `bool` is `true` if the state was received from another node
     /// and no entry has been applied to it since.
     Saved(bool),
     /// The state needs a full snapshot, because it has no tables or the disk cannot store them.
@@ -128,7 +128,8 @@ impl Checkpointer {
         Ok((this, checkpoint))
     }
 
-    /// Sets whether a saved state and its rows may be nested more deeply than a command.
+    /// Sets whether a saved state and its rows may use the higher nesting limit for states, instead
+    /// of the limit for commands.
     pub(crate) fn allow_deep_state(&self, allowed: bool) {
         self.allows_deep_state.store(allowed, Ordering::Relaxed);
     }
@@ -165,8 +166,8 @@ impl Checkpointer {
         self.current().as_ref().and_then(|current| current.store.fatal_error())
     }
 
-    /// Scrubs about `budget_bytes` of the file. Returns the position to resume from, or `None` at the end
-    /// of the file or after a [`fault`](Self::fatal_error).
+    /// Scrubs about `budget_bytes` of the file. Returns the position to resume from, or `None` at
+    /// the end of the file or after a [fatal error](Self::fatal_error).
     pub(crate) fn scrub(&self, cursor: ScrubCursor, budget_bytes: usize) -> Option<ScrubCursor> {
         let _guard = self.scrub_lock.lock();
         let CurrentStore { store, .. } = self.current().clone()?;
@@ -293,8 +294,9 @@ impl Checkpointer {
         if frozen.table_count == 0 || self.disk.strong_count() == 0 {
             return Ok(CheckpointOutcome::NeedsFullSnapshot(state));
         }
-        // Set `has_tables` before reading `shutting_down`. Shutdown does the reverse, so at least
-        // one side sees the other.
+        // Set `has_tables` before reading `shutting_down`. Shutdown sets `shutting_down` before
+        // reading `has_tables`, so either this checkpoint stops or shutdown sees that there are
+        // tables.
         let had_tables = self.has_tables.swap(true, Ordering::SeqCst);
         let (last_log_id, current) = (header.meta.last, self.current().clone());
         // The frozen state is outdated if its file has been replaced or discarded since the freeze,

@@ -31,12 +31,12 @@ use crate::encoding::payload::hasher::MapDigest;
 const ENTRY_OVERHEAD_BYTES: u64 = 160;
 
 /// The most rows that one `split_off` counts towards [`DIRTY_BYTES`]: enough to trigger a
-/// checkpoint, but not enough to make commands wait for it.
+/// checkpoint, but below the limit at which commands wait for one to finish.
 const SPLIT_ROWS_MAX: u64 = 50_000;
 
-/// Identifies one frozen version of a table: the checkpoint's sequence number, and the table's
-/// one-based position among those that the checkpoint froze. If the application clones a table, the
-/// two share this ID until the next checkpoint.
+/// Identifies one frozen version of a table: the checkpoint's sequence number (from 1), and the
+/// table's one-based position among those that the checkpoint froze. If the application clones a
+/// table, the two share this version until the next checkpoint.
 pub(super) type TableVersion = (u64, usize);
 
 thread_local! {
@@ -57,9 +57,9 @@ pub(super) struct TableLayers {
     pub(super) disk_rows: Option<Arc<DiskTable>>,
     frozen: Memtable,
     active: Memtable,
-    /// The checkpoint that froze `frozen`.
+    /// The version that the latest freeze assigned, or `(0, 0)` if the table was never frozen.
     version: TableVersion,
-    /// The checkpoint before that one.
+    /// The version that the freeze before that one assigned.
     previous_version: TableVersion,
     /// In a checkpoint's clone, the live table to update when the checkpoint completes.
     live_table: Option<Weak<RwLock<TableLayers>>>,
@@ -185,8 +185,8 @@ impl TableLayers {
         key
     }
 
-    /// Moves the rows from `key` onwards into a new table. `smaller_digest` is the count and hash of the
-    /// smaller half, and the direction says on which side of `key` that half lies.
+    /// Moves the rows from `key` onwards into a new table. `smaller_digest` is the count and hash
+    /// of the smaller half, and the direction says on which side of `key` that half lies.
     pub(super) fn split_off(
         &mut self,
         key: &EncodedKey,
@@ -232,6 +232,7 @@ impl TableLayers {
         version: TableVersion,
         live_table: Weak<RwLock<TableLayers>>,
     ) -> Self {
+        // If the previous checkpoint has completed, its rows on disk replace the frozen memtable.
         if let Some(rows) = mem::take(&mut self.flushed_rows).get() {
             (self.disk_rows, self.frozen) = (Some(rows.clone()), Memtable::default());
         }
@@ -276,8 +277,9 @@ impl TableLayers {
         }
     }
 
-    /// Returns the address of the live table, which identifies all clones of one frozen table.
-    /// Returns `fallback` if this table was not frozen.
+    /// Returns a key that is equal for all clones of one frozen table, so that a checkpoint stores
+    /// them once. The key is the live table's address, or `fallback` (this table's own address) if
+    /// this table does not come from a freeze.
     pub(super) fn identity(&self, fallback: usize) -> usize {
         self.live_table.as_ref().map_or(fallback, |live| live.as_ptr().addr())
     }

@@ -238,7 +238,7 @@ where
         if let Some(change) = layers.get_in_memory(key) {
             return change.map(|value| decode_value(&RowValue::InMemory(value.clone())));
         }
-        // The lock is released first, so that only this caller waits for the disk.
+        // Release the lock first, so that only this caller waits for the disk.
         let rows = layers.disk_rows.clone();
         drop(layers);
         rows?.get(key).map(|row| decode_value(&RowValue::OnDisk(row)))
@@ -485,8 +485,8 @@ where
             });
             entries.fold(0, u64::wrapping_add)
         };
-        // The cached sum treats list order as significant, so ignoring the order takes a scan. A
-        // placeholder has no rows to scan, and was hashed when it was decoded.
+        // The cached sum ignores the order of hash sets only, so ignoring the order of all lists
+        // takes a scan. A placeholder has no rows to scan, and was hashed when it was decoded.
         let sum = match order {
             ListOrder::Ignored if !is_placeholder => scan(),
             _ => {

@@ -4,7 +4,9 @@
 //!
 //! - By default, and in full snapshots, it is a map that encodes exactly like a `BTreeMap`.
 //! - In a checkpoint (an incremental snapshot), it is the ID under which its rows are stored.
-//! - When the state is hashed, it is the sum of its row hashes.
+//! - When members compare their states, it is its row count and the sum of its row hashes.
+//! - When a node checks that a clone has not changed, it is a *fingerprint*: a value that changes
+//!   with every write, and can be computed without reading any row.
 
 use std::{collections::BTreeSet, fmt, marker::PhantomData, mem, sync::Arc};
 
@@ -38,9 +40,11 @@ enum TableRepr {
     CheckedMap,
     /// The ID under which a checkpoint stores the rows.
     Id(u64),
-    /// The row count and the sum of the row hashes.
+    /// The row count and the sum of all row hashes, which may take a scan. Equal tables have equal
+    /// hashes on every member.
     Hash(ListOrder),
-    /// The row count and the change in the sum of the row hashes since the table was opened.
+    /// Like `Hash`, but sums only the changes since the table was opened, so it never takes a scan.
+    /// It detects writes to a table, and is comparable only with that table's own clones.
     Fingerprint(MapDigest),
 }
 
@@ -60,6 +64,8 @@ where
         let repr = serde_mode::access_mode(|mode| match mode {
             SerdeMode::Checkpointing(writer) => {
                 let layers = read_lock(&self.layers);
+                // Key the table by the address of the live table that it was frozen from, or else
+                // by its own. All clones of one frozen table then get one ID, and are stored once.
                 let identity = layers.identity(Arc::as_ptr(&self.layers).addr());
                 TableRepr::Id(writer.register_table(identity, &layers, encoding))
             }
@@ -116,7 +122,8 @@ where
                  table. To convert the field, restore a backup with this application version",
             ));
         }
-        // Checkpoint number 0 precedes every checkpoint that this process writes.
+        // The 0 is the last checkpoint that these rows include. This process numbers its
+        // checkpoints from 1, so `TableLayers::is_based_on` sees all of them as newer.
         let rows = self.store.open_table(table_id, 0).map_err(E::custom)?;
         let unknown_hash = None;
         Ok(Table::from_layers(TableLayers::from_rows(rows, unknown_hash)))
@@ -151,7 +158,8 @@ where
     V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Take the mode, so that tables nested in rows decode as plain maps. Each arm puts it back.
+        // Reset the thread's mode to the default, so that tables nested in rows decode as plain
+        // maps. Each arm restores the mode.
         match serde_mode::access_mode(mem::take) {
             SerdeMode::Opening(store, mut seen_ids) => {
                 let visitor = StoredTableVisitor {
@@ -173,6 +181,7 @@ where
                 u64::deserialize(deserializer)
                     .map(|table_id| Self::from_layers(TableLayers::placeholder(table_id)))
             }
+            // Hash the rows as they are decoded, and return a table that holds only the result.
             SerdeMode::Hashing(order, _) => {
                 let (mut sum, mut len) = (0_u64, 0);
                 let read = deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
@@ -180,6 +189,7 @@ where
                     len += 1;
                     Ok(())
                 }));
+                // `true` tells `detecting_tables` that the state contains a table.
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Hashing(order, true));
                 read?;
                 Ok(Self::from_layers(TableLayers::from_digest(MapDigest { sum, count: len })))

@@ -36,14 +36,17 @@ pub(super) enum SerdeMode {
     Importing(TableImport),
     /// A table serializes at most this many rows, as a sample of its schema.
     Sampling(usize),
-    /// A table serializes as a map and checks each row, because the output is not decoded again.
+    /// A table serializes as a map, and checks that each row survives a round trip, because an
+    /// exported snapshot is not read back as a whole.
     Exporting,
-    /// A table is reduced to its hash. The `bool` becomes `true` once any table has been
-    /// deserialized.
+    /// A table serializes as its row count and the sum of its row hashes, and deserializes from a
+    /// map into a placeholder that holds only those. The `bool` starts as `false`, and becomes
+    /// `true` once any table has been deserialized.
     Hashing(ListOrder, bool),
-    /// A table serializes as a value that changes with every write, without reading any row.
+    /// A table serializes as a *fingerprint*: a value that changes with every write. Unlike the
+    /// hash, it never requires reading a row, but is comparable only between clones of one table.
     Fingerprinting,
-    /// Cloning a table yields an empty one.
+    /// Cloning a table yields an empty one, so that a long-lived clone does not pin the rows.
     Detaching,
     /// A table serializes as an index into this list, and deserializes as a clone of that entry.
     Copying(Vec<TableLayers>),
@@ -130,18 +133,19 @@ pub(crate) fn nesting_limit() -> NestingLimit {
     })
 }
 
-/// Runs a state hash, in which tables contribute their incrementally maintained hashes.
+/// Runs `work`, which hashes a state, with tables as their incrementally maintained hashes.
 pub(crate) fn with_cached_hashes<T>(work: impl FnOnce() -> T) -> T {
     with_mode(SerdeMode::Hashing(ListOrder::IgnoredInSets, false), work).0
 }
 
-/// Runs a hash that never reads table rows. The result is comparable only between a state and its
-/// own clones.
+/// Runs `work`, which hashes a state, with tables as fingerprints, so that it reads no rows. The
+/// result is comparable only between a state and its own clones.
 pub(crate) fn with_fingerprints<T>(work: impl FnOnce() -> T) -> T {
     with_mode(SerdeMode::Fingerprinting, work).0
 }
 
-/// Runs a clone that leaves tables empty, so that keeping it does not pin their rows.
+/// Runs `work`, which clones a state, with tables left empty, so that the clone does not pin their
+/// rows.
 pub(crate) fn with_empty_clones<T>(work: impl FnOnce() -> T) -> T {
     with_mode(SerdeMode::Detaching, work).0
 }

@@ -78,7 +78,8 @@ const IMPORT_BATCH_BYTES: usize = 8 << 20;
 pub(crate) struct TableStore {
     /// `None` only during drop, which closes the database before the file can be deleted.
     database: Option<Database>,
-    /// Maps each table ID to the checkpoint that last modified the table.
+    /// Maps each table ID to the version that last modified the table, or to `(0, 0)` if no
+    /// checkpoint of this process has modified it.
     table_versions: Mutex<BTreeMap<u64, TableVersion>>,
     free_pages: Mutex<FreePages>,
     /// The first error that made the file unreadable.
@@ -233,8 +234,8 @@ impl TableStore {
         error
     }
 
-    /// Scrubs about `budget_bytes` of rows. Returns the position to resume from, or `None` at the end of
-    /// the file or after a [`fault`](Self::fatal_error).
+    /// Scrubs about `budget_bytes` of rows. Returns the position to resume from, or `None` at the
+    /// end of the file or after a [fatal error](Self::fatal_error).
     pub(super) fn scrub(
         self: &Arc<Self>,
         ScrubCursor(start_id, start_key): ScrubCursor,
@@ -242,7 +243,8 @@ impl TableStore {
     ) -> Option<ScrubCursor> {
         let table_id = *self.table_versions().range(start_id..).next()?.0;
         let start_key = if table_id == start_id { start_key } else { EncodedKey::default() };
-        // Skip the table if a checkpoint has deleted it in the meantime.
+        // Skip the table if a checkpoint has deleted it in the meantime. The 0 means that no
+        // checkpoint opens this view.
         let last_key = self.open_table(table_id, 0).map(|rows| {
             panic::catch_unwind(AssertUnwindSafe(|| rows.scrub(start_key, budget_bytes)))
         });
@@ -301,6 +303,7 @@ impl TableStore {
         });
         catch_redb_panic(|| self.insert_batch(table_id, batch)).map_err(|e| self.to_io_error(e))?;
         self.table_versions().insert(table_id, TableVersion::default());
+        // The 0 means that no checkpoint opens this view.
         Ok((fill_result, self.open_table(table_id, 0)?))
     }
 

@@ -9,7 +9,7 @@
 //! - A key is reported as absent only if its neighbours are intact and in order. A corrupt key
 //!   therefore cannot hide its row.
 //! - An unreadable row causes a panic, because neither a command nor a query can continue without
-//!   it. [`fault`](super::TableStore::fatal_error) records the reason.
+//!   it. [`fatal_error`](super::TableStore::fatal_error) records the reason.
 //!
 //! These checks cannot detect a stale page left by a disk that silently dropped a write.
 
@@ -181,8 +181,8 @@ impl DiskTable {
         }
     }
 
-    /// Scrubs about `budget_bytes` of rows starting at `start_key`, by scanning them and looking each one up.
-    /// Returns the last key, or `None` at the end of the table.
+    /// Checks about `budget_bytes` of rows for corruption, starting at `start_key`, by scanning
+    /// them and looking each one up. Returns the last key, or `None` at the end of the table.
     pub(super) fn scrub(&self, start_key: EncodedKey, budget_bytes: usize) -> Option<EncodedKey> {
         let (mut rows, mut scrubbed_bytes) =
             (self.range(&KeyRange { from: start_key, to: None }, ScanDirection::Forward), 0);
@@ -203,7 +203,8 @@ impl DiskTable {
 /// The cost of one lookup, in bytes of the scrub budget.
 const LOOKUP_COST_BYTES: usize = 128;
 
-/// Makes redb panic now, while the panic is being caught, if the bytes lie outside their page.
+/// Accesses the bytes, which makes redb panic if corruption has placed them outside their page.
+/// Call this inside `read_or_panic`, which reports that panic as corruption.
 fn assert_within_page(bytes: &OwnedAccessGuard<RawBytes>) {
     let _ = bytes.value();
 }

@@ -73,7 +73,8 @@ impl SpaceEstimate {
         used_bytes.min(self.dirty_pages * PAGE_BYTES) + 2 * self.new_bytes + self.copied_bytes
     }
 
-    /// Returns the free disk space required, given `reusable_bytes` bytes of free pages within the file.
+    /// Returns the free disk space required, given `reusable_bytes` bytes of free pages within the
+    /// file.
     fn required_disk_space(
         self,
         FileUsage { allocated_bytes, hole_bytes }: FileUsage,
@@ -97,14 +98,16 @@ pub(super) struct FileUsage {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FreePages {
     bytes: u64,
-    /// The part that the last checkpoint replaced, which is reusable only after the next one.
+    /// The part of `bytes` that the last checkpoint freed. redb can reuse it only after the next
+    /// checkpoint.
     pending_bytes: u64,
-    /// The number of failed checks until the next recount, which reads the whole file.
+    /// How many more space checks must fail before the free pages are counted again, which reads
+    /// the whole file.
     checks_until_recount: u32,
 }
 
-/// The number of failed checks between recounts. A count may be outdated, because readers can pin
-/// pages that are later freed.
+/// The number of failed space checks between two counts of the free pages. A count may be outdated,
+/// because readers can pin pages that are later freed.
 const RECOUNT_INTERVAL: u32 = 8;
 
 impl FreePages {

@@ -37,9 +37,9 @@ const ROWS_PER_YIELD: usize = 256;
 pub(in crate::machine::table) struct CheckpointWriter {
     store: Arc<TableStore>,
     tables: Vec<TableWrite>,
-    /// Maps each table ID in the file to the checkpoint that last modified the table.
+    /// Maps each table ID in the file to the frozen version that last modified the table.
     table_versions: BTreeMap<u64, TableVersion>,
-    /// Maps each table's in-memory identity to its assigned ID.
+    /// Maps each table's `identity` (see `register_table`) to its assigned ID.
     assigned_ids: BTreeMap<usize, u64>,
     /// The IDs of the tables in this checkpoint. All other tables in the file are deleted.
     used_ids: BTreeSet<u64>,
@@ -77,7 +77,8 @@ impl CheckpointWriter {
         }
     }
 
-    /// Returns a table's ID, adding the table to the checkpoint on first sight.
+    /// Returns a table's ID, adding the table to the checkpoint on first sight. `identity` is a
+    /// memory address that all clones of one frozen table share, so that they are stored once.
     pub(in crate::machine::table) fn register_table(
         &mut self,
         identity: usize,
