@@ -10,7 +10,7 @@ use super::{
         receipt::{ReceiptId, ReceiptOutcome, ReceiptRequest},
         token::Token,
     },
-    sync::receiver::{SendOnceExt, SyncRequest, SyncRequestExt},
+    sync::receiver::{SyncRequest, SyncRequestExt},
 };
 use crate::{
     command::{applier::Outcome, proposal::Proposal},
@@ -32,5 +32,4 @@ pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<Result<(Outcome, Token, ReceiptId), Error>>(),
     MessageFuzzer::new::<Result<Option<ReceiptOutcome>, Error>>(),
     MessageFuzzer::new::<Result<Vec<RevocationNotice>, Error>>(),
-    MessageFuzzer::new::<(SyncRequest, SyncRequestExt, SendOnceExt)>(),
 ];

@@ -197,10 +197,6 @@ pub enum Bug {
     IgnoreApplyBacklog,
     /// A leader whose `apply` is blocked or far behind keeps the leadership.
     NoStalledHandover,
-    /// In eventual mode, members relay operations around a broken link, but no closed timestamps.
-    NoTimestampRelay,
-    /// In eventual mode, a relayed closed timestamp counts before its operations have arrived.
-    RelayedTooEarly,
 }
 
 #[cfg(any(test, feature = "plant"))]

@@ -4,8 +4,7 @@
 //! earlier one may still arrive from another member, and *final* once its place in the order is
 //! fixed. The possible problems are therefore that writes do not become final, or that a node does
 //! not serve requests. An unreachable member is always reported, because it blocks finality for all
-//! the others, unless another member relays its writes to them. In that case, the broken link is
-//! reported.
+//! the others.
 //!
 //! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
@@ -44,7 +43,6 @@ pub(super) fn diagnose(
         member_warnings,
         clock_skew,
         overload,
-        relayed_links,
     ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rule| rule(replicas)).collect();
     findings.extend(finality_blockers(replicas, unreachable));
@@ -279,32 +277,7 @@ fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
             format!("Node {id} will soon reject writes because too many operations are tentative."),
             vec![format!("{tentative} operations are tentative; the limit is {tentative_max}")],
             "Bring back or remove the member that prevents writes from becoming final. \
-             Operations stay tentative while any member is down or isolated.",
-        )
-    });
-    findings.collect()
-}
-
-/// Finds the broken links that other members relay around.
-fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
-    // Both ends report a link, so group the evidence by the pair of nodes.
-    let mut links = BTreeMap::<(u64, u64), Vec<String>>::new();
-    for EventualStatus { id, relayed, .. } in replicas {
-        for (node, via) in relayed {
-            let evidence = format!("node {id} gets the updates of node {node} through node {via}");
-            links.entry((*id.min(node), *id.max(node))).or_default().push(evidence);
-        }
-    }
-    let findings = links.into_iter().map(|((one, other), evidence)| {
-        finding(
-            Cause::BrokenLink,
-            format!(
-                "The link between nodes {one} and {other} is down. Other members relay their \
-                 updates, so it does not prevent writes from becoming final."
-            ),
-            evidence,
-            "If the network is meant to have this link, check DNS, routing and firewalls between \
-             these nodes. Otherwise, no action is needed.",
+             Operations stay tentative while any member is unreachable.",
         )
     });
     findings.collect()
@@ -320,20 +293,13 @@ fn finality_blockers(
         0 => "No operations are waiting for that node yet.".to_owned(),
         count => format!("{count} operations cannot become final without that node."),
     };
-    // A member whose updates another member relays is running, so report it only for a TLS failure,
-    // which needs its own remedy.
-    let is_relayed = |node: &u64| replicas.iter().any(|replica| replica.relayed.contains_key(node));
-    let down = unreachable
-        .iter()
-        .filter(|(node, unreachable)| !is_relayed(node) || unreachable.code().is_tls_error());
-    let down = down.map(|(node, unreachable)| {
+    let down = unreachable.iter().map(|(node, unreachable)| {
         let (UnreachableMember { addr, reason, .. }, code) = (unreachable, unreachable.code());
         let blocked = match replicas.iter().find(|replica| replica.waits_for == Some(*node)) {
             Some(new) => &format!(
                 "Node {} is new, and rejects writes until it has synced with node {node}.",
                 new.id
             ),
-            None if is_relayed(node) => "Other members relay its updates.",
             None => &blocked,
         };
         let (cause, summary) = match code.is_tls_error() {
@@ -365,20 +331,15 @@ fn finality_blockers(
     // A member that responded to us may still be partitioned from the others.
     let partitioned = replicas.iter().filter_map(|replica| {
         // `waits` names the member that blocks finality on this node, and for how long it has.
-        let blocked = replica.waits?;
-        // A relayed member has not sent its status, but may still block finality.
-        let other = replicas.iter().find(|other| other.id == blocked.node);
-        if other.is_none() && !is_relayed(&blocked.node) {
-            return None;
-        }
+        let blocked = replica.waits.filter(|blocked| !unreachable.contains_key(&blocked.node))?;
+        let other = replicas.iter().find(|other| other.id == blocked.node)?;
         let disk_stalled =
             |status: &EventualStatus| status.warning_facts.contains(&ErrorCode::DiskHangs);
-        let is_explained = other.is_some_and(|other| {
-            other.fault.is_some()
-                || other.warning_facts.contains(&ErrorCode::Removed)
-                || other.members.keys().ne(replica.members.keys())
-                || disk_stalled(other)
-        }) || disk_stalled(replica);
+        let is_explained = other.fault.is_some()
+            || other.warning_facts.contains(&ErrorCode::Removed)
+            || other.members.keys().ne(replica.members.keys())
+            || disk_stalled(other)
+            || disk_stalled(replica);
         let is_explained = is_explained || replica.warning_facts.contains(&ErrorCode::ShutOut);
         // Short waits are normal, so report only those over three seconds.
         (!is_explained && blocked.ms > 3_000).then(|| {
@@ -432,16 +393,6 @@ mod tests {
             found[0].summary.starts_with("Node 3 is not responding. 7 operations"),
             "{found:?}"
         );
-    }
-
-    #[test]
-    fn relayed_member_is_not_reported_as_down() {
-        let mut replicas = [replica(1), replica(2)];
-        replicas[0].relayed = [(3, 2)].into();
-        assert_eq!(causes(&replicas, &[3]), [Cause::BrokenLink]);
-        // The relayed member's closed timestamp has stalled, which needs a finding of its own.
-        replicas[0].waits = Some(crate::status::eventual::BlockedOn { node: 3, ms: 9_000 });
-        assert_eq!(causes(&replicas, &[3]), [Cause::BrokenLink; 2]);
     }
 
     #[test]

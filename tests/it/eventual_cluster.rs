@@ -123,21 +123,10 @@ impl EventualCluster {
         }
     }
 
-    /// Starts node 4 at `d:4` on an empty disk, in a test that has paused tokio's clock.
-    pub(crate) async fn start_fourth_node(&mut self) {
-        self.storage.insert(4, NodeStorage::default());
-        let peers = IDS.into_iter().zip(ADDRS).chain([(4, "d:4")]);
-        self.start_with_peers::<LaggingClockRuntime>(4, peers.collect()).await;
-    }
-
     async fn start_node_on<R: Runtime>(&mut self, id: u64) {
-        self.start_with_peers::<R>(id, IDS.into_iter().zip(ADDRS).collect()).await;
-    }
-
-    async fn start_with_peers<R: Runtime>(&mut self, id: u64, peers: BTreeMap<u64, &'static str>) {
         let (network, storage) = (self.network.clone(), self.storage[&id].clone());
         let traffic = self.traffic.clone();
-        let addr = peers[&id];
+        let (_, addr) = IDS.into_iter().zip(ADDRS).find(|(member, _)| *member == id).unwrap();
         let environment = Environment {
             disk: Arc::new(FaultyDisk(storage.disk, self.gate.clone())),
             log: Arc::new(storage.log),
@@ -148,7 +137,8 @@ impl EventualCluster {
                 )
             }),
         };
-        let builder = Node::builder(id).peers(peers).config(self.config.clone());
+        let builder =
+            Node::builder(id).peers(IDS.into_iter().zip(ADDRS)).config(self.config.clone());
         let node = builder.start_eventual_with::<R>(environment).await.unwrap();
         self.nodes.insert(id, node);
     }

@@ -128,19 +128,7 @@ impl StateMachine for Costly {
 /// A hash mismatch must stop the node in the minority, not the nodes that notice it first.
 #[tokio::test]
 async fn only_divergent_node_stops() {
-    assert_only_divergent_node_stops(MemoryNetwork::default()).await;
-}
-
-/// Node 3 is outvoted only if it counts the hash that node 2 relays from node 1.
-#[tokio::test]
-async fn divergent_spoke_stops() {
-    let network = MemoryNetwork::default();
-    network.isolate("a:1", &["c:3"]);
-    assert_only_divergent_node_stops(network).await;
-}
-
-async fn assert_only_divergent_node_stops(network: MemoryNetwork) {
-    let disks = IDS.map(|_| NodeStorage::default());
+    let (network, disks) = (MemoryNetwork::default(), IDS.map(|_| NodeStorage::default()));
     let node1 = start::<Account>(&network, (1, "a:1"), &IDS, &disks[0]).await.unwrap();
     let node2 = start::<Account>(&network, (2, "b:2"), &IDS, &disks[1]).await.unwrap();
     let divergent = start::<Costly>(&network, (3, "c:3"), &IDS, &disks[2]).await.unwrap();

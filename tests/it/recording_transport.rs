@@ -1,5 +1,4 @@
-//! A transport wrapper that records requests, and can duplicate or block them. It can also make a
-//! node in eventual mode look like an older build.
+//! A transport wrapper that records requests, and can duplicate or block them.
 
 use std::{
     collections::BTreeSet,
@@ -12,9 +11,6 @@ use sixbells::{
     transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
 };
 
-/// The protocol version of the last released build.
-pub(crate) const OLDER_PROTOCOL: u16 = 12;
-
 /// The requests recorded by all of a cluster's transports. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
@@ -22,10 +18,6 @@ pub(crate) struct Traffic {
     /// The (caller, target) pairs whose RPCs are blocked. As with a firewall, RPCs in the opposite
     /// direction still get their responses.
     pub(crate) blocked: Arc<Mutex<BTreeSet<(u64, u64)>>>,
-    /// A node whose handshakes in eventual mode report [`OLDER_PROTOCOL`], in both directions.
-    pub(crate) older_build: Arc<Mutex<Option<u64>>>,
-    /// The (caller, target, protocol version) of the sync requests.
-    pub(crate) sync_versions: Arc<Mutex<BTreeSet<(u64, u64, u16)>>>,
 }
 
 impl Traffic {
@@ -59,17 +51,6 @@ impl RecordingTransport {
     }
 }
 
-/// Changes the protocol version in a successful handshake response, where it precedes the uptime.
-fn with_older_protocol(mut reply: Message) -> Message {
-    let mut body = reply.body.to_vec();
-    if body.starts_with(&[0; 4]) {
-        let end = body.len() - size_of::<u64>();
-        body[end - size_of::<u16>()..end].copy_from_slice(&OLDER_PROTOCOL.to_le_bytes());
-    }
-    reply.body = body.into();
-    reply
-}
-
 impl Transport for RecordingTransport {
     fn call<'a>(
         &'a self,
@@ -84,16 +65,7 @@ impl Transport for RecordingTransport {
             let (to, reason) = (to.addr.clone(), "a firewall bars the call".to_owned());
             return Box::pin(async { Err(CallError::NotSent { to, reason }) });
         }
-        if let Some((from, to)) = link.filter(|_| request.kind == Kind::Sync) {
-            let version = u16::try_from(request.request & 0xffff).unwrap();
-            self.traffic.sync_versions.lock().unwrap().insert((from, to, version));
-        }
-        let older_build = *self.traffic.older_build.lock().unwrap();
-        let is_older = older_build.is_some() && [self.caller, to.node].contains(&older_build);
         Box::pin(async move {
-            if is_older && request.kind == Kind::Probe {
-                return self.inner.call(to, lane, request, timeout).await.map(with_older_protocol);
-            }
             if self.duplicate_kind != Some(request.kind) {
                 return self.inner.call(to, lane, request, timeout).await;
             }

@@ -27,7 +27,7 @@ impl EventualStatus {
     fn from_replica(
         identity: &Identity,
         replica: &Replica,
-        (wall_ms, uptime_ms): (u64, i64),
+        wall_ms: u64,
         stall_times: &BTreeMap<u64, Duration>,
         fault: Option<&CodedError>,
     ) -> Self {
@@ -62,7 +62,6 @@ impl EventualStatus {
             warnings: Vec::new(),
             warning_facts: Vec::new(),
             left: replica.drained_peers(),
-            relayed: replica.relayed_members(uptime_ms),
         }
     }
 
@@ -111,7 +110,7 @@ impl<R: Runtime> HealthReporter<R> {
             EventualStatus::from_replica(
                 &self.context.identity,
                 &replica,
-                (self.context.wall_clock.now_ms(), self.context.wall_clock.uptime_ms()),
+                self.context.wall_clock.now_ms(),
                 &stall_times,
                 self.context.stop_reason(),
             )

@@ -188,12 +188,8 @@ impl Replica {
     pub(crate) fn peer_pending_initial_sync(&self) -> Option<u64> {
         // A node that has a ceiling has already joined the cluster.
         let is_new = self.clock.ceiling() == HlcTimestamp(0);
-        // Clocks are compared only over a direct link.
-        let has_sample = |peer: &PeerReplica| peer.clock_offset.is_some();
-        let is_compared = |peer: &PeerReplica| {
-            has_sample(peer) || peer.relay.is_indirect && self.peers.values().any(has_sample)
-        };
-        let is_awaited = |peer: &PeerReplica| is_new && !(peer.has_synced && is_compared(peer));
+        let is_awaited =
+            |peer: &PeerReplica| is_new && !(peer.has_synced && peer.clock_offset.is_some());
         self.peers.iter().find(|(_, peer)| is_awaited(peer)).map(|(node, _)| *node)
     }
 

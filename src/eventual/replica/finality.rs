@@ -3,8 +3,7 @@
 //! Each member announces a *closed timestamp*: a guarantee that its future operations will have
 //! higher timestamps. That guarantee takes effect here once all operations that the member had at
 //! the time have arrived. The *frontier* is the minimum over all members. No operation can still
-//! arrive at or below it, so the order up to there is final. Other members [`relay`](super::relay)
-//! closed timestamps around a broken link, but a member that none of them can reach stalls the
+//! arrive at or below it, so the order up to there is final. One unreachable member stalls the
 //! frontier.
 //!
 //! # Invariants

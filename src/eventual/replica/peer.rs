@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{digest::SyncDigest, hlc::HlcTimestamp, relay::PeerRelay};
+use super::{digest::SyncDigest, hlc::HlcTimestamp};
 use crate::{
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -36,7 +36,7 @@ pub(in crate::eventual) struct PeerReplica {
     /// Earlier incarnations, and other processes that use this node ID. Their requests are
     /// rejected.
     replaced_authors: BTreeSet<ReplicaId>,
-    /// The incarnation in the latest handshake, or in a relayed report that stands in for one.
+    /// The incarnation in the latest handshake.
     pub(in crate::eventual) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
     pub(in crate::eventual) disk_id: u64,
@@ -82,7 +82,6 @@ pub(in crate::eventual) struct PeerReplica {
     pub(in crate::eventual) is_drained: bool,
     /// Whether the peer has all our operations and knows that this node is leaving.
     pub(in crate::eventual) acked_our_leave: bool,
-    pub(super) relay: PeerRelay,
 }
 
 impl PeerReplica {
@@ -108,13 +107,6 @@ impl PeerReplica {
             self.replaced_authors.insert(self.author);
             self.replaced_authors.remove(&author);
         }
-    }
-
-    /// Records that `author` responded to another member at the member's address.
-    pub(super) fn on_relayed_identity(&mut self, author: ReplicaId, disk_id: u64) {
-        self.handshake_author = author;
-        self.disk_id = disk_id;
-        self.replaced_authors.remove(&author);
     }
 
     /// Returns how many operations each recent incarnation reported accepting.
@@ -159,7 +151,6 @@ impl PeerReplica {
     pub(in crate::eventual) fn reset_closed_timestamp(&mut self) {
         (self.closed_timestamp, self.has_sent_request) = (HlcTimestamp(0), false);
         self.pending_digests.clear();
-        self.relay.clear_reports();
     }
 
     /// Returns the highest closed timestamp, including pending ones.

@@ -108,9 +108,12 @@ impl Replica {
             let highest = self.reported_op_counts.entry(author).or_default();
             *highest = (*highest).max(count);
         }
-        let previous_disk = self.known_disk_of(node);
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.relay.on_direct_contact();
+            let previous_disk = Some(peer.disk_id).filter(|disk_id| *disk_id != 0).or(self
+                .finality
+                .disk_ids
+                .get(&node)
+                .copied());
             peer.has_new_disk |=
                 previous_disk.is_some_and(|previous_disk| previous_disk != disk_id);
             (peer.handshake_author, peer.disk_id) = (author, disk_id);
@@ -120,17 +123,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the disk that a peer was last known to run on, if any.
-    pub(super) fn known_disk_of(&self, node: u64) -> Option<u64> {
-        let current = self.peers.get(&node).map(|peer| peer.disk_id);
-        current.filter(|disk_id| *disk_id != 0).or(self.finality.disk_ids.get(&node).copied())
-    }
-
     /// Returns whether the last handshake with `node` was with the incarnation `author`.
     pub(crate) fn has_handshake_with(&self, node: u64, author: ReplicaId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| {
-            peer.disk_id != 0 && peer.handshake_author == author && !peer.relay.is_indirect
-        })
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author == author)
     }
 
     /// Returns the earlier incarnations of peers that have moved to a new disk since the last call,
@@ -261,12 +258,6 @@ impl Replica {
         if let Some(peer) = self.peers.get_mut(&node) {
             let before = peer.consecutive_failures.unwrap_or(0);
             peer.consecutive_failures = Some(if reached { 0 } else { before + 1 });
-            if reached {
-                peer.relay.on_direct_contact();
-            }
-        }
-        if !reached {
-            self.withdraw_routes(node, &BTreeSet::new());
         }
     }
 
@@ -329,9 +320,8 @@ impl Replica {
     }
 
     /// Like [`is_drained`](Self::is_drained), but ignores draining peers, which may be
-    /// removed too, and indirect peers, which may be draining without this node's knowledge. This
-    /// node's own writes must also be on a quorum, because a minority may be partitioned and
-    /// already removed.
+    /// removed too. This node's own writes must also be on a quorum, because a minority may be
+    /// partitioned and already removed.
     pub(crate) fn is_safe_to_remove(&self) -> bool {
         let local_ops =
             || self.version_vector.iter().filter(|(author, _)| author.node == self.author.node);
@@ -341,7 +331,7 @@ impl Replica {
         };
         let holders =
             self.peers.iter().filter(|(_, peer)| has_local_ops(peer)).map(|(node, _)| *node);
-        self.is_replicated_to(|peer| !peer.is_draining && !peer.relay.is_indirect)
+        self.is_replicated_to(|peer| !peer.is_draining)
             && is_quorum(&self.members(), &holders.chain([self.author.node]).collect())
     }
 

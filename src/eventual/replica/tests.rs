@@ -2,6 +2,5 @@
 
 mod clients;
 mod convergence;
-mod relay;
 mod reordering;
 mod safety;

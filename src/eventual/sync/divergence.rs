@@ -3,8 +3,7 @@
 //! A node stops only if its state hash is outvoted, so one faulty member cannot stop the others. It
 //! first checks the disagreeing peers' application versions and schemas, and ignores peers where
 //! those differ, because their state may legitimately hash differently. Diverged state is not
-//! repaired. A hash that was relayed counts as a vote, but a peer with the winning hash
-//! must be reachable, because only a direct request can rule out a hidden schema difference.
+//! repaired.
 //!
 //! The *final state* includes only the writes whose position in the order can no longer change. A
 //! hash is *outvoted* if more members report another hash after the same writes.
@@ -84,17 +83,13 @@ impl<R: Runtime> DivergenceDetector<R> {
         };
         let Some(local) = self.state_hash(count)? else { return Ok(()) };
         let peer_hashes = self.store.replica().peer_state_hashes(count);
-        let mut confirmed = Vec::new();
         for node in &disagreeing {
-            if self.is_indirect_with_same_version(*node) {
-                continue;
-            }
             let is_comparable = match self.peer_runs_same_app(*node).await {
                 Some(true) if local.has_sets => self.peer_ignores_set_order(*node, count).await,
                 is_same_app => is_same_app,
             };
             match is_comparable {
-                Some(true) => confirmed.push(*node),
+                Some(true) => {}
                 Some(false) => {
                     tracing::info!(
                         node,
@@ -114,11 +109,8 @@ impl<R: Runtime> DivergenceDetector<R> {
         }
         let wins_ties = false;
         let Some(winner) = outvoted_by(local.value, &peer_hashes, wins_ties) else { return Ok(()) };
-        if !confirmed.iter().any(|node| peer_hashes.get(node) == peer_hashes.get(&winner)) {
-            return Ok(());
-        }
         let mut peers = self.context.membership().members.nodes.clone();
-        peers.retain(|node, _| confirmed.contains(node));
+        peers.retain(|node, _| disagreeing.contains(node));
         let divergence = Divergence {
             index: count,
             position: format!("{count} operations"),
@@ -129,13 +121,6 @@ impl<R: Runtime> DivergenceDetector<R> {
         let reason = divergence.record::<R>(&*self.context.transport, &self.disk).await;
         self.context.halt(reason.clone());
         Err(Error::Stopped(reason.text))
-    }
-
-    /// Returns whether a peer is known only from relayed reports, and has our application version.
-    fn is_indirect_with_same_version(&self, node: u64) -> bool {
-        let replica = self.store.replica();
-        replica.is_indirect(node)
-            && replica.app_version_of(node) == Some(self.context.machine.app_version)
     }
 
     /// Returns whether a peer's build hashes sets as this one does, or `None` if the peer does not

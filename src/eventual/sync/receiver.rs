@@ -1,7 +1,7 @@
 //! The sync request of anti-entropy replication, and its handler.
 //!
-//! Every build understands [`SyncRequest`]. The extensions [`SyncRequestExt`] and
-//! [`SendOnceExt`] are appended only for peers whose protocol version supports them.
+//! Every build understands [`SyncRequest`]. The extension [`SyncRequestExt`] is appended only for
+//! peers whose protocol version supports it.
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A *digest* summarizes which operations a replica has. Operations that arrive
@@ -11,8 +11,6 @@
 //! # Invariants
 //!
 //! - Received operations are durable before the response is sent.
-//! - An operation waits for the operations that its request omits. If they do not arrive in time,
-//!   the rest of the request is dropped, and the response tells the sender to relay them.
 //! - Long replays run in the background, so client requests do not wait for them. They run one at a
 //!   time and always complete, even if the sender has timed out.
 
@@ -20,26 +18,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use crate::{
-    compat::protocol_version::{self, Versions},
+    compat::protocol_version,
     encoding::codec,
     error::Error,
     eventual::{
         context::EventualContext,
         log::{Operation, response::LoggedResponse},
         replica::{
-            Replica, ReplicaError,
-            batch::Dependency,
-            digest::SyncDigest,
-            relay::{RELAY_PROTOCOL, RelayExt},
-            tentative_log::background_replay::BackgroundReplay,
+            Replica, digest::SyncDigest, tentative_log::background_replay::BackgroundReplay,
         },
         requests::dispatch::decode_request,
         store::{FsyncReceiver, ReplicaStore},
     },
-    runtime::{self, Instant, Runtime},
+    runtime::{self, Runtime},
     status::eventual::VersionVector,
     test_hooks::buggify::{BuggifyPoint, buggify},
     transport::{Kind, Message},
@@ -69,65 +63,15 @@ pub(in crate::eventual) struct SyncRequestExt {
     pub(in crate::eventual) is_draining: bool,
 }
 
-/// The fields that protocol version 13 added to a sync request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::eventual) struct SendOnceExt {
-    /// The operations that the request omits, because their authors send them directly.
-    pub(in crate::eventual) dependencies: Vec<Dependency>,
-    pub(in crate::eventual) relay: RelayExt,
-}
-
 impl SyncRequest {
-    /// Encodes the request without a [`SendOnceExt`]. The header word tells the receiver which
-    /// extensions follow, and is 0 if there are none.
+    /// Encodes the request. A header word of 0 tells the receiver that there is no extension.
     pub(in crate::eventual) fn to_message(&self, ext: Option<&SyncRequestExt>) -> Message {
-        let header = protocol_version::pack_versions(RELAY_PROTOCOL - 1, 0);
         let (request, body) = match ext {
-            Some(ext) => (header, codec::encode(&(self, ext))),
+            Some(ext) => (protocol_version::REQUEST_HEADER, codec::encode(&(self, ext))),
             None => (0, codec::encode(self)),
         };
         Message { kind: Kind::Sync, request, body: body.into() }
     }
-
-    /// Encodes the request with both extensions.
-    pub(in crate::eventual) fn to_send_once_message(
-        &self,
-        ext: &SyncRequestExt,
-        send_once: &SendOnceExt,
-    ) -> Message {
-        let body = codec::encode(&(self, ext, send_once)).into();
-        Message { kind: Kind::Sync, request: protocol_version::REQUEST_HEADER, body }
-    }
-}
-
-/// Decodes a sync request and the extensions that its header word announces.
-fn decode_sync_request(
-    header: u128,
-    body: &Bytes,
-) -> Result<(SyncRequest, SyncRequestExt, Option<SendOnceExt>), Error> {
-    if header == 0 {
-        return Ok((decode_request(body)?, SyncRequestExt::default(), None));
-    }
-    if Versions::from_header(header).requester < RELAY_PROTOCOL {
-        let (sync_request, ext) = decode_request(body)?;
-        return Ok((sync_request, ext, None));
-    }
-    let (sync_request, ext, send_once) = decode_request(body)?;
-    Ok((sync_request, ext, Some(send_once)))
-}
-
-/// Removes the first `count` operations from a request, and returns them as a request of their own.
-fn split_off_front(
-    sync_request: &mut SyncRequest,
-    ext: &mut SyncRequestExt,
-    count: usize,
-) -> (SyncRequest, SyncRequestExt) {
-    let operations = sync_request.operations.drain(..count).collect();
-    let responses = ext.responses.drain(..count.min(ext.responses.len())).collect();
-    (
-        SyncRequest { digest: sync_request.digest.clone(), operations },
-        SyncRequestExt { responses, acked_notices: ext.acked_notices.clone(), ..*ext },
-    )
 }
 
 /// Checks that this replica may accept a sync request.
@@ -147,8 +91,6 @@ pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
     store: Arc<ReplicaStore<R>>,
     /// Serializes the merging of peers' operations.
     merge_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Notified when a peer's operations have been applied.
-    operations_arrived: Notify,
 }
 
 impl<R: Runtime> SyncReceiver<R> {
@@ -156,7 +98,7 @@ impl<R: Runtime> SyncReceiver<R> {
         context: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store, merge_lock: Arc::default(), operations_arrived: Notify::new() }
+        Self { context, store, merge_lock: Arc::default() }
     }
 
     /// Handles a sync request, and returns our digest once its operations are durable.
@@ -165,60 +107,19 @@ impl<R: Runtime> SyncReceiver<R> {
         header: u128,
         body: &Bytes,
     ) -> Result<SyncDigest, Error> {
-        let (mut sync_request, mut ext, send_once) = decode_sync_request(header, body)?;
-        let (dependencies, relay) =
-            send_once.map_or((Vec::new(), None), |it| (it.dependencies, Some(it.relay)));
-        let config = &self.context.config;
-        let deadline = R::Instant::now() + config.heartbeat.min(config.append_timeout / 4);
-        let total = sync_request.operations.len();
-        let mut fsyncs = Vec::new();
-        // Apply each part as soon as it is ready. Waiting for all of a request's dependencies could
-        // deadlock, because two requests may each contain operations that the other one needs.
-        loop {
-            let arrived = self.operations_arrived.notified();
-            let ready = self.store.replica().ready_count(&dependencies).unwrap_or(total).min(total);
-            let count = ready.saturating_sub(total - sync_request.operations.len());
-            if count == 0 && ready < total && R::timeout_at(deadline, arrived).await.is_ok() {
-                continue;
-            }
-            let (part, part_ext) = split_off_front(&mut sync_request, &mut ext, count);
-            fsyncs.push(if count == 0 {
-                let no_replay = None;
-                self.apply_sync_request(part, part_ext, no_replay)?
-            } else {
-                self.merge_operations(part, part_ext).await?
-            });
-            if count == 0 || ready == total {
-                break;
-            }
-        }
-        if let Some(relay) = relay {
-            self.store.with_replica(|replica| {
-                self.apply_relay_ext(replica, &sync_request.digest, ext.is_draining, relay)
-            })?;
-        }
-        for fsync_rx in fsyncs {
-            self.store.wait_for_fsync(fsync_rx).await?;
-        }
+        // A header word of 0 means that the body has no extension.
+        let (sync_request, ext): (SyncRequest, SyncRequestExt) = match header {
+            0 => (decode_request(body)?, SyncRequestExt::default()),
+            _ => decode_request(body)?,
+        };
+        let fsync_rx = if sync_request.operations.is_empty() {
+            let no_replay = None;
+            self.apply_sync_request(sync_request, ext, no_replay)?
+        } else {
+            self.merge_operations(sync_request, ext).await?
+        };
+        self.store.wait_for_fsync(fsync_rx).await?;
         self.store.with_replica(|replica| Ok(replica.next_digest(self.context.wall_clock.now_ms())))
-    }
-
-    /// Applies the reports that a request relays, and records their authors' schemas.
-    fn apply_relay_ext(
-        &self,
-        replica: &mut Replica,
-        digest: &SyncDigest,
-        is_draining: bool,
-        relay: RelayExt,
-    ) -> Result<(), ReplicaError> {
-        let uptime_ms = self.context.wall_clock.uptime_ms();
-        for (node, facts) in replica.on_relay_ext(digest, is_draining, relay, uptime_ms)? {
-            let reported = Some((facts.app_version, facts.schemas));
-            let knows_all_schemas = true;
-            self.context.schemas.record_fingerprints(node, reported, knows_all_schemas);
-        }
-        self.context.finality_wakeup.notify_one();
-        Ok(())
     }
 
     /// Applies a request's operations under the merge lock, replaying in the background if needed.
@@ -288,7 +189,6 @@ impl<R: Runtime> SyncReceiver<R> {
             log.append_remote(received, self.store.flush_callback(replica, fsync_tx));
             Ok(Ok(()))
         })??;
-        self.operations_arrived.notify_waiters();
         self.context.finality_wakeup.notify_one();
         self.context.peer_exchanged.notify_waiters();
         Ok(fsync_rx)

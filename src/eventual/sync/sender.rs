@@ -1,14 +1,13 @@
 //! The sending side of anti-entropy replication.
 //!
 //! Each peer has its own task, with one size-limited request in flight, so a slow or unreachable
-//! peer cannot delay the others. A request carries our digest and a [batch](crate::eventual::replica::batch)
-//! of operations that the peer is missing. The response is the peer's digest.
+//! peer cannot delay the others. A request carries our digest and the operations that the peer is
+//! missing, in arrival order. The response is the peer's digest.
 //!
 //! Local writes wake the tasks immediately. Otherwise they run every
 //! [`Config::heartbeat`](crate::Config::heartbeat), because finality needs fresh closed timestamps
-//! even when there are no writes. Other members' operations and
-//! [closed timestamps](crate::eventual::replica::relay) are relayed only if the peer does not get
-//! them in time, and wait for the next exchange.
+//! even when there are no writes. Operations from other nodes wait for the next exchange, since the
+//! peer will probably receive them from their author first.
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
@@ -21,22 +20,16 @@ use tokio::sync::Notify;
 
 use super::{
     peer_errors::PeerErrorLog,
-    receiver::{SYNC_EXT_PROTOCOL, SendOnceExt, SyncRequest, SyncRequestExt},
+    receiver::{SYNC_EXT_PROTOCOL, SyncRequest, SyncRequestExt},
 };
 use crate::{
-    compat::protocol_version::PROTOCOL_VERSION,
     error::Error,
     error_code::ErrorCode,
     eventual::{
         context::EventualContext,
         log::{Operation, OperationLogEntry},
         members::{handshake::HandshakeService, membership::Replicator, probe::PeerProber},
-        replica::{
-            Replica,
-            batch::{Batch, RelayTimer},
-            digest::{SyncDigest, contains_op},
-            relay::{NodeFacts, RELAY_PROTOCOL},
-        },
+        replica::digest::SyncDigest,
         snapshots::compaction::SnapshotService,
         store::ReplicaStore,
     },
@@ -45,33 +38,8 @@ use crate::{
     storage::ignore_flush_result,
     test_hooks::buggify::{self, BuggifyPoint, buggify},
     transfer::send_window::SendWindow,
-    transport::{Message, Peer, rpc},
+    transport::{Peer, rpc},
 };
-
-/// How many heartbeats an operation or a sync request may be late before other members relay it.
-const RELAY_DELAY_HEARTBEATS: u32 = 4;
-
-/// A sync request that is not encoded yet, so that the encoding does not hold the replica lock.
-struct OutgoingRequest {
-    request: SyncRequest,
-    ext: Option<SyncRequestExt>,
-    send_once: Option<SendOnceExt>,
-}
-
-impl OutgoingRequest {
-    fn into_message(self) -> Message {
-        match (&self.ext, &self.send_once) {
-            (Some(ext), Some(send_once)) => self.request.to_send_once_message(ext, send_once),
-            (ext, _) => self.request.to_message(ext.as_ref()),
-        }
-    }
-}
-
-/// Returns how many operations in arrival order must be sent to `node` even if another member
-/// wrote them. An older build cannot wait for omitted operations, so it gets all of them.
-fn overdue_count(replica: &Replica, node: u64, timer: &RelayTimer) -> u64 {
-    if replica.peer_supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
-}
 
 /// Runs one replication task for each peer.
 pub(in crate::eventual) struct SyncSender<R: Runtime> {
@@ -102,11 +70,9 @@ impl<R: Runtime> SyncSender<R> {
         let mut is_connected = false;
         let mut retried_mismatch = false;
         let mut window = SendWindow::new(&self.context.config);
-        let mut timer = RelayTimer::new(self.relay_delay_ms());
         let mut errors = PeerErrorLog::<R>::default();
         while self.context.check_running().is_ok() && self.is_current_replicator(&replicator) {
-            let result =
-                self.replicate_once(node, peer, is_connected, &mut window, &mut timer).await;
+            let result = self.replicate_once(node, peer, is_connected, &mut window).await;
             // The memberships differ. Retry once with a handshake, which reconciles them, before
             // marking the peer as unreachable.
             if is_connected
@@ -168,7 +134,6 @@ impl<R: Runtime> SyncSender<R> {
         peer: &Peer,
         is_connected: bool,
         window: &mut SendWindow,
-        timer: &mut RelayTimer,
     ) -> Result<bool, Error> {
         if !is_connected {
             self.handshakes.handshake(node, peer).await?;
@@ -180,18 +145,30 @@ impl<R: Runtime> SyncSender<R> {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
         let sent_uptime_ms = self.context.wall_clock.uptime_ms();
-        let (outgoing, durable_count, is_draining) = self.store.with_replica(|replica| {
-            let batch = if is_connected {
-                replica.batch_for(node, bytes_max, overdue_count(replica, node, timer))
-            } else {
-                Batch::default()
-            };
-            let outgoing = self.build_request(replica, node, batch);
-            Ok((outgoing, replica.durable_count(), replica.is_draining()))
+        let (sync_request, ext, is_draining) = self.store.with_replica(|replica| {
+            let operations =
+                if is_connected { replica.next_batch_for(node, bytes_max) } else { Vec::new() };
+            let is_draining = replica.is_draining();
+            let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| {
+                let sent = |o: &Operation| replica.response_of(o).cloned();
+                let acked = self.store.log().map(|log| log.acked_notices()).unwrap_or_default();
+                SyncRequestExt {
+                    responses: operations.iter().map(sent).collect(),
+                    acked_notices: acked,
+                    is_draining,
+                }
+            });
+            Ok((
+                SyncRequest {
+                    digest: replica.next_digest(self.context.wall_clock.now_ms()),
+                    operations,
+                },
+                ext,
+                is_draining,
+            ))
         })?;
-        let last_sent = outgoing.request.operations.last().map(|last| (last.author, last.sequence));
-        let sent = last_sent.is_some();
-        let request = outgoing.into_message();
+        let sent = !sync_request.operations.is_empty();
+        let request = sync_request.to_message(ext.as_ref());
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;
         }
@@ -208,12 +185,6 @@ impl<R: Runtime> SyncSender<R> {
         if self.store.with_replica(|replica| Ok(replica.needs_handshake(node, digest.author())))? {
             self.handshakes.handshake(node, peer).await?;
         }
-        // After an outage, or if the peer has given up waiting for omitted operations, relay
-        // everything that it is missing.
-        let is_incomplete = last_sent.is_some_and(|(author, sequence)| {
-            !contains_op(&digest.version_vector, author, sequence)
-        });
-        timer.on_response(sent_uptime_ms, durable_count, !is_connected || is_incomplete);
         let has_more = self.store.with_replica(|replica| {
             if let Err(refused) = replica.check_same_members(&digest) {
                 return Ok(Err(refused));
@@ -235,41 +206,10 @@ impl<R: Runtime> SyncSender<R> {
             if is_draining {
                 replica.record_leave_ack(node);
             }
-            let overdue_count = overdue_count(replica, node, timer);
-            Ok(Ok(sent && !replica.batch_for(node, 0, overdue_count).operations.is_empty()))
+            Ok(Ok(sent && !replica.next_batch_for(node, 1).is_empty()))
         })?;
         self.context.finality_wakeup.notify_one();
         has_more
-    }
-
-    /// Builds a sync request with the extensions that the peer understands.
-    fn build_request(&self, replica: &mut Replica, node: u64, batch: Batch) -> OutgoingRequest {
-        let Batch { operations, dependencies } = batch;
-        let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| {
-            let sent = |o: &Operation| replica.response_of(o).cloned();
-            SyncRequestExt {
-                responses: operations.iter().map(sent).collect(),
-                acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
-                is_draining: replica.is_draining(),
-            }
-        });
-        let send_once = replica.peer_supports(node, RELAY_PROTOCOL).then(|| {
-            let facts = NodeFacts {
-                app_version: self.context.machine.app_version,
-                schemas: self.context.schemas.fingerprints(),
-                protocol_version: PROTOCOL_VERSION,
-                has_cluster_id: self.store.cluster_id() != 0,
-            };
-            let silent_since_ms = self.context.wall_clock.uptime_ms() - self.relay_delay_ms();
-            SendOnceExt { dependencies, relay: replica.relay_ext_for(node, facts, silent_since_ms) }
-        });
-        let digest = replica.next_digest(self.context.wall_clock.now_ms());
-        OutgoingRequest { request: SyncRequest { digest, operations }, ext, send_once }
-    }
-
-    fn relay_delay_ms(&self) -> i64 {
-        let delay = self.context.config.heartbeat.saturating_mul(RELAY_DELAY_HEARTBEATS);
-        i64::try_from(delay.as_millis()).unwrap_or(i64::MAX)
     }
 
     /// Starts a replication task for each new or moved member, and makes obsolete tasks exit.

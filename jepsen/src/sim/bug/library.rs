@@ -375,8 +375,4 @@ bugs! { EVENTUAL Eventual:
         "one replica applies a command differently from the others";
     "false-commuting" Bug::FalseCommuting, 10, &[3], &[Kind::Partition], high_load,
         "the state machine wrongly claims that its commands commute";
-    "no-timestamp-relay" Bug::Library(Lib::NoTimestampRelay), 10, &[3, 5], &[], short_safety_phase,
-        "a broken link stalls finality although the members are still connected";
-    "relayed-too-early" Bug::Library(Lib::RelayedTooEarly), 40, &[3, 5], &[Kind::Partition], high_load,
-        "a relayed closed timestamp counts before its operations have arrived";
 }

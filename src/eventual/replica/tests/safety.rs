@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The initial time of all clocks.
-pub(super) const NOW: u64 = 1_000_000;
+const NOW: u64 = 1_000_000;
 
 const AHEAD_MAX_MS: u64 = 500;
 
@@ -36,7 +36,7 @@ fn empty_state() -> ReplicaState {
 }
 
 /// Returns a replica with an empty disk in a cluster of `members` nodes.
-pub(super) fn new_replica(author: ReplicaId, members: u64, tentative_max: usize) -> Replica {
+fn new_replica(author: ReplicaId, members: u64, tentative_max: usize) -> Replica {
     let recovered = RecoveredLog { incarnation: author.incarnation, ..RecoveredLog::default() };
     let replica_config =
         ReplicaConfig { tentative_max, clock_skew_max_ms: 500, state_hash_entries: 0 };
@@ -49,7 +49,7 @@ pub(super) fn new_replica(author: ReplicaId, members: u64, tentative_max: usize)
 }
 
 /// Returns replicas that have exchanged digests and are ready for writes.
-pub(super) fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
+fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
     let mut node = 0;
     let mut all = [(); N].map(|()| {
         node += 1;
@@ -67,7 +67,7 @@ pub(super) fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
 }
 
 /// Finalizes as much as possible, as if the finality record had been fsynced.
-pub(super) fn finalize(replica: &mut Replica) {
+fn finalize(replica: &mut Replica) {
     if let Some(finality) = replica.next_finality() {
         replica.finalize(finality).unwrap();
     }
@@ -78,7 +78,7 @@ fn deliver_digest(replica: &mut Replica, digest: SyncDigest) {
     finalize(replica);
 }
 
-pub(super) fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
+fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
     let accepted = accept_unsynced(replica, wall_ms);
     replica.mark_durable(replica.arrival_count());
     accepted
