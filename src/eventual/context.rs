@@ -150,7 +150,8 @@ impl<R: Runtime> EventualContext<R> {
         request: Message,
         timeout: Duration,
     ) -> Result<Message, Error> {
-        // The 0 is the expected cluster ID, left unspecified because the peer handshake checks it.
+        // `call_explained` is `call_within` with error codes. The 0 is the expected cluster ID,
+        // left unspecified because the peer handshake checks it.
         let reply = self.transport.call_explained(0, peer, Lane::Log, request, timeout).await;
         reply.map_err(|error| Error::from_coded(Error::Unavailable, error.to_coded_error()))
     }

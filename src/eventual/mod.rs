@@ -221,8 +221,8 @@ impl<R: Runtime> Eventual<R> {
         let (mut initial_app_version, mut first_mismatch) =
             (logged_app_version.unwrap_or(current_app_version), None);
         let diverged = DivergenceMarker::read(&*disk)?;
-        // A logged state hash is comparable only if the state's schema is unchanged, and the hash is
-        // not that of a diverged state. The fingerprint is inverted if the state has sets.
+        // A logged state hash is comparable only if the state's schema is unchanged, and the hash
+        // is not that of a diverged state. The fingerprint is inverted if the state has sets.
         let schema_fingerprint = (machine.app_schema)().state_fingerprint();
         let is_comparable = |state_hash: &FinalStateHash| {
             [schema_fingerprint, !schema_fingerprint].contains(&state_hash.schema_fingerprint)
@@ -245,6 +245,7 @@ impl<R: Runtime> Eventual<R> {
                 recovered.clone(),
             ) {
                 Ok(replica) => break replica,
+                // Clones of the state share mutable data, so replay again with deep copies.
                 Err(_) if clones.is_tainted() => empty_applier.inherit_clone_check(&clones),
                 Err(fault @ ReplicaError::FinalResponseChanged { .. })
                     if initial_app_version > oldest_app_version =>
@@ -273,7 +274,8 @@ impl<R: Runtime> Eventual<R> {
             }
         };
         if logged_hash != recovered.metadata.state_hash {
-            // The logged hash is not comparable with this application's, so clear it.
+            // The logged hash is not comparable with this application's, so clear it. An operation
+            // count of 0 means that there is no hash.
             log.save_metadata(
                 log::OperationLogEntry::StateHash(FinalStateHash {
                     op_count: 0,

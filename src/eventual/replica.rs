@@ -106,7 +106,8 @@ pub(crate) enum ReplicaError {
          the new state, start every member once with `Config::state_hash_entries` set to 0"
     )]
     FinalStateChanged { count: u64, hash: u64, release: u32 },
-    /// The replay at startup relied on clones that share data, so it must be repeated.
+    /// Clones of the application's state turned out to share mutable data, so the replay at startup
+    /// must be repeated with deep copies.
     #[error("clones of the state share mutable data")]
     SharedState,
 }
@@ -140,7 +141,7 @@ pub(crate) struct Replica {
     responses: LoggedResponses,
     /// The number of operations compacted from the front of `arrivals`.
     compacted_count: u64,
-    /// The operations that peers can only get from a snapshot.
+    /// The operations compacted from `arrivals`, which peers can only get from a snapshot.
     compacted_vector: VersionVector,
     /// The number of durable operations in arrival order, including compacted ones.
     durable_count: u64,
@@ -160,8 +161,8 @@ pub(crate) struct Replica {
     peers: BTreeMap<u64, PeerReplica>,
     /// The number of peer clock samples taken so far.
     clock_sample_count: u64,
-    /// The value of `clock_sample_count` when a forward clock step was detected, while that step is
-    /// pending.
+    /// The value of `clock_sample_count` when the system clock jumped forward, until a newer sample
+    /// lets this node accept the jump.
     samples_at_step: Option<u64>,
     /// The correction applied to an implausible wall clock until a peer's clock has been sampled.
     clock_correction_ms: i64,
@@ -227,8 +228,9 @@ impl Replica {
         };
         let last = operations.last().map(|last| (last.author, last.sequence));
         // Operations that are in both the snapshot and the log can still be sent individually. That
-        // spares peers a snapshot, which would hide whether their responses were revoked.
-        // For each author, find the `(first, last)` sequence numbers of its last gapless run.
+        // spares peers a snapshot, which would hide whether the final order changed (*revoked*)
+        // their responses. For each author, find the `(first, last)` sequence numbers of its last
+        // gapless run.
         let mut runs: BTreeMap<ReplicaId, (u64, u64)> = BTreeMap::new();
         for Operation { author, sequence, .. } in &operations {
             let (run_start, run_end) = runs.entry(*author).or_insert((*sequence, *sequence));
@@ -260,8 +262,8 @@ impl Replica {
                 let replayed = replica.tentative.outcome(timestamp, author);
                 // A response may differ from its replay only because another application version
                 // has other fields. Record the replayed response in that case, so that it is not
-                // revoked. A hash cannot distinguish this from a real change, so trust the hashes
-                // of final responses: they were verified under the version that wrote them.
+                // revoked. If only a hash was logged, that case looks like a real change. Assume it
+                // for final responses, which were verified under the version that wrote them.
                 let is_trusted = match logged.app_version {
                     Some(previous) => previous != app_version,
                     None => has_initial_app_version,
@@ -301,8 +303,8 @@ impl Replica {
             &replica.responses,
             &revoked,
         );
-        // A response may have come from a shallow clone before the node detected the sharing. That
-        // must not prevent a restart, because it would affect every member.
+        // If clones of the state share data, the logged response may have been computed from a
+        // corrupted clone. Only warn, because failing would keep every member from restarting.
         if changed.is_some() && replica.tentative.current().applier.clones().is_shared() {
             tracing::warn!(
                 "replaying the log changed a final response. The likely cause is that clones of \
@@ -326,8 +328,9 @@ impl Replica {
             && let Some(state) =
                 replica.tentative.state_at(logged_hash.op_count, finality.final_up_to)?
             && let Ok(StateHash { value: hash, has_sets, .. }) = StateHash::of(&state.applier)
-            // The hashes are comparable only if both or neither ignore the order of sets. That
-            // changes with the sixbells build, and with the application's set types.
+            // The hashes are comparable only if both or neither ignore the order of sets, which the
+            // log marks by inverting the fingerprint. That changes with the sixbells build, and
+            // with the application's set types.
             && has_sets
                 == (logged_hash.schema_fingerprint
                     == !state.applier.machine().app_schema().state_fingerprint())
@@ -491,7 +494,8 @@ impl Replica {
     }
 
     /// Returns whether a snapshot of `count` operations should be installed. A replica that has all
-    /// those operations finalizes them itself, because a snapshot would hide its revocations.
+    /// those operations finalizes them itself, because a snapshot would hide which of its responses
+    /// the final order changed.
     pub(crate) fn should_install(&self, count: u64, final_prefix: &FinalPrefix) -> bool {
         self.tentative.final_count() < count && !covers(&self.version_vector, &final_prefix.covered)
     }
@@ -592,8 +596,8 @@ impl Replica {
         self.peers.keys().copied().chain([self.author.node]).collect()
     }
 
-    /// If this node's state hash is outvoted, returns the peers that disagree and the operation
-    /// count at which they do.
+    /// If more members report another state hash than this node's, returns the peers that disagree
+    /// and the operation count at which they do.
     pub(crate) fn find_divergence(&mut self) -> Option<(Vec<u64>, u64)> {
         let (local_hashes, members) = (self.tentative.hashes().recent(), self.peers.len() + 1);
         self.peer_hashes.find_divergence(&local_hashes, self.author.node, members)
@@ -621,7 +625,8 @@ impl Replica {
         let is_new = self.clock.ceiling() == HlcTimestamp(0);
         let Some(peer) = self.peers.get_mut(&digest.node_id) else { return Ok(()) };
         if is_new {
-            // A new node must start above the peer's frontier, which its closed timestamp bounds.
+            // A new node must assign timestamps above everything that is final on the peer, and
+            // nothing above the peer's closed timestamp is final there.
             self.clock.observe(digest.closed_timestamp);
         }
         peer.on_digest(digest);
@@ -705,7 +710,8 @@ impl Replica {
         self.responses.get(&(operation.author, operation.sequence))
     }
 
-    /// Returns the revocations that finalizing up to `up_to` would cause.
+    /// Returns the responses that finalizing up to `up_to` would revoke, because the final order
+    /// gives different ones.
     pub(crate) fn revocations_up_to(&self, up_to: HlcTimestamp) -> RevocationBatch {
         self.tentative.revocations_up_to(up_to, &self.responses)
     }

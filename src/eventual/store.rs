@@ -58,7 +58,8 @@ pub(super) struct ReplicaStore<R: Runtime> {
     storage: Mutex<Option<EventualStorage>>,
     /// How many operations, in arrival order, are durable. Updated from the log's thread.
     durable_count: Arc<AtomicU64>,
-    /// Whether a rebuild was attempted recently. This limits the rate of attempts that fail.
+    /// Whether `rebuild` was attempted since the last `allow_rebuild`. This limits the rate of
+    /// attempts that fail.
     is_rebuild_paused: AtomicBool,
     context: Arc<EventualContext<R>>,
 }
@@ -117,7 +118,8 @@ impl<R: Runtime> ReplicaStore<R> {
         Err(Error::Stopped(reason.text))
     }
 
-    /// Rebuilds the replica's states if they are clones that turned out to share data.
+    /// Recomputes the replica's in-memory states from the snapshot if clones of the application's
+    /// state turned out to share mutable data.
     #[inline]
     pub(super) fn rebuild_if_needed(&self, replica: &mut Replica) -> Result<(), ReplicaError> {
         if replica.needs_rebuild() { self.rebuild(replica) } else { Ok(()) }

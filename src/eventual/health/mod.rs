@@ -66,7 +66,9 @@ impl<R: Runtime> HealthReporter<R> {
             Ok(())
         });
         if !had_warned && has_warned() {
-            // The rebuild may have changed final responses, which a fixed version would reject.
+            // Clones of the state share mutable data, so some final responses may be wrong. A
+            // version that fixes the sharing would replay them differently and fail to start,
+            // unless a snapshot covers them.
             self.health.request_snapshot();
         }
     }

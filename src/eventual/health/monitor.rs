@@ -24,12 +24,13 @@ use crate::{
 
 /// A node's observations of its disk and its peers.
 pub(in crate::eventual) struct EventualHealth<R: Runtime> {
-    /// When the pending write of the clock's timestamp ceiling started, if there is one. That write
-    /// recurs even on an idle node, so it serves as a disk probe.
+    /// When the log write of the clock's ceiling (the upper bound on its timestamps) started, if it
+    /// is still waiting for its fsync. That write recurs even on an idle node, so it serves as a
+    /// disk probe.
     fsync_started: Mutex<Option<R::Instant>>,
     /// Each peer's latest progress sample, and when it last made progress.
     peer_progress: Mutex<BTreeMap<u64, (ClosedTimestampSample, R::Instant)>>,
-    /// Whether the latest snapshot is corrupt and must be rebuilt.
+    /// Whether to take a snapshot even if none is due, for example because the latest is corrupt.
     needs_snapshot_rebuild: AtomicBool,
     rebuild_throttle: RebuildThrottle<R>,
     pub(in crate::eventual) warnings: Warnings<R>,
@@ -86,7 +87,7 @@ impl<R: Runtime> EventualHealth<R> {
         self.needs_snapshot_rebuild.store(true, Relaxed);
     }
 
-    /// Returns and clears the request to rebuild a corrupt snapshot.
+    /// Returns whether a snapshot was requested, and clears the request.
     pub(in crate::eventual) fn take_rebuild_request(&self) -> bool {
         self.needs_snapshot_rebuild.swap(false, Relaxed)
     }

@@ -137,6 +137,7 @@ impl<R: Runtime> HealthReporter<R> {
             .filter_map(|replicator| replicator.access_denied_error())
             .collect();
         let membership_warnings = membership_warnings.into_iter().chain(denied);
+        // `warnings_explained` returns the transport's warnings with their error codes.
         let warnings = self
             .health
             .warnings()

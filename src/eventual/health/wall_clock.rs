@@ -1,4 +1,4 @@
-//! A wall clock with system clock steps filtered out.
+//! A wall clock that filters out *steps*, the sudden jumps of the system clock.
 //!
 //! [`SmoothedClock`] reads the system clock at startup and then advances with the monotonic clock.
 //! A background task checks for steps on every heartbeat, and applies one only after the replica

@@ -37,7 +37,8 @@ impl<R: Runtime> HealthReporter<R> {
             let request =
                 Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
             // Use the control connection, because the replication connection blocks when the peer's
-            // disk does. The 0 leaves the expected cluster ID unspecified.
+            // disk does. The 0 leaves the expected cluster ID unspecified. `call_explained` is
+            // `call_within` with error codes.
             let call = self.context.transport.call_explained(
                 0,
                 &replicator.peer,
@@ -69,7 +70,8 @@ impl<R: Runtime> HealthReporter<R> {
         metric::LOG_WAITS.set(self.health.pending_fsync_duration().as_secs_f64());
         let warnings = self.health.warnings().count() + self.context.transport.warnings().len();
         metric::WARNINGS.set(warnings as f64);
-        // Reset the gauges of removed members, which no longer block finality.
+        // `PROMISE_AGE` is how long a peer has made no progress towards finality. Reset it for
+        // removed members, which no longer block finality.
         for node in self.context.membership().members.removed.keys() {
             metric::PROMISE_AGE.set_labelled(&[("peer", &node.to_string())], 0.0);
         }

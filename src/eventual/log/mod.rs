@@ -96,7 +96,7 @@ pub(super) enum OperationLogEntry {
     Start {
         incarnation: u64,
     },
-    /// A new upper bound on the timestamps that this node may issue.
+    /// A new ceiling.
     Ceiling(HlcTimestamp),
     /// An operation of this node, or a peer's operation whose response is unknown.
     Operation(Operation),
@@ -107,8 +107,8 @@ pub(super) enum OperationLogEntry {
     ResponsesComplete {
         since_incarnation: u64,
     },
-    /// The hashes of this node's responses to consecutive operations, starting at `first_sequence`. Only
-    /// older builds write this.
+    /// The hashes of this node's responses to consecutive operations, starting at `first_sequence`.
+    /// Only older builds write this.
     LegacyResponseHashes {
         first_sequence: u64,
         hashes: Vec<u64>,
@@ -117,9 +117,9 @@ pub(super) enum OperationLogEntry {
     Notice(RevocationNotice),
     /// A new membership.
     Members(EventualMembership),
-    /// This node's responses to consecutive operations, starting at `first_sequence`, and the application
-    /// version that computed them. Builds that do not log the application version (up to `3820a58`)
-    /// cannot decode this or any later variant.
+    /// This node's responses to consecutive operations, starting at `first_sequence`, and the
+    /// application version that computed them. Builds that do not log the application version (up
+    /// to `3820a58`) cannot decode this or any later variant.
     Responses {
         app_version: u32,
         first_sequence: u64,
@@ -131,8 +131,8 @@ pub(super) enum OperationLogEntry {
     ClusterId(u64),
     /// This node's Paxos acceptor state for the next membership change.
     Acceptor(AcceptorState),
-    /// This node was excluded from the cluster, whose members had these operations. An empty vector
-    /// clears the exclusion.
+    /// This node was *excluded*: it was removed, or its disk can no longer rejoin. The remaining
+    /// members had the operations in `replicated`. An empty vector clears the exclusion.
     Excluded {
         replicated: VersionVector,
     },
@@ -154,23 +154,24 @@ pub(super) enum OperationLogEntry {
 pub(crate) struct FinalStateHash {
     pub(crate) op_count: u64,
     pub(crate) hash: u64,
-    /// The fingerprint of the state's schema.
+    /// The fingerprint of the state's schema, with all bits inverted if the state contains sets.
     pub(crate) schema_fingerprint: u64,
 }
 
-/// Records that timestamps starting at `from` are `ms` ahead of wall-clock time. Used to show the
-/// real time of a stopped node's unreplicated writes.
+/// Records that timestamps starting at `effective_from` are `offset_ms` ahead of wall-clock time.
+/// Used to show the real time of a stopped node's unreplicated writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HlcOffset {
     pub(crate) effective_from: HlcTimestamp,
     pub(crate) offset_ms: u64,
 }
 
-/// Metadata for which the latest log entry wins. A purge rewrites it, so it is never lost.
+/// Metadata for which the latest log entry wins. It is appended again before a prefix of the log is
+/// purged, so it is never lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogMetadata {
     pub(crate) finality: FinalityRecord,
-    /// An upper bound on all issued timestamps. After a restart, the HLC resumes above it.
+    /// The upper bound on all issued timestamps. After a restart, the HLC resumes above it.
     pub(crate) ceiling: HlcTimestamp,
     /// The membership, if it has changed since the cluster was created.
     pub(super) members: Option<EventualMembership>,
@@ -473,7 +474,8 @@ impl OperationLog {
     }
 
     /// Records that the responses of earlier incarnations are incomplete. Called when this node
-    /// gets its own operations back from a peer.
+    /// gets its own operations back from a peer, which means that its disk was replaced or rolled
+    /// back.
     pub(crate) fn mark_responses_incomplete(&self) {
         let since_incarnation = self.author.incarnation;
         if self.state().responses_complete_since.replace(since_incarnation)

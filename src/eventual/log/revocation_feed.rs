@@ -6,7 +6,7 @@
 //!
 //! [`RevocationFeed`] holds the most recent notices for this node's own responses, and those that
 //! it took over from members that were removed or lost their disks. Consumers read the feed by
-//! notice number, and receipts look up individual operations.
+//! notice number, and clients that await one write's outcome look it up by operation.
 //!
 //! # Invariants
 //!

@@ -142,8 +142,9 @@ impl OperationLog {
     }
 
     /// Adds to this node's feed the unacknowledged notices of the members whose successor it is.
-    /// `orphans` are further incarnations to adopt, because their disks were lost. Calls `on_durable` to
-    /// create the fsync callback only if there is something to log.
+    /// `orphans` are incarnations (runs of a node) whose disks were lost, and whose successor this
+    /// node now becomes. Calls `on_durable` to create the fsync callback only if there is something
+    /// to log.
     pub(crate) fn publish_adopted_notices(
         &self,
         orphans: Vec<ReplicaId>,

@@ -3,9 +3,9 @@
 //! A *revocation* occurs when a command's final response differs from the tentative response that
 //! the client received. Responses are replicated with their operations, so every member detects and
 //! stores every revocation. Only one member adds a *notice* for it to the feed that its application
-//! consumes. [`RevocationOutbox`] makes that choice from the [`RevocationBatch`] of each finality
-//! step, from membership changes and from acknowledgements. The caller numbers and persists the
-//! notices.
+//! consumes. [`RevocationOutbox`] makes that choice from the [`RevocationBatch`] of newly final
+//! operations, from membership changes and from acknowledgements. The caller numbers and persists
+//! the notices.
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it.
@@ -43,8 +43,8 @@ pub(crate) struct RevokedResponse {
     /// Identifies the command across retries: its idempotency key, or its session and sequence
     /// number.
     pub(crate) command_id: Bytes,
-    /// Whether an earlier attempt of the command already has a notice. In [`RevocationBatch`], it
-    /// only means that an earlier attempt exists.
+    /// Whether an earlier attempt of the command already has a notice. Until the outbox has
+    /// recorded the [`RevocationBatch`], it only means that an earlier attempt exists.
     pub(crate) is_duplicate: bool,
 }
 
@@ -63,9 +63,10 @@ pub(crate) struct OutboxState {
     unknown_up_to: VersionVector,
     /// Notices up to here have been acknowledged on some node.
     pub(crate) acked_up_to: VersionVector,
-    /// This node has already taken over the notices up to here.
+    /// This node has already added the notices up to here to its feed, as their authors' successor.
     claimed_up_to: VersionVector,
-    /// The removed members whose notices this node delivers.
+    /// The removed members that this node has *adopted*: it is their successor, and delivers their
+    /// notices.
     adopted_nodes: BTreeSet<u64>,
     /// Earlier incarnations whose notices this node delivers, where the node ID is in use again.
     adopted_authors: BTreeSet<ReplicaId>,
@@ -91,8 +92,8 @@ impl RevocationOutbox {
         Self { node_id: node, ..Self::default() }
     }
 
-    /// Records the revocations of a finality step. Returns those that were not known yet, and the
-    /// notices that this node must deliver.
+    /// Records the revocations of newly final operations. Returns those that were not known yet,
+    /// and the notices that this node must deliver.
     pub(super) fn record(
         &mut self,
         batch: RevocationBatch,

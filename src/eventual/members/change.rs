@@ -209,6 +209,7 @@ impl<R: Runtime> MembershipService<R> {
         loop {
             let members = self.context.membership().members.clone();
             let Some(proposed) = change(&members) else { return Ok(()) };
+            // Rivals are force-recovered nodes to leave out of the vote. A normal change has none.
             let no_rivals = BTreeSet::new();
             // Paxos may choose another proposer's value. The next iteration then retries on top of
             // it.
@@ -253,15 +254,15 @@ impl<R: Runtime> MembershipService<R> {
     async fn apply_membership(&self, next: EventualMembership) -> Result<(), Error> {
         let (node_id, is_new) =
             (self.context.identity.node, self.store.with_replica(|replica| Ok(replica.is_new()))?);
-        // A new node has no operations and has never joined, so it contests nothing. Any
-        // other node contests a forced recovery that removed it, because the removed members may
-        // still be a running majority.
+        // If a forced recovery removed this node, try to overrule it, because the removed members
+        // may still be a running majority. A new node has never joined, so it need not.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
         let previous_ids = {
             let membership = &mut *self.context.membership();
             let is_overruled =
                 next.nodes.contains_key(&node_id) && membership.members.is_overruled_by(&next);
-            // If our own forced recovery has lost, hand our log to the winners, but only once.
+            // If the members that our own forced recovery removed have overruled it, send them our
+            // log, but only once.
             if is_overruled && !is_new && !std::mem::replace(&mut membership.is_surrendering, true)
             {
                 runtime::spawn::<R>(self.split_brain.clone().surrender_log_and_stop(next.clone()));

@@ -1,9 +1,9 @@
 //! Draining: replicates a node's remaining operations before it shuts down or is removed.
 //!
-//! A draining node accepts no writes and delivers no further revocation notices. It does not need
-//! to reach every member, because peers relay operations to each other. It keeps trying for the
-//! whole timeout, since a request can fail merely because the connection is still backing off from
-//! an earlier failure.
+//! A draining node accepts no writes and delivers no further revocation notices (reports that
+//! reordering changed a response). It does not need to reach every member, because peers relay
+//! operations to each other. It keeps trying for the whole timeout, since a request can fail merely
+//! because the connection is still backing off from an earlier failure.
 //!
 //! In eventual mode, a write (an *operation*) is acknowledged before it is replicated, so this node
 //! may hold the only copy.
@@ -42,8 +42,8 @@ impl<R: Runtime> Drainer<R> {
         // Callers retry in a loop, which must not starve other tasks.
         yield_now().await;
         self.start_draining();
-        // Also wait for the acknowledgements. If two members drain at once, at least one of them
-        // then learns that the other is leaving too.
+        // Also wait until the peers acknowledge that this node is leaving. If two members drain at
+        // once, at least one of them then learns that the other is leaving too.
         self.replicate_until(timeout, |replica| {
             replica.is_safe_to_remove() && replica.is_leave_acked()
         })
@@ -74,8 +74,9 @@ impl<R: Runtime> Drainer<R> {
     pub(in crate::eventual) fn start_draining(&self) {
         // Ignore the error: a stopped node accepts no writes anyway.
         let _ = self.store.with_replica(|replica| {
-            // After a restart, the hybrid logical clock resumes from its persisted upper bound.
-            // Lower that bound, or the clock would start up to a second ahead of the wall clock.
+            // After a restart, the hybrid logical clock resumes from its ceiling, the persisted
+            // upper bound on its timestamps. Lower the ceiling, or the clock would start up to a
+            // second ahead of the wall clock.
             if let (Some(ceiling), Some(log)) = (replica.start_draining(), self.store.log()) {
                 log.save_ceiling(ceiling, ignore_flush_result());
             }

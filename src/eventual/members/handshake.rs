@@ -49,7 +49,7 @@ use crate::{
 /// Timeout for a handshake.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A handshake request, which identifies the caller.
+/// A handshake request, which identifies the node that sends it (the *caller*).
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::eventual) struct HandshakeRequest {
     pub(super) mode: Mode,
@@ -130,7 +130,8 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// Validates a peer's handshake, adopts its membership if that is newer, and describes this
-    /// node. `header` is the message's header word, which identifies the caller's cluster.
+    /// node. `header` is the message's `request` field, which here carries the remote node's
+    /// cluster ID.
     pub(in crate::eventual) async fn handle_handshake(
         &self,
         handshake: HandshakeRequest,
@@ -217,7 +218,8 @@ impl<R: Runtime> HandshakeService<R> {
         // Record the peer's version vector first. It is needed if this node turns out to be
         // removed.
         self.store.with_replica(|replica| Ok(replica.on_handshake(node, info)))??;
-        // A peer cannot retire our disk if its membership is outdated or may still be overruled.
+        // Ignore a report that our disk is retired if the peer's membership is outdated, or comes
+        // from a forced recovery (a removal without a vote) that may still be overruled.
         let local_members = self.context.membership().members.clone();
         let peer_may_be_outranked = local_members.supersedes(&response.members)
             || response.members.has_force_removed(self.context.identity.node, &local_members);
@@ -273,6 +275,7 @@ impl<R: Runtime> HandshakeService<R> {
     /// Fetches a peer's application schema, which is valid until the peer restarts.
     async fn fetch_peer_schema(&self, node: u64, peer: &Peer) -> Result<(), Error> {
         let body = codec::encode(&StatusRequest::Schemas).into();
+        // The 0 means no request ID, which only clients' requests have.
         let request = Message { kind: Kind::Status, request: 0, body };
         let knows_all_schemas = true;
         let no_fingerprints = None;
@@ -332,8 +335,8 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// Detects that the data directory was replaced by an older copy, logs how many operations were
-    /// lost, and skips the revocation notice numbers that may have been used since. Call this after
-    /// trying to contact every peer.
+    /// lost, and skips ahead in the numbering of revocation notices, because the lost runs may have
+    /// used the next numbers. Call this after trying to contact every peer.
     pub(in crate::eventual) fn detect_disk_rollback(&self) {
         let Ok(Some(lost)) = self.store.with_replica(|replica| Ok(replica.ops_lost_to_rollback()))
         else {

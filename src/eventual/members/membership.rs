@@ -31,7 +31,8 @@ const RANDOM_BITS: u32 = 22;
 /// more than a day in the future is assumed to be one of those.
 const DAY_MS: u64 = 86_400_000;
 
-/// How long after a forced recovery the node stays prepared for the removed members to reappear.
+/// How long after a forced recovery the node delays purging its log, in case the removed members
+/// reappear and need its writes.
 const OVERRULE_WINDOW_MS: u64 = 30 * DAY_MS;
 
 /// One version of the cluster's membership.
@@ -68,7 +69,8 @@ impl EventualMembership {
         (self.id, self.ids())
     }
 
-    /// Returns a descendant with the same members, and an even ID derived from the random `random`.
+    /// Returns a descendant with the same members, and an even ID derived from the random number
+    /// `random`.
     pub(super) fn child(&self, random: u64) -> Self {
         let mut next = Self { id: random & !1, ..self.clone() };
         next.ancestors.insert(self.id);

@@ -135,6 +135,7 @@ impl<R: Runtime> PaxosService<R> {
                 return (*node, self.vote_locally(paxos_request).await);
             }
             let peer = Peer { addr: addr.clone(), node: Some(*node), disk: None };
+            // Paxos reuses strong mode's `Vote` kind. The 0 means no request ID.
             let message = Message { kind: Kind::Vote, request: 0, body: body.clone() };
             let reply = self.context.call_peer(&peer, message, PAXOS_TIMEOUT).await;
             let vote = reply.and_then(|reply| rpc::read_reply(&reply));

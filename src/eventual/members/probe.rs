@@ -90,8 +90,9 @@ impl<R: Runtime> PeerProber<R> {
         )
     }
 
-    /// Logs that this node was excluded, and which operations the remaining members have. Returns a
-    /// message that tells the operator whether any writes are unreplicated.
+    /// Logs that this node was excluded (removed, or its disk can no longer rejoin), and which
+    /// operations the remaining members have. Returns a message that tells the operator whether any
+    /// writes are unreplicated.
     pub(in crate::eventual) async fn record_exclusion(
         &self,
         members: &EventualMembership,

@@ -7,9 +7,10 @@
 //! depends on unreachable members, the reachable ones reject writes.
 //!
 //! A winning quorum has finalized nothing during the split, because it was waiting for the other
-//! side. The force-recovered node can therefore send it its log, have itself removed, and stop. Its
-//! successor then revokes any responses that were final only on the losing side. The losing node
-//! closes no timestamps while it sends its log, so nothing becomes final until it has been removed.
+//! side. The force-recovered node can therefore send its log to the quorum, have itself removed,
+//! and stop. Its successor then reports to the application any responses that were final only on
+//! the losing side and that the merged order changes. The losing node closes no timestamps while it
+//! sends its log, so nothing becomes final until it has been removed.
 //!
 //! If the quorum has already removed the losing node, that node's writes cannot be merged.
 //! `sixbells unreplicated` lists them.
@@ -18,7 +19,7 @@
 //! removed members *contest* it, and a recovered node that loses *surrenders* its log. A *closed
 //! timestamp* is a node's promise to assign only higher timestamps from then on. A write is *final*
 //! once every member has closed its timestamp. A removed node's *successor* is the member that
-//! delivers its remaining revocation notices.
+//! delivers its remaining *revocation notices*, the reports of such changed responses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -219,7 +220,8 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let mut is_removed = false;
         if let Some(recovered) = self.read_flushed_log().await {
             let mut deadline = R::Instant::now() + SURRENDER_TIMEOUT;
-            // Try the winners in turn, until one gives a verdict or progress stops for too long.
+            // Try the winners in turn, until one has removed this node or refused its log, or
+            // progress stops for too long.
             let others: Vec<_> = peers(&winners).filter(|(node, _)| *node != node_id).collect();
             for (_, peer) in others.iter().cycle() {
                 let mut on_progress = || deadline = R::Instant::now() + SURRENDER_TIMEOUT;
@@ -309,8 +311,8 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 |o: &Operation| recovered.responses.get(&(o.author, o.sequence)).cloned();
             let ext = SyncRequestExt {
                 responses: operations.iter().map(response_of).collect(),
-                // Our acknowledgements apply to our order. The merged order may revoke earlier
-                // responses, whose notices must not be skipped.
+                // Report no acknowledged notices. An acknowledgement covers all earlier operations,
+                // and the merged order may revoke more of those than our order did.
                 acked_notices: VersionVector::new(),
                 // The last request has no operations, and announces that this node is leaving.
                 is_draining: last.is_none(),
@@ -342,8 +344,8 @@ impl<R: Runtime> SplitBrainResolver<R> {
         rpc::read_reply::<()>(&reply).map(|()| true)
     }
 
-    /// Starts the exclusion timer if necessary, and returns how long this node has known of a
-    /// membership that excludes it.
+    /// Returns how long this node has known of a membership that excludes it, counting from the
+    /// first call under the current membership.
     pub(in crate::eventual) fn start_or_read_exclusion_timer(&self) -> Duration {
         let now = R::Instant::now();
         now - *self.context.membership().excluded_since.get_or_insert(now)

@@ -83,7 +83,7 @@ impl<R: Runtime> VersionNegotiator<R> {
     /// Returns the cluster version, proposing the initial one if necessary.
     ///
     /// # Errors
-    /// Every error except `Stopped` is definite.
+    /// After any error except `Stopped`, the client's command is known not to have been applied.
     pub(in crate::eventual) async fn ensure_cluster_version(
         &self,
         deadline: R::Instant,
@@ -152,7 +152,8 @@ impl<R: Runtime> VersionNegotiator<R> {
 
     /// Records the protocol version of a peer that has connected.
     pub(in crate::eventual) fn on_peer_connected(&self, caller: Caller) {
-        // The caller's connection handshake states the highest protocol version that it reads.
+        // The `passport` is the peer's side of the connection handshake, and `reads` is the highest
+        // protocol version that the peer understands.
         self.peer_versions.on_connected(caller.node, caller.passport.reads);
     }
 }

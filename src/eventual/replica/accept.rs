@@ -55,8 +55,8 @@ impl Replica {
         Ok(results)
     }
 
-    /// Assigns the next timestamp. `batched_count` counts the operations of this batch that are not in
-    /// the tentative log yet.
+    /// Assigns the next timestamp. `batched_count` counts the operations of this batch that are not
+    /// in the tentative log yet.
     fn next_timestamp(
         &mut self,
         batched_count: usize,
@@ -86,8 +86,8 @@ impl Replica {
             .or_else(|| (reading >= self.clock.ceiling()).then(ceiling_reached_error))
     }
 
-    /// Fails if this node must reject a write. `batched_count` counts towards the limit on tentative
-    /// operations.
+    /// Fails if this node must reject a write. `batched_count` counts towards the limit on
+    /// tentative operations.
     fn check_writable(&self, batched_count: usize) -> Result<(), Error> {
         if let Some(error) = self.upgrade_required_error() {
             return Err(error);

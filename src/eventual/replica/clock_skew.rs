@@ -28,8 +28,8 @@ use crate::{
     types::clock_offset::ClockOffset,
 };
 
-/// The HLC may run this far ahead without correction. After each crash it resumes from its
-/// persisted upper bound, which puts it up to a second further ahead.
+/// The HLC may run this far ahead without correction. After each crash it resumes from its ceiling
+/// (the persisted upper bound on its timestamps), which puts it up to a second further ahead.
 const HLC_SLACK_MS: i64 = 10_000;
 
 /// The longest downtime that a node believes without confirmation from a peer.
@@ -153,7 +153,8 @@ impl Replica {
 
     /// Called when any clock steps. Presumes that clocks which disagreed with the majority have
     /// been fixed, until a new sample shows otherwise, so that an old error and a new one cannot
-    /// form a false majority. A clock that was outvoted only by later steps keeps its sample.
+    /// form a false majority. A clock that agreed with the majority at an earlier step keeps its
+    /// sample.
     fn presume_outliers_fixed(&mut self, wall_ms: u64) {
         let (median_ms, max_ms) =
             (-self.ahead_of_median_ms(wall_ms), self.config.clock_skew_max_ms.unsigned_abs());

@@ -11,7 +11,7 @@
 //! - The caller persists a [`FinalityRecord`] before any read observes its state, so final
 //!   operations stay final across restarts.
 //! - The record lists the participating disks. Once the frontier advances without a disk, that disk
-//!   is *retired*, because its operations might belong below the frontier.
+//!   is *retired* and can never rejoin, because its operations might belong below the frontier.
 
 use super::{
     Replica, ReplicaError,
@@ -21,7 +21,7 @@ use super::{
 use crate::eventual::log::FinalityRecord;
 
 impl Replica {
-    /// Activates each pending closed timestamp whose operations have all arrived.
+    /// Lets each announced closed timestamp take effect if its operations have all arrived.
     pub(super) fn activate_closed_timestamps(&mut self) {
         for peer in self.peers.values_mut() {
             peer.activate_closed_timestamps(&self.version_vector);

@@ -7,8 +7,8 @@
 //!
 //! # Invariants
 //!
-//! - A peer's closed timestamp takes effect only once all operations that the peer had at the time
-//!   are here.
+//! - A peer's closed timestamp takes effect (is *activated*) only once all operations that the peer
+//!   had at the time are here. Until then, it and its digest are *pending*.
 //! - Within one incarnation, a digest never moves the peer's version vector or closed timestamp
 //!   backwards.
 //! - If two processes use one node ID, the one that responds at the member's address is the real
@@ -40,8 +40,8 @@ pub(in crate::eventual) struct PeerReplica {
     pub(in crate::eventual) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
     pub(in crate::eventual) disk_id: u64,
-    /// Whether the peer has moved to a new disk, and this node has yet to decide whether it
-    /// delivers the old disk's revocation notices.
+    /// Whether the peer has moved to a new disk, and this node has yet to decide whether it must
+    /// tell the application which of the old disk's responses were changed by reordering.
     pub(in crate::eventual) has_new_disk: bool,
     /// The application version, if reported.
     pub(in crate::eventual) app_version: Option<u32>,
@@ -58,13 +58,14 @@ pub(in crate::eventual) struct PeerReplica {
     /// The oldest and the newest digest whose operations have not all arrived. Keeping the oldest
     /// ensures progress for a replica that always lags slightly.
     pending_digests: VecDeque<SyncDigest>,
-    /// The number of digests that have taken effect.
+    /// The number of digests whose closed timestamps have taken effect.
     pub(in crate::eventual) activated_digests: u64,
     /// The measured offset of the peer's wall clock.
     pub(in crate::eventual) clock_offset: Option<ClockOffset>,
     /// Overrides `clock_offset` when the peer's clock was wrong but may have been fixed since.
     pub(super) presumed_offset: Option<ClockOffset>,
-    /// Whether the latest sample agreed with the majority when some other clock stepped.
+    /// Whether the latest sample of the peer's clock agreed with the majority when another clock
+    /// jumped. Such a sample is not overridden by `presumed_offset`.
     pub(super) agreed_with_majority: bool,
     /// The position in our arrival order of the first operation that the peer may be missing.
     pub(in crate::eventual) send_cursor: u64,
@@ -90,8 +91,8 @@ impl PeerReplica {
         Some(self.presumed_offset.or(self.clock_offset)?.proven_skew_ms(wall_ms))
     }
 
-    /// Returns whether `author` is a dead process or a clone, because another incarnation has since
-    /// responded at the member's address.
+    /// Returns whether `author` is a dead process or a *clone* (a second process with the node ID),
+    /// because another incarnation has since responded at the member's address.
     pub(in crate::eventual) fn is_replaced(&self, author: ReplicaId) -> bool {
         self.replaced_authors.contains(&author)
     }
@@ -153,7 +154,7 @@ impl PeerReplica {
         self.pending_digests.clear();
     }
 
-    /// Returns the highest closed timestamp, including pending ones.
+    /// Returns the highest closed timestamp, including those whose operations have not arrived.
     pub(in crate::eventual) fn highest_closed(&self) -> HlcTimestamp {
         self.pending_digests
             .iter()
@@ -180,9 +181,10 @@ impl PeerReplica {
 pub(crate) struct ClosedTimestampSample {
     /// The effective closed timestamp.
     pub(in crate::eventual) closed: HlcTimestamp,
-    /// The number of digests that have taken effect.
+    /// The number of digests whose closed timestamps have taken effect.
     pub(in crate::eventual) activated_digests: u64,
-    /// Whether this peer is blocking tentative operations from becoming final.
+    /// Whether finality is waiting for this peer: there are tentative operations, and no peer has a
+    /// lower closed timestamp.
     pub(in crate::eventual) is_blocking: bool,
 }
 

@@ -5,10 +5,11 @@
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
-//! then on. A *digest* summarizes which operations a replica has, and carries its closed timestamp.
-//! A *draining* node rejects writes, and replicates its remaining ones before it leaves. A *disk
-//! ID* identifies a data directory, and is 0 while unknown. A disk is *retired*, and can never
-//! rejoin, once operations have become final without it.
+//! then on. An operation is *tentative* until every member has closed its timestamp; its position
+//! in the order is then *final*. A *digest* summarizes which operations a replica has, and carries
+//! its closed timestamp. A *draining* node rejects writes, and replicates its remaining ones before
+//! it leaves. A *disk ID* identifies a data directory, and is 0 while unknown. A disk is *retired*,
+//! and can never rejoin, once operations have become final without it.
 
 use std::collections::BTreeSet;
 
@@ -47,10 +48,10 @@ pub(crate) struct PeerHandshake {
 /// Why a node rejects writes even though its own membership still includes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FenceReason {
-    /// An earlier run stopped because the cluster had excluded this node.
+    /// An earlier run stopped because this node had been removed, or its disk retired.
     Excluded,
-    /// Another member removed this node by forced recovery, and which side wins depends on
-    /// unreachable members.
+    /// Another member removed this node by forced recovery, which skips the vote. A quorum of the
+    /// old members could overrule that, but too few of them are reachable.
     Contested,
 }
 
@@ -76,14 +77,15 @@ impl Replica {
         Some(format!("node {} is rejecting writes: {reason}", self.author.node))
     }
 
-    /// Lifts an exclusion fence after a successful exchange with a peer that has the same
-    /// membership. Returns whether there was one.
+    /// Lifts a `FenceReason::Excluded` fence after a successful exchange with a peer that has the
+    /// same membership. Returns whether there was one.
     pub(crate) fn clear_exclusion(&mut self) -> bool {
         self.write_fence.take_if(|fence| *fence == FenceReason::Excluded).is_some()
     }
 
-    /// Records a peer's handshake response. Rejects a retired disk, because accepting it would
-    /// retire its replacement too. That peer learns of its retirement from its own handshake.
+    /// Records a peer's handshake response. Rejects a retired disk: if it were recorded as the
+    /// peer's current disk, the disk that replaced it would look outdated and be retired too. That
+    /// peer learns of its retirement from its own handshake.
     pub(crate) fn on_handshake(
         &mut self,
         node: u64,
@@ -131,8 +133,9 @@ impl Replica {
     }
 
     /// Returns the earlier incarnations of peers that have moved to a new disk since the last call,
-    /// if this node must deliver their revocation notices. That duty falls to the other member with
-    /// the lowest ID.
+    /// if this node must deliver their revocation notices, which tell the application that
+    /// reordering changed a write's response. That duty falls to the other member with the lowest
+    /// ID.
     pub(crate) fn take_orphaned_authors(&mut self) -> Vec<ReplicaId> {
         let (node_id, members) = (self.author.node, self.members());
         let mut orphans = Vec::new();
@@ -181,8 +184,8 @@ impl Replica {
         self.is_new() && !self.peers.is_empty() && !self.peers.values().any(is_contacted)
     }
 
-    /// Returns whether `node` is reachable on a disk other than `disk_id`, in which case the caller is
-    /// a second process using its ID.
+    /// Returns whether `node` is reachable on a disk other than `disk_id`, in which case whoever
+    /// presented `disk_id` is a second process with that node ID.
     pub(crate) fn runs_on_other_disk(&self, node: u64, disk_id: u64) -> bool {
         let has_other_disk = |peer: &PeerReplica| {
             peer.consecutive_failures == Some(0) && peer.disk_id != 0 && peer.disk_id != disk_id
@@ -195,9 +198,9 @@ impl Replica {
         self.peers.get(&node).map(PeerReplica::op_counts).unwrap_or_default()
     }
 
-    /// If peers know an incarnation that this disk does not, the disk was rolled back. Returns how
-    /// many operations of those incarnations exist on no member, or `None` if there was no
-    /// rollback.
+    /// Returns how many of this node's operations exist on no member because its disk was rolled
+    /// back to an older copy, or `None` if it was not. A rollback shows when peers know an
+    /// incarnation of this node that the disk does not.
     pub(crate) fn ops_lost_to_rollback(&self) -> Option<u64> {
         let later = |(author, _): &(&ReplicaId, &u64)| {
             author.incarnation > self.previous_incarnation
@@ -237,7 +240,7 @@ impl Replica {
             .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author != author)
     }
 
-    /// Returns a sample of each peer's closed timestamp progress.
+    /// Returns each peer's closed timestamp, and whether finality is waiting for that peer.
     pub(crate) fn peer_progress(&self) -> impl Iterator<Item = (u64, ClosedTimestampSample)> + '_ {
         let blocker =
             self.slowest_peer().filter(|_| self.tentative.len() > 0).map(|(node, _)| node);
@@ -273,8 +276,9 @@ impl Replica {
         self.peers.iter().find(|(_, peer)| is_legacy(peer)).map(|(node, _)| *node)
     }
 
-    /// Returns a peer's highest closed timestamp, including pending ones. It is at least the
-    /// finality frontier, which the peer must have closed.
+    /// Returns a peer's highest closed timestamp, including those announced with operations that
+    /// have not arrived yet. It is at least the last final timestamp, which every member must have
+    /// closed.
     pub(crate) fn highest_closed_by(&self, node: u64) -> HlcTimestamp {
         self.peers
             .get(&node)
@@ -296,15 +300,17 @@ impl Replica {
         }
     }
 
-    /// Stops accepting writes. The first call lowers the ceiling and returns it for persisting.
+    /// Stops accepting writes. The first call lowers the clock's *ceiling*, the durable upper bound
+    /// on its timestamps, and returns it for persisting. A restart resumes from the ceiling, and
+    /// would otherwise start ahead of the wall clock.
     pub(crate) fn start_draining(&mut self) -> Option<HlcTimestamp> {
-        // Announce the departure again, so that peers learn of any revocation notices that the
-        // application has acknowledged since.
+        // Wait for another sync request to reach each peer. It reports which revocation notices the
+        // application has acknowledged, and there may be more since the previous call.
         self.peers.values_mut().for_each(|peer| peer.acked_our_leave = false);
         if std::mem::replace(&mut self.is_draining, true) {
             return None;
         }
-        // Passing 0 lowers the clock's upper bound as far as is safe. A new node has no bound.
+        // Passing 0 lowers the ceiling as far as is safe. A new node has no ceiling yet.
         (self.clock.ceiling() > HlcTimestamp(0)).then(|| self.clock.lower_ceiling(HlcTimestamp(0)))
     }
 
@@ -383,7 +389,8 @@ impl Replica {
     }
 
     /// Returns whether, since the last membership change, every peer has sent a sync request and
-    /// this node has caught up with it.
+    /// this node has caught up with it. A nonzero closed timestamp proves the latter, because it
+    /// takes effect only once the peer's operations have arrived.
     pub(crate) fn is_synced_with_all(&self) -> bool {
         self.peers
             .values()

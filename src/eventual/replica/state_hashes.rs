@@ -22,8 +22,9 @@ use crate::{
 /// never compared.
 const HASH_FORMAT_FLAG: u64 = 1 << 63;
 
-/// Returns the `(count, hash)` pair to send in a digest. Builds that hash sets in order ignore a
-/// count without [`HASH_FORMAT_FLAG`].
+/// Returns the `(count, hash)` pair to send in a digest. The hash of a state with sets gets a
+/// different flag from [`HASH_FORMAT_FLAG`], so that older builds, which hash sets in iteration
+/// order, ignore it.
 pub(in crate::eventual) fn tag_state_hash(count: u64, hash: &StateHash) -> (u64, u64) {
     let flag = if hash.has_sets { UNORDERED_SETS_FLAG } else { HASH_FORMAT_FLAG };
     (count | flag, hash.value)

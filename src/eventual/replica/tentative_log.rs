@@ -69,18 +69,20 @@ const CHECKPOINT_SPACING_MIN: u64 = 64;
 /// Further back, the spacing is the distance from the end divided by this.
 const CHECKPOINT_SPACING_DIVISOR: u64 = 4;
 
-/// The minimum spacing if checkpoints are deep copies, which cost far more than clones.
+/// The minimum spacing if checkpoints must be deep copies (`is_isolated`), because clones of the
+/// state share mutable data. Deep copies cost far more than clones.
 const DEEP_COPY_SPACING_MIN: u64 = 1_024;
 
 /// The maximum number of pairs to test for commutativity. Above it, the log replays instead.
 const COMMUTE_PAIRS_MAX: usize = 1 << 14;
 
-/// After this many consecutive failures, commutativity is tested only occasionally.
+/// After this many consecutive late batches that did not commute, commutativity is tested only
+/// occasionally.
 const COMMUTE_MISSES_MAX: u32 = 16;
 
-/// The positions that [`ReplicaState::position_and_time`] derives from timestamps overflow in the year
-/// 2109, which a wrong clock can reach. From this value on, they are derived from the operation
-/// count instead.
+/// The positions that [`ReplicaState::position_and_time`] derives from timestamps overflow in the
+/// year 2109, which a wrong clock can reach. From this value on, they are derived from the
+/// operation count instead.
 const COUNT_BASED_POSITION_START: u64 = u64::MAX - (1 << 48);
 
 /// A fatal error in the tentative log.
@@ -170,7 +172,8 @@ impl ReplicaState {
         Self { applier: self.applier.capture().guarded(), op_count: self.op_count }
     }
 
-    /// Occasionally checks whether the clones of this state share data.
+    /// Occasionally checks whether clones of this state share mutable data, which would let later
+    /// operations alter a checkpoint.
     fn sample_clones(&self) {
         self.applier.clones().check_sampled(self.applier.machine());
     }
@@ -207,7 +210,8 @@ pub(crate) struct ReplayStats {
 /// The operations after the base state, in timestamp order, with the states derived from them.
 #[derive(Debug)]
 pub(crate) struct TentativeLog {
-    /// The base state. It contains only final operations, but may lag the frontier.
+    /// The oldest state kept, from which the others derive. It contains only final operations, but
+    /// may lag the frontier.
     base_state: ReplicaState,
     /// The operations in the base state.
     base_prefix: FinalPrefix,
@@ -378,7 +382,7 @@ impl TentativeLog {
         }
     }
 
-    /// Recomputes the state after `op_count` operations, if the last of them is in this log and has a
+    /// Recomputes the state after `count` operations, if the last of them is in this log and has a
     /// timestamp at or below `up_to`.
     pub(crate) fn state_at(
         &self,
@@ -450,7 +454,8 @@ impl TentativeLog {
                 took_checkpoint = true;
             }
         }
-        // Shared data usually shows in the first commands, before there is any checkpoint.
+        // If clones share mutable data, that usually shows in the first commands, before there is
+        // any checkpoint.
         if self.stats.applies < CHECKPOINT_SPACING_MIN {
             self.current.sample_clones();
         }
@@ -478,7 +483,7 @@ impl TentativeLog {
         }
     }
 
-    /// Returns whether a position is at or below the frontier.
+    /// Returns whether the sort key `(timestamp, author)` is at or below the frontier.
     pub(crate) fn is_final(&self, timestamp: HlcTimestamp, author: ReplicaId) -> bool {
         Some((timestamp, author)) <= self.frontier
     }
@@ -529,7 +534,7 @@ impl TentativeLog {
         Ok(())
     }
 
-    /// Advances the base state to the last checkpoint with at most `op_count` operations, without
+    /// Advances the base state to the last checkpoint with at most `count` operations, without
     /// applying anything.
     fn advance_base_to_checkpoint(&mut self, count: u64) {
         while let Some(first) =
@@ -545,7 +550,7 @@ impl TentativeLog {
         }
     }
 
-    /// Advances the base state to exactly `op_count` operations, all of which must be final.
+    /// Advances the base state to exactly `count` operations, all of which must be final.
     fn advance_base(&mut self, count: u64) -> Result<(), TentativeLogError> {
         self.advance_base_to_checkpoint(count);
         // If every operation is final, copy the current state instead of applying them again.

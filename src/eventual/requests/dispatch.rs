@@ -64,6 +64,7 @@ impl<R: Runtime> Service for EventualService<R> {
 
     /// Like `admit`, but a rejection includes an error code.
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+        // A `passport` is what each side states about itself in the connection handshake.
         let result = self.passport().check_same_cluster(caller.passport);
         if result.is_ok() {
             self.0.versions.on_peer_connected(caller);
@@ -131,8 +132,8 @@ impl<R: Runtime> Eventual<R> {
                 id,
                 &self.reads.validate_query(query).and_then(|()| self.reads.read_stable(query)),
             ),
-            // Do not acknowledge the notices, or no member would deliver them again after this
-            // node's removal.
+            // A read-only client must not acknowledge notices. If this node is removed, the member
+            // that takes over delivers only the unacknowledged ones.
             EventualRequest::Receipt(ReceiptRequest::ListRevocations { after })
                 if side_effects == SideEffects::Suppressed =>
             {

@@ -1,7 +1,7 @@
 //! The request path in eventual mode, for local handles and remote clients.
 //!
-//! A request first waits until this node has everything in its session token. A write is then
-//! applied, logged and acknowledged, and a read runs against the local state.
+//! A request first waits until this node has everything in its token. A write is then applied,
+//! logged and acknowledged, and a read runs against the local state.
 //!
 //! Requests enter through `dispatch` (RPCs) or `local` (handles), which pass them to the components
 //! in `write`, `read` and `outcomes`.

@@ -161,7 +161,8 @@ impl<R: Runtime> ReceiptService<R> {
         rpc::reply(id, &notices.map(Option::unwrap_or_default).map_err(stopped_as_unavailable))
     }
 
-    /// Returns up to `max` notices with numbers above `after_number`, or `None` if the caller must wait.
+    /// Returns up to `max` notices with numbers above `after_number`, or `None` if the caller must
+    /// wait.
     pub(in crate::eventual) fn notices_after(
         &self,
         after_number: u64,

@@ -3,11 +3,11 @@
 //! [`Proposer::apply_and_log`] works on batches, and a single proposal is a batch of one. Assigning
 //! session sequence numbers and retrying are up to the caller.
 //!
-//! An accepted proposal is an *operation*. A write is *tentative* while it can still be reordered,
-//! and *final* once its position is fixed. A *token* records the writes that a client has seen,
-//! which a node must have before it serves that client. The *ceiling* is a durable upper bound on
-//! the timestamps that the node's hybrid logical clock (HLC) may issue. An error is *definite* if
-//! the command is known not to have been applied.
+//! To *accept* a proposal is to timestamp and apply it, which makes it an *operation*. A write is
+//! *tentative* while it can still be reordered, and *final* once its position is fixed. A *token*
+//! records the writes that a client has seen, which a node must have before it serves that client.
+//! The *ceiling* is a durable upper bound on the timestamps that the node's hybrid logical clock
+//! (HLC) may issue. An error is *definite* if the command is known not to have been applied.
 //!
 //! # Invariants
 //!
@@ -64,8 +64,8 @@ impl<R: Runtime> Proposer<R> {
         Self { context, store }
     }
 
-    /// Accepts a proposal without admission control, and advances `token`. Returns once the
-    /// operation is durable.
+    /// Timestamps, applies and logs a proposal without admission control, and advances `token` to
+    /// cover every operation on this node. Returns once the operation is durable.
     pub(in crate::eventual) async fn accept_local(
         &self,
         proposal: Proposal,
@@ -144,6 +144,8 @@ impl<R: Runtime> Proposer<R> {
                     .map(AcceptResult::Rejected);
                 let result = rejection.or_else(|| node_blocker.clone().map(AcceptResult::Blocked));
                 rejects_reuse_flags.extend(result.is_none().then_some(proposal.rejects_reuse()));
+                // The key check of `write_once_checked` has passed. Its flag moves from the
+                // operation to the recorded response.
                 ready.extend(result.is_none().then(|| proposal.with_reject_reuse(false)));
                 result
             }
@@ -184,8 +186,8 @@ impl<R: Runtime> Proposer<R> {
         Ok((results, fsync_rx))
     }
 
-    /// Proposes an HLC offset if a wrong clock has pushed timestamps far ahead, so that the next
-    /// command sees the correct time.
+    /// If a wrong clock has pushed timestamps far ahead, proposes an *HLC offset*: an amount that
+    /// all members subtract from later timestamps, so that commands see the correct time.
     pub(in crate::eventual) fn update_hlc_offset(
         &self,
         replica: &mut Replica,

@@ -31,7 +31,8 @@ use crate::{
     types::ids::{RequestId, random_request_id},
 };
 
-/// Admits the commands of local and remote clients, and passes them to the [`Proposer`].
+/// Runs admission control on the commands of local and remote clients, and passes them to the
+/// [`Proposer`].
 pub(in crate::eventual) struct WriteService<R: Runtime> {
     context: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
@@ -155,8 +156,9 @@ impl<R: Runtime> WriteService<R> {
         Ok((outcome, token, receipt))
     }
 
-    /// Admits and accepts a proposal, and advances `token`. Returns once the operation and
-    /// everything else added to the token are durable.
+    /// Passes a proposal through admission control, then timestamps, applies and logs it. Advances
+    /// `token` to cover all of this node's writes and those it has received, and returns once they
+    /// are durable.
     async fn propose(
         &self,
         proposal: Proposal,

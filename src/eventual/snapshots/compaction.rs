@@ -102,6 +102,7 @@ impl<R: Runtime> SnapshotService<R> {
             .snapshot()
             .and_then(|file| file.meta.last)
             .map_or(0, |snapshot_op_count| snapshot_op_count.index);
+        // A snapshot is requested early, for example to replace a corrupt one.
         let needs_rebuild = self.health.take_rebuild_request();
         let state_to_snapshot = self.store.with_replica(|replica| {
             if !needs_rebuild
@@ -135,9 +136,9 @@ impl<R: Runtime> SnapshotService<R> {
             self.store.with_replica(|replica| {
                 let (compacted, has_more) =
                     replica.compact(&final_prefix.covered, COMPACTION_BATCH);
-                // Keep the log after a forced recovery. If the removed members turn out to be alive
-                // and overrule it, the log is needed to hand over the writes or to list the lost
-                // ones.
+                // Keep the log after a forced recovery (a removal of members without a vote). If
+                // the removed members turn out to be alive and overrule it, the log is needed to
+                // hand over the writes or to list the lost ones.
                 let must_retain = |log: &OperationLog| {
                     may_be_overruled && log.bytes_since_purge() < self.context.config.log_keep_bytes
                 };

@@ -145,6 +145,7 @@ impl<R: Runtime> DivergenceDetector<R> {
         let addr = self.context.membership().members.nodes.get(&node)?.clone();
         let peer = Peer { addr, node: Some(node), disk: None };
         let fetch = async |query: StatusRequest| {
+            // The 0 means no request ID, which only clients' requests have.
             let request =
                 Message { kind: Kind::Status, request: 0, body: codec::encode(&query).into() };
             self.context.call_peer(&peer, request, SCHEMA_TIMEOUT).await.ok()

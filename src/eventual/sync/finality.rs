@@ -45,7 +45,8 @@ impl<R: Runtime> Finalizer<R> {
             self.store.with_replica(|replica| {
                 let next = replica.next_finality();
                 if next.is_some() {
-                    // A rollback to a shallow clone yields wrong responses, which must not become final.
+                    // If clones of the state share mutable data, a rollback yields wrong responses,
+                    // which must not become final.
                     let current = &replica.tentative().current().applier;
                     current.clones().check_if_small(current.machine());
                     self.store.rebuild_if_needed(replica)?;
@@ -94,7 +95,8 @@ impl<R: Runtime> Finalizer<R> {
     }
 
     /// Adds the undelivered revocation notices of removed members to this node's feed. Does nothing
-    /// until all peers have reported which notices were acknowledged, to avoid duplicates.
+    /// until all peers have reported which notices their applications acknowledged, to avoid
+    /// duplicates.
     async fn publish_adopted_notices(&self) -> Result<(), Error> {
         let mut pending_fsync = None;
         self.store.with_replica(|replica| {

@@ -174,8 +174,9 @@ impl<R: Runtime> SyncReceiver<R> {
                 let mut logged =
                     responses.find(|(other, _)| *other == id).and_then(|(_, logged)| logged);
                 if operation.author.node == node {
-                    // This is our own operation from an earlier disk, which may have delivered its
-                    // revocation already.
+                    // This node accepted the operation on an earlier disk, and may have delivered
+                    // its revocation notice then. Drop the response, so that the notice is not
+                    // repeated.
                     log.mark_responses_incomplete();
                     logged = None;
                 }

@@ -126,8 +126,8 @@ impl<R: Runtime> SyncSender<R> {
         }
     }
 
-    /// Runs one exchange with a peer. If `is_connected` is false, it starts with a handshake and sends
-    /// only the digest. Returns whether more operations are waiting to be sent.
+    /// Runs one exchange with a peer. If `is_connected` is false, it starts with a handshake and
+    /// sends only the digest. Returns whether more operations are waiting to be sent.
     async fn replicate_once(
         &self,
         node: u64,
@@ -172,7 +172,8 @@ impl<R: Runtime> SyncSender<R> {
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;
         }
-        // A digest alone only tests the connection, so it must not affect the window.
+        // A request without operations says nothing about throughput, so it must not affect the
+        // send window, which sizes the next batch.
         let bytes = if sent { request.body.len() as u64 } else { 0 };
         let timeout =
             buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, window.timeout(bytes));
@@ -193,8 +194,8 @@ impl<R: Runtime> SyncSender<R> {
                 .map(|uptime| self.context.wall_clock.wall_ms_at(uptime));
             replica.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
             replica.on_response_digest(digest)?;
-            // The peer counts this node as a member, so clear any logged exclusion. An empty vector
-            // does that.
+            // The peer counts this node as a member, so clear any record that an earlier run was
+            // removed. An `Excluded` entry with an empty vector does that.
             if replica.clear_exclusion()
                 && let Some(log) = self.store.log()
             {

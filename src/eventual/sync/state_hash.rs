@@ -44,7 +44,8 @@ impl<R: Runtime> StateHashLogger<R> {
             if let Some(log) = self.store.log()
                 && self.is_newer_than_logged_hash(count)
             {
-                // Inverting the fingerprint hides the hash from builds that hash sets in order.
+                // Older builds hash sets in iteration order. Inverting the fingerprint makes them
+                // ignore this hash, as if it belonged to another schema.
                 let fingerprint = self.context.schemas.fingerprints().state;
                 let state_hash = FinalStateHash {
                     op_count: count,

@@ -73,7 +73,8 @@ impl TentativeLog {
         BackgroundReplay(mut replayed): BackgroundReplay,
         first: OrderKey,
     ) -> Option<OrderKey> {
-        // The replica may have been rebuilt since, because the replay started from a shallow clone.
+        // Discard the replay if the replica has since rebuilt its states because their clones
+        // shared mutable data. The replay started from such a clone.
         if !std::sync::Arc::ptr_eq(replayed.current.applier.clones(), self.current.applier.clones())
         {
             return None;

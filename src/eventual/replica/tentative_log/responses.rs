@@ -32,9 +32,10 @@ use crate::{
 };
 
 impl TentativeLog {
-    /// Returns the first operation of `node` up to `up_to` whose replayed response differs from its
-    /// earlier final response. That is the one in `revoked` if present, or else the one in
-    /// `responses`. Session expiry is ignored, because the application does not decide it.
+    /// Returns the first operation of `node` up to `up_to` whose replayed response differs from the
+    /// final response before the restart. The latter is in `revoked` if the response was revoked,
+    /// and otherwise in `responses`. Session expiry is ignored, because the application does not
+    /// decide it.
     pub(in crate::eventual::replica) fn find_changed_response(
         &self,
         (node, up_to): (u64, HlcTimestamp),

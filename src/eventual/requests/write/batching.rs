@@ -91,8 +91,8 @@ impl<R: Runtime> WriteService<R> {
         Ok(((token, proposal), permit))
     }
 
-    /// Accepts the commands that need not wait. Returns each command's result, the batch's token,
-    /// and a receiver for the fsync.
+    /// Applies and logs the commands that need not wait. Returns each command's result, the batch's
+    /// token, and a receiver for the fsync.
     fn accept_batch(
         &self,
         commands: &[(Token, Proposal)],
@@ -119,7 +119,7 @@ impl<R: Runtime> WriteService<R> {
         })
     }
 
-    /// Responds to the accepted commands once the batch is durable.
+    /// Responds to the applied commands once the batch is durable.
     async fn acknowledge_batch(
         &self,
         mut accepted: pending::AdmittedBatch<'_, R::Instant>,
