@@ -125,8 +125,8 @@ impl Outcome {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
     }
 
-    /// Converts the outcome for whoever submitted the proposal. A reused key is an error only if
-    /// `rejects_reuse` is set.
+    /// Converts the outcome for the caller that submitted the proposal. A reused key is an error only
+    /// if `rejects_reuse` is set.
     pub(crate) fn for_caller(self, rejects_reuse: bool) -> Result<Self, Error> {
         match self {
             _ if self.is_skipped() => Err(skipped_error()),

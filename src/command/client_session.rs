@@ -134,7 +134,7 @@ impl ClientSession {
             Ok(guard)
         };
         // Open the session in its own task. Otherwise, a cancelled caller would leave behind a
-        // session that the cluster has opened but nobody uses.
+        // session that the cluster has opened but no client uses.
         let opened: BoxFuture<'static, _> = Box::pin(opened.in_current_span());
         let opened = R::spawn(opened).await;
         opened.unwrap_or_else(|_| {

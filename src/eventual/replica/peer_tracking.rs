@@ -184,8 +184,8 @@ impl Replica {
         self.is_new() && !self.peers.is_empty() && !self.peers.values().any(is_contacted)
     }
 
-    /// Returns whether `node` is reachable on a disk other than `disk_id`, in which case whoever
-    /// presented `disk_id` is a second process with that node ID.
+    /// Returns whether `node` is reachable on a disk other than `disk_id`. If so, the process that
+    /// presented `disk_id` is a second one with that node ID.
     pub(crate) fn runs_on_other_disk(&self, node: u64, disk_id: u64) -> bool {
         let has_other_disk = |peer: &PeerReplica| {
             peer.consecutive_failures == Some(0) && peer.disk_id != 0 && peer.disk_id != disk_id
