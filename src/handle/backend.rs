@@ -30,8 +30,8 @@ pub struct Aged<A> {
     pub answer: A,
     /// The staleness bound: the result reflects every write acknowledged longer ago than this.
     ///
-    /// `None` if the node cannot provide a bound, for example in eventual mode or before it has
-    /// caught up with a leader after startup.
+    /// `None` if the node cannot provide a bound: in eventual mode, before it has caught up with a
+    /// leader after startup, or while it rejects linearizable reads because of a split brain.
     pub age: Option<Duration>,
 }
 

@@ -9,7 +9,7 @@ use sixbells::{
 };
 
 use crate::{
-    cluster::{Command, eventually, sleep_secs},
+    cluster::{Command, eventually, sleep_secs, with_retries},
     deployment::Deployment,
 };
 
@@ -178,6 +178,28 @@ async fn empty_cluster_is_fenced_while_member_with_data_runs() {
         6,
         "a stale node must not fence a cluster that is in use"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_cluster_reports_no_staleness_bound_once_fenced() {
+    let mut deployment = start_cluster().await;
+    deployment.start(4, "n4", &[]).await;
+    deployment.nodes["n1"].replace(3, 4, "n4").await.unwrap();
+    deployment.stop("n4").await;
+    for (_, addr) in PEERS {
+        deployment.stop(addr).await;
+        deployment.storage.remove(addr);
+    }
+    for (id, addr) in PEERS {
+        deployment.start(id, addr, &PEERS).await;
+    }
+    let handle = deployment.nodes["n1"].handle();
+    with_retries(async || handle.read_within(Duration::ZERO, 1).await).await;
+    assert!(handle.read_with_age(1).await.unwrap().age.is_some());
+
+    deployment.start(4, "n4", &[]).await;
+    eventually("the node warns", || deployment.has_warning("n1", "node 4 has the data")).await;
+    assert_eq!(handle.read_with_age(1).await.unwrap().age, None);
 }
 
 /// Both clusters have several members and acknowledged writes, so only an operator can choose.

@@ -202,6 +202,8 @@ impl<R: Runtime> ReadService<R> {
         // Read the bound first: a barrier that completes during the query says nothing about the
         // state that the query saw.
         let fresh_at = self.staleness.fresh_at();
+        // A cluster that was bootstrapped by accident lacks the writes of the real one.
+        let fresh_at = if self.fence.check_read().is_ok() { fresh_at } else { None };
         let query_result = self.stale_read(query)?;
         Ok(Aged {
             answer: query_result,
