@@ -30,15 +30,20 @@ pub fn plain_writers(
     let batch = vec![7; batch_bytes];
     let files = (0..writers).map(|index| File::create(dir.path().join(index.to_string())));
     let files = files.collect::<io::Result<Vec<_>>>()?;
-    thread::scope(|scope| {
+    let rate = thread::scope(|scope| {
         let spawn = |file| scope.spawn(|| append_batches(file, &batch, duration));
         let threads: Vec<_> = files.into_iter().map(spawn).collect();
         let mut total = 0.0;
         for thread in threads {
             total += thread.join().map_err(|_panic| anyhow::anyhow!("a writer panicked"))??;
         }
-        Ok(total / writers as f64)
-    })
+        anyhow::Ok(total / writers as f64)
+    })?;
+    // Freeing gigabytes keeps the disk busy for a while, which would stall the next measurement.
+    dir.close()?;
+    rustix::fs::sync();
+    thread::sleep(duration);
+    Ok(rate)
 }
 
 /// Returns the bytes per second that became durable.
