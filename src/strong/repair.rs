@@ -213,8 +213,9 @@ impl Repair {
         };
         let unrepairable = || {
             format!(
-                "the log cannot be repaired, because the corruption affects more than log \
-                 entries, and peers can supply only entries. {REPLACE_ADVICE}"
+                "the log cannot be repaired, because the corruption is not limited to log entries, \
+                 and entries are the only part of the log that other members can supply. \
+                 {REPLACE_ADVICE}"
             )
         };
         while let Some(log) = &inspection.log {

@@ -343,7 +343,9 @@ impl<R: Runtime> Bootstrap<R> {
             })?;
             if info.disk_id != disk {
                 return Err(Error::invalid(format!(
-                    "has a different node {node} in its `peers` list, at {addr}"
+                    "expects node {node} at {addr}, as listed in its `peers`, but the node at that \
+                     address has a different data directory than the caller. Two nodes may be \
+                     using the same ID"
                 )));
             }
         }

@@ -117,9 +117,9 @@ impl<R: Runtime> ConsistencyChecker<R> {
                     tracing::error!(
                         index,
                         node,
-                        "the local state hash differs from a peer's. Too few members have a hash \
-                         at this index to show which node has diverged, so a later comparison \
-                         will decide"
+                        "the local state hash differs from a peer's. It is not yet known which \
+                         node has diverged, because too few members have a hash for this log \
+                         index. A later comparison will decide"
                     );
                     continue;
                 }

@@ -124,7 +124,7 @@ impl<R: Runtime> ClockSync<R> {
             let seconds = ahead.as_secs();
             format!(
                 "cluster time is {seconds} s ahead of most members' wall clocks, so it runs at \
-                 half speed for the next {} s",
+                 half speed for the next {} s to let those clocks catch up",
                 2 * seconds
             )
         });

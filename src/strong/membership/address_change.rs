@@ -46,9 +46,9 @@ use crate::{
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-const CLONE_ADVICE: &str = "stop the copy and delete the copied directory. If you only moved the \
-     original node to a new address, keep the directory and restart the node. To make backups, \
-     use `Node::backup` instead of copying the directory";
+const CLONE_ADVICE: &str = "stop the copy and delete the copied directory. If there is no copy and \
+    you only moved the node to a new address, keep the directory and restart the node. To make \
+    backups, use `Node::backup` instead of copying the directory";
 
 /// Announces this node's address, and verifies and commits the address changes of its peers.
 pub(in crate::strong) struct AddressTracker<R: Runtime> {

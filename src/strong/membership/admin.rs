@@ -194,7 +194,8 @@ impl<R: Runtime> MembershipService<R> {
                 {
                     return Err(Error::invalid(format!(
                         "node {node} is already a voter, so using it as the replacement would \
-                         shrink the cluster. Specify a new node, or remove node {lost}"
+                         shrink the cluster. Specify a new node as the replacement. If you do want \
+                         a smaller cluster, remove node {lost}"
                     )));
                 }
                 if self.ctx.read_replica_ids().contains(&lost) {
@@ -279,8 +280,8 @@ impl<R: Runtime> MembershipService<R> {
                     ErrorCode::NotNow,
                     format!(
                         "cannot remove node {node}, because the cluster would lose quorum. Some \
-                         voters are not responding, and the rest would be no majority. First \
-                         restart or replace the unresponsive nodes: {}",
+                         voters are not responding, and the rest would be no majority after the \
+                         removal. First restart or replace the unresponsive nodes: {}",
                         format_list(&missing)
                     ),
                 ));

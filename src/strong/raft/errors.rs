@@ -63,7 +63,9 @@ pub(in crate::strong) fn describe_write<R: Runtime>(
         ClientWriteError::LogEntryDiscarded(_) => {
             "leadership was lost after the entry was appended to the log"
         }
-        ClientWriteError::PreconditionFailed(_) => "the leader or membership changed concurrently",
+        ClientWriteError::PreconditionFailed(_) => {
+            "the leader or the membership changed while the request was in progress"
+        }
         ClientWriteError::ChangeMembershipError(error) => match error {
             ChangeMembershipError::InProgress(_) => "another membership change is in progress",
             ChangeMembershipError::EmptyMembership(_) => "the cluster would have no voters",

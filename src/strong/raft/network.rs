@@ -171,7 +171,10 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 return Err(StreamingError::Closed(closed));
             }
             // Make openraft retry with the latest snapshot.
-            let outdated = AnyError::error("the snapshot was delayed by the follower's backlog");
+            let outdated = AnyError::error(
+                "the snapshot transfer was paused while the follower applied its backlog of log \
+                 entries; retrying with the latest snapshot",
+            );
             return Err(StreamingError::Network(NetworkError::new(&outdated)));
         }
         let sender_info = snapshot_sender::SnapshotSenderInfo {

@@ -353,7 +353,8 @@ impl<R: Runtime> Proposer<R> {
                 "keys",
                 format!(
                     "idempotency keys from the last {time:?} use {} MiB and have reached the \
-                     limit. Retry later, or raise Config::keys_bytes_max",
+                     limit, so commands with a new key are rejected. Retry later, or raise \
+                     Config::keys_bytes_max",
                     bytes >> 20
                 ),
             ));

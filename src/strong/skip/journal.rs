@@ -122,8 +122,8 @@ impl PanicJournal {
         };
         let offset = usize::try_from(command.position - position(entry.index, 0)).unwrap_or(0);
         let remedy = if entry.index < self.unapplied_from {
-            "This node may have applied the command before, so it cannot be skipped. Deploy a \
-             version that can apply it"
+            "The command cannot be skipped, because this node may have applied it successfully \
+             before. Deploy a version that can apply it"
                 .to_owned()
         } else {
             match self.write_record(entry, offset, is_proposer, vote) {

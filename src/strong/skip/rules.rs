@@ -123,8 +123,8 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
 fn objection(evidence: &BTreeMap<u64, &Evidence>) -> Option<String> {
     if !evidence.values().any(|evidence| evidence.saw_panic) {
         return Some(
-            "no member has recorded a panic for the command. Copy the SIXBELLS_SKIP value from \
-             the latest error of a stopped node"
+            "no member has recorded a panic for the command, so SIXBELLS_SKIP may be wrong or out \
+             of date. Copy the SIXBELLS_SKIP value from the latest error of a stopped node"
                 .into(),
         );
     }
@@ -137,8 +137,8 @@ fn objection(evidence: &BTreeMap<u64, &Evidence>) -> Option<String> {
     let mut terms = evidence.values().flat_map(|evidence| &evidence.command_terms);
     let term = terms.find(|term| !evidence.values().any(|other| other.led_terms.contains(term)))?;
     Some(format!(
-        "the leader of term {term} recorded no panic in that term, so the write may have been \
-         acknowledged. {DEPLOY_A_FIX}"
+        "the leader of term {term} recorded no panic in that term, so it may have applied the \
+         command, and the write may have been acknowledged. {DEPLOY_A_FIX}"
     ))
 }
 

@@ -120,7 +120,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         for addr in [Some(&member.addr), configured].into_iter().flatten() {
             let probe = probe_lost_member::<R>(transport, *node, addr).await;
             if let Some(evidence) = liveness_evidence(member, &probe, reassigned.contains(node)) {
-                return Some(format!("node {node} is not lost: {evidence} at {addr}"));
+                return Some(format!("node {node} is not lost: {evidence}. Its address is {addr}"));
             }
         }
         None

@@ -94,15 +94,15 @@ impl<R: Runtime> SplitBrainGuard<R> {
         };
         let evidence = format!(
             "node {from} belongs to a second cluster with the same name, in which node {to} has a \
-             different data directory"
+             different data directory than it has in the local cluster"
         );
         let text = match (bootstrap.must_fence(), bootstrap.is_single_node) {
             (true, true) => {
                 format!(
                     "{evidence}. This means that this node has lost its data and formed a cluster \
                      of its own. Stop this node and replace it with one that has an empty data \
-                     directory, a new ID and no `peers`. To keep the new cluster instead, stop \
-                     node {from}'s cluster"
+                     directory, a new ID and no `peers`. To keep this node's new cluster instead, \
+                     stop node {from}'s cluster"
                 )
             }
             (true, false) => {

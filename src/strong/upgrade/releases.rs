@@ -148,7 +148,7 @@ impl<R: Runtime> VersionGate<R> {
         {
             return Err(Error::Unavailable(format!(
                 "node {unreachable} is not responding and may be on application version \
-                 {cluster_release}, which may not support this command. Start that node, or \
+                 {cluster_release}, which might not support this command. Start that node, or \
                  remove it from the cluster"
             )));
         }
@@ -171,8 +171,8 @@ impl<R: Runtime> VersionGate<R> {
             self.reencode_locally(&command)
         } else {
             Err(Error::Unavailable(format!(
-                "application version {cluster_release} may not support this command, and the cluster has \
-                 not switched to the next version yet"
+                "the cluster has not switched to the next version yet. It is still on application \
+                 version {cluster_release}, which might not support this command"
             )))
         }
     }

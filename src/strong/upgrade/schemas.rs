@@ -246,7 +246,7 @@ impl<R: Runtime> SchemaChecker<R> {
             (Readability::Unknown, None) => "its schema is not known yet".to_owned(),
         };
         Err(Error::Unavailable(format!(
-            "node {node} last ran a different application version, which may not support this \
+            "node {node} last ran a different application version, which might not support this \
              command ({detail}). Start that node with the new version, or remove it from the \
              cluster"
         )))
