@@ -382,14 +382,14 @@ async fn data_loss_note(cluster: &AdminClient, id: u64) -> String {
     match is_member && !replicas.iter().any(|replica| replica.left.contains(&id)) {
         true => format!(
             "\nwarning: node {id} did not confirm that its writes were replicated, so its last \
-             writes may be lost. If its disk is readable, start the node so that it learns which \
-             writes the members have. After it stops, list the lost writes with `sixbells \
-             unreplicated --data-dir DIR`."
+             writes may be lost. If its disk is readable, start the node once more: it learns \
+             which writes the members have, then stops by itself. Then list the lost writes with \
+             `sixbells unreplicated --data-dir DIR`."
         ),
         false if is_member => {
-            "\nThe node replicated all its writes when it last shut down. If it was restarted \
-             after that while partitioned from the cluster, any writes that it accepted during \
-             the partition are lost."
+            "\nThe node replicated all its writes when it last shut down. However, if it has run \
+             again since then without reaching the cluster, any writes that it accepted during \
+             that run are lost."
                 .into()
         }
         false => String::new(),

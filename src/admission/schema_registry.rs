@@ -116,8 +116,8 @@ impl StartupSchemaCheck {
             tracing::warn!(
                 "this node was rolled back to an application version without `{field}`, and will \
                  lose that field's values. Upgrading again will not restore the values. If other \
-                 members still have the values, replace this node, so that the new node copies \
-                 their state"
+                 members still have the values, replace this node: the new node will copy the \
+                 state from those members"
             );
         }
         let registry = SchemaRegistry {

@@ -120,7 +120,11 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<(), Error> {
         self.session.on_expired(sequence);
         if R::Instant::now() >= deadline || !self.try_acquire_retry() {
-            return Err(Error::Unavailable("no node knows the session".into()));
+            return Err(Error::Unavailable(
+                "the contacted node does not know this client's session, and the client has no \
+                 time or retry budget left to resend the command in a new session"
+                    .into(),
+            ));
         }
         Ok(())
     }

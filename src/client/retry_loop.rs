@@ -191,7 +191,8 @@ impl<R: Runtime> ClientCore<R> {
         if is_unknown_session && !give_up {
             // This node does not know the session yet, but an attempt on another node may have
             // taken effect. Keep the session and sequence number so that retries are deduplicated.
-            error = Error::NotYet("the contacted node does not know the session".into());
+            error =
+                Error::NotYet("the contacted node does not know this client's session yet".into());
         }
         errors.record(error);
         match action {

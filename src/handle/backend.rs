@@ -179,7 +179,7 @@ pub(crate) fn decode_query_result<T: DeserializeOwned>(bytes: &[u8]) -> Result<T
 pub(crate) fn watch_unsupported() -> Error {
     Error::refused(
         ErrorCode::Misconfigured,
-        "only strong mode supports watches and change feeds, because changes can be revoked in \
-         eventual mode",
+        "only strong mode supports watches and change feeds, because in eventual mode a change can \
+         be undone after it has been applied",
     )
 }

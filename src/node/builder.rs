@@ -120,7 +120,9 @@ impl<S: StateMachine> Builder<S> {
         }
         setup.check_join(mode).map_err(|problem| StartError::Config(problem.into()))?;
         if mode == Mode::Eventual && setup.skip_command.is_some() {
-            return Err(StartError::Config("only strong mode can skip a command".into()));
+            return Err(StartError::Config(
+                "only strong mode can skip a command that panics".into(),
+            ));
         }
         if let Some(Shard { index, count, .. }) = shard {
             if index >= count {

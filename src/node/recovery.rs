@@ -202,8 +202,8 @@ fn check_log(
     let snapshot_last = snapshot.and_then(|file| file.meta.last);
     if log.purged > snapshot_last {
         return Err(corrupt(format!(
-            "the log begins after entry {}, but the latest snapshot covers {}. A snapshot or the \
-             `tables` file is missing or out of date",
+            "the log begins after entry {}, but the latest snapshot covers {}, so the entries in \
+             between are missing. A snapshot or the `tables` file is missing or out of date",
             format_log_id(&log.purged),
             format_log_id(&snapshot_last)
         )));
@@ -211,7 +211,8 @@ fn check_log(
     let is_locally_built = snapshot.is_some_and(|file| file.origin == SnapshotOrigin::Built);
     if is_locally_built && log.last < snapshot_last {
         return Err(corrupt(format!(
-            "the log ends at {}, but this node's own snapshot ends at {}",
+            "the log ends at {}, but this node's own snapshot ends at {}. The node built that \
+             snapshot from its log, so log entries are missing",
             format_log_id(&log.last),
             format_log_id(&snapshot_last)
         )));

@@ -178,7 +178,8 @@ impl ForceRecovery {
         parsed().ok_or_else(|| {
             StartError::Config(format!(
                 "invalid {RECOVER_ENV}={text}: expected the IDs of the lost nodes and this node's \
-                 last log entry, as in 2,3@5.160"
+                 last log entry, as in 2,3@5.160 (nodes 2 and 3 are lost, and the last entry has \
+                 term 5 and index 160)"
             ))
         })
     }

@@ -37,8 +37,9 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         Cause::SlowDisk => "Check the disk for competing I/O and hardware faults.",
         Cause::ApplyBlocked => {
             "Take a stack dump of the process to see what `apply` is waiting for, such as a lock \
-             or a full stdout pipe. If other members have applied the entry, restart the node. If \
-             none has, wait: a restart would run the same command again."
+             or a full stdout pipe. If other members have already applied the log entry that this \
+             node is stuck on, restart the node. If none has, wait: a restart would run the same \
+             command again."
         }
         Cause::ApplyBacklog => {
             "Check that node's CPU, and look for slow commands or queries. If the backlog keeps \
@@ -128,8 +129,9 @@ pub(super) fn for_rpc_error(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::OtherClusterName
         | ErrorCode::NotANode => {
             "A different node or service is listening at that address, instead of the expected \
-             member. Check each node's configured ID, cluster name and address. If a new node is \
-             waiting there to replace a lost one, run `sixbells members replace`."
+             member. Check each node's configured ID, cluster name and address. If the node at \
+             that address is a new one that should replace a lost member, run `sixbells members \
+             replace`."
         }
         ErrorCode::HungUp => {
             "Connections to that address are accepted and then closed. If the address belongs to \

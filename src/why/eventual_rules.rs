@@ -202,9 +202,10 @@ fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
             .map(|(node, members)| format!("node {node} lists members {}", format_list(members)))
             .collect(),
         "If the membership has just changed, check again shortly. If `recover` was run on a node, \
-         repair the network and do not restart any node. The majority can override a forced \
-         recovery only if its nodes have kept running since the recovery. If the membership has \
-         never changed, give all nodes the same `peers` and restart them.",
+         repair the network and do not restart any node. The majority can undo that forced \
+         recovery once the network is repaired, but only if the nodes in the majority have not \
+         restarted since the recovery. If the membership has never changed, give all nodes the \
+         same `peers` and restart them.",
     )]
 }
 

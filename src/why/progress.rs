@@ -45,7 +45,7 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
         )];
         let furthest = view.reports.iter().max_by_key(|other| applied(other))?;
         evidence.push(if applied(furthest) > applied(report) {
-            format!("node {} has applied {}", furthest.status.id, applied(furthest))
+            format!("by comparison, node {} has applied {}", furthest.status.id, applied(furthest))
         } else {
             "no reachable member has applied more entries than that node".into()
         });
@@ -102,8 +102,8 @@ pub(super) fn replaying(view: &ClusterView<'_>) -> Vec<Finding> {
             Cause::ApplyBacklog,
             format!("Node {id} is starting, and is still replaying its log."),
             vec![format!("log entries left to apply: {entries_left}")],
-            "Wait, because a restart would start the replay again. If the number of entries does \
-             not shrink, take a stack dump to see what `apply` is waiting for.",
+            "Wait for the replay to finish; a restart would only start it again. If the number of \
+             entries left does not shrink, take a stack dump to see what `apply` is waiting for.",
         ))
     });
     findings.collect()

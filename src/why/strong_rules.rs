@@ -210,8 +210,8 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
             split_brain
                 .map(|warning| format!("node {} reports: {}", report.status.id, warning.text))
         });
-        let formed = "the voters of the learner's cluster now run on different data directories, \
-             and have formed a new cluster";
+        let formed = "the voters of the learner's cluster no longer run on their original data \
+            directories, and have formed a new cluster";
         finding(
             Cause::TwoClusters,
             format!("A learner from an earlier cluster still runs: {}.", format_nodes(&ids)),
