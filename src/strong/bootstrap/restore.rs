@@ -8,8 +8,7 @@
 //!   idempotency keys.
 //! - The *cluster version* is the command encoding and application version that the members have
 //!   agreed on through the log.
-//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//!   their changes, and serves as an incremental snapshot.
+//! - *Tables* are the parts of the application's state that live on disk.
 
 use std::{
     collections::BTreeSet,
@@ -60,8 +59,8 @@ pub(super) struct LoadedBackup {
     pub(super) applier: Applier,
     /// The last log entry that the backup covers.
     pub(super) last_log_id: LogId,
-    /// Whether the state machine's bytes can be copied without re-encoding. If so, it was decoded
-    /// only for validation and then dropped.
+    /// Whether the state machine's bytes can be copied from the backup without re-encoding. If so,
+    /// the state machine was decoded only to validate it, and `applier` no longer holds it.
     pub(super) copy_verbatim: bool,
     /// The size of the encoded state.
     state_bytes: u64,
@@ -90,7 +89,8 @@ impl LoadedBackup {
                 loaded
             })
         };
-        // Validate the tables without keeping their rows in memory.
+        // Validate the tables without keeping their rows in memory. `skipped_rows` is whether the
+        // state has any table.
         let (loaded, skipped_rows) = table::detecting_tables(|| load(opened, &mut applier));
         let context = || {
             format!(
@@ -99,6 +99,7 @@ impl LoadedBackup {
                 path.display()
             )
         };
+        // On a decoding error, reread the backup to find the field that caused it.
         let loaded =
             loaded.map_err(|e| applier.with_field_path(e, |read| backup::reload(path, read)));
         loaded.map_err(|e| StartError::io(context(), e))?;
@@ -116,8 +117,8 @@ impl LoadedBackup {
     }
 }
 
-/// The initial state of a restored cluster. If a path is set, the state machine's bytes are copied
-/// from that backup.
+/// The initial state of a restored cluster. If `copy_from` is set, the state machine's bytes are
+/// copied from the backup at that path.
 pub(super) struct RestoredState<R: Runtime> {
     pub(super) state: ReplicatedState<R>,
     pub(super) copy_from: Option<PathBuf>,

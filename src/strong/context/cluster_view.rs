@@ -113,8 +113,8 @@ impl<R: Runtime> NodeContext<R> {
         self.cluster_meta.peers.is_empty() && self.membership().nodes().next().is_none()
     }
 
-    /// This node's address, if it differs from the one in the membership. A loopback address never
-    /// replaces a routable one.
+    /// This node's address, if it differs from the one in the membership. A move from a routable
+    /// to a loopback address is ignored, because the node may be listening behind a tunnel.
     pub(in crate::strong) fn changed_address(&self) -> Option<&String> {
         let recorded = self.membership().get_node(&self.identity.node)?.addr.clone();
         let actual = self.cluster_meta.addr.as_ref()?;
@@ -125,7 +125,8 @@ impl<R: Runtime> NodeContext<R> {
     pub(in crate::strong) fn peers_support(&self, protocol_version: u16) -> Option<bool> {
         let node_id = self.identity.node;
         let membership = self.membership();
-        // Any build that can be a read replica supports every version that callers check.
+        // Skip read replicas. Callers only ask about protocol versions that predate read replicas,
+        // so every replica supports them, even one that is unreachable.
         let read_replicas = self.read_replica_ids();
         let mut peers = membership
             .nodes()
@@ -165,8 +166,9 @@ impl<R: Runtime> NodeContext<R> {
             .collect()
     }
 
-    /// Updates and returns the milliseconds for which a membership change has been incomplete. That
-    /// covers joint consensus, and caught-up learners that await promotion.
+    /// Returns for how many milliseconds a membership change has been incomplete, counting from the
+    /// first call that noticed it. A change is incomplete during joint consensus, and while a
+    /// caught-up learner awaits promotion.
     pub(in crate::strong) fn track_membership_change(&self) -> Option<u64> {
         self.stats.track_membership_change(
             self.in_joint_consensus() || !self.unpromoted_learners().is_empty(),
@@ -174,7 +176,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 }
 
-/// Whether `addr` is a loopback address. A node behind a tunnel may listen on one.
+/// Whether `addr` is a loopback address.
 fn is_loopback(addr: &str) -> bool {
     addr.starts_with("localhost:")
         || addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_loopback())

@@ -112,7 +112,8 @@ impl<R: Runtime> NodeContext<R> {
         })
     }
 
-    /// The encoding for queries from this process.
+    /// The encoding for queries from this process: the one that the cluster has agreed on or,
+    /// until then, the application's own.
     pub(super) fn encoding(&self) -> Encoding {
         self.state.version().map_or(self.machine.encoding, |version| version.encoding)
     }
@@ -145,7 +146,8 @@ impl<R: Runtime> NodeContext<R> {
         self.stats.apply_progress.sample(self.log_indexes(), self.stats.now_us())
     }
 
-    /// Rechecks whether this node has too many unapplied entries.
+    /// Rechecks whether this node has so many unapplied entries that the leader should pause
+    /// replication to it.
     pub(super) fn update_unapplied_log(&self) {
         let LogIndexes { applied, committed, .. } = self.log_indexes();
         self.compaction.unapplied.update(applied, committed, self.stats.now_us());

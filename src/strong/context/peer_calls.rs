@@ -76,12 +76,14 @@ impl<R: Runtime> NodeContext<R> {
     ) -> Result<Option<Status>, RpcError> {
         let request = Message {
             kind: Kind::Status,
+            // A status request has no request ID. The field carries our protocol version instead.
             request: protocol_version::REQUEST_HEADER,
             body: Bytes::new(),
         };
         let to = to_peer(node_id, member);
         let timeout = self.config.append_timeout;
-        // Cluster ID 0 does not require the peer to be in a particular cluster.
+        // `call_explained` is `call` with an error code on failure. Cluster ID 0 accepts a peer in
+        // any cluster.
         let reply = self.transport.call_explained(0, &to, Lane::Control, request, timeout).await?;
         Ok(versioned::read_reply(&reply).ok())
     }
@@ -93,10 +95,13 @@ impl<R: Runtime> NodeContext<R> {
         for _ in 0..2 {
             if rtt > round_trip_max(&self.config) {
                 let started = R::Instant::now();
-                // The reply is not decoded, so `request` need not carry a protocol version.
+                // The reply is not decoded, so `request` need not tell the peer our protocol
+                // version.
                 let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
                 let timeout = self.config.append_timeout;
-                let call = self.transport.call_explained(0, peer, Lane::Control, probe, timeout);
+                let any_cluster = 0;
+                let call =
+                    self.transport.call_explained(any_cluster, peer, Lane::Control, probe, timeout);
                 call.await.map_err(RpcError::reason)?;
                 rtt = R::Instant::now() - started;
             }

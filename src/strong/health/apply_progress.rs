@@ -23,7 +23,8 @@ const PEER_TTL_US: u64 = 5_000_000;
 /// How long one call must run before the node can fail its liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The log position of the command that is being applied, or 0 if there is none.
+/// The position of the command that is being applied, or 0 if there is none. A position combines
+/// the entry's log index with the command's offset in the entry.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct RunningCall(AtomicU64);
 
@@ -48,7 +49,7 @@ pub(in crate::strong) struct LogIndexes {
     pub(in crate::strong) proposed: Option<u64>,
     pub(in crate::strong) committed: u64,
     pub(in crate::strong) applied: u64,
-    /// See [`RunningCall`].
+    /// The position of the command that is being applied, if any. See [`RunningCall`].
     pub(in crate::strong) running_position: Option<u64>,
 }
 
@@ -84,9 +85,9 @@ pub(in crate::strong) struct PeerLag {
 }
 
 impl ApplyLag {
-    /// Returns why the node should be restarted: one call has not returned for a minute, although a
-    /// peer needed at most half as long. A restart would not speed up a call that is slow
-    /// everywhere.
+    /// Returns a reason to restart the node if one call to `apply` has run for at least a minute,
+    /// and a peer applied that entry in at most half the time. A restart would not speed up a call
+    /// that is slow everywhere.
     pub(super) fn liveness_problem(&self) -> Option<String> {
         if self.running_for < LIVENESS_TIMEOUT {
             return None;
@@ -127,7 +128,8 @@ struct PeerHistory {
     behind: IndexTimeline,
     /// When the peer was last seen to make progress, or to have nothing to apply.
     progressed_us: Option<u64>,
-    /// The advances of the peer's applied index that took long enough to matter for liveness.
+    /// Each advance of the peer's applied index (`old..new`) that took more than half of
+    /// `LIVENESS_TIMEOUT`, with its duration.
     slow_steps: Vec<(Range<u64>, Duration)>,
 }
 
@@ -141,8 +143,8 @@ impl PeerHistory {
         }
     }
 
-    /// Forgets the steps up to `applied`, and returns the duration of the slow step after it, if
-    /// any.
+    /// Returns how long the peer needed for the entry after `applied`, if that was a slow step.
+    /// `applied` is this node's applied index, and the steps that it has passed are dropped.
     fn slow_step_after(&mut self, applied: u64) -> Option<Duration> {
         self.slow_steps.retain(|(step, _)| step.end > applied);
         self.slow_steps.iter().find(|(step, _)| step.contains(&applied)).map(|(_, took)| *took)
@@ -150,7 +152,8 @@ impl PeerHistory {
 }
 
 impl ApplyProgress {
-    /// Records a peer's applied index. `committed` is the commit index from before this node asked.
+    /// Records a peer's applied index. `committed` is this node's commit index when it sent the
+    /// probe.
     pub(in crate::strong) fn record_peer(
         &self,
         node_id: u64,
@@ -163,6 +166,7 @@ impl ApplyProgress {
         peer.responded_us = now_us;
         peer.ahead.record(applied, now_us);
         peer.behind.record(committed, now_us);
+        // Also restart the step's timer while the peer is idle, so that idle time does not count.
         if applied != peer.lag.applied || applied >= committed {
             peer.record_step(applied, now_us);
         }

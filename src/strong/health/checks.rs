@@ -2,8 +2,6 @@
 //!
 //! [`HealthMonitor::alive`] and [`HealthMonitor::ready`] use only in-memory state, so they respond
 //! immediately whatever the condition of the disk or the peers.
-//!
-//! A *read replica* is a learner that is not awaiting promotion. The public API calls it a reader.
 
 use std::time::Duration;
 
@@ -66,6 +64,7 @@ impl<R: Runtime> HealthMonitor<R> {
     pub(crate) fn ready(&self) -> Health {
         let status = self.status();
         let lag = &self.ctx.stats.lag;
+        // `readers` are the read replicas. A learner that awaits promotion is not ready.
         let is_member =
             status.voters.contains_key(&status.id) || status.readers.contains(&status.id);
         let leader_problem = match self.ctx.live_leader() {
@@ -74,6 +73,7 @@ impl<R: Runtime> HealthMonitor<R> {
             }
             None => Some(self.ctx.no_leader_reason()),
             Some(leader) if leader == status.id => {
+                // The leader receives no `AppendEntries`, so it tracks its own commit index.
                 lag.on_local_commit(status.committed.map_or(0, |id| id.index));
                 None
             }

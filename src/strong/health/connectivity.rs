@@ -5,9 +5,8 @@
 //! warning names the affected members and the reason, or the setting to change. The checks do not
 //! influence elections.
 //!
-//! A forced recovery is suggested only if there is no sign that the unreachable members are alive.
-//!
-//! A *forced recovery* turns one survivor into a new cluster after quorum loss.
+//! A *forced recovery* turns one survivor into a new cluster after quorum loss. It is suggested
+//! only if there is no sign that the unreachable members are alive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -70,8 +69,8 @@ impl OneWayLink {
                     self.error = Some(error);
                 }
             }
-            // An RPC that was sent may only have hit a busy leader. Counting it would fail the
-            // readiness check on every follower.
+            // Inconclusive, so keep the current state. An RPC that was sent may have failed only
+            // because the leader is busy, and counting it would make every follower unready.
             Some(Err(_)) | None if is_receiving => {}
             _ => *self = Self::default(),
         }
@@ -115,7 +114,7 @@ impl<R: Runtime> HealthMonitor<R> {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
         let quorum_rtts: Vec<_> =
-            voter_sets.iter().map(|voter_sets| quorum_rtt(voter_sets, &rtts)).collect();
+            voter_sets.iter().map(|voters| quorum_rtt(voters, &rtts)).collect();
         let longest = quorum_rtts.iter().flatten().max().copied();
         self.set_slow_network_warning(
             longest.filter(|rtt| *rtt > round_trip_max(&self.ctx.config)),
@@ -179,7 +178,9 @@ impl<R: Runtime> HealthMonitor<R> {
         let Some(member) = self.ctx.membership().get_node(&node_id).cloned() else { return false };
         let local = Peer { addr: member.addr, node: Some(node_id), disk: None };
         let result = R::timeout(SELF_PROBE_TIMEOUT, self.ctx.measure_rtt(&local)).await;
-        matches!(result, Ok(Err(result)) if matches!(result.fact, ErrorCode::NotListening | ErrorCode::OtherNode))
+        let Ok(Err(CodedError { fact: code, .. })) = result else { return false };
+        // Either nothing listens at the address, or a different node does.
+        matches!(code, ErrorCode::NotListening | ErrorCode::OtherNode)
     }
 
     /// Returns the voter sets, two during joint consensus, and the voters' addresses. Before
@@ -242,9 +243,10 @@ fn quorum_rtt(voters: &BTreeSet<u64>, rtts: &BTreeMap<u64, RttResult>) -> Option
     reachable.get(voters.len() / 2).copied()
 }
 
-/// Returns the unreachable members, unless one may be alive. A member that rejects connections is
-/// alive, and if this node has moved, the others may have too.
+/// Returns the unreachable members, unless one may be alive. A member that responds but rejects
+/// the handshake is alive. If this node has moved, the others may just have moved too.
 fn presumed_lost(rtts: &BTreeMap<u64, RttResult>, has_moved: bool) -> Option<Vec<u64>> {
+    // Each unreachable member with its error code.
     let missing = || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.fact)));
     let may_be_alive = has_moved || missing().any(|(_, code)| code.peer_may_be_alive());
     (!may_be_alive).then(|| missing().map(|(node, _)| node).collect())

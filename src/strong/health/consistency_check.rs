@@ -1,10 +1,12 @@
 //! Detects diverged state machines by comparing state hashes between members.
 //!
 //! A member stops if another hash is held by more members than its own, so in a cluster of three,
-//! the odd one out stops. If two members differ and no third has a hash, neither can be proved
-//! right. A busy member skips some hashes, so the two first wait for a few more comparisons. Then
-//! the one that is not the leader stops, or both if neither is. The state is not repaired, because
-//! a snapshot from a peer would only hide the bug.
+//! the odd one out stops. The state is not repaired, because a snapshot from a peer would only hide
+//! the bug.
+//!
+//! If two members differ and no third has a hash, the result is a tie. The third may only have
+//! skipped this hash because it was busy, so the two wait for a few more comparisons. If the tie
+//! persists, each of them stops unless it is the leader.
 //!
 //! # Invariants
 //!
@@ -110,6 +112,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
             if let Some(node) =
                 outvoted_by(local_hash, &peer_hashes, matches!(self.ctx.leader(), Leader::Local))
             {
+                // It is only a tie if this node would not be outvoted when it wins ties.
                 let wins_ties = true;
                 let is_tie = outvoted_by(local_hash, &peer_hashes, wins_ties).is_none();
                 if is_tie && !is_decided && deferred_ties < DEFERRED_TIES_MAX {
@@ -123,6 +126,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
                     );
                     continue;
                 }
+                // The addresses of the peers whose hash differs.
                 let peers = self
                     .ctx
                     .membership()
@@ -176,11 +180,14 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 .collect();
             let probes = pending.iter().map(async |(node, addr)| {
                 let probe = self.prober.probe_node(*node, addr).await.ok()?;
+                // The peer's hash at `index`, if it has one in a comparable format.
                 let hash = local.counterpart(index, &probe.state_hashes)?;
                 // A build that reports no application version counts as version 0.
                 let app_version = probe.app_version.unwrap_or(0);
                 let process = (app_version, probe.incarnation);
                 let local_schema = self.ctx.schemas.fingerprints().state;
+                // Comparable hashes need the same application version and state schema. If they
+                // differ although the fingerprints match, also compare the schemas in detail.
                 let is_comparable = app_version == self.ctx.machine.app_version
                     && probe.schemas.is_none_or(|fingerprints| fingerprints.state == local_schema)
                     && (hash == local_hash

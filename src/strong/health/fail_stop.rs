@@ -14,10 +14,9 @@
 //!
 //! - `why` is the cluster diagnosis (`sixbells why`), which turns the members' reports into likely
 //!   causes and advice.
-//! - A *fork* is a cluster that an operator created from one survivor by forced recovery. The
-//!   *original* is the cluster that the survivor belonged to.
-//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//!   their changes, and serves as an incremental snapshot.
+//! - A *fork* is a cluster that an operator created from one survivor by forced recovery.
+//! - *Tables* are the parts of the application's state that live on disk. The *checkpointer*
+//!   flushes them, and records their fatal errors.
 
 use std::{
     fmt,
@@ -102,6 +101,7 @@ impl<R: Runtime> Lifecycle<R> {
     /// keeps only the message.
     pub(crate) fn fault_code(&self) -> ErrorCode {
         let table_fault = self.ctx.state.checkpointer.fatal_error().map(|reason| reason.fact);
+        // Return the first specific code from the state machine, the tables or the log.
         let mut codes = [self.ctx.state.fault_code(), table_fault, self.ctx.stats.disk_fault()]
             .into_iter()
             .flatten();
@@ -148,6 +148,7 @@ impl<R: Runtime> Lifecycle<R> {
         let mut removed = self.ctx.was_removed(node_id).unwrap_or(false);
         let has_leader = self.ctx.live_leader().is_some();
         if has_leader {
+            // A node that has had a leader since startup ignores a fork's claim that it is removed.
             self.fence.record_leader_seen(self.ctx.stats.now_us());
         }
         if !removed && (just_started || !has_leader) {
@@ -155,8 +156,9 @@ impl<R: Runtime> Lifecycle<R> {
             let peers = membership.nodes().filter(|(node, _)| **node != node_id);
             let probes = peers.map(|(node, member)| async {
                 let addr = self.ctx.transport.resolve(*node, &member.addr);
+                let no_bootstrap = 0;
+                let info = self.prober.probe_with_identity(*node, &addr, no_bootstrap).await.ok();
                 // The address may now belong to an unrelated cluster that has removed the same ID.
-                let info = self.prober.probe_with_identity(*node, &addr, 0).await.ok();
                 let info = info.filter(|info| info.disk_id == member.disk)?;
                 Some((*node, RemovalClaim { cluster_id: info.cluster_id, removed: info.removed }))
             });
@@ -167,6 +169,8 @@ impl<R: Runtime> Lifecycle<R> {
             {
                 RemovalVerdict::NotRemoved => false,
                 RemovalVerdict::ByOwnCluster => true,
+                // A fork considers every other member removed. Believe it only after a grace
+                // period, because the rest of this cluster may still be starting.
                 RemovalVerdict::ByFork => self.fence.accept_removal_claim(self.ctx.stats.now_us()),
             };
         }

@@ -57,14 +57,10 @@ struct SpanBuffers {
 impl FlightRecorder {
     pub(in crate::strong) fn record(&self, span: EntrySpan) {
         let mut spans = self.lock();
-        let SpanBuffers { fast, slow } = &mut *spans;
-        let slow = span.end_us.saturating_sub(span.start_us) >= SLOW_THRESHOLD_US && {
-            push_bounded(slow, SLOW_SPANS_MAX, span);
-            true
-        };
-        // Each span goes into only one buffer.
-        if !slow {
-            push_bounded(fast, FAST_SPANS_MAX, span);
+        if span.end_us.saturating_sub(span.start_us) >= SLOW_THRESHOLD_US {
+            push_bounded(&mut spans.slow, SLOW_SPANS_MAX, span);
+        } else {
+            push_bounded(&mut spans.fast, FAST_SPANS_MAX, span);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Tracks how far this node's applied index lags the leader's commit index, for readiness checks.
 //!
-//! The commit index is taken from `AppendEntries` requests, because openraft hides it from a
-//! follower whose log does not reach it. A small lag is acceptable only while those entries
-//! are recent, since one entry can hold thousands of commands.
+//! The commit index is taken from `AppendEntries` requests, because openraft caps a follower's
+//! commit index at the end of its own log. Even a lag of a few entries makes the node unready if it
+//! lasts, since one entry can hold thousands of commands.
 
 use std::sync::{
     OnceLock,

@@ -65,14 +65,12 @@ pub(crate) async fn metrics_loop<R: Runtime>(
             publish_raft_gauges::<R>(&metrics, liveness.live_leader(&metrics))
         };
         if previous.as_ref() != Some(&current) {
-            // The application's log writer may block.
+            // The application's `tracing` subscriber may block, so treat logging as user code.
             run_user_code(|| log_state_change(node_id, previous.as_ref(), &current));
             previous = Some(current);
         }
-        if matches!(
-            R::timeout(UPDATE_INTERVAL_MAX, wait_for_change::<R>(&mut metrics)).await,
-            Ok(false)
-        ) {
+        let is_running = R::timeout(UPDATE_INTERVAL_MAX, wait_for_change::<R>(&mut metrics)).await;
+        if matches!(is_running, Ok(false)) {
             return;
         }
     }
@@ -147,7 +145,7 @@ fn publish_lag<R: Runtime>(metrics: &RaftMetrics<TypeConfig<R>>, followers: &mut
     let gauge = |peer: u64, lag: f64| {
         metric::REPLICATION_LAG.set_labelled(&[("peer", &peer.to_string())], lag);
     };
-    let next_index = metrics.last_log_index.map_or(0, |next_index| next_index + 1);
+    let next_index = metrics.last_log_index.map_or(0, |last_index| last_index + 1);
     let former_followers = std::mem::take(followers);
     for (peer, matched) in metrics.replication.iter().flatten() {
         gauge(

@@ -62,9 +62,10 @@ pub(crate) fn announce_replay<R: Runtime>(
         while let Some((applied, membership)) = progress() {
             let entries_left = committed.saturating_sub(applied.map_or(0, |id| id.index));
             let body = codec::encode(&StatusRequest::Replaying { node, entries_left }).into();
+            // The notice has no request ID. `request` carries our protocol version instead.
             let notice = Message { kind: Kind::Status, request: REQUEST_HEADER, body };
-            // Omit the peer's disk ID. Raft's connections name it, so Raft will not reuse a
-            // connection that was made before startup ended.
+            // Connections are keyed by `Peer`, and Raft always sets `disk`. Leaving it out keeps
+            // Raft from reusing a connection that was made before startup ended.
             let peers: Vec<Peer> = membership
                 .nodes()
                 .filter(|(id, _)| **id != node)

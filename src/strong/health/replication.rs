@@ -44,7 +44,7 @@ struct MemberProgress {
 pub(in crate::strong) struct ReplicationMonitor {
     /// Samples of the leader's last log index, oldest first.
     log_ends: VecDeque<(Duration, Option<u64>)>,
-    /// Since when each member has been able to receive entries.
+    /// Since when each member has been responsive and not in need of a snapshot.
     receiving_since: BTreeMap<u64, Duration>,
     /// The warnings that the last sample raised.
     raised: Vec<WarningKind>,
@@ -93,6 +93,7 @@ impl ReplicationMonitor {
             })
         };
         let timeout = leader_timeout(&ctx.config);
+        // A member is keeping up if it has every entry that is older than `KEEPING_UP_WITHIN`.
         let due_index = self.last_index_older_than(now, KEEPING_UP_WITHIN);
         let keeping_up = responsive(timeout).filter(|member| member.match_index >= due_index);
         let voter_sets = ctx
@@ -104,12 +105,13 @@ impl ReplicationMonitor {
             .get_joint_config()
             .clone();
         let backpressure = &ctx.compaction.backpressure;
-        let full = backpressure.update(
+        // `update` forgets long-silent members, and returns those with too many unapplied entries.
+        let backlogged = backpressure.update(
             voter_sets,
             keeping_up.map(|member| member.node_id).collect(),
             |node| responsive(4 * timeout).any(|member| member.node_id == *node),
         );
-        let warnings = full.into_iter().map(|node| {
+        let warnings = backlogged.into_iter().map(|node| {
             let text = if backpressure.is_paused(node) {
                 format!(
                     "replication to node {node} is paused, because the node has too many \

@@ -110,12 +110,16 @@ impl<R: Runtime> HealthMonitor<R> {
             follows: one_way_leader,
             is_misplaced: has_stale_address,
             recovery: self.report_cache.suggested_recovery().filter(|_| is_leaderless),
+            // The error code of the fault.
             fault_fact: status.fault.as_ref().map(|_| self.lifecycle.fault_code()),
             heard: self.ctx.stats.recently_pinged_by(),
+            // One statistics sample per second.
             seconds: self.ctx.stats.samples(),
             log_waits_us: self.ctx.stats.log_stall_us(),
             snapshots: self.ctx.stats.failing_snapshots(is_relevant),
+            // The outgoing snapshot transfers in progress.
             copies: self.ctx.compaction.retention.transfer_progress(self.ctx.stats.now_us()),
+            // How long a membership change has been incomplete.
             changing_ms: self.ctx.track_membership_change(),
             disk_free_bytes: self.ctx.stats.disk_free_bytes(),
             in_flight: self.admission.in_flight() as u64,
@@ -143,6 +147,7 @@ impl<R: Runtime> HealthMonitor<R> {
             || self.ctx.live_leader().filter(|leader| rtts.get(leader).is_some_and(Result::is_err));
         let appends_before = self.ctx.stats.lag.append_count();
         let wait = self.ctx.config.election_timeout.start.min(LEADER_WAIT);
+        // Skip the wait unless the leader is unreachable.
         unreachable_leader()?;
         R::sleep(wait).await;
         unreachable_leader().filter(|_| self.ctx.stats.lag.append_count() > appends_before)
@@ -180,6 +185,7 @@ impl<R: Runtime> HealthMonitor<R> {
         timeout: Duration,
     ) -> Result<Message, CodedError> {
         let body = codec::encode(status_request).into();
+        // A status request has no request ID. `request` carries our protocol version instead.
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
         let call = self.ctx.transport.call_explained(0, to, Lane::Client, request, timeout);
@@ -247,8 +253,8 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 }
 
-/// The smallest offset of a peer's wall clock that is consistent with its being read between the
-/// two local times. Positive if the peer is ahead.
+/// How far the peer's timestamp `wall_ms` lies outside `[sent, received]`, or 0 if it is inside.
+/// Positive if the peer's clock is ahead.
 fn clock_offset_ms(wall_ms: u64, sent: Duration, received: Duration) -> i64 {
     let ms = |at: Duration| i64::try_from(at.as_millis()).unwrap_or(i64::MAX);
     let peer_ms = i64::try_from(wall_ms).unwrap_or(i64::MAX);

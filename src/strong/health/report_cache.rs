@@ -1,8 +1,6 @@
 //! A single-flight cache for diagnostic reports.
 //!
 //! A diagnosis makes every member contact every other, so concurrent callers share one result.
-//!
-//! A *forced recovery* turns one survivor into a new cluster after quorum loss.
 
 use std::sync::Arc;
 
@@ -21,7 +19,8 @@ pub(in crate::strong) struct ReportCache<R: Runtime> {
     pub(super) diagnosis: tokio::sync::Mutex<Option<(R::Instant, Why)>>,
     /// Allows one log search for a request trace at a time.
     pub(super) search_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The forced recovery that the quorum-loss warning suggests, if any.
+    /// The parameters that the quorum-loss warning suggests for a forced recovery, which turns one
+    /// survivor into a new cluster.
     recovery: Mutex<Option<Recovery>>,
 }
 

@@ -13,7 +13,7 @@ use crate::{
     why::warnings::{WarningKind, Warnings},
 };
 
-/// The duration from which a call is reported, since it delays other requests.
+/// A call that takes at least this long is reported, since it delays other requests.
 pub(in crate::strong) const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// The maximum number of command names to list for a slow batch.
@@ -42,6 +42,7 @@ pub(in crate::strong) fn check_apply<R: Runtime>(
     }
     let names = batch.proposals().map(|proposal| variant_name(proposal.command()).to_owned());
     let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX).collect();
+    // Internal proposals, such as opening a session, carry no command.
     let calls = batch.proposals().filter(|proposal| !proposal.command().is_empty()).count();
     report_slow_call(warnings, "apply", &names.join("` or `"), calls, timing.apply);
 }

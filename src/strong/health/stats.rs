@@ -45,7 +45,7 @@ pub(in crate::strong) const SAMPLE_POLL_INTERVAL: Duration = Duration::from_mill
 /// The number of one-second samples to keep.
 const SAMPLES_MAX: usize = 120;
 
-/// Free disk space has not been measured yet.
+/// The value of `disk_free_bytes` until the first measurement.
 const DISK_FREE_UNKNOWN: u64 = u64::MAX;
 
 /// How long a peer's ping counts as recent.
@@ -75,7 +75,8 @@ pub(crate) struct NodeStats<R: Runtime> {
     peer_stop_reasons: Mutex<BTreeMap<u64, CodedError>>,
     /// When each peer last pinged this node, in microseconds of uptime.
     last_ping_us: Mutex<BTreeMap<u64, u64>>,
-    /// The term that the last leadership transfer was expected to start, or 0 if there is none.
+    /// The term that follows the last leadership transfer, or 0 if there has been none. This tells
+    /// a planned leader change from a failover.
     transfer_term: AtomicU64,
     /// When the incomplete membership change was first noticed, or 0 if none is in progress.
     membership_change_started_us: AtomicU64,
@@ -362,6 +363,7 @@ impl<R: Runtime> NodeStats<R> {
         let sample = StatsSample {
             term,
             leader,
+            // Whether this term began with a leadership transfer.
             is_handed_over: term > 0 && term == self.transfer_term.load(Relaxed),
             commands: self.applied_commands.swap(0, Relaxed),
             repeated: duplicates.saturating_sub(window.duplicates),

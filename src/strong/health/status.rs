@@ -1,14 +1,6 @@
 //! Builds this node's [`Status`] from the Raft metrics, the state summary and the warnings.
 //!
 //! This only reads local memory, and never blocks Raft.
-//!
-//! # Terms
-//!
-//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
-//!   reader.
-//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//!   sixbells *build*, the version of this library.
-//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +25,8 @@ use crate::{
 };
 
 impl<R: Runtime> HealthMonitor<R> {
-    /// Returns [`Status::apply_lag`].
+    /// On the leader, the number of committed entries that each member has yet to apply. Omits
+    /// peers that have not responded recently.
     fn members_apply_lag(&self) -> BTreeMap<u64, u64> {
         if !matches!(self.ctx.leader(), Leader::Local) {
             return BTreeMap::new();
@@ -67,6 +60,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let last = metrics.last_log_index;
         let lag = |matched: u64| last.map_or(0, |last| last.saturating_sub(matched));
         let replication = metrics.replication.iter().flatten();
+        // The summary is unavailable once the state machine has failed.
         let poisoned = summary.as_ref().err().map(ToString::to_string);
         let (applied, sessions, idempotency_keys) = summary.unwrap_or_default();
         let stopped = metrics.running_state.as_ref().err().map(errors::describe_fatal);
@@ -100,6 +94,7 @@ impl<R: Runtime> HealthMonitor<R> {
             warnings,
             encoding: self.ctx.state.version().map(|version| version.encoding),
             release: self.ctx.state.version().map_or(0, |version| version.app_version),
+            // Cluster time: the later of the last applied timestamp and the running clock.
             time: self
                 .ctx
                 .state

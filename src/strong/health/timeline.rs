@@ -5,7 +5,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-/// The number of samples at which every second one is dropped.
+/// The capacity. When it is reached, every other sample is dropped.
 const SAMPLES_MAX: usize = 256;
 
 /// Increasing log indexes, each with the uptime in microseconds at which it was first seen.

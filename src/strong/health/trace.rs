@@ -37,8 +37,8 @@ impl<R: Runtime> HealthMonitor<R> {
         request_id: RequestId,
         entry: Option<LogId>,
     ) -> Option<NodeTrace> {
-        // Run one search at a time, because each may read much of the log.
-        let found = async {
+        let search = async {
+            // Run one search at a time, because each may read much of the log.
             let guard = self.report_cache.search_lock.clone().lock_owned().await;
             // Dropping this token, as happens on a timeout, cancels the blocking search.
             let alive = Arc::new(());
@@ -53,7 +53,7 @@ impl<R: Runtime> HealthMonitor<R> {
             drop(alive);
             found
         };
-        let found = R::timeout(SEARCH_TIMEOUT, found).await.ok().flatten();
+        let found = R::timeout(SEARCH_TIMEOUT, search).await.ok().flatten();
         // If the entry was purged, its number of commands is unknown and reported as 0.
         let (entry, commands) = found.or(entry.map(|entry| (entry, 0)))?;
         let steps = self.ctx.stats.flight_recorder.spans_for(entry.index);
@@ -99,8 +99,9 @@ impl<R: Runtime> HealthMonitor<R> {
                 None => not_found.push(peer),
             }
         }
-        // A member that has purged the entry cannot find the request, but may still have its
-        // timings.
+        // A member that has purged the entry cannot find the request, but may still have the
+        // entry's timings, so ask it again by log ID. If the request is in several entries, use
+        // the latest.
         if let Some(entry) = found.iter().map(|node_trace| node_trace.entry).max() {
             let retried =
                 join_all(not_found.into_iter().map(|peer| fetch(peer, Some(entry)))).await;

@@ -8,8 +8,8 @@
 //! - It jumps forward only to a time that a majority of wall clocks has reached. One wrong clock is
 //!   therefore harmless, even the leader's.
 //! - It never goes backwards. While it is ahead of a majority, it runs at half speed.
-//! - If the wall clocks disagree, there is a range between those two cases. In it, the clock runs
-//!   at normal speed, so one wrong clock is harmless even while another member is down.
+//! - If the wall clocks disagree, it may be neither behind nor ahead of a majority. It then runs at
+//!   normal speed, so one wrong clock is harmless even while another member is down.
 //! - Until a majority has been sampled, it continues from the last entry's timestamp.
 
 use std::{
@@ -108,7 +108,7 @@ impl ClusterClock {
     }
 
     /// Recomputes the majority bounds. Returns whether a majority has ever been sampled.
-    pub(super) fn update_bounds(&self, local: u64, voters: &[u64], now_us: u64) -> bool {
+    pub(super) fn update_bounds(&self, local_id: u64, voters: &[u64], now_us: u64) -> bool {
         let mut inner = self.lock();
         // If the clock has been running slow, store its current value. Otherwise wider bounds would
         // recompute that period at full speed, and time would jump.
@@ -121,13 +121,15 @@ impl ClusterClock {
             reachable.filter_map(|node| inner.offsets.get(node).map(ClockOffset::lower_bound_ms));
         let mut offsets: Vec<i64> = offsets.collect();
         offsets.sort_unstable();
-        let local = inner.offsets.get(&local).map(ClockOffset::lower_bound_ms);
         // Injected bug `ClockTrusted`: follow the local clock instead of the majority.
-        let bounds = if !bug_injected(Bug::ClockTrusted) {
+        let bounds = if bug_injected(Bug::ClockTrusted) {
+            let local = inner.offsets.get(&local_id).map(ClockOffset::lower_bound_ms);
+            local.zip(local)
+        } else {
+            // A majority is `half + 1` clocks. That many offsets are at or above the lower bound,
+            // and that many are at or below the upper bound.
             let half = voters.len() / 2;
             offsets.iter().nth_back(half).copied().zip(offsets.get(half).copied())
-        } else {
-            local.zip(local)
         };
         if let Some((lower_ms, upper_ms)) = bounds {
             let us = |ms| u64::try_from(ms).unwrap_or(0) * 1_000;
@@ -153,8 +155,8 @@ impl ClusterClock {
 }
 
 impl ClusterClockInner {
-    /// Computes cluster time at uptime `now_us`. It advances at full speed up to the upper bound
-    /// and at no less than half speed beyond it, and jumps forward to the lower bound.
+    /// Computes cluster time at uptime `now_us`. Below the lower bound, it jumps forward to that
+    /// bound. Between the bounds it runs at full speed, and above them at half speed.
     fn time_us(&self, now_us: u64) -> u64 {
         let elapsed_us = now_us.saturating_sub(self.last_uptime_us);
         let full_speed_us = self.last_time_us + elapsed_us;

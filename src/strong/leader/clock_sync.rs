@@ -27,8 +27,10 @@ const AHEAD_WARN_THRESHOLD: Duration = Duration::from_secs(5);
 /// tick. See [`SkewTrend`].
 const WARN_AFTER_TICKS: u8 = 3;
 
-/// Tracks whether the wall clocks are steadily catching up with cluster time. This avoids false
-/// warnings in tests with virtual time, where they catch up only while the process stalls.
+/// Tracks whether the wall clocks are steadily catching up with cluster time.
+///
+/// This avoids false warnings in tests with virtual time. There, cluster time runs ahead of the
+/// real wall clock, and its lead shrinks only briefly, when the process stalls.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct SkewTrend {
     /// How far cluster time was ahead of the wall clocks at the last tick.
@@ -75,7 +77,8 @@ impl<R: Runtime> ClockSync<R> {
         if !force && self.ctx.state.cluster_time().is_none() {
             return None;
         }
-        // Without this, time would jump just after the first entry that follows a full outage.
+        // After a full outage, the clock resumes from the last entry's timestamp. Sync it first, or
+        // this entry would get that stale time, and the clock would jump right afterwards.
         if !self.ctx.clock.is_synced() {
             let majority_only = true;
             self.sync_clocks(majority_only).await;
@@ -108,6 +111,7 @@ impl<R: Runtime> ClockSync<R> {
         let update_bounds =
             || self.ctx.clock.update_bounds(node_id, &voters, self.ctx.stats.now_us());
         let mut all_support_time = true;
+        // `update_bounds` returns whether a majority has been sampled.
         while !(majority_only && update_bounds())
             && let Some(supports_time) = probes.next().await
         {

@@ -38,13 +38,15 @@ impl<R: Runtime> LeaderService<R> {
             return;
         }
         R::sleep_until(last_contact + self.ctx.config.election_timeout.end).await;
-        // openraft refreshes the vote's timestamp on each message from the leader.
+        // Campaign only if the leader has stayed silent. openraft refreshes the vote's timestamp on
+        // each message from the leader.
         let contact = self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await;
         let same_leader =
             self.ctx.raft.metrics().borrow_watched().current_leader == Some(leader_id);
         if same_leader && contact.is_ok_and(|contact| contact == Some(last_contact)) {
             // If the lease has not expired on the other voters yet, the next tick retries.
-            drop(self.ctx.raft.trigger().elect(true).await);
+            let pre_vote = true;
+            drop(self.ctx.raft.trigger().elect(pre_vote).await);
         }
     }
 

@@ -70,7 +70,8 @@ impl<R: Runtime> LeaderService<R> {
     ) -> Option<Duration> {
         let started = R::Instant::now();
         let timeout = self.ctx.config.election_timeout.start;
-        // Confirming leadership as for a read makes openraft send heartbeats immediately.
+        // Request a `ReadIndex` check that accepts no earlier acknowledgement (a maximum age of
+        // zero) and may send heartbeats (`true`). openraft then sends them immediately.
         let options = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
         let result = R::timeout(timeout, self.ctx.raft.get_read_linearizer(options)).await;
         if let Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) =

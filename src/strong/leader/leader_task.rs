@@ -44,7 +44,7 @@ impl<R: Runtime> LeaderService<R> {
     pub(in crate::strong) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
         self.leader_transfer.has_leader_tasks.store(true, Ordering::Relaxed);
         let mut metrics = self.ctx.raft.server_metrics();
-        // When this node became the leader.
+        // When this node became the leader, or `None` while it has no valid lease.
         let mut leader_since = None;
         while self.ctx.ensure_running().is_ok() {
             let now = R::Instant::now();
@@ -55,16 +55,16 @@ impl<R: Runtime> LeaderService<R> {
             if let Some(term) = self.term_with_valid_lease()
                 && self.barrier.read_barrier(random_request_id::<R>(), deadline).await.is_ok()
             {
-                let epoch =
+                let run =
                     R::timeout_at(deadline, self.start_leader_task(term, wait_for_peers, deadline))
                         .await;
                 if self.term_with_valid_lease() == Some(term)
-                    && let Ok(Ok(epoch)) = epoch
+                    && let Ok(Ok(run)) = run
                 {
-                    return Some(epoch);
+                    return Some(run);
                 }
             }
-            // Use a timeout, because a late quorum acknowledgement does not change these metrics.
+            // Also poll, because `server_metrics` does not change when a quorum renews the lease.
             drop(R::timeout(self.ctx.config.heartbeat, metrics.changed()).await);
         }
         None
@@ -81,10 +81,11 @@ impl<R: Runtime> LeaderService<R> {
         wait_for_peers: bool,
         deadline: R::Instant,
     ) -> Result<LeaderTaskRun, Error> {
-        let mut epoch = LeaderTaskRun::new(term);
+        let mut run = LeaderTaskRun::new(term);
         self.version_gate.prepare_to_propose(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
+        // A committed start entry proves that all members can decode one.
         let tokens_enabled = self.ctx.state.with_summary(|state| state.fencing_token)? > 0;
         let all_support = self.ctx.peers_support(FENCING_TOKEN_PROTOCOL);
         if !tokens_enabled && all_support.is_none() && wait_for_peers {
@@ -94,23 +95,27 @@ impl<R: Runtime> LeaderService<R> {
                     .into(),
             ));
         }
+        let can_log_start = tokens_enabled || all_support == Some(true);
         // Injected bug `TokenRepeated`: skip the start entry, so that a task reuses a fencing
         // token.
-        if !(tokens_enabled || all_support == Some(true)) || bug_injected(Bug::TokenRepeated) {
-            return Ok(epoch);
+        if !can_log_start || bug_injected(Bug::TokenRepeated) {
+            // `LeaderTaskRun::new` has set the token to the term.
+            return Ok(run);
         }
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::StartLeaderTask { term }, &[]);
         let result = self.proposals.submit_leader_task_start(
             proposal,
-            &epoch.term_guard(),
+            &run.term_guard(),
             self.ctx.stats.now_us(),
         );
-        // The start entry has one outcome, which carries the new token.
-        match self.ctx.result_or_stopped(result.await)?.1.pop() {
+        let (_log_id, mut outcomes) = self.ctx.result_or_stopped(result.await)?;
+        // The start entry has one outcome. It reuses `Opened`, which normally carries a new session
+        // ID, for the fencing token.
+        match outcomes.pop() {
             Some(Outcome::Opened(token)) => {
-                epoch.fencing_token = token;
-                Ok(epoch)
+                run.fencing_token = token;
+                Ok(run)
             }
             other => Err(Error::Unknown(format!(
                 "internal error: starting a leader task returned the wrong kind of response \
@@ -138,7 +143,7 @@ impl<R: Runtime> LeaderService<R> {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         // Followers wait at least the maximum election timeout before electing a new leader.
-        // Subtract the time that a task takes to notice.
+        // Subtract half a heartbeat, the interval at which a running task checks the lease.
         let lease = self.ctx.config.election_timeout.end - self.ctx.config.heartbeat / 2;
         let cutoff = R::Instant::now() - lease;
         let has_lease = metrics.current_leader == Some(self.ctx.identity.node)

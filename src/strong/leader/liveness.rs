@@ -59,7 +59,8 @@ impl<R: Runtime> LeaderLiveness<R> {
         &self,
         metrics: &RaftMetrics<TypeConfig<R>>,
     ) -> Option<u64> {
-        // A restore records a vote for a fictitious leader with ID `u64::MAX`.
+        // Ignore the fictitious leader with ID `u64::MAX` that a restore from backup votes for,
+        // unless a real member has that ID.
         let leader = metrics.current_leader.filter(|leader| {
             *leader != u64::MAX || metrics.membership_config.membership().get_node(leader).is_some()
         })?;

@@ -46,7 +46,7 @@ pub(super) fn describe_misconfiguration(
 /// The backoff state for transfers to the preferred leader. Times have an arbitrary origin.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct LeaderPreference {
-    /// The start of the stable period, with its term and the target's incarnation.
+    /// `(start, (term, target's incarnation))` of the current stable period.
     stable_since: Option<(Duration, (u64, u64))>,
     /// The time of the last transfer, and the stable period required before the next.
     last_transfer: Option<(Duration, Duration)>,
@@ -72,11 +72,11 @@ impl LeaderPreference {
             return false;
         };
         // A new term or a restart of the target starts a new stable period.
-        let (since, _) = *self.stable_since.insert(
-            self.stable_since
-                .filter(|(_, observed)| *observed == term_and_incarnation)
-                .unwrap_or((now, term_and_incarnation)),
-        );
+        let since = match self.stable_since {
+            Some((since, observed)) if observed == term_and_incarnation => since,
+            _ => now,
+        };
+        self.stable_since = Some((since, term_and_incarnation));
         // The backoff resets if the last transfer was long ago.
         let recent_transfer =
             self.last_transfer.filter(|(at, _)| since.saturating_sub(*at) < STABLE_PERIOD_MAX);
@@ -84,8 +84,8 @@ impl LeaderPreference {
             recent_transfer.map_or(STABLE_PERIOD_MIN, |(_, required_period)| required_period);
         let should_transfer = now.saturating_sub(since) >= required_period;
         if should_transfer {
-            (self.stable_since, self.last_transfer) =
-                (None, Some((now, STABLE_PERIOD_MAX.min(2 * required_period))));
+            self.stable_since = None;
+            self.last_transfer = Some((now, STABLE_PERIOD_MAX.min(2 * required_period)));
         }
         should_transfer
     }

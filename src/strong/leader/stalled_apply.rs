@@ -22,8 +22,8 @@ use crate::{
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The bounds on how long a voter must have been ahead of the leader in applying. Between them, it
-/// is half the time that the leader's oldest unapplied entry has waited.
+/// To take over, a voter must have been ahead of the leader's `apply` for half the time that the
+/// leader's oldest unapplied entry has waited, clamped to these bounds.
 const AHEAD_MIN: Duration = Duration::from_secs(2);
 const AHEAD_MAX: Duration = Duration::from_secs(10);
 
@@ -67,7 +67,7 @@ impl<R: Runtime> LeaderService<R> {
                 // Injected bug `NoStalledHandover`: never give up leadership.
                 || bug_injected(Bug::NoStalledHandover)
                 // Injected bug `IgnoreApplyBacklog`: give it up only if a single call is blocked.
-            || (bug_injected(Bug::IgnoreApplyBacklog) && lag.running_for < AHEAD_MIN)
+                || (bug_injected(Bug::IgnoreApplyBacklog) && lag.running_for < AHEAD_MIN)
             {
                 continue;
             }
@@ -79,7 +79,8 @@ impl<R: Runtime> LeaderService<R> {
         }
     }
 
-    /// Refreshes the voters' applied indexes, because the leader's tick may be waiting for `apply`.
+    /// Refreshes the voters' applied indexes. The periodic tick normally does that, but it may
+    /// itself be waiting for `apply`.
     async fn probe_voters(&self) {
         let membership = self.ctx.membership();
         let voters = membership.voter_ids().filter(|node| *node != self.ctx.identity.node);
@@ -114,7 +115,8 @@ impl<R: Runtime> LeaderService<R> {
                     );
                 }
             };
-            // The log writer may be what blocks `apply`, and it must not block this loop too.
+            // Log from another task. A blocked `tracing` subscriber may be what stalls `apply`, and
+            // it must not stall this loop too.
             spawn::<R>(async move { run_user_code(log) });
             return true;
         }

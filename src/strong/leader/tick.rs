@@ -52,6 +52,7 @@ impl<R: Runtime> LeaderService<R> {
             .ok(),
             None => None,
         };
+        // The guard is held until the transfer ends, so no admin operation can start meanwhile.
         let admin_guard = self.admin_op_lock.try_write();
         let is_stable = admin_guard.is_ok() && !self.ctx.in_joint_consensus();
         let probe = probe.and_then(Result::ok).filter(|_| is_stable);
@@ -117,7 +118,8 @@ impl<R: Runtime> LeaderService<R> {
                     );
                     self.ctx.warnings.raise(WarningKind::Unresponsive(node), text);
                 }
-                // Only the leader can see that a learner never became a voter.
+                // Only the leader can see that a learner never became a voter. This reuses the
+                // member's `Unresponsive` warning, although the learner does respond.
                 Some(member) if unpromoted.contains(&node) => {
                     let text = format!(
                         "node {node} at {} is still a learner because the membership change that \

@@ -38,10 +38,11 @@ impl<R: Runtime> LeaderService<R> {
             if !remaining.is_zero() {
                 drop(R::timeout(remaining.min(SLEEP_MAX), changed).await);
             } else if !is_leader {
-                // The leader will normally have fired the timer by then.
+                // Only the leader fires timers. Wait for its entry, or recheck after a heartbeat.
                 drop(R::timeout(self.ctx.config.heartbeat, changed).await);
             } else if self.ctx.state.cluster_time().is_none() {
-                // Cluster time is enabled soon after the first proposal, if all members support it.
+                // Cluster time is not enabled yet. Commit the cluster version, after which the
+                // leader's tick enables it if all members support it.
                 let deadline = R::Instant::now() + self.ctx.config.request_timeout;
                 drop(self.version_gate.prepare_to_propose(deadline).await);
                 R::sleep(self.ctx.config.heartbeat).await;

@@ -85,8 +85,8 @@ impl<R: Runtime> LeaderService<R> {
         self.run_transfer(to, deadline).await
     }
 
-    /// Checks that `node` has applied as much as this leader, or does so soon. A leader cannot
-    /// respond to any write until it has worked off its backlog.
+    /// Waits briefly for `node` to apply as much as this leader has, and fails if it does not. As
+    /// the new leader, it could not respond to any write until it had worked off its backlog.
     async fn check_apply_backlog(&self, node: u64) -> Result<(), Error> {
         let Some(member) = self.ctx.voter(node) else {
             return Err(Error::invalid(format!("node {node} is not a voter")));
@@ -216,6 +216,7 @@ impl<R: Runtime> LeaderService<R> {
     /// A voter with an apply backlog is the last choice, but is still better than no leader.
     pub(crate) async fn transfer_leader_before_shutdown(&self) {
         let deadline = R::Instant::now() + self.ctx.config.election_timeout.end;
+        // The best target goes last, because targets are popped from the end.
         let mut targets: Vec<u64> = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();

@@ -35,11 +35,12 @@ impl<R: Runtime> LeaderService<R> {
         let now = R::Instant::now();
         let timeout = leader_timeout(&self.ctx.config);
         observed.take_if(|transfer| transfer.term != term);
-        if now < observed.get_or_insert(ObservedTransfer { term, deadline: now + timeout }).deadline
-        {
+        let transfer = observed.get_or_insert(ObservedTransfer { term, deadline: now + timeout });
+        if now < transfer.deadline {
             return;
         }
-        // openraft rejects this request if the node has voted for another candidate meanwhile.
+        // Send this node a vote request on the target's behalf. The maximal log index makes it pass
+        // the up-to-date check. openraft rejects it if the node has since voted for another node.
         let request = VoteRequest {
             vote: VoteOf::<TypeConfig<R>>::new(term + 1, target),
             last_log_id: Some(log_id_to_raft::<R>(LogId { term, index: u64::MAX })),

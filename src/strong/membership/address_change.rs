@@ -2,7 +2,7 @@
 //!
 //! A member announces its address at startup. A member that has moved looks like a *clone*, a
 //! process running on a copy of its data directory: both have the member's node ID and disk ID.
-//! They are told apart by their incarnation, which increases with each restart (see
+//! They are told apart by their *incarnation*, a number that increases with each restart (see
 //! [`HandshakeInfo::start`](crate::transport::HandshakeInfo::start)). A clone cannot be detected
 //! while the real member is down.
 //!
@@ -93,31 +93,21 @@ impl<R: Runtime> AddressTracker<R> {
         let changed_addr = self.ctx.changed_address();
         if let Some(new_addr) = changed_addr {
             notified.clear();
-            // The leader itself may have moved.
+            // Record the move locally too, because this node may be the leader that commits it.
             self.verify_and_redirect(node_id, self.ctx.identity.disk, new_addr).await;
         }
         let peers =
             membership.nodes().filter(|(node, _)| **node != node_id && !notified.contains(*node));
         let calls = peers.map(|(node, member)| async {
-            let known_moves = self
-                .announce_address_to(
-                    *node,
-                    member,
-                    &self.ctx.transport.resolve(*node, &member.addr),
-                )
-                .await;
-            // The peer may have moved too, so try its address in `peers`.
-            match self
-                .ctx
-                .cluster_meta
-                .peers
-                .get(node)
-                .filter(|_| known_moves.is_none() && changed_addr.is_some())
-            {
+            let known_addr = self.ctx.transport.resolve(*node, &member.addr);
+            let known_moves = self.announce_address_to(*node, member, &known_addr).await;
+            // If this node has moved and the peer did not respond, the peer may have moved too. Try
+            // its address in the configured `peers`.
+            let may_have_moved = known_moves.is_none() && changed_addr.is_some();
+            match self.ctx.cluster_meta.peers.get(node).filter(|_| may_have_moved) {
                 Some(addr) => {
-                    // Verify the address before announcing. The announcement can record the peer's
-                    // incarnation as confirmed at its known address, and RPCs to such an
-                    // incarnation are never redirected.
+                    // Verify before announcing. An announcement can mark the peer's incarnation as
+                    // confirmed at its old address, after which `can_redirect` rejects its move.
                     self.verify_and_redirect(*node, member.disk, addr).await;
                     (*node, self.announce_address_to(*node, member, addr).await)
                 }
@@ -150,9 +140,10 @@ impl<R: Runtime> AddressTracker<R> {
         member: &Member,
         addr: &str,
     ) -> Option<Peers> {
+        let no_bootstrap = 0;
         let request = ProbeRequest {
             addr: self.ctx.cluster_meta.addr.clone(),
-            ..self.prober.probe_request(0)
+            ..self.prober.probe_request(no_bootstrap)
         };
         match self.prober.send_probe(node, addr, codec::encode(&request)).await {
             Ok(info) if info.disk_id == member.disk => {
@@ -201,6 +192,7 @@ impl<R: Runtime> AddressTracker<R> {
                     self.warn_of_clone(node, &format!("is running at both {old_addr} and {addr}")),
                 );
             }
+            // The member has left the old address, and the new one has a newer incarnation.
             None if self.ctx.transport.can_redirect(node, new_addr_info.incarnation) => {
                 tracing::info!(node, from = old_addr, to = addr, "member address changed");
                 self.ctx.transport.record_move(node, &old_addr, addr);
@@ -289,11 +281,13 @@ impl<R: Runtime> AddressTracker<R> {
                 continue;
             }
             let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+            // `same_term` is a precondition that fails the change if the term has moved on.
             let Ok(same_term) = self.barrier.wait_for_commit_in_term(deadline).await else {
                 return;
             };
             let nodes = ChangeMembers::SetNodes([(node, Member { addr, disk })].into());
-            let change = self.ctx.raft.change_membership_if(nodes, true, [same_term]);
+            let retain_as_learner = true;
+            let change = self.ctx.raft.change_membership_if(nodes, retain_as_learner, [same_term]);
             match R::timeout(self.ctx.config.request_timeout, change).await {
                 Ok(Ok(_)) => {}
                 // The next tick retries.

@@ -101,7 +101,7 @@ impl<R: Runtime> MembershipService<R> {
     /// Executes an admin operation. This node must be the leader.
     pub(in crate::strong) async fn execute_admin_op(
         &self,
-        order: AdminRequest,
+        op: AdminRequest,
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let _guard = self.leadership.defer_preferred_transfer().await;
@@ -110,7 +110,7 @@ impl<R: Runtime> MembershipService<R> {
         }
         let step_deadline = self.ctx.request_deadline(deadline);
         // Injected bug `IgnoreApplyBacklog`: make a transfer wait for `apply` too.
-        if is_transfer(&order) && !bug_injected(Bug::IgnoreApplyBacklog) {
+        if is_transfer(&op) && !bug_injected(Bug::IgnoreApplyBacklog) {
             // Only confirm leadership. A transfer does not read the state, and must work while
             // `apply` is behind.
             self.ctx.ensure_running()?;
@@ -120,16 +120,19 @@ impl<R: Runtime> MembershipService<R> {
             // know that it was replaced.
             self.barrier.read_barrier(random_request_id::<R>(), step_deadline).await?;
         }
-        tracing::info!(?order, "executing admin operation");
-        let (precondition, order) = MembershipPrecondition::split(order);
+        tracing::info!(order = ?op, "executing admin operation");
+        let (precondition, op) = MembershipPrecondition::split(op);
         let registered_addr =
             |node| self.ctx.membership().get_node(&node).map(|member| member.addr.clone());
-        let order = order.with_valid_address(&*self.ctx.transport, registered_addr)?;
+        let op = op.with_valid_address(&*self.ctx.transport, registered_addr)?;
         let precondition = &precondition;
         precondition.check(self.ctx.membership().nodes().map(|(node, _)| *node))?;
-        match order {
+        match op {
             AdminRequest::Add { node, addr } => {
-                if self.add_learner((node, &addr), JoinRole::Voter, precondition, deadline).await? {
+                let needs_promotion = self
+                    .add_learner((node, &addr), JoinRole::Voter, precondition, deadline)
+                    .await?;
+                if needs_promotion {
                     let voters = ChangeMembers::AddVoterIds([node].into());
                     let retain_as_learner = true;
                     self.change_membership(voters, retain_as_learner, precondition, deadline)
@@ -323,6 +326,7 @@ impl<R: Runtime> MembershipService<R> {
         loop {
             let attempt = async {
                 let _guard = self.ctx.membership_change_lock.lock().await;
+                // `same_term` is a precondition that fails the change if the term has moved on.
                 let same_term = self.barrier.wait_for_commit_in_term(deadline).await?;
                 let current = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
                 // Injected bug `ExpectedOnce`: do not recheck the precondition at each step.
@@ -342,6 +346,7 @@ impl<R: Runtime> MembershipService<R> {
                         .await,
                 )
             };
+            // Return errors from the checks. Keep the timeout and openraft's result for the match.
             let result = match R::timeout_at(deadline, attempt).await {
                 Ok(result) => Ok(result?),
                 Err(elapsed) => Err(elapsed),

@@ -71,6 +71,7 @@ impl<R: Runtime> MembershipService<R> {
             Some(_) if role == JoinRole::ReadReplica => {
                 self.mark_read_replica(node, deadline).await?;
             }
+            // An earlier attempt has added the node, so only wait for it to catch up.
             Some(_) => {}
             None if probe.initialized => {
                 return Err(Error::invalid(format!(
@@ -117,9 +118,11 @@ impl<R: Runtime> MembershipService<R> {
         let has_read_replicas = role == JoinRole::ReadReplica
             || self.ctx.state.with_summary(|state| !state.read_replicas.is_empty())?;
         let cluster_release = self.ctx.state.version().map_or(0, |version| version.app_version);
-        // Infer the build's features from the fields that it reports: the application version
-        // implies versioned entries, the wall clock implies timestamps, and `moved_peers` implies
-        // fencing tokens and the expiry of idempotency keys.
+        // Reject a build that cannot decode something that is already in the log. Older builds omit
+        // newer probe fields, so each field shows support for the features that shipped with it:
+        // - `app_version`: the entry that sets the cluster version.
+        // - `wall_time_ms`: timestamps on entries.
+        // - `moved_peers`: fencing tokens, and the expiry of idempotency keys.
         let outdated = match probe.app_version {
             None if has_version => "an older sixbells build".into(),
             _ if probe.wall_time_ms.is_none() && self.ctx.state.cluster_time().is_some() => {
@@ -174,8 +177,10 @@ impl<R: Runtime> MembershipService<R> {
                     {
                         return Ok(());
                     }
-                    (round_start, target_log_id, is_first_probe) =
-                        (R::Instant::now(), applied()?, true);
+                    // The round took too long, so start another.
+                    round_start = R::Instant::now();
+                    target_log_id = applied()?;
+                    is_first_probe = true;
                     if round_start < deadline {
                         continue;
                     }

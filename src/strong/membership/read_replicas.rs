@@ -5,10 +5,6 @@
 //!
 //! The marker is committed before the node is added, so no member mistakes a read replica for an
 //! interrupted membership change. It is appended only if every member can decode it.
-//!
-//! The *cluster version* is the command encoding and application version that the members have
-//! agreed on through the log. An error is *definite* if it guarantees that the request had no
-//! effect, and *indefinite* otherwise. `Error::Unknown` is indefinite.
 
 use futures_util::future::join_all;
 
@@ -33,7 +29,8 @@ impl<R: Runtime> MembershipService<R> {
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let deadline = self.ctx.request_deadline(deadline);
-        // The cluster version must be the first proposal in the log.
+        // The log's first proposal must set the cluster version (the agreed command encoding and
+        // application version), so commit that first if necessary.
         self.version_gate.prepare_to_propose(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
@@ -52,7 +49,8 @@ impl<R: Runtime> MembershipService<R> {
             .await
         {
             Ok(result) => self.ctx.result_or_stopped(result).map(drop),
-            // The error can be definite, because the marker alone does not change the membership.
+            // `Unavailable` promises that the request had no effect. That holds even if the marker
+            // commits later, because the marker alone does not change the membership.
             Err(_elapsed) => Err(Error::Unavailable(self.ctx.no_leader_reason())),
         }
     }

@@ -86,8 +86,9 @@ impl RedirectingTransport {
         self.members().get(&node_id).is_some_and(|member| member.clones.contains(&incarnation))
     }
 
-    /// Whether this incarnation, found at a new address, can be the member itself. Incarnation 0
-    /// means unknown and is accepted.
+    /// Whether this incarnation, found at a new address, can be the member itself. It must not be
+    /// stale, a known clone, or already confirmed at the old address. Incarnation 0 means unknown
+    /// and is accepted.
     pub(super) fn can_redirect(&self, node_id: u64, incarnation: u64) -> bool {
         let members = self.members();
         let is_newer = |member: &MemberLocation| {
