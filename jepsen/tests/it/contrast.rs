@@ -68,7 +68,7 @@ fn assert_shows_the_trade_off(dir: &Path, output: &str) {
     assert!(!output.contains("not exercised"), "{output}");
     let folder = dir.join("store/latest");
     let strong = jepsen(&folder, "check --model cas-register strong.jsonl", 0);
-    assert!(strong.contains("failed operations had no effect"), "{strong}");
+    assert!(strong.contains("failed operations are not counted"), "{strong}");
     jepsen(&folder, "check --model cas-register eventual.jsonl", 1);
     jepsen(&folder, "check --model counter matrix/strong-read.jsonl", 0);
     jepsen(&folder, "check --model counter matrix/strong-read_local.jsonl", 1);
