@@ -291,9 +291,9 @@ impl<R: Runtime> Eventual<R> {
         if replica.correct_implausible_clock(wall_clock.now_ms()) {
             tracing::warn!(
                 node = identity.node,
-                "the wall clock is behind this node's last operation, or more than a year ahead, \
-                 so the clock may be wrong. Until another member responds, this node counts time \
-                 from the timestamp of that operation instead"
+                "the wall clock may be wrong: it is either earlier than the timestamp of this \
+                 node's last operation, or more than a year later. Until another member responds, \
+                 this node derives the current time from that timestamp instead of the wall clock"
             );
         }
         if replica

@@ -93,8 +93,8 @@ pub(crate) enum ReplicaError {
     /// A replay changed a final response, so `apply` has changed.
     #[error(
         "replaying operation {sequence} of {author} with this application version changes a \
-         response that is already final. Gate the new behaviour on `at.release()`, and raise \
-         `RELEASE` above {release}; see docs/upgrades.md"
+         response that is already final. The likely cause is a change to `apply`. Gate the new \
+         behaviour on `at.release()`, and raise `RELEASE` above {release}; see docs/upgrades.md"
     )]
     FinalResponseChanged { author: ReplicaId, sequence: u64, release: u32 },
     /// A replay changed the final state's hash, so `apply` has changed although the responses

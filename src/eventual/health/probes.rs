@@ -58,8 +58,8 @@ impl<R: Runtime> HealthReporter<R> {
             write_rejection.or_else(|| self.health.warnings.message(WarningKind::UnsupportedTimer));
         let blocked_on = blocked_on.map(|BlockedOn { node, ms }| {
             format!(
-                "{tentative} tentative operations are waiting for node {node}, last heard from \
-                 {} s ago",
+                "{tentative} tentative operations are waiting for node {node} before they can \
+                 become final; that node was last heard from {} s ago",
                 ms / 1_000
             )
         });

@@ -134,8 +134,9 @@ impl RevocationFeed {
         if !from_start && (number > last || first > number + 1) {
             return Err(match last {
                 0 => format!(
-                    "has no revocations yet, so revocation {number} must come from a different \
-                     data directory. To start over, resume from 0"
+                    "has no revocations yet, so it cannot resume after revocation {number}. That \
+                     number must have come from a different data directory. To start over, resume \
+                     from 0"
                 ),
                 _ => format!(
                     "cannot resume after revocation {number}. Only revocations {first} to {last} \

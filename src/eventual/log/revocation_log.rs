@@ -134,8 +134,10 @@ impl OperationLog {
         {
             tracing::warn!(
                 node = self.author.node,
-                "this node took over the revocation notices of node {removed} but did not receive \
-                 all of that node's responses. As a result, some notices may never be delivered"
+                "node {removed} was removed, so this node now delivers its revocation notices. \
+                 This node did not receive all of the responses that node {removed} gave to \
+                 clients, so it cannot tell whether those responses were revoked. Some notices \
+                 might never be delivered"
             );
         }
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);

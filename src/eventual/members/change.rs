@@ -165,7 +165,7 @@ impl<R: Runtime> MembershipService<R> {
             Ok(same_addr.find(|(other, _)| **other == node_id || replica.is_reachable(**other)))
         })? {
             Some((other, _)) => Err(Error::invalid(format!(
-                "node {other} runs at {addr}; give node {node} its own address"
+                "node {other} already runs at {addr}; give node {node} its own address"
             ))),
             None => Ok(()),
         }
@@ -176,8 +176,8 @@ impl<R: Runtime> MembershipService<R> {
         self.context.check_running()?;
         if node == self.context.identity.node {
             return Err(Error::invalid(format!(
-                "node {node} cannot remove itself; specify a lost member, or send the request to \
-                 another node"
+                "node {node} cannot remove itself; send the request to another node, or check that \
+                 you specified the right node ID"
             )));
         }
         if self.store.with_replica(|replica| Ok(replica.is_reachable(node)))? {
@@ -320,8 +320,9 @@ impl<R: Runtime> MembershipService<R> {
                 node = node_id,
                 "node {removed} was removed before it confirmed that its writes were replicated, \
                  so its last writes may be lost. To list them, start the removed node on its old \
-                 data directory. It will record which writes the members have, and stop. Then run \
-                 `sixbells unreplicated` on that directory"
+                 data directory. The removed node will record which of its writes reached the \
+                 remaining members, and will then stop. After that, run `sixbells unreplicated` on \
+                 that directory"
             );
         }
         self.context.schemas.retain_members(|node| next.nodes.contains_key(&node));

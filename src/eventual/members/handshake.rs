@@ -150,9 +150,10 @@ impl<R: Runtime> HandshakeService<R> {
             let addr =
                 self.context.membership().members.nodes.get(&node).cloned().unwrap_or_default();
             return Err(Error::Unavailable(format!(
-                "node {node} of this cluster runs at {addr} with a different data directory, so \
-                 two clusters may be using the same addresses. List each node in the `peers` of \
-                 one cluster only, and give each cluster a unique name"
+                "the caller claims to be node {node}, but this cluster already has a node {node} \
+                 at {addr}, and the caller uses a different data directory than that node. Two \
+                 clusters may be using the same addresses. List each node in the `peers` of one \
+                 cluster only, and give each cluster a unique name"
             )));
         }
         self.membership.adopt_membership(members).await?;
@@ -352,8 +353,8 @@ impl<R: Runtime> HandshakeService<R> {
         tracing::warn!(
             node = self.context.identity.node,
             lost,
-            "the data directory was rolled back to an older copy. Some operations that this node \
-             accepted no longer exist on any member"
+            "this node's data directory was rolled back to an older copy. Some operations that \
+             this node accepted after the copy was made are lost, because no other member has them"
         );
     }
 }

@@ -99,10 +99,10 @@ impl<R: Runtime> PaxosService<R> {
             // membership.
             if !has_quorum && !bug_injected(Bug::OneSidedList) {
                 let reason = format!(
-                    "only {} of {} members agree to the membership change, which is too few. \
-                     Start or reconnect any member that cannot be reached, then retry the change. \
-                     Use `recover` only if the other members are permanently lost. Missing votes: \
-                     {}",
+                    "only {} of {} members agree to the membership change, which is too few. Start \
+                     or reconnect any member that cannot be reached, then retry the change. Use \
+                     `sixbells members recover` only if the other members are permanently lost. \
+                     Missing votes: {}",
                     agreed.len(),
                     member_ids.len(),
                     failures.join("; ")

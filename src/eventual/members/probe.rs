@@ -124,7 +124,7 @@ impl<R: Runtime> PeerProber<R> {
         let _ = self.store.persist_metadata(OperationLogEntry::Excluded { replicated }).await;
         match has_unreplicated {
             Ok(false) => "all of this node's writes have been replicated".into(),
-            _ => "some of this node's writes may not have been replicated; list them with \
+            _ => "some of this node's writes might not have been replicated; list them with \
                  `sixbells unreplicated --data-dir DIR`"
                 .into(),
         }

@@ -194,8 +194,9 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 tracing::warn!(
                     node = self.context.identity.node,
                     ?rivals,
-                    "the nodes listed in `rivals` were force-recovered while a majority was still \
-                     running. The majority overrides the recovery and takes over their writes"
+                    "the nodes listed in `rivals` were force-recovered while a majority of the \
+                     cluster was still running. That majority has overridden the recovery, and \
+                     will merge the writes that the recovered nodes accepted"
                 );
                 Ok(next)
             }

@@ -69,9 +69,9 @@ impl Replica {
                  start it on an empty directory"
             }
             FenceReason::Contested => {
-                "another member was force-recovered without this node. The recovery cannot be \
-                 overridden, because too few members are reachable. If the unreachable members \
-                 are permanently lost, restart this node"
+                "another member was force-recovered without this node, which removes this node \
+                 from the cluster. This node cannot override the recovery, because too few members \
+                 are reachable. If the unreachable members are permanently lost, restart this node"
             }
         };
         Some(format!("node {} is rejecting writes: {reason}", self.author.node))
@@ -436,9 +436,11 @@ impl Replica {
         let author = late.author;
         let (code, reason) = match author.node == node {
             true => (ErrorCode::TooLate, TOO_LATE),
-            false => {
-                (ErrorCode::Invalid, "relayed operations are older than the finalized history")
-            }
+            false => (
+                ErrorCode::Invalid,
+                "operations relayed from another node arrived too late: they belong in a part of \
+                 the history that is already final",
+            ),
         };
         Err(Error::refused(
             code,

@@ -97,8 +97,9 @@ impl<R: Runtime> ReceiptService<R> {
         match is_final {
             _ if is_local && (is_final.is_none() || !log.has_all_responses_of(id.author)) => {
                 return refused(
-                    "does not know what it answered, because its disk was lost. Check the receipt \
-                     on another member instead: choose the one with the lowest ID",
+                    "does not know what it answered, because the data directory that recorded its \
+                     response to this write was lost. Check the receipt on the member that has the \
+                     lowest ID among the other members",
                 );
             }
             // The issuer may be a new member that this node does not know yet.
@@ -119,7 +120,9 @@ impl<R: Runtime> ReceiptService<R> {
                 None if !is_local && outbox.is_unknown(author, sequence) => {
                     // Return a retryable error, because another member may have the response.
                     Err(Error::Unavailable(format!(
-                        "node {node} has no record of the response that node {issuer} returned"
+                        "node {node} cannot check the receipt, because it has no record of the \
+                         response that node {issuer} returned for this write. Another member may \
+                         have that record"
                     )))
                 }
                 None if is_local
@@ -127,8 +130,9 @@ impl<R: Runtime> ReceiptService<R> {
                         || outbox.is_unknown(author, sequence)) =>
                 {
                     refused(
-                        "has revoked too many answers since this write, or has caught up from a \
-                         snapshot. As a result, the write's outcome is no longer known",
+                        "has revoked too many answers since this write and discarded the oldest \
+                         records, or it has caught up from a snapshot. As a result, it no longer \
+                         knows whether the response to this write was revoked",
                     )
                 }
                 None => Ok(Some(None)),

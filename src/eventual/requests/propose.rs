@@ -115,8 +115,9 @@ impl<R: Runtime> Proposer<R> {
         Some(Error::refused(
             ErrorCode::OlderRelease,
             format!(
-                "node {node} last ran a different application version, which would ignore \
-                 `{field}` of this command. That node must support the field, so upgrade it first"
+                "node {node} last ran a different application version, which would ignore the \
+                 field `{field}` of this command. That node must support the field, so upgrade it \
+                 first"
             ),
         ))
     }
@@ -214,9 +215,9 @@ impl<R: Runtime> Proposer<R> {
                     node = self.context.identity.node,
                     lead = ?Duration::from_millis(ms),
                     "an incorrect wall clock pushed timestamps into the future, and timestamps \
-                     cannot move back. So that new commands still see the correct time, members \
-                     will subtract the excess from each timestamp. The `lead` field of this log \
-                     line shows the excess"
+                     cannot move back. Members will now subtract an offset from each timestamp, so \
+                     that new commands still see the correct time. The `lead` field of this log \
+                     line shows that offset"
                 );
                 let responses = vec![replica.record_local_response(&operation).1];
                 log.append(

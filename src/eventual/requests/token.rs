@@ -63,7 +63,10 @@ impl Token {
         if let Some((author, sequence)) =
             seen.find(|(a, s)| !contains_op(replica.version_vector(), **a, **s))
         {
-            return Some(format!("operation {sequence} of {author} is missing"));
+            return Some(format!(
+                "this node has not yet received operation {sequence} of {author}, which the \
+                 session has already seen"
+            ));
         }
         let ahead_ms = self.stamp.wall_ms().saturating_sub(wall_ms);
         (self.stamp > replica.last_timestamp() && ahead_ms > ahead_max_ms)

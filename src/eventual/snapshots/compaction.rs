@@ -301,8 +301,10 @@ impl<R: Runtime> SnapshotService<R> {
         if !covered_tentative.is_empty() {
             tracing::warn!(
                 node = self.context.identity.node,
-                "a peer's snapshot includes local writes that were still tentative. If the \
-                 responses to those writes were revoked, no revocation notices will be delivered"
+                "this node is catching up from a peer's snapshot, which includes writes that this \
+                 node accepted and still held as tentative. The snapshot does not record whether \
+                 the responses to those writes were revoked, so no revocation notices will be \
+                 delivered for them"
             );
         }
         let saved = self.store.persist(|log, on_durable| {

@@ -67,9 +67,10 @@ impl<R: Runtime> ClockDriver<R> {
                     tracing::warn!(
                         node = self.context.identity.node,
                         ?lead,
-                        "an operation has a timestamp far in the future because a clock was \
-                         wrong. This node orders operations by arrival until it has compared the \
-                         clocks of a majority"
+                        "an operation has a timestamp far in the future because a member's clock \
+                         was wrong. Until this node has compared its clock with those of a \
+                         majority of the members, it orders new operations by their arrival rather \
+                         than by wall-clock time"
                     );
                 }
                 was_far_ahead = is_far_ahead;
