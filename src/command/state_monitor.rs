@@ -77,8 +77,9 @@ impl<R: Runtime> StateMonitor<R> {
         }
         if let Some(field) = find_unstable_order(live.machine(), live.copy_encoding()) {
             let text = format!(
-                "the state has a sequence with an arbitrary order{}. Members will stop when they \
-                 compare their states. Use a `BTreeSet` or the standard `HashSet`, or sort the \
+                "the state contains a collection that is serialized in an arbitrary order{}. \
+                 Members will stop when they compare their states, because equal states will \
+                 appear to differ. Use a `BTreeSet` or the standard `HashSet`, or sort the \
                  elements when serializing them; see docs/runbook.md#state-differs",
                 in_field(&field)
             );

@@ -305,8 +305,8 @@ impl Config {
                 heartbeat.saturating_mul(3) <= start,
                 format!(
                     "heartbeat is {heartbeat:?}. It must be at most a third of \
-                     election_timeout.start ({start:?}). Otherwise, one lost message causes an \
-                     election"
+                     election_timeout.start ({start:?}). Otherwise, a single lost heartbeat can \
+                     trigger an election"
                 ),
             ),
             (

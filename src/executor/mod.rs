@@ -28,8 +28,8 @@ pub(crate) fn require_runtime<R: Runtime>() -> Result<(), Error> {
     }
     Err(Error::refused(
         ErrorCode::Misconfigured,
-        "this thread has no tokio runtime. Pass the thread a `tokio::runtime::Handle`, and run \
-         the request with its `block_on`",
+        "this thread has no tokio runtime. Pass a `tokio::runtime::Handle` to the thread, and run \
+         the request with `Handle::block_on`",
     ))
 }
 

@@ -105,13 +105,13 @@ impl Shard {
     pub(crate) fn check_backup(&self, cluster_name: &str) -> Result<(), String> {
         match shard_name::parse(cluster_name) {
             Some((_, count)) if !self.count.is_multiple_of(count) => Err(format!(
-                "the backup is from {cluster_name:?}. Its {count} groups can only be split into a \
-                 multiple of {count} groups, not {}",
+                "the backup is from {cluster_name:?}. That cluster has {count} groups, so its \
+                 backups can only be restored into a multiple of {count} groups, not {}",
                 self.count
             )),
             Some((index, count)) if self.index % count != index => Err(format!(
-                "the backup is from {cluster_name:?}, but the keys of group {} of {} are in the \
-                 backup of group {} of {count}",
+                "the backup is from {cluster_name:?}, which is the wrong group. This node is in \
+                 group {} of {}, whose keys are in the backup of group {} of {count}",
                 self.index,
                 self.count,
                 self.index % count

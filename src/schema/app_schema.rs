@@ -101,8 +101,9 @@ impl AppSchema {
                     matches!(diff.harm, Incompatibility::Gone(_)) && !may_lose(&diff.place)
                 })?;
                 Some(format!(
-                    "the node would replay commands without `{path}`. Upgrade the node. To drop \
-                     the field deliberately instead, list \"{path}\" in `StateMachine::MAY_LOSE`"
+                    "the node would replay commands without `{path}`, because its application \
+                     version does not define that field. Upgrade the node. To drop the field \
+                     deliberately instead, list \"{path}\" in `StateMachine::MAY_LOSE`"
                 ))
             })
     }

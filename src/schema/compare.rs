@@ -137,7 +137,8 @@ impl SchemaComparison<'_> {
             (reader, Type::Maybe(writer)) => {
                 self.record_unreadable(
                     path,
-                    "the value may be `None`, but the field is not optional",
+                    "the value may be `None` when it is written, but the field that reads it is \
+                     not optional",
                 );
                 self.compare(path, (reader, reader_name), (writer, ""));
             }
@@ -240,7 +241,11 @@ impl SchemaComparison<'_> {
                 }
             }
             (Type::Variants(_), Type::Plain(primitive)) if primitive == "text" => {
-                self.record_unreadable(path, "the string may not match any enum variant");
+                self.record_unreadable(
+                    path,
+                    "the string might not be the name of an enum variant, in which case decoding \
+                     fails",
+                );
             }
             _ => self.record_unreadable(path, "incompatible types"),
         }

@@ -89,10 +89,11 @@ impl StartupCheck {
                 .find(|field| !field.is_zero && self.unsupported_fields.contains(&field.path))?;
             Some(format!(
                 "a command in the log has the field `{place}`, which this application version \
-                 would drop during replay. To discard the field's values and roll back, first \
-                 restart the version that last ran here. Then run `sixbells snapshot` (strong \
-                 mode only), and start this version again. See docs/upgrades.md for the \
-                 consequences. Alternatively, list \"{place}\" in `StateMachine::MAY_LOSE`"
+                 would drop during replay. To roll back anyway and discard the field's values, \
+                 first start the application version that last ran on this node. Then run \
+                 `sixbells snapshot` (strong mode only), and start this version again. See \
+                 docs/upgrades.md for the consequences. Alternatively, list \"{place}\" in \
+                 `StateMachine::MAY_LOSE`"
             ))
         })
     }

@@ -32,9 +32,9 @@ impl Difference {
                 let (owner, field) = place.split_once('.')?;
                 let (_, added) = added.iter().find(|added| !may_lose(added))?.split_once('.')?;
                 Some(format!(
-                    "`{field}` of `{owner}` is on disk but missing from this application version. \
-                     If the field was renamed to `{added}`, add `#[serde(alias = \"{field}\")]`. \
-                     To drop the field, {may_lose_hint}"
+                    "the field `{field}` of `{owner}` is on disk but missing from this application \
+                     version. If the field was renamed to `{added}`, add `#[serde(alias = \
+                     \"{field}\")]`. To drop the field, {may_lose_hint}"
                 ))
             }
             Incompatibility::Changed(reason) => Some(format!(

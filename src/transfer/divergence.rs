@@ -71,7 +71,11 @@ impl Divergence<'_> {
             .await
             .unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()));
         if let Err(error) = written.flatten() {
-            tracing::error!(%error, "failed to record the divergence on disk. Do not restart this node; replace it");
+            tracing::error!(
+                %error,
+                "failed to record the divergence on disk. Do not restart this node, because it \
+                 would not remember that its state has diverged; replace it"
+            );
         }
         ErrorCode::Diverged.because(reason)
     }

@@ -176,8 +176,8 @@ impl<R: Runtime> MemoryTransport<R> {
         }
         if to.disk.is_some_and(|expected| expected != *disk) {
             let message = format!(
-                "node {node} has a different disk than the membership records, which means that \
-                 its data was lost"
+                "node {node} has a different disk from the one recorded in the cluster membership, \
+                 which means that its data was lost"
             );
             let service = listener.service.clone();
             drop(state);

@@ -73,7 +73,7 @@ fn reports_incompatible_changes() {
     for expected in [
         "`Command::Clear`: unknown variant",
         "`Command::Sell`: not every `u32` fits into `u16`",
-        "`Command::Paint.color`: the string may not match any enum variant",
+        "`Command::Paint.color`: the string might not be the name of an enum variant",
         "`Command::Paint.age`: the value may be `None`",
         "`Shop.notes`: this field is missing and has no default",
     ] {

@@ -102,7 +102,7 @@ fn remedy_message(encoding: Encoding) -> &'static str {
         }
         Encoding::Bincode => {
             "bincode does not support `skip_serializing_if`, `flatten`, `tag` or `untagged`. \
-             Remove the attribute, or use a cluster with `Encoding::MessagePack`"
+             Remove the attribute, or use `Encoding::MessagePack` in a new cluster"
         }
     }
 }

@@ -231,7 +231,10 @@ impl LogDir {
         let file = match files.open(path, mode) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return Err(corrupt("the file is missing, though the log was in use"));
+                return Err(corrupt(
+                    "the file is missing, although the log has been used before and should have \
+                     this file",
+                ));
             }
             Err(e) => return Err(StartError::io(format!("open {}", path.display()), e)),
         };

@@ -78,7 +78,7 @@ pub(in crate::storage) fn scan(
         }
         if let Some(first_empty) = first_empty {
             let reason = format!(
-                "this segment is empty, but the later segment {} follows it",
+                "this segment is empty, although the later segment {} contains data",
                 path.display()
             );
             return Err(corruption(first_empty, 0, reason));
@@ -226,13 +226,16 @@ impl InvalidRecord<'_> {
                 .is_ok_and(|found| found.durable_position > durable_threshold)
             {
                 return Some(format!(
-                    "this is not a torn write, because the data was durable before the record at \
-                     byte {offset} was written"
+                    "this is not a torn write, because a later record, at byte {offset}, shows \
+                     that the damaged data had already been fsynced"
                 ));
             }
             budget_bytes = budget_bytes.saturating_sub(cost);
             if budget_bytes == 0 {
-                return Some("too much data follows for this to be a torn write".into());
+                return Some(
+                    "this is not a torn write, because too much data follows the damaged record"
+                        .into(),
+                );
             }
         }
         (!self.is_torn()).then(|| "the record is complete, so this is not a torn write".into())

@@ -116,7 +116,7 @@ pub(in crate::storage) fn open(
         Some(last) => WalWriter::resume(last, replay.state, &segment_dir, segment_bytes, mode),
         None if log_dir.is_new() => WalWriter::new(&segment_dir, segment_bytes, mode),
         None => {
-            let reason = "the log was in use, but all of its segments are missing".into();
+            let reason = "the log has been used before, but all of its segments are missing".into();
             return Err(Corruption { file: dir.clone(), offset: 0, reason }.into());
         }
     };

@@ -326,8 +326,9 @@ fn identity_mismatch(actual: &EndpointId, hello: &Hello) -> Option<CodedError> {
         && expected != *disk_id
     {
         return Some(ErrorCode::OtherDisk.because(format!(
-            "node {node_id} has a different disk than the membership records (disk ID {disk_id:016x} \
-             instead of {expected:016x}). This means that {DATA_LOST}; replace it under a new ID"
+            "node {node_id} has a different disk from the one recorded in the cluster membership \
+             (disk ID {disk_id:016x} instead of {expected:016x}). This means that {DATA_LOST}; \
+             replace it under a new ID"
         )));
     }
     None

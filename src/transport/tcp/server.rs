@@ -340,7 +340,9 @@ impl TcpServer {
                 self.rejections.record(ConnectionLimit::Handshakes, peer.ip());
                 (
                     "handshake",
-                    "evicted by newer connections before completing the handshake".to_owned(),
+                    "the connection was closed before it completed the handshake, to make room \
+                     for newer connections"
+                        .to_owned(),
                 )
             }
             HandshakeError::RateLimited => {

@@ -41,13 +41,16 @@ pub(super) fn explain_inbound(
         }
         Some(Error::AlertReceived(_)) if trust == TrustModel::Secret => {
             "the peer does not trust this node. Either it has another secret, or it uses \
-             certificates"
+             certificates while this node uses a shared secret"
                 .to_owned()
         }
         Some(Error::AlertReceived(
             AlertDescription::UnknownCA | AlertDescription::DecryptError,
-        )) => "the peer does not trust this node. Either it trusts another CA, or it uses a secret"
-            .to_owned(),
+        )) => {
+            "the peer does not trust this node. Either the peer does not trust the CA that issued \
+             this node's certificate, or the peer uses a shared secret instead of certificates"
+                .to_owned()
+        }
         Some(Error::AlertReceived(AlertDescription::BadCertificate)) => {
             "the peer rejected this node's certificate. The certificate probably does not cover \
              the host that the peer connected to"
@@ -215,7 +218,7 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
 fn explain_io_error(error: &io::Error, peer_name: &str) -> CodedError {
     match is_hang_up(error) {
         true => ErrorCode::HungUp.because(format!(
-            "{peer_name} ended the TLS handshake; it may be overloaded, or may not use TLS"
+            "{peer_name} ended the TLS handshake; it may be overloaded, or it might not use TLS"
         )),
         false => ErrorCode::Unknown.because(error.to_string()),
     }

@@ -365,7 +365,8 @@ impl TableStore {
         match (written.map_err(CheckpointError::Recoverable)?, mode) {
             (bytes, SerdeMode::Checkpointing(writer)) => writer.commit(checkpoint_seq, &bytes),
             _ => Err(CheckpointError::Recoverable(io::Error::other(
-                "another state was serialized during the save",
+                "the tables could not be saved, because another state was serialized while this \
+                 one was being saved",
             ))),
         }
     }

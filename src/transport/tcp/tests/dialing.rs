@@ -25,7 +25,7 @@ async fn handshake_rejects_wrong_identity() {
     let replaced = Peer { disk: Some(299), ..to.clone() };
     let error = caller.call(&replaced, Lane::Log, request("x"), LONG_TIMEOUT).await.unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("node 3 has a different disk than the membership records"), "{text}");
+    assert!(text.contains("node 3 has a different disk from the one recorded"), "{text}");
     assert!(text.contains("its data was lost; replace it under a new ID"), "{text}");
     assert!(matches!(error, CallError::NotSent { .. }), "{error:?}");
     assert_eq!(service.received(), 0);
