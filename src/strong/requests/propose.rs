@@ -127,11 +127,14 @@ impl<R: Runtime> Proposer<R> {
         let mut flush_at = R::Instant::now();
         loop {
             while let Some(inflight) = self.proposals.next_batch(R::Instant::now() >= flush_at) {
+                // Stamp the entry with the replicated cluster time. The slow path may first
+                // have to poll the members' clocks.
                 let time = match self.clock_sync.try_next_timestamp() {
                     None => self.clock_sync.next_timestamp(inflight.forces_timestamp()).await,
                     time => time,
                 };
                 let batch = inflight.encode(time);
+                // A leader task's writes may be appended only in the term of that task.
                 let term = inflight.required_term();
                 let stats = self.ctx.stats.clone();
                 let arrived_us = inflight.arrived_us();
@@ -179,6 +182,7 @@ impl<R: Runtime> Proposer<R> {
                 // Proposals are queued: try again when the queue changes or the delay elapses.
                 Some(true) => drop(R::timeout_at(flush_at, changed).await),
                 Some(false) => changed.await,
+                // The queue is closed.
                 None => return,
             }
         }
@@ -238,7 +242,8 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Queues proposals as one submission, and responds to each caller with its outcome or, at its
-    /// own deadline, with a timeout. `callers` and `proposals` correspond by index.
+    /// own deadline, with a timeout. `callers` and `proposals` correspond by index. A caller's slot
+    /// becomes `None` once it has its response.
     async fn submit_and_wait<'a, A: Send>(
         &self,
         term_guard: Option<&TermGuard>,
@@ -343,6 +348,7 @@ impl<R: Runtime> Proposer<R> {
             .ctx
             .state
             .with_summary(|state| (state.has_key_retention, state.keys_full_until))?;
+        // `full_until` is the cluster time at which keys will expire and make room again.
         let is_full =
             full_until.is_some_and(|until| self.ctx.clock.peek(self.ctx.stats.now_us()) < until);
         // A retry with a known key uses no additional space.
@@ -384,9 +390,8 @@ impl<R: Runtime> Proposer<R> {
         submitted: (u64, oneshot::Receiver<WriteResult>),
     ) {
         let (submission, result) = submitted;
-        let Some(proposer) =
-            self.weak_self.upgrade().filter(|_| self.proposals.was_dequeued(submission))
-        else {
+        let reached_raft = self.proposals.was_dequeued(submission);
+        let Some(proposer) = self.weak_self.upgrade().filter(|_| reached_raft) else {
             let no_result = None;
             return self.inflight_dedup.complete(&timed_out, no_result);
         };
@@ -435,6 +440,7 @@ impl<R: Runtime> Proposer<R> {
                 proposals,
                 started,
                 |caller, outcome| {
+                    // Proposals that set this flag are never batched.
                     let rejects_reuse = false;
                     caller.reply(
                         &outcome
@@ -460,13 +466,11 @@ impl<R: Runtime> Proposer<R> {
             )));
         }
         let version = self.version_gate.prepare_to_propose(deadline).await?;
+        // Each proposal's own permit is released at once. One permit below covers the whole batch.
         let admit = |encoded| {
-            Ok(self
-                .admit_proposal(
-                    Proposal::from_bytes(encoded).map_err(|error| decode_error(&error))?,
-                    version,
-                )?
-                .0)
+            let proposal = Proposal::from_bytes(encoded).map_err(|error| decode_error(&error))?;
+            let (proposal, _permit) = self.admit_proposal(proposal, version)?;
+            Ok(proposal)
         };
         let proposals = encoded.into_iter().map(admit).collect::<Result<Vec<Proposal>, Error>>()?;
         let commands =

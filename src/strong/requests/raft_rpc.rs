@@ -71,7 +71,8 @@ impl<R: Runtime> RaftRpcHandler<R> {
     }
 
     /// Dispatches a Raft RPC. The rare kinds are boxed to keep this future small for appends. Raft
-    /// RPCs have no request ID, so the replies carry 0 or a flag.
+    /// RPCs have no request ID, so replies put 0 in that field. An append's reply reuses the field
+    /// to ask the leader to pause, if this node has too many unapplied entries.
     pub(super) async fn handle_raft_rpc(
         &self,
         kind: Kind,
@@ -99,6 +100,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
                 };
                 rpc::reply(0, &Box::pin(result).await)
             }
+            // The only remaining Raft RPC is a snapshot chunk.
             _ => {
                 let result = async { self.snapshots.handle_snapshot_chunk(decode(body)?).await };
                 rpc::reply(0, &Box::pin(result).await)
@@ -142,7 +144,8 @@ impl<R: Runtime> RaftRpcHandler<R> {
             .pre_vote(request.clone())
             .await
             .map_err(|e| self.lifecycle.raft_stopped(e))?;
-        // Check again: this node may have persisted a vote during the call.
+        // Check again, because a slow vote fsync during the call may have suppressed pre-votes. If
+        // this node is campaigning too, it grants the pre-vote only to a better candidate.
         response.vote_granted = response.vote_granted
             && !self.pre_vote_guard.is_suppressed()
             && self.pre_vote_guard.try_yield_to(&request);
@@ -161,6 +164,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         let prev_log_id = request.prev_log_id.as_ref().map(log_id_from_raft::<R>);
         let last_log_id = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
         let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);
+        // The leader's vote, in openraft's type and in ours.
         let (vote, leader_vote) = (request.vote, vote_from_raft::<R>(&request.vote));
         let can_ack_early =
             self.heartbeat_fast_path.on_append(leader_vote, prev_log_id, last_log_id)
@@ -180,10 +184,13 @@ impl<R: Runtime> RaftRpcHandler<R> {
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.ctx.stats.lag.on_append(commit_index);
         }
-        match (&reply, prev_log_id.filter(|_| prev_acked)) {
+        let acked_prev_log_id = if prev_acked { prev_log_id } else { None };
+        match (&reply, acked_prev_log_id) {
             (AppendEntriesResponse::Success, _) => {
                 self.heartbeat_fast_path.record_ack(leader_vote, last_log_id.or(prev_log_id));
                 let NodeContext { compaction, stats, .. } = &*self.ctx;
+                // Count the new entries as unapplied. If the backlog has grown noticeably, check
+                // now whether it is over the limit.
                 if let Some(last) = last_log_id
                     && compaction
                         .unapplied

@@ -286,6 +286,7 @@ impl<R: Runtime> ReadService<R> {
             self.barrier.read_barrier(request_id, deadline).await?;
         }
         let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
+        // Report a timeout as `NotLeader`, which callers treat as safe to retry.
         permit.map_err(|_elapsed| Error::NotLeader { leader: None })
     }
 
@@ -359,15 +360,15 @@ impl<R: Runtime> ReadService<R> {
         });
         let first_id =
             callers.iter().flatten().map(|caller| caller.request_id).next().unwrap_or_default();
-        let barrier_result = self.wait_until_readable(first_id, started + longest_timeout);
+        let barrier = self.wait_until_readable(first_id, started + longest_timeout);
         // As for a single read, a timeout means that no leader was confirmed. Retrying is safe.
         let on_timeout = |_, caller: AdmittedRequest<'_, _>| {
             caller.reply::<Bytes>(&Err(Error::NotLeader { leader: None }));
         };
         let Some(barrier_result) =
-            pending::wait_with_deadlines::<R, _, _>(&mut callers, barrier_result, on_timeout).await
+            pending::wait_with_deadlines::<R, _, _>(&mut callers, barrier, on_timeout).await
         else {
-            return;
+            return; // Every caller has timed out.
         };
         let (_query_permit, barrier_result) = match barrier_result {
             Ok(query_permit) => (query_permit, Ok(())),
@@ -416,6 +417,7 @@ impl<R: Runtime> ReadService<R> {
         let Some(reads) = self.weak_self.upgrade() else { return };
         spawn::<R>(async move {
             let result = async {
+                // The caller's admission permit cannot move into this task, so take a new one.
                 let _permit = reads.admission.admit(query.len())?;
                 let _query_permit = R::timeout_at(deadline, reads.ctx.state.query_permit())
                     .await

@@ -33,6 +33,7 @@ impl StalenessBound {
     /// Records that the state includes every write acknowledged before the given time.
     pub(super) fn mark_fresh(&self, at: ClockPair) {
         let mut latest = self.0.lock();
+        // Concurrent barriers can finish out of order, so keep the later time.
         *latest = latest.filter(|latest| latest.monotonic > at.monotonic).or(Some(at));
     }
 

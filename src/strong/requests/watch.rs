@@ -60,7 +60,8 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// How long a round of evaluations may sleep in total before the node raises a warning.
 const SLOW_ROUND: Duration = Duration::from_secs(4);
 
-/// How often a long round looks for watchers that were between two long polls during their turn.
+/// A query misses its turn if its watchers happen to be between two long polls. This is how often a
+/// long round goes back to such queries, measured in time slept.
 const MISSED_TURN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notifies watchers when the result of their query changes.
@@ -97,9 +98,10 @@ impl<R: Runtime> WatchService<R> {
         self.admission.check_size("query", &query)?;
         match cursor {
             None => {
-                let next_event = || self.ctx.state.query_for_watch(&query, &|_| true);
+                // The closure says whether to return the result as well as its cursor.
+                let evaluate = || self.ctx.state.query_for_watch(&query, &|_| true);
                 let (cursor, query_result) =
-                    self.reads.read_with_retry(request_id, query.len(), next_event).await?;
+                    self.reads.read_with_retry(request_id, query.len(), evaluate).await?;
                 Ok(WatchEvent { cursor, query_result: query_result.unwrap_or_default() })
             }
             Some(cursor) => {
@@ -155,7 +157,7 @@ impl<R: Runtime> WatchService<R> {
         self.admission.validate_query(&query, self.ctx.state.version())?;
         let Some(cursor) = cursor else {
             let _permit = self.admission.admit(query.len())?;
-            let _watch_permit = self.reads.wait_until_readable(request_id, deadline).await?;
+            let _query_permit = self.reads.wait_until_readable(request_id, deadline).await?;
             let (cursor, query_result) = self.ctx.state.query_for_watch(&query, &|_| true)?;
             return Ok(query_result.map(|query_result| WatchEvent { cursor, query_result }));
         };
@@ -197,7 +199,8 @@ impl<R: Runtime> WatchService<R> {
         poll_time: Duration,
     ) -> Result<(), Error> {
         // A busy machine wakes watchers late and all at once. So measure the remaining time from
-        // now, and let one watcher run the barrier for all.
+        // now. The lock lets one watcher run the barrier, after which the others find the state
+        // fresh.
         let deadline = R::Instant::now() + poll_time / 5;
         let _guard = self.watches.barrier_lock.lock().await;
         self.reads.ensure_fresh(request_id, poll_time * 4 / 5, deadline).await
@@ -311,7 +314,7 @@ impl<R: Runtime> WatchService<R> {
         let (current, query_result) = match self.ctx.state.query_for_watch(&query, &any_outdated) {
             Ok(found) => found,
             Err(error) => {
-                // The watcher may have been cancelled.
+                // A send fails if its watcher was cancelled, which is harmless.
                 watchers.into_iter().for_each(|w| drop(w.sender.send(Err(error.clone()))));
                 return;
             }

@@ -51,7 +51,7 @@ pub(super) struct WatcherGroup {
     pub(super) watchers: Vec<Watcher>,
     /// The cursor from the last evaluation.
     latest_cursor: Option<WatchCursor>,
-    /// Whether the group has had no watcher since it was last pruned.
+    /// Whether the last `prune` left the group empty, and no watcher has been added since.
     is_unused: bool,
 }
 

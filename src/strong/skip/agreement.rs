@@ -43,6 +43,7 @@ const LINGER: Duration = Duration::from_secs(3);
 /// This node's part in the agreement on one command.
 pub(super) struct Agreement<'a> {
     pub(super) command: CommandId,
+    /// `StateMachine::data_name`. The skip-in-progress marker is a suffix on its stored copy.
     pub(super) data_name: &'static str,
     pub(super) identity: &'a Identity,
     pub(super) cluster_meta: &'a ClusterMeta,
@@ -51,7 +52,7 @@ pub(super) struct Agreement<'a> {
 }
 
 impl Agreement<'_> {
-    /// Returns once the skip is decided. `skipped` lists the earlier decisions.
+    /// Returns once the skip is decided. `skipped` lists the commands that were skipped earlier.
     pub(super) async fn run<R: Runtime>(
         self,
         stance: Stance,
@@ -159,8 +160,8 @@ impl Agreement<'_> {
         stances
     }
 
-    /// Polls a member at its recorded address, and then at its address in `peers`, which may be
-    /// newer.
+    /// Polls a member at its address in the membership. If that fails, tries its address in the
+    /// configured `peers`, which may be newer.
     async fn poll(
         &self,
         node: u64,
@@ -168,8 +169,9 @@ impl Agreement<'_> {
         request: Message,
     ) -> Result<Stance, CodedError> {
         let poll_at = async |addr: &String| {
-            // Omit the peer's disk ID. Raft's connections name it, so Raft will not reuse this one,
-            // which the peer accepts without its usual checks.
+            // Connect without the peer's disk ID, which identifies its data directory. A waiting
+            // peer accepts this connection without its usual checks, so Raft must not reuse it.
+            // Raft's own connections always specify a disk ID, which keeps the two apart.
             let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
             // Cluster ID 0 does not require the peer to be in a particular cluster.
             let call = self.transport.call_explained(

@@ -23,7 +23,8 @@ use crate::{
 };
 
 /// Returns this node's stance on skipping `command`, and the members that it knows. `state` is the
-/// node's snapshot, which must precede the command. This blocks.
+/// node's snapshot, which must precede the command. `is_pledged` is whether the node promised in an
+/// earlier run not to apply the command. This blocks.
 pub(super) fn gather<R: Runtime>(
     command: CommandId,
     is_pledged: bool,
@@ -40,6 +41,7 @@ pub(super) fn gather<R: Runtime>(
         let id = record.id;
         has_entry |= id == command.entry;
         match to_entry::<R>(record)?.payload {
+            // Collect the membership in effect at the command's entry, and all later ones.
             EntryPayload::Membership(later) if has_entry => members.extend(members_of(&later)),
             EntryPayload::Membership(earlier) => members = members_of(&earlier),
             EntryPayload::Normal(batch) if has_entry => {
@@ -54,17 +56,20 @@ pub(super) fn gather<R: Runtime>(
         evidence.members = members.clone();
     }
     match record {
+        // The panic record proves that this node has never applied the entry.
         Some(record) if record.unapplied_from <= index => {
             evidence.saw_panic = record.command == command;
             evidence.led_terms = record.led_terms;
         }
-        // The node passed these checks before it pledged not to apply the command, and has applied
-        // nothing since.
+        // The node passed the checks below before it pledged, and has applied nothing since.
         _ if is_pledged => {}
+        // The panic record starts after the entry, so the node got past it.
         Some(_) => return Ok((Stance::Applied, members)),
+        // Without a panic record, any entry up to the saved commit index may have been applied.
         None if log.state().committed.is_some_and(|last| last.index >= index) => {
             return Ok((Stance::Applied, members));
         }
+        // A crash may have lost the latest commit index, so check that the command panics here.
         None => evidence.replays_without_panic = has_entry && !replay_panics(state, log, index)?,
     }
     Ok((Stance::Undecided(evidence), members))

@@ -30,8 +30,8 @@ use crate::{
     types::ids::LogId,
 };
 
-/// How many entries a record's `unapplied_from` may advance in one run. Each one costs a file
-/// update.
+/// How many entries a record's `unapplied_from` may advance before the record is removed. Each one
+/// costs a file update. The count restarts with the process.
 const ADVANCE_MAX: u64 = 1_000;
 
 /// Owns the node's panic record.
@@ -46,14 +46,16 @@ pub(crate) struct PanicJournal {
     led_terms: BTreeSet<u64>,
     /// The node's term at startup. It can only lead later terms in this run.
     startup_term: u64,
-    /// The record is removed once this entry is applied. Until then, another command that was
-    /// logged before the restart may panic too.
+    /// The record is removed once the entry at this index is applied. It is kept until then,
+    /// because another command that was logged before the restart may panic too.
     expiry_index: u64,
 }
 
 impl PanicJournal {
     /// Loads the record, and raises its `boot_count_max` to cover this boot. A build that does not
     /// maintain the record leaves that limit unchanged, so running such a build voids the record.
+    ///
+    /// `boot_count` does not include this boot yet.
     pub(super) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {
         // If the record cannot be read or extended, this boot voids it.
         let mut record = skip_files::read_panic(&**disk).ok().flatten();
@@ -99,6 +101,7 @@ impl PanicJournal {
                 return Ok(());
             }
         }
+        // The record has expired or could not be advanced, so remove it.
         *record = None;
         self.has_record.store(false, Ordering::Relaxed);
         skip_files::set_panic(&*disk, None)
@@ -120,6 +123,7 @@ impl PanicJournal {
                  `tick`. Deploy a fix. See {RUNBOOK}"
             ));
         };
+        // The command's offset within its entry, which holds a batch of commands.
         let offset = usize::try_from(command.position - position(entry.index, 0)).unwrap_or(0);
         let remedy = if entry.index < self.unapplied_from {
             "The command cannot be skipped, because this node may have applied it successfully \

@@ -5,7 +5,8 @@
 //!
 //! 1. Each member inspects its data ([`evidence`]) and polls the others ([`agreement`]).
 //! 2. If no member has applied the command ([`rules`]), each one durably *pledges* not to apply it.
-//!    A pledged member does not start Raft, even without the setting, until it knows the outcome.
+//!    A pledged member does not start Raft until it knows the outcome, even if it is restarted
+//!    without the command's ID.
 //! 3. A member *decides* once all members have pledged, or one has decided. This is a two-phase
 //!    commit, so either all members skip the command or none does.
 //! 4. Each member replays its log from its snapshot through the command's entry, with an error as
@@ -30,8 +31,8 @@
 //!   directory. After that, it finds an ordinary snapshot. Running it voids a panic record.
 //! - **A second command panics.** It needs its own agreement. The first decision is durable, and
 //!   the panic record advances with the replay, so it also covers the second command.
-//! - **The half-changed state** is never read or saved. This includes tables, whose changes reach
-//!   the disk only in a checkpoint of a state between two entries.
+//! - **The state that the panic left half-changed** is never read or saved. This includes on-disk
+//!   tables, because a checkpoint only ever writes a state between two entries.
 //! - **Sessions and idempotency keys** cache the error like any response, so retries are
 //!   deduplicated, including those that are already in the log. Snapshots and backups include that
 //!   cache. **Change feeds** omit the command, and keep the other commands of its entry.
@@ -90,6 +91,7 @@ pub(crate) fn requested_command(setting: Option<String>) -> Result<Option<Comman
 /// The steps that a skip adds to a node's startup. Normally, none of them has anything to do.
 pub(crate) struct SkipStartup {
     pub(crate) journal: Arc<PanicJournal>,
+    /// `StateMachine::data_name`. The skip-in-progress marker is a suffix on its stored copy.
     data_name: &'static str,
     /// All commands that this node has decided to skip.
     skipped: Vec<CommandId>,
@@ -142,8 +144,8 @@ impl SkipStartup {
         Ok(startup)
     }
 
-    /// Whether the inspection may have replayed commands. The state must then be loaded again,
-    /// because the clone that was used may share data with it.
+    /// Whether the inspection may have replayed commands. The state must then be loaded again: the
+    /// replay ran on a clone, but the application's `Clone` may share data with the original.
     pub(crate) fn may_have_changed_state(&self) -> bool {
         self.undecided.is_some()
     }
@@ -193,6 +195,7 @@ impl SkipStartup {
         R::blocking(move || markers::set_skip_in_progress(&*disk, data_name, false)).await?
     }
 
+    /// Tells `state` to skip each decided command that it has not reached yet.
     fn mark_skipped<R: Runtime>(&self, state: &SharedState<R>) -> io::Result<()> {
         let next_index = next_index(state)?;
         let ahead = self.skipped.iter().filter(|command| command.entry.index >= next_index);

@@ -11,7 +11,8 @@ use crate::{
     transport::rpc::Members,
 };
 
-/// A member's response to the question of whether a command may be skipped. Encoded by position.
+/// A member's response to the question of whether a command may be skipped. This is a wire type,
+/// so the order of its variants must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::strong) enum Stance {
     /// The member was not started with a request to skip this command.
@@ -29,12 +30,14 @@ pub(in crate::strong) enum Stance {
 pub(in crate::strong) struct Evidence {
     /// The members at the command's entry or later. Empty if the log does not contain the entry.
     pub(super) members: Members,
-    /// The terms of the command and of all later commands in the log.
+    /// The terms of the command's entry, and of every later entry that holds a command. Any of
+    /// those commands could be a retry of this one.
     pub(super) command_terms: BTreeSet<u64>,
     /// The terms in which this member was the leader, and acknowledged none of those commands.
     pub(super) led_terms: BTreeSet<u64>,
     /// Whether the command has panicked here, which also proves that its entry is committed.
     pub(super) saw_panic: bool,
+    /// Whether a trial replay applied the command without a panic.
     pub(super) replays_without_panic: bool,
     pub(super) is_pledged: bool,
 }
@@ -134,6 +137,7 @@ fn objection(evidence: &BTreeMap<u64, &Evidence>) -> Option<String> {
              {DEPLOY_A_FIX}"
         ));
     }
+    // Look for a term whose leader has not shown that it acknowledged none of these commands.
     let mut terms = evidence.values().flat_map(|evidence| &evidence.command_terms);
     let term = terms.find(|term| !evidence.values().any(|other| other.led_terms.contains(term)))?;
     Some(format!(

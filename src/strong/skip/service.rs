@@ -39,7 +39,7 @@ pub(in crate::strong) async fn handle_skip_poll<R: Runtime>(
     let stance = if skipped.contains(&command) {
         Stance::Skipped
     } else if next_index(&ctx.state).is_ok_and(|next| next > command.entry.index) {
-        // Flush the commit index, so that this node's stance survives a crash.
+        // An empty append flushes the commit index, so that this stance survives a crash.
         wait_durable(|done| log.append(Vec::new(), done)).await.map_err(|e| unavailable(&e))?;
         Stance::Applied
     } else {
@@ -53,7 +53,7 @@ pub(super) struct SkipResponder {
     pub(super) handshake: HandshakeInfo,
     pub(super) disk_id: u64,
     pub(super) command: CommandId,
-    /// The earlier decisions.
+    /// The commands that were skipped earlier.
     pub(super) skipped: Vec<CommandId>,
     pub(super) stance: Mutex<Stance>,
     /// The members to poll. A node whose log is behind learns of them from the others.
@@ -63,7 +63,7 @@ pub(super) struct SkipResponder {
 impl SkipResponder {
     /// Returns the reason for rejecting callers. The text has no subject, because a rejected
     /// handshake prefixes the node's name.
-    fn waiting(&self) -> CodedError {
+    fn rejection_reason(&self) -> CodedError {
         let command = self.command;
         ErrorCode::Panicked.because(format!("is waiting for all members to skip command {command}"))
     }
@@ -72,7 +72,7 @@ impl SkipResponder {
 impl Service for SkipResponder {
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
-        let reason = ErrorCode::Panicked.because(format!("it {}", self.waiting().text));
+        let reason = ErrorCode::Panicked.because(format!("it {}", self.rejection_reason().text));
         let stopped = Err(Error::from_coded(Error::Stopped, reason));
         Box::pin(ready(match (kind, decode(&body)) {
             (Kind::Status, Ok(StatusRequest::Skip { command, members })) => {
@@ -109,7 +109,7 @@ impl Service for SkipResponder {
         // Connections outlive the switch to the regular service, which would not check them again.
         // So accept only nodes that omit this node's disk ID, as polls and probes do.
         let is_probing_node = caller.node.is_some() && !caller.knows_disk;
-        Box::pin(ready(if is_probing_node { Ok(()) } else { Err(self.waiting()) }))
+        Box::pin(ready(if is_probing_node { Ok(()) } else { Err(self.rejection_reason()) }))
     }
 
     /// Returns the authorization that the request requires.

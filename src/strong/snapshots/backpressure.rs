@@ -34,7 +34,8 @@ struct MemberSets {
 }
 
 impl MemberSets {
-    /// Returns the full members that the quorum can do without, all at the same time.
+    /// Returns the full members that the quorum can do without. Each one that is chosen stops
+    /// counting towards the quorum, so all of them can be paused at the same time.
     fn paused(&self) -> impl Iterator<Item = u64> {
         let mut available = self.keeping_up.clone();
         self.full.iter().copied().filter(move |node| {

@@ -70,6 +70,7 @@ impl<R: Runtime> SnapshotService<R> {
             }
         };
         let chunk = self.backup_streams.read_chunk(download_id, offset, open).await;
+        // If the snapshot file is corrupt, rebuild it so that a later attempt can succeed.
         if let Err(error) = &chunk
             && error.code() == ErrorCode::Damaged
         {
@@ -146,7 +147,8 @@ impl<R: Runtime> SnapshotService<R> {
         }
     }
 
-    /// Returns the current snapshot as a file, writing the file if necessary.
+    /// Returns the current snapshot as a file. A snapshot that exists only as a checkpoint of the
+    /// on-disk tables is first written out to one.
     async fn current_snapshot_file(&self) -> Result<Option<SnapshotFile>, Error> {
         let current = self.ctx.raft.get_snapshot().await;
         let current = current.map_err(|e| errors::stopped(&errors::into_fatal(e)))?;

@@ -32,7 +32,7 @@ use crate::{
     strong::raft::state_machine::skip_backlog::SnapshotOffer,
 };
 
-/// A snapshot is due once the replay time exceeds this plus the estimated time to write it.
+/// A snapshot is due once replaying the log would take this much longer than writing the snapshot.
 const REPLAY_TIME_MAX: Duration = Duration::from_secs(10);
 /// The assumed snapshot throughput for that estimate.
 const SNAPSHOT_BYTES_PER_SEC: u64 = 10 << 20;
@@ -44,6 +44,7 @@ pub(crate) struct Compaction {
     pub(in crate::strong) throttle: WriteThrottle,
     pub(in crate::strong) unapplied: UnappliedLog,
     pub(in crate::strong) backpressure: Backpressure,
+    /// Passes a received snapshot to the apply loop, which can then skip its backlog.
     pub(in crate::strong) snapshot_offer: SnapshotOffer,
     counters: Mutex<CompactionCounters>,
     /// Notified when a snapshot or a purge may be due.

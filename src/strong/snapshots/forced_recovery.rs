@@ -77,8 +77,8 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
 ) -> Result<Option<SnapshotFile>, StartError> {
     let Survivor { identity, cluster_meta, state, snapshots, log, transport } = survivor;
     let io_error = |e| StartError::io("recover without the lost members", e);
-    // If the recovery is skipped, the node runs on `state`, so replay the log on a deep copy. A
-    // clone may share mutable data with `state`.
+    // Replay the log on a deep copy, because the node runs on `state` if the recovery is skipped,
+    // and a clone may share mutable data with it. Use a clone only if no deep copy can be made.
     let captured = match state.capture().map_err(io_error)?.into_deep_copy() {
         Some(copy) => copy,
         None => state.capture().map_err(io_error)?,
@@ -114,7 +114,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         )));
     }
     let probes = lost_members.into_iter().map(async |(node, member)| {
-        // `peers` may have a newer address.
+        // Also try the address in the configured `peers`, which may be newer.
         let configured =
             cluster_meta.peers.get(node).filter(|configured| **configured != member.addr);
         for addr in [Some(&member.addr), configured].into_iter().flatten() {
@@ -134,6 +134,8 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     }
     let local = members.get(&identity.node).cloned().unwrap_or_default();
     let local = Member { disk: identity.disk, ..local };
+    // The old cluster's log ends at `ended`. The new cluster's log continues from `last`, which is
+    // far enough ahead that no index is reused.
     let ended = replayed.applied().unwrap_or_default();
     let last = first_log_id_after_restore(ended, replayed.cluster_time(), wall_clock_ms::<R>());
     let membership = vec![BTreeSet::from([identity.node])];
@@ -197,6 +199,7 @@ async fn probe_lost_member<R: Runtime>(
     let mut code = ErrorCode::Unknown;
     for _ in 0..PROBE_ATTEMPTS {
         let next_attempt_at = R::Instant::now() + PROBE_TIMEOUT;
+        // A probe has no request ID. Its `request` field carries this build's protocol version.
         let probe = Message {
             kind: Kind::Probe,
             request: protocol_version::REQUEST_HEADER,
@@ -222,8 +225,8 @@ async fn probe_lost_member<R: Runtime>(
     LostMemberProbe::Failed(code)
 }
 
-/// Whether a recovery has already run on a log that used to end at `old_last`. Each recovery
-/// advances the index by at least [`INDEX_BUMP`].
+/// Whether a recovery has already run on a log that used to end at `old_last` and now ends at
+/// `last`. Each recovery advances the index by at least [`INDEX_BUMP`].
 pub(crate) fn is_already_recovered(old_last: Option<LogId>, last: Option<LogId>) -> bool {
     old_last
         .is_some_and(|old_last| last.is_some_and(|last| last.index >= old_last.index + INDEX_BUMP))

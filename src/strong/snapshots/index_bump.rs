@@ -26,7 +26,8 @@ const INDEXES_PER_MS: u64 = 500;
 /// Wall clocks are clamped to the year 2100.
 const WALL_MAX_MS: u64 = 4_102_444_800_000;
 
-/// The highest index that a wrong clock can cause. It leaves room for 200,000 more jumps.
+/// The highest index that a wrong clock can cause. It leaves room for 200,000 more jumps below
+/// 2^51, the limit for a log index.
 const INDEX_MAX: u64 = WALL_MAX_MS * INDEXES_PER_MS + 1_000 * INDEX_BUMP;
 
 /// Returns the new cluster's first log ID, given the old state's last entry and cluster time, and
@@ -42,7 +43,7 @@ pub(in crate::strong) fn first_log_id_after_restore(
         cluster_time.map(Time::as_millis).filter(|ms| (1..wall_ms).contains(ms)).unwrap_or(wall_ms);
     // If the old cluster was itself restored recently, its index is higher than its time implies.
     // Carry that excess over, rounded up to whole jumps so that all its backups give the same
-    // result.
+    // result. Then add one jump for this restore.
     let bumps = last.index.saturating_sub(state_time_ms * INDEXES_PER_MS).div_ceil(INDEX_BUMP) + 1;
     // Injected bug `SameIndex`: every restore of a backup starts at the same index.
     let index = if !bug_injected(Bug::SameIndex) {

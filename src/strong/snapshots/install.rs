@@ -42,13 +42,15 @@ impl<R: Runtime> SnapshotService<R> {
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply<VoteOf<TypeConfig<R>>>, Error> {
         if chunk.offset == 0 {
-            // A new transfer must not wait for an earlier one that is still being installed.
+            // A new transfer starts, so forget the cached response to the last one. Use `try_lock`
+            // to avoid waiting for an install that is still running.
             drop(self.last_install.try_lock().map(|mut last_install| last_install.take()));
         }
         if !chunk.bytes.is_empty() {
             return self.receive_chunk(chunk).await;
         }
         let mut last_install = self.last_install.lock().await;
+        // If this final chunk is a resend, repeat the response instead of installing again.
         if let Some((last, vote)) = last_install.take()
             && last == chunk
             && !self.snapshot_receiver.is_receiving_from(chunk.from).await
@@ -91,6 +93,8 @@ impl<R: Runtime> SnapshotService<R> {
                 let compaction = &self.ctx.compaction;
                 let has_backlog =
                     || compaction.unapplied.is_full() && self.ctx.ensure_running().is_ok();
+                // openraft applies all queued entries before it installs a snapshot. If there are
+                // many, let the apply loop load the snapshot now and skip them.
                 let file = compaction.snapshot_offer.offer::<R>(file, has_backlog).await;
                 let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
                 // In simulation, delay the install to expose races.
@@ -101,6 +105,7 @@ impl<R: Runtime> SnapshotService<R> {
                 // If openraft ignored the snapshot or its sender as stale, the state that
                 // `prepare_install` decoded would leak.
                 drop(self.ctx.state.lock_staged_state().take());
+                // Remove the temporary file. This does nothing if the snapshot was installed.
                 let discarded = R::blocking(move || file.discard()).await;
                 discarded.and_then(|discarded| discarded).map_err(stopped)?;
                 let response = installed.map_err(|e| errors::stopped(&e))?;
@@ -133,7 +138,8 @@ impl<R: Runtime> SnapshotService<R> {
         if let Err(error) = staged {
             // Cleanup is best effort.
             let _ = R::blocking(move || file.discard()).await;
-            // A specific code points to a disk problem. Otherwise, assume a version mismatch.
+            // An I/O error with a known code is a disk problem. For any other error, assume that
+            // the sender runs a different application version.
             if ErrorCode::from_io(&error) != ErrorCode::Unknown {
                 return Err(error);
             }
@@ -154,7 +160,8 @@ impl<R: Runtime> SnapshotService<R> {
         let snapshots = self.snapshot_receiver.snapshots().await;
         let persisted = R::blocking(move || {
             let local = log.read(last.index..last.index.saturating_add(1), u64::MAX)?;
-            match (local.first().is_some_and(|local| local.id != last), snapshots) {
+            let conflicts_with_log = local.first().is_some_and(|local| local.id != last);
+            match (conflicts_with_log, snapshots) {
                 (true, Some(snapshots)) => snapshots.publish(file),
                 _ => Ok(file),
             }

@@ -9,8 +9,8 @@
 //!
 //! - The snapshot covers the entry, and only committed entries, because the peer has applied them.
 //! - No leader is needed, since two upgraded members of three may both depend on the third. The
-//!   exception is a peer whose build predates the fetch request (`e7ddf01`): it can only send a
-//!   backup, which requires a leader.
+//!   exception is a peer whose build predates `AdminRequest::FetchSnapshot`, such as commit
+//!   `e7ddf01`: it can only send a backup, which requires a leader.
 //!
 //! # Terms
 //!
@@ -60,7 +60,7 @@ pub(crate) struct SnapshotFetcher {
 /// A guess at which application version wrote an undecodable entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::strong) enum WriterVersion {
-    /// A peer runs a newer version than this node.
+    /// Peer `node` runs application version `release`, which is newer than this node's `local`.
     Newer { node: u64, release: u32, local: u32 },
     /// This node runs a newer version than the cluster did at that entry.
     Older,
@@ -127,6 +127,7 @@ impl SnapshotFetcher {
     ) -> WriterVersion {
         let peers = members.nodes().filter(|(node, _)| **node != self.node_id);
         let probes = peers.map(async |(node, member)| {
+            // A probe has no request ID. Its `request` field carries this build's protocol version.
             let probe = Message {
                 kind: Kind::Probe,
                 request: protocol_version::REQUEST_HEADER,
@@ -204,8 +205,8 @@ impl SnapshotFetcher {
                 .await
                 .map_err(|e| Error::from_coded(Error::Unavailable, e.to_coded_error()))?;
             let BackupChunk { meta: info, bytes } = match rpc::read_reply(&reply) {
-                // The peer's build predates this request (`e7ddf01`). Fall back to a backup, which
-                // needs a leader but also covers the entry.
+                // The peer's build predates `FetchSnapshot`. Fall back to a backup, which needs a
+                // leader but also covers the entry.
                 Err(Error::Refused(_)) if supports_fetch && offset == 0 => {
                     supports_fetch = false;
                     continue;

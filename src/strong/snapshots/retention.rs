@@ -78,7 +78,8 @@ struct PinnedTransfer {
     stalled_since_us: Option<u64>,
     /// The last entry that the snapshot covers.
     snapshot_index: u64,
-    /// The number of entries after the snapshot when the follower was first paused.
+    /// How far the leader had applied past the snapshot when the follower was first paused. The
+    /// follower loses its pin if it ever lags by more entries than that.
     initial_lag: Option<u64>,
 }
 
@@ -112,7 +113,7 @@ impl LogPin<'_> {
         self.update(|transfer| transfer.sent_and_total_bytes = Some((bytes, total)));
     }
 
-    /// Whether the follower has responded at all.
+    /// Whether the follower has responded to the transfer, which is when the log gets pinned.
     pub(in crate::strong) fn has_started(&self) -> bool {
         self.retention
             .lock()
@@ -158,8 +159,9 @@ impl LogRetention {
     /// Creates the policy for a log whose snapshot is at index `snapshot_index`.
     pub(in crate::strong) fn new(config: &Config, snapshot_index: u64) -> Self {
         let first = RetentionMark { index: snapshot_index, total_bytes: 0 };
-        // The size of the log before the snapshot is unknown, so assume that it fills most of the
-        // retention. Otherwise the log of a frequently restarted node would grow forever.
+        // After a restart, the bytes applied since the snapshot are counted from scratch. Start at
+        // three quarters of a window, so that the log before the snapshot ages out soon. Otherwise
+        // the log of a frequently restarted node would grow forever.
         let bytes = config.log_keep_bytes;
         let last = RetentionMark {
             total_bytes: if snapshot_index == 0 { 0 } else { bytes - bytes / 4 },
@@ -185,6 +187,7 @@ impl LogRetention {
         let mut inner = self.lock();
         inner.last_applied =
             RetentionMark { index, total_bytes: inner.last_applied.total_bytes + bytes };
+        // Add a mark, and move the cutoffs, only every `1 / MARKS_PER_WINDOW` of a window.
         let last_mark = inner.marks.back().copied();
         if last_mark.is_some_and(|mark| !inner.is_older_than(mark, 1, MARKS_PER_WINDOW)) {
             return false;
@@ -209,6 +212,7 @@ impl LogRetention {
         context: PurgeContext,
     ) -> (u64, bool) {
         let mut inner = self.lock();
+        // Release the pins of stalled followers, or all pins if this node is no longer the leader.
         inner.transfers.retain(|_, transfer| {
             let is_stalled = transfer.is_delivered
                 && context
@@ -269,6 +273,7 @@ impl LogRetention {
         match inner.transfers.get_mut(&member_id).filter(|transfer| transfer.is_delivered) {
             // The follower is back within the normal retention, so it needs no pin.
             Some(_) if index >= normal_cutoff_index => drop(inner.transfers.remove(&member_id)),
+            // The follower has made progress, so advance its pin.
             Some(transfer) if transfer.pinned_after_index < Some(index) => {
                 (transfer.pinned_after_index, transfer.stalled_since_us) = (Some(index), None);
             }
@@ -277,7 +282,8 @@ impl LogRetention {
         index < inner.extended_cutoff_index.min(inner.purge_index)
     }
 
-    /// Records that a follower is paused after `index`. Returns whether it needs a snapshot.
+    /// Records that a follower is paused, and has been sent the log up to `index`. Returns whether
+    /// it needs a snapshot.
     ///
     /// A follower that applies faster than the leader writes keeps its pin, or it might need one
     /// snapshot after another. A slower one loses its pin, or the leader's log would grow forever.
@@ -289,9 +295,8 @@ impl LogRetention {
         {
             transfer.stalled_since_us = None;
             let since_snapshot = last_index.saturating_sub(transfer.snapshot_index);
-            if last_index.saturating_sub(index)
-                > *transfer.initial_lag.get_or_insert(since_snapshot)
-            {
+            let lag = last_index.saturating_sub(index);
+            if lag > *transfer.initial_lag.get_or_insert(since_snapshot) {
                 inner.transfers.remove(&member_id);
             }
         }

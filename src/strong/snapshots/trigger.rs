@@ -141,6 +141,7 @@ impl<R: Runtime> SnapshotService<R> {
         if purge_index > purged_index {
             self.ctx.raft.trigger().purge_log(purge_index).await?;
         }
+        // Wake up for the next purge poll or the next checkpoint, whichever comes first.
         let recheck_in =
             is_purge_pending.then_some(PURGE_POLL_INTERVAL).into_iter().chain(checkpoint_in).min();
         Ok(if checkpoint_now { Some(CHECKPOINT_POLL_INTERVAL) } else { recheck_in })

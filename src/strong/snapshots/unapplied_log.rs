@@ -29,7 +29,9 @@ pub(in crate::strong) struct UnappliedLog {
 
 #[derive(Debug, Default)]
 struct ReceivedEntries {
+    /// The last entry received.
     end: LogMark,
+    /// The newest mark. Unlike those in `marks`, it is kept after its entry has been applied.
     last_mark: LogMark,
     /// A sample of the unapplied entries, oldest first, each with the uptime at which it arrived.
     marks: VecDeque<(LogMark, u64)>,
@@ -88,8 +90,9 @@ impl UnappliedLog {
         while received.marks.front().is_some_and(|(mark, _)| mark.index <= applied_index) {
             received.marks.pop_front();
         }
-        // Compare with the previous commit index, because a busy node never reaches the current
-        // one. Uncommitted entries do not count, since committing them may take further appends.
+        // The backlog is drained once the commit index of the previous update has been applied. A
+        // busy node never reaches the current one. Uncommitted entries do not count, because
+        // committing them may take further appends, which a full log would hold back.
         if applied_index >= received.commit_index {
             self.is_full.store(false, Relaxed);
         } else if let Some(&(oldest, arrived_us)) = received.marks.front()

@@ -77,6 +77,8 @@ impl WriteThrottle {
         let mut inner = self.lock();
         let before = inner.dirty_bytes;
         inner.dirty_bytes += bytes;
+        // During a checkpoint, delay the next batch by the time that these bytes take at the
+        // allowed rate.
         if inner.flushing_bytes > 0 {
             let cost_us = bytes.saturating_mul(1_000_000) / inner.allowed_rate(now_us);
             inner.next_batch_us =
@@ -146,8 +148,8 @@ impl WriteThrottle {
 }
 
 impl WriteThrottleInner {
-    /// The running checkpoint's throughput if it finished now. Small checkpoints are rounded up,
-    /// because they would underestimate it.
+    /// The running checkpoint's throughput if it finished now. A small checkpoint counts as
+    /// `CHECKPOINT_BYTES`, because its fixed costs would make the throughput look too low.
     fn rate_if_finished(&self, now_us: u64) -> u64 {
         let bytes = self.flushing_bytes.max(CHECKPOINT_BYTES);
         bytes.saturating_mul(1_000_000) / now_us.saturating_sub(self.started_us).max(1)

@@ -39,14 +39,17 @@ use crate::{
 /// How long a `ForeignContact` counts as evidence. A live member reconnects within seconds.
 const CONTACT_TTL_US: u64 = 30_000_000;
 
-/// The time allowed for another member to restart. A node waits this long before it believes that
-/// it has a leader, or that a fork has removed it. A write fence lasts this long after it was last
-/// confirmed. Evidence that is passed between nodes expires after a half or a third of this time,
-/// so that it never outlasts the fence that it stands for.
+/// The time allowed for another member to restart. It is used in several ways:
+///
+/// - A leader that is seen less than this long after startup does not count for `had_leader`.
+/// - A fork's claim that this node was removed is believed only after this long.
+/// - A write fence lasts this long after it was last confirmed.
+/// - Evidence that is passed between nodes expires after a half or a third of this time, so that it
+///   expires before the sender's write fence does.
 const RESTART_GRACE_US: u64 = 15_000_000;
 
-/// How long a cluster counts as new, even if clients have written to it. A member that has the real
-/// data makes contact sooner.
+/// How long a cluster counts as new, even if clients have written to it. If it was bootstrapped by
+/// accident, a running member of the real cluster connects to it within this time.
 const NEW_CLUSTER_PERIOD_US: u64 = 10_000_000;
 
 /// A connection from a member of another cluster that expected a different disk ID.
@@ -172,9 +175,8 @@ impl SplitBrainFence {
         let mut evidence = self.evidence.lock();
         // After a long time without a leader, earlier sightings no longer show that this cluster
         // has been serving continuously.
-        if now_us.saturating_sub(std::mem::replace(&mut evidence.leader_seen_us, now_us))
-            >= RESTART_GRACE_US
-        {
+        let previously_seen_us = std::mem::replace(&mut evidence.leader_seen_us, now_us);
+        if now_us.saturating_sub(previously_seen_us) >= RESTART_GRACE_US {
             evidence.members_seen.clear();
         }
     }
@@ -240,7 +242,8 @@ impl SplitBrainFence {
         self.evidence.lock().bootstrap_us = Some(now_us);
     }
 
-    /// Whether the cluster was bootstrapped moments ago, or has been fenced ever since.
+    /// Whether this process took part in the bootstrap, and that was either moments ago or the
+    /// read-write fence is up. A fenced cluster stays new, so its fence does not lift with age.
     pub(super) fn is_new_cluster(&self, now_us: u64) -> bool {
         let is_fenced = self.read_write_fence.lock().is_some();
         self.evidence
@@ -252,12 +255,16 @@ impl SplitBrainFence {
     /// Records a contact from an older cluster, either direct or reported by a peer.
     pub(super) fn record_contact(&self, contact: ForeignContact, is_direct: bool) {
         let mut evidence = self.evidence.lock();
-        *(if is_direct { &mut evidence.direct_contact } else { &mut evidence.reported_contact }) =
-            Some(contact);
+        if is_direct {
+            evidence.direct_contact = Some(contact);
+        } else {
+            evidence.reported_contact = Some(contact);
+        }
     }
 
-    /// The node that recently contacted this one directly. Peers' reports are not relayed, or they
-    /// would circulate and never expire.
+    /// The member of another cluster that recently contacted this node directly. Probe responses
+    /// report it to peers. Peers' reports are not relayed, or they would circulate and never
+    /// expire.
     pub(in crate::strong) fn contacted_by(&self, now_us: u64) -> Option<u64> {
         self.evidence
             .lock()

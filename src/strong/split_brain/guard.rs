@@ -73,7 +73,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let node_id = self.ctx.identity.node;
         let now_us = self.ctx.stats.now_us();
         let membership = self.ctx.membership();
-        // A node without a cluster serves nothing anyway, and bootstrap has its own warnings.
+        // Ignore contacts unless this node is a member. Until then it serves nothing anyway, and
+        // the bootstrap raises its own warnings.
         let contact =
             self.fence.recent_contact(now_us).filter(|_| membership.get_node(&node_id).is_some());
         let Some(ForeignContact { from, to, .. }) = contact else {
@@ -86,9 +87,9 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 >= Some(INDEX_BUMP),
             is_single_node: self.ctx.cluster_meta.peers.keys().eq([&node_id])
                 && membership.nodes().count() == 1,
-            // The first write commits a `ClusterVersion`. A node that was added after
-            // the bootstrap may not have applied that yet, so it assumes that the cluster is in
-            // use.
+            // The first write commits a cluster version, so a version shows that the cluster has
+            // been written to. A node that was added after the bootstrap may not have applied that
+            // entry yet, so it assumes that the cluster is in use.
             is_in_use: !self.ctx.cluster_meta.is_founding_member()
                 || self.ctx.state.version().is_some() && !self.fence.is_new_cluster(now_us),
         };
@@ -210,7 +211,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
         if is_member && probe.cluster_id == cluster_id {
             self.fence.record_member_seen(node);
         }
-        // `recovered_from` need not name this cluster, because the member may have been recovered
+        // A member that was force-recovered and now reports another cluster ID belongs to a fork.
+        // Its `recovered_from` need not name this cluster, because it may have been recovered
         // several times.
         if is_member && probe.cluster_id != cluster_id && probe.recovered_from.is_some() {
             self.fence.forked_members().insert(node)

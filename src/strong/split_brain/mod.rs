@@ -14,8 +14,11 @@
 //! |---|---|---|
 //! | Fork | The original's members have a leader | Stops if it has one voter, else fences writes |
 //! | Fork | The original notifies it | Fences writes |
-//! | Original | A member now belongs to a fork | Notifies the fork; fences writes unless safe |
+//! | Original | A member now belongs to a fork | Notifies the fork; may fence writes |
 //! | Accidental | A peer expects a different disk ID | Fences writes and reads |
+//!
+//! The original keeps accepting writes if the fork has no leader or only one voter. It also does if
+//! it never lost its own leader and the fork has confirmed that it is fenced.
 //!
 //! Fencing reads rejects linearizable and bounded-staleness reads, and everything else that needs a
 //! read barrier, such as backups and membership changes. Local (stale) reads are never fenced,
@@ -233,8 +236,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
             // The fork has only one voter or no leader, so this cluster keeps serving.
             (true, _) => return false,
             (false, true) => self.split_brain_guard.fence_writes_and_warn(&evidence),
-            // This is probably a lost node that has come back. It will soon learn that it was
-            // removed, so raise no warning.
+            // This node has had no leader since startup, so it is probably one that was declared
+            // lost and has come back. It will soon learn that it was removed, so raise no warning.
             (false, false) => self.fence.fence_writes(
                 format!(
                     "{evidence}; this node belongs to the original cluster, which has no leader"
@@ -298,7 +301,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 let Some(status) = self.fetch_foreign_status(*node, addr).await else { continue };
                 // A follower may still name a dead leader, so ask that leader whether it has a
                 // quorum.
-                let has_leader = match status.leader.filter(|_| status.role != Role::Leader) {
+                let remote_leader = if status.role == Role::Leader { None } else { status.leader };
+                let has_leader = match remote_leader {
                     None => status.leads_a_quorum(QUORUM_ACK_TIMEOUT),
                     Some(leader) => match status.voters.get(&leader) {
                         Some(Member { addr, .. }) => {
@@ -352,6 +356,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
     ) -> Option<Message> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let body = codec::encode(status_request).into();
+        // The `request` field carries this build's protocol version instead of a request ID.
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
         self.ctx

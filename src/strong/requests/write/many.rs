@@ -55,6 +55,7 @@ impl<R: Runtime> WriteService<R> {
             )
         };
         let result = result.await;
+        // The audit log gets one record per batch, with the first command's result.
         audit::log_local_write(
             request_id,
             &result.as_ref().map_err(Error::clone).and_then(|responses| responses[0].clone()),

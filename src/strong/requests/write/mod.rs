@@ -236,8 +236,8 @@ impl<R: Runtime> WriteService<R> {
         }
     }
 
-    /// Forwards a client's proposal to the leader. It arrives as an ordinary proposal, so it is not
-    /// forwarded again.
+    /// Forwards a client's proposal to the leader. It is sent on as a plain `Kind::Propose`, which
+    /// the receiver never forwards, so it takes at most one extra hop.
     pub(super) async fn handle_forward_proposal(
         &self,
         proposal: Bytes,
@@ -274,7 +274,7 @@ impl<R: Runtime> WriteService<R> {
     }
 
     /// Encodes a command for the cluster version. A command from a newer application version is
-    /// downgraded, which means that the oldest member decodes and re-encodes it.
+    /// downgraded, which means that the member with the oldest version decodes and re-encodes it.
     async fn encode_command(
         &self,
         command: &dyn Payload,
@@ -306,7 +306,7 @@ impl<R: Runtime> WriteService<R> {
         }
     }
 
-    /// Boxed, because it is rare and recursive: it opens a session, which needs the version.
+    /// Boxed, because this rare path would otherwise enlarge the future of every write.
     fn wait_for_version_boxed(
         &self,
         deadline: R::Instant,
