@@ -186,8 +186,8 @@ fn explain(lost: &[(&Value, &Operation, &Operation)], unexpected: &[&Value]) -> 
     if let Some(element) = unexpected.first() {
         let others = match unexpected.len() {
             1 => String::new(),
-            2 => ", and so was 1 other".to_owned(),
-            count => format!(", and so were {} others", count - 1),
+            2 => ", and so was 1 other element".to_owned(),
+            count => format!(", and so were {} other elements", count - 1),
         };
         parts.push(format!("{element} was read, but never successfully added{others}"));
     }

@@ -423,9 +423,9 @@ impl CheckArgs {
                     self.check_source(&HistorySource::Bytes(file.display().to_string(), text))?;
                 if result.report.exit() == Exit::Valid {
                     let why = format!(
-                        "--follow could not linearize an operation of process {process}, but the \
-                         history so far is linearizable: check the complete file without \
-                         --follow"
+                        "--follow could not linearize an operation of process {process}, but a \
+                         second check found that the history so far is linearizable. For a \
+                         verdict, check the complete file without --follow"
                     );
                     let name = "followed".to_owned();
                     let details = serde_json::Value::Null;

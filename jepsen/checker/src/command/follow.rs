@@ -73,8 +73,8 @@ impl FollowOptions<'_> {
     pub(super) fn run(self) -> anyhow::Result<FollowOutcome> {
         if self.model.name == ModelName::Append || self.model.name.transaction_workload().is_some()
         {
-            let reason = "--follow does not support this model, which needs all reads up front: \
-                          check the complete file without --follow";
+            let reason = "--follow does not support this model, which needs to see every read \
+                          before it can start: check the complete file without --follow";
             return Err(BadArguments(reason.to_owned()).into());
         }
         follow_loop(&self)

@@ -37,7 +37,7 @@ pub struct GenArgs {
     /// Fraction of operations with an unknown outcome, from 0 to 1.
     #[arg(long, value_name = "F", default_value_t = 0.0)]
     crash: f64,
-    /// With 1, one read in the last tenth of the history returns an overwritten value.
+    /// Set to 1 to make one read in the last tenth of the history return an overwritten value.
     #[arg(long, value_name = "0|1", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=1))]
     stale: u8,
     /// Seed for all random choices.

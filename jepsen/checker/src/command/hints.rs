@@ -86,8 +86,8 @@ impl Hints<'_> {
         let seen = unexplained.first()?;
         let (write, written) = effective().find(|(_, value)| differs_only_in_type(seen, value))?;
         Some(format!(
-            "process {} wrote {written}, which has a different type from {seen}; record written \
-             and returned values with the same type",
+            "process {} wrote {written}, which has a different type from {seen}, the value that \
+             was returned; record written and returned values with the same type",
             write.process
         ))
     }

@@ -166,7 +166,7 @@ fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
             if writes && let Some(other) = updates.insert((op.key, op.length), txn) {
                 let key = history.format_key(op.key);
                 let text = format!(
-                    "{{0}} and {{1}} both read {key} with {}, and both appended to it",
+                    "{{0}} and {{1}} both read {key} when it had {}, and both appended to it",
                     counted(op.length, "element")
                 );
                 found.push((Fault::LostUpdate, vec![other, txn], text));

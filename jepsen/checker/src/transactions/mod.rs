@@ -281,8 +281,10 @@ impl TxnAnalysis {
             return LevelResult { anomalies, cycles, direct, unorderable, unknown };
         }
         if anomalies.is_empty() && !is_conclusive {
-            unknown =
-                Some("there are too many cycles to look for read skew in each of them".to_owned());
+            unknown = Some(
+                "there are too many cycles in the dependency graph to check each one for read skew"
+                    .to_owned(),
+            );
             return LevelResult { anomalies, cycles, direct, unorderable, unknown };
         }
         let (versions, known) = match versions {

@@ -359,7 +359,7 @@ fn gzip_and_utf_16_are_read_from_files_and_from_memory() {
     let mut follower = Follower::new("h", Format::Auto);
     assert_eq!(follower.push(&utf16).unwrap().len(), 8);
     let error = Follower::new("h", Format::Auto).push(&gzip).unwrap_err();
-    assert!(error.to_string().starts_with("h: a gzip file cannot be followed"));
+    assert!(error.to_string().starts_with("h: cannot check a gzip file"));
 }
 
 #[test]
@@ -751,7 +751,11 @@ fn transactions_may_omit_invocations_or_processes() {
     );
     // A history whose start was truncated must not be mistaken for one without invocations.
     let error = parse_complete(&[completion, call, completion].concat()).unwrap_err();
-    assert_eq!(error, "h:2: found an invocation, but the operation on line 1 has none");
+    assert_eq!(
+        error,
+        "h:2: this event is an invocation, but the operation on line 1 has no invocation. Either \
+         the start of the history is missing, or the file mixes two formats"
+    );
     let error = parse_complete(&[call, call, completion, completion].concat()).unwrap_err();
     assert!(error.starts_with("h:2: the event has no process, so each invocation must"), "{error}");
 }

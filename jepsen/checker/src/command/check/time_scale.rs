@@ -105,8 +105,10 @@ impl TimeSource<'_> {
         if scale.multiplier > 1
             && let Some(time) = ends.find(|time| *time > limit)
         {
-            let reason =
-                format!("the timestamp {time} is too large for its unit: pass a finer --time-unit");
+            let reason = format!(
+                "the timestamp {time} is too large for its unit, because it overflows when \
+                 converted to nanoseconds: pass a finer --time-unit"
+            );
             return Err(InputError { name: self.name.to_owned(), line: 0, reason });
         }
         Ok(scale)

@@ -296,7 +296,9 @@ impl RecordConverter {
             Some(EventType::Invoke) => {
                 let first = self.first_line;
                 return Err(format!(
-                    "found an invocation, but the operation on line {first} has none"
+                    "this event is an invocation, but the operation on line {first} has no \
+                     invocation. Either the start of the history is missing, or the file mixes two \
+                     formats"
                 ));
             }
             Some(EventType::Ok) if never_returned => EventType::Info,
@@ -428,8 +430,8 @@ impl RecordConverter {
             && !self.has_return_times
         {
             let reason = format!(
-                "no record has a return time: write it as `{end}`. If you recorded a duration, \
-                 add it to `{call}`"
+                "no record has a return time: write it as `{end}`. If you recorded a duration, the \
+                 return time is `{call}` plus that duration"
             );
             return Err(ParseError { line: self.first_line, reason });
         }

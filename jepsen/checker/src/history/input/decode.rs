@@ -100,7 +100,8 @@ impl Decoder {
                     None => return Ok(()),
                     _ if self.pending.contains(&0) && self.pending.len() < 4 => return Ok(()),
                     Some(GZIP_MAGIC) => {
-                        let reason = "a gzip file cannot be followed: check it when it is complete";
+                        let reason = "cannot check a gzip file while it is being written; omit \
+                                      --follow and check the complete file";
                         return Err(reason.to_owned());
                     }
                     Some(UTF16_LE_BOM) => Encoding::Utf16(u16::from_le_bytes),

@@ -187,18 +187,22 @@ impl Follower {
         batch.ends_in_error = self.ends_in_error;
         let consumed = match syntax {
             Syntax::Table => {
-                let reason = "cannot follow CSV or TSV: check the complete file".to_owned();
+                let reason = "cannot check a CSV or TSV file while it is being written; omit \
+                              --follow and check the complete file"
+                    .to_owned();
                 Err(ParseError { line: 1, reason })
             }
             _ if chunk == ChunkPosition::First && syntax.closing_bracket(text).is_some() => {
                 let reason =
-                    "cannot follow an array of events: write one event per line".to_owned();
+                    "cannot check an array of events while it is being written: write one event \
+                     per line"
+                        .to_owned();
                 let line = self.first_line();
                 Err(ParseError { line, reason })
             }
             _ if !self.has_invocations && syntax.record_layout(text).is_some() => {
-                let reason = "following requires separate invocation and completion events, each \
-                              with a process: check the complete file";
+                let reason = "--follow requires separate invocation and completion events, each \
+                              with a process: omit --follow and check the complete file";
                 Err(ParseError { line: self.first_line(), reason: reason.to_owned() })
             }
             // EDN and JSON errors mention other lines, so these parsers use absolute line numbers.
@@ -387,7 +391,8 @@ mod tests {
         let vector = Follower::new("h", Format::Edn).push(b"[{:a 1}\n").unwrap_err();
         assert_eq!(
             vector.to_string(),
-            "h:1: cannot follow an array of events: write one event per line"
+            "h:1: cannot check an array of events while it is being written: write one event per \
+             line"
         );
         let mut unfinished = Follower::new("h", Format::Edn);
         unfinished.push(b"\n{:process 0\n").unwrap();

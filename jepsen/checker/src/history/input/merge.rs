@@ -235,8 +235,8 @@ impl ChunkMerger {
             reason: reason.to_owned(),
         };
         if self.in_seconds != Some(true) {
-            let reason = "cannot follow a history that switches from integer to fractional \
-                          timestamps: check the complete file";
+            let reason = "--follow does not support a history that switches from integer to \
+                          fractional timestamps: omit --follow and check the complete file";
             return fractions.first().map_or(Ok(()), |position| Err(error_at(*position, reason)));
         }
         self.fractional_unit = self.fractional_unit.max(batch.fractional_unit.take());
@@ -249,8 +249,8 @@ impl ChunkMerger {
             .map(|(position, negative_time)| (*position, negative_time));
         for (position, time) in times.chain(negative_time) {
             if fractions.binary_search(&position).is_err() {
-                let reason = "other timestamps are fractional, but this one is too large for \
-                              their unit";
+                let reason = "other timestamps are fractional, but this one is too large for their \
+                              unit: write all timestamps in one unit";
                 *time = time.checked_mul(unit).ok_or_else(|| error_at(position, reason))?;
             }
         }
@@ -266,8 +266,8 @@ impl ChunkMerger {
         }
         let Some(offset) = self.time_offset else { return Ok(()) };
         if let Some((position, _)) = negative.iter().find(|(_, negative)| *negative > offset) {
-            let reason =
-                "a negative timestamp precedes all events read so far: check the complete file";
+            let reason = "a negative timestamp precedes all events read so far, which --follow \
+                          does not support: omit --follow and check the complete file";
             return Err(ParseError {
                 line: batch.lines.line(*position),
                 reason: reason.to_owned(),

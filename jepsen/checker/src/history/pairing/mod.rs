@@ -109,7 +109,8 @@ impl Operation {
         let repeated = self.value.untagged() == self.input.untagged();
         if self.outcome == Outcome::Ok && self.value != Value::Nil && !repeated {
             Err(format!(
-                "process {} invoked {} {} and completed it with {}",
+                "process {} invoked {} {} and completed it with {}; the completion must repeat the \
+                 argument or omit it",
                 self.process, self.f, self.input, self.value
             ))
         } else {

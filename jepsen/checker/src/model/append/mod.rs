@@ -170,7 +170,11 @@ impl AppendList {
             (Outcome::Ok, value) => {
                 let (completed_f, completed_key, value) = Self::parse_micro_op(value, false)?;
                 if (&completed_f, completed_key) != (&f, key) {
-                    return Err(format!("invoked {}, completed {}", action.input, action.value));
+                    return Err(format!(
+                        "the invocation is {}, but its completion is {}, which has a different \
+                         function or key",
+                        action.input, action.value
+                    ));
                 }
                 value
             }

@@ -135,12 +135,12 @@ impl TokenCalls {
         calls.dedup();
         let message = match crashed.len() {
             0 => ", but no process had acquired that token yet".to_owned(),
-            1 => ", but the single acquire with an unknown outcome cannot account for all tokens \
-                  that have no known acquire"
+            1 => ", but several tokens were released without a successful acquire, and only one \
+                  acquire with an unknown outcome could have obtained any of them in time"
                 .to_owned(),
             count => format!(
-                ", but the {count} acquires with an unknown outcome cannot account for all {} \
-                 tokens that have no known acquire",
+                ", but {} tokens were released without a successful acquire, and only {count} \
+                 acquires with an unknown outcome could have obtained any of them in time",
                 orphan + 1
             ),
         };

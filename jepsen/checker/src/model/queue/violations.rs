@@ -225,12 +225,12 @@ impl<'a, 'b> QueueCalls<'a, 'b> {
         calls.dedup();
         match crashed.len() {
             0 => "no process had dequeued the earlier element".to_owned(),
-            1 => "the single dequeue with an unknown outcome so far cannot have removed both \
-                  remaining elements"
+            1 => "two elements were unaccounted for, but only one dequeue with an unknown outcome \
+                  had begun by then"
                 .to_owned(),
             count => format!(
-                "the {count} dequeues with an unknown outcome so far cannot have removed all {} \
-                 remaining elements",
+                "{} elements were unaccounted for, but only {count} dequeues with an unknown \
+                 outcome had begun by then",
                 earlier_count + 1
             ),
         }

@@ -60,8 +60,8 @@ pub(super) fn parse(
             Ok(Value::Text(text.replace(',', ".")))
         }
         Some(FieldKind::Time) if delimiter == b';' && may_have_thousands_point(text) => {
-            Err("is ambiguous in a file with semicolons: remove the point if it separates \
-                 thousands, or write a decimal comma")
+            Err("is ambiguous in a file with semicolons: if the `.` separates thousands, remove \
+                 it; otherwise, write a decimal comma")
         }
         // Spaces in a string value are significant: appending "a " and "b" gives "a b".
         Some(FieldKind::Value) if matches!(value, Value::Text(_)) => Ok(cell.into()),
