@@ -136,8 +136,8 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     let outcomes = || operations.iter().filter(|cas| cas.f == "cas").map(|cas| cas.outcome);
     if outcomes().count() > 10 && outcomes().all(|outcome| outcome == Outcome::Ok) {
         report.notes.push(
-            "no cas was rejected: check that `has` or `status` in the service file identifies a \
-             failed cas"
+            "no cas was rejected, so failures might be counted as successes: check that `has` or \
+             `status` in the service file identifies a failed cas"
                 .to_owned(),
         );
     }

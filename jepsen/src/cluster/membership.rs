@@ -87,7 +87,8 @@ impl Cluster {
         let (new, address) = (old + ID_STRIDE, member.address);
         anyhow::ensure!(
             new < IDS_MAX * ID_STRIDE,
-            "a machine has used all {IDS_MAX} of its node IDs; increase --nemesis-interval"
+            "a machine was replaced so often that it has used all {IDS_MAX} of its node IDs; \
+             increase --nemesis-interval"
         );
         Target::start(self, machine).await?;
         let op = |admin: AdminClient| async move {

@@ -26,7 +26,8 @@ pub(crate) struct BugsArgs {
     /// Number of threads. Default: one per core.
     #[arg(long)]
     jobs: Option<usize>,
-    /// Rerun only the seed that caught each bug without the bug, instead of every seed tried.
+    /// Check fewer seeds for false alarms. By default, every seed that was tried is rerun with the
+    /// bug disabled. With this flag, only the seed that caught the bug is rerun.
     #[arg(long)]
     quick: bool,
 }

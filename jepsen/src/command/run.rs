@@ -227,8 +227,9 @@ impl RunArgs {
             return Ok(());
         }
         Err(BadArguments(format!(
-            "--time-limit {limit} is too short for {count} kinds of fault with one step every \
-             {interval} s: set --time-limit above {needed:.1}, or shorten --nemesis-interval"
+            "--time-limit {limit} is too short for {count} kinds of fault when the nemesis injects \
+             or heals one every {interval} s: set --time-limit above {needed:.1}, or shorten \
+             --nemesis-interval"
         )))
     }
 

@@ -224,8 +224,8 @@ fn describe_reordering(side: &Side, reordering: &Reordering) -> String {
     let (before, after) = (&side.operations[reordering.before], &side.operations[reordering.after]);
     let Reordering { came, shown, .. } = reordering;
     format!(
-        "node {} returned a list containing {shown} at {}; by {}, the late write of {came} had \
-         taken its position",
+        "node {} returned a list containing {shown} at {}; by {}, the write of {came} had arrived \
+         late and taken that element's position",
         node(before),
         format_time(before.invoked),
         format_time(after.invoked)

@@ -170,14 +170,16 @@ impl Contrast {
         let mut notes = vec![
             "These clients wait for each response and fail over to any node, which hides most \
              outages. Run `cargo jepsen contrast` without arguments to compare availability.",
-            "The whole run also includes the writes that set up the workload and check recovery, \
-             so it can have more responses than the load phase has operations.",
+            "The number of responses in the whole run can exceed the number of operations in the \
+             load phase, because it includes the writes that set up the workload and check \
+             recovery.",
         ];
         if self.setting.workload.commutes() {
             notes.push(
                 "`counter` passes in eventual mode only because no client reads until the replicas \
                  have converged. Commuting commands converge without revocations, but reads can \
-                 still be stale: `--workload set` also commutes, and is not linearizable.",
+                 still be stale: the commands of `--workload set` also commute, yet its history is \
+                 not linearizable.",
             );
         }
         notes

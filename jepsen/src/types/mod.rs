@@ -177,7 +177,8 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
             let refusal = difference.refusal(&may_lose).or_else(|| difference.refusal_of_keys());
             errors.extend(refusal.map(|why| match what {
                 "query" => format!(
-                    "queries from version {old_version} would be rejected or decoded incorrectly, at {}",
+                    "queries from version {old_version} would be rejected or decoded incorrectly \
+                     because of a change to {}",
                     difference.subject()
                 ),
                 _ => format!("a node would not start: {why}"),
@@ -218,8 +219,12 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
         ("query", &previous.query, &current.query),
     ] {
         for difference in old_schema.differences(new_schema) {
-            let ignored = matches!(difference.harm, Incompatibility::Gone(_))
-                .then(|| format!("{}, unless it has its default value", difference.subject()));
+            let ignored = matches!(difference.harm, Incompatibility::Gone(_)).then(|| {
+                format!(
+                    "{} is unknown to the old version (the default value is still accepted)",
+                    difference.subject()
+                )
+            });
             notes.extend(decode_failure(&difference).or(ignored).map(|why| {
                 format!("a {what} will be rejected until all members are upgraded: {why}")
             }));

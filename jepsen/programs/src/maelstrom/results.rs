@@ -150,8 +150,8 @@ impl MaelstromTest<'_> {
         let unseen = report.checks.iter().find_map(|check| check.details.get("unseen")?.as_u64());
         report.notes.extend(unseen.filter(|unseen| *unseen > 0).map(|unseen| {
             format!(
-                "{unseen} acknowledged messages at the ends of their logs were never returned by \
-                 a poll, which Maelstrom allows"
+                "{unseen} acknowledged messages were never returned by a poll. Maelstrom allows \
+                 this, because they are at the ends of their logs"
             )
         }));
         let requests = u32::try_from((ok + fail + info).max(1)).unwrap_or(u32::MAX);

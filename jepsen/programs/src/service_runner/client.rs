@@ -118,7 +118,9 @@ impl<'a> ServiceClient<'a> {
             }
             Completion::Ok(Value::Nil) if is_counter_add && capabilities.add_returns_total => {
                 Completion::Info(
-                    "the response has no counter value at the `value` pointer".to_owned(),
+                    "the response has no counter value at the JSON pointer that `value` specifies \
+                     in the service file"
+                        .to_owned(),
                 )
             }
             Completion::Ok(Value::Nil) => Completion::Ok(invocation.value()),

@@ -124,7 +124,7 @@ impl<S: StateMachine> Explainer<'_, S> {
                 let (overwriter, finished) =
                     (self.short_description(replaced), self.finished_before(evidence, *read, ""));
                 let how = match self.operations[evidence].is_write() {
-                    true => "and follows that change in the log",
+                    true => "and comes after that change in the log",
                     false => "and had already observed a newer state",
                 };
                 format!(

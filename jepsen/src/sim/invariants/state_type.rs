@@ -59,7 +59,7 @@ pub(crate) fn check<S: StateMachine>(
             let message = match &initial_difference {
                 Some(location) => format!(
                     "two initial states differ{location}. `Default` must return the same state on \
-                     every node. Set values such as a start time or a random ID with a command"
+                     every node. Use a command to set values such as a start time or a random ID"
                 ),
                 None => format!(
                     "two replays of the same commands differ{location} after {}; \
@@ -89,9 +89,9 @@ fn check_clone<S: StateMachine>(
 ) -> Option<(&'static str, String)> {
     let location = ContentHash::of(clone).difference(expected)?;
     let message = format!(
-        "clones of the state share mutable data{location}. An earlier clone had changed after {}. \
-         Snapshots need a clone that does not change. Replace any `Arc<RwLock<T>>`, \
-         `Arc<Mutex<T>>` or shared atomic in the state with the plain value",
+        "clones of the state share mutable data{location}. A clone that was taken earlier had \
+         changed after {}. Snapshots need a clone that does not change. Replace any \
+         `Arc<RwLock<T>>`, `Arc<Mutex<T>>` or shared atomic in the state with the plain value",
         describe_step()
     );
     Some(("shared state", message))

@@ -189,7 +189,7 @@ impl RunObserver {
                 "place",
                 format!(
                     "node {node} passed {context:?} to the state machine, but another node passed \
-                     {known:?}"
+                     {known:?} at the same position"
                 ),
             ),
             // Check only the newest entry, because a node that replays its log sees earlier times.

@@ -61,7 +61,7 @@ impl Oracle for Durability {
             if let Some(lagging) = replicas.iter().find(|replica| replica.position < position) {
                 return Err(format!(
                     "operation {operation} was acknowledged and applied at position {position}, \
-                     but node {} ends with {} commands",
+                     but node {} had applied only {} commands by the end of the run",
                     lagging.node, lagging.position
                 ));
             }
@@ -260,6 +260,6 @@ mod tests {
     fn detects_acknowledged_write_missing_from_replica() {
         let mut fixture = with_acknowledged_write();
         let message = fixture.finish(&[replica(1, 1, 0, 0), replica(2, 0, 0, 0)]).unwrap_err();
-        assert!(message.contains("node 2 ends with 0 commands"), "{message}");
+        assert!(message.contains("node 2 had applied only 0 commands"), "{message}");
     }
 }
