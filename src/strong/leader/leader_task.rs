@@ -21,7 +21,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::{LeaderService, liveness::last_quorum_ack, transfer::PendingLeaderTransfer};
+use super::{LeaderService, liveness::last_quorum_ack, task_gate::PendingLeaderTransfer};
 use crate::{
     command::{
         applier::Outcome,
@@ -42,7 +42,7 @@ impl<R: Runtime> LeaderService<R> {
     /// Waits until this node is the leader, and starts a leader task. Returns `None` once the node
     /// has stopped.
     pub(in crate::strong) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
-        self.leader_transfer.has_leader_tasks.store(true, Ordering::Relaxed);
+        self.task_gate.has_leader_tasks.store(true, Ordering::Relaxed);
         let mut metrics = self.ctx.raft.server_metrics();
         // When this node became the leader, or `None` while it has no valid lease.
         let mut leader_since = None;
@@ -130,8 +130,8 @@ impl<R: Runtime> LeaderService<R> {
         let term = self.ctx.raft.metrics().borrow_watched().current_term;
         let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
         // Only a leader has tasks to block. Passing term 0 blocks none.
-        let transfer = self.leader_transfer.block_leader_tasks(if is_leader { term } else { 0 });
-        if self.leader_transfer.has_leader_tasks.load(Ordering::Relaxed) {
+        let transfer = self.task_gate.block_leader_tasks(if is_leader { term } else { 0 });
+        if self.task_gate.has_leader_tasks.load(Ordering::Relaxed) {
             // Tasks poll every half heartbeat, so each gets two chances to notice.
             R::sleep(self.ctx.config.heartbeat).await;
         }
@@ -147,7 +147,7 @@ impl<R: Runtime> LeaderService<R> {
         let lease = self.ctx.config.election_timeout.end - self.ctx.config.heartbeat / 2;
         let cutoff = R::Instant::now() - lease;
         let has_lease = metrics.current_leader == Some(self.ctx.identity.node)
-            && self.leader_transfer.allows_leader_task(metrics.current_term)
+            && self.task_gate.allows_leader_task(metrics.current_term)
             && last_quorum_ack(&metrics).is_some_and(|acked| acked > cutoff);
         has_lease.then_some(metrics.current_term)
     }

@@ -13,6 +13,7 @@ pub(super) mod leader_task;
 pub(super) mod liveness;
 pub(in crate::strong) mod preference;
 mod stalled_apply;
+mod task_gate;
 mod tick;
 pub(super) mod timers;
 pub(super) mod transfer;
@@ -20,7 +21,7 @@ mod transfer_timeout;
 
 use std::sync::{Arc, OnceLock};
 
-use self::{clock_sync::ClockSync, transfer::LeaderTransfer};
+use self::{clock_sync::ClockSync, task_gate::LeaderTaskGate};
 use super::{
     context::NodeContext,
     membership::address_change::AddressTracker,
@@ -39,7 +40,7 @@ pub(crate) struct LeaderService<R: Runtime> {
     version_gate: Arc<VersionGate<R>>,
     addresses: Arc<AddressTracker<R>>,
     proposals: Arc<ProposalQueue>,
-    leader_transfer: LeaderTransfer,
+    task_gate: LeaderTaskGate,
     /// Admin operations hold this for reading. A transfer to the preferred leader takes it for
     /// writing, so that it never interrupts one.
     admin_op_lock: tokio::sync::RwLock<()>,
@@ -65,7 +66,7 @@ impl<R: Runtime> LeaderService<R> {
             version_gate: version_gate.clone(),
             addresses: addresses.clone(),
             proposals: proposals.clone(),
-            leader_transfer: LeaderTransfer::default(),
+            task_gate: LeaderTaskGate::default(),
             admin_op_lock: tokio::sync::RwLock::default(),
             preferred_leader: OnceLock::default(),
         })

@@ -1,17 +1,9 @@
-//! Leadership transfers, and their coordination with leader tasks.
+//! Leadership transfers, on request and before a shutdown.
 //!
-//! No leader task runs in a term in which a transfer has started. If a transfer is abandoned before
-//! it reaches Raft, tasks may start again.
-//!
-//! A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//! *fencing token* is higher than those of earlier tasks, so other systems can reject a stale task.
+//! No node accepts writes during a transfer, so the leader first checks that the target can take
+//! over. It also ends its leader tasks, because the new leader does not wait for its lease.
 
-use std::{
-    cmp::Reverse,
-    pin::pin,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{cmp::Reverse, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
@@ -27,44 +19,6 @@ use crate::{
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
-
-/// Blocks leader tasks during a leadership transfer.
-#[derive(Debug, Default)]
-pub(in crate::strong) struct LeaderTransfer {
-    /// Whether the application uses leader tasks.
-    pub(super) has_leader_tasks: AtomicBool,
-    /// The last term in which this node transferred leadership, or 0 if no term is blocked.
-    blocked_term: AtomicU64,
-}
-
-impl LeaderTransfer {
-    /// Blocks leader tasks in `term`, ahead of a transfer.
-    pub(super) fn block_leader_tasks(&self, term: u64) -> PendingLeaderTransfer<'_> {
-        self.blocked_term.store(term, Relaxed);
-        PendingLeaderTransfer(Some(self))
-    }
-
-    /// Whether a leader task may run in `term`.
-    pub(super) fn allows_leader_task(&self, term: u64) -> bool {
-        term > self.blocked_term.load(Relaxed)
-    }
-}
-
-/// A transfer that has not reached Raft yet. Dropping it unblocks leader tasks.
-pub(in crate::strong) struct PendingLeaderTransfer<'a>(Option<&'a LeaderTransfer>);
-
-impl PendingLeaderTransfer<'_> {
-    /// Records that the transfer has reached Raft, so tasks stay blocked for the rest of the term.
-    pub(in crate::strong) fn mark_started(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for PendingLeaderTransfer<'_> {
-    fn drop(&mut self) {
-        self.0.inspect(|transfer| transfer.blocked_term.store(0, Relaxed));
-    }
-}
 
 impl<R: Runtime> LeaderService<R> {
     /// Transfers leadership to node `to`. No node accepts writes during a transfer, so this first
