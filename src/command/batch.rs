@@ -50,8 +50,7 @@ const LENGTH_BYTES: usize = 4;
 /// The size of a timed batch's header.
 const TIMED_HEADER_BYTES: usize = 10;
 
-/// Proposals of at least this size are shared instead of copied, because they fill much of the
-/// buffer that they were read into.
+/// Smaller proposals are copied, so that they do not keep a much larger receive buffer alive.
 const ZERO_COPY_BYTES_MIN: usize = 4_096;
 
 /// A well-formed batch. Clones share the bytes.
@@ -73,7 +72,6 @@ impl ProposalBatch {
         assert!(!proposals.is_empty() || time.is_some(), "a batch needs a proposal or a time");
         if let ([one], None) = (proposals, time) {
             let bytes = one.bytes();
-            // Copy a small proposal, or the log would keep a much larger receive buffer alive.
             let is_large = bytes.len() >= ZERO_COPY_BYTES_MIN;
             return Self(if is_large { bytes.clone() } else { Bytes::copy_from_slice(bytes) });
         }
@@ -100,6 +98,7 @@ impl ProposalBatch {
     pub(crate) fn from_bytes(bytes: Bytes) -> Result<Self, CodecError> {
         let batch = Self(bytes);
         let Some(header_len) = batch.header_len() else {
+            // There is no batch header, so the bytes must be one bare proposal.
             return Proposal::validate(&batch.0).map(|()| batch);
         };
         let malformed = |reason: &str| CodecError::Malformed {

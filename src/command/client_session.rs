@@ -103,7 +103,7 @@ impl ClientSession {
         &self,
         open: impl Future<Output = Result<Outcome, Error>> + Send + 'static,
     ) -> Result<SequenceGuard, Error> {
-        let opening = self.open_lock.clone().lock_owned().await;
+        let open_permit = self.open_lock.clone().lock_owned().await;
         if let Some(guard) = self.try_reserve() {
             return Ok(guard);
         }
@@ -123,6 +123,7 @@ impl ClientSession {
             let guard = session.try_reserve().expect("invariant: a new session is not full");
             {
                 let mut current = current.lock();
+                // `reset` was called while the session was being opened.
                 if generation.load(Ordering::Relaxed) != initial_generation {
                     return Err(Error::Unavailable(
                         "the session belongs to another cluster".into(),
@@ -130,7 +131,7 @@ impl ClientSession {
                 }
                 *current = Some(session);
             }
-            drop(opening);
+            drop(open_permit);
             Ok(guard)
         };
         // Open the session in its own task. Otherwise, a cancelled caller would leave behind a
@@ -144,8 +145,9 @@ impl ClientSession {
         })
     }
 
-    /// Maps the outcomes of a batch, given as `(first, rest)`, to one result per command. A
-    /// definite outer error means that none of the commands was applied.
+    /// Maps the outcomes of a batch, given as `(first, rest)`, to one result per command. If the
+    /// whole batch failed, a definite error is returned as is, and an indefinite one becomes the
+    /// result of every command.
     pub(crate) fn complete_batch(
         &self,
         guards: &[SequenceGuard],

@@ -2,10 +2,10 @@
 //!
 //! - A token exceeds all earlier tokens. It also exceeds the term, because builds that predate
 //!   per-run tokens (up to `e7ddf01`) used the term as the token.
-//! - A token is at least the cluster time in milliseconds. After a restore or forced recovery that
-//!   is not enough, because the old cluster's clocks may have been fast. Tokens then continue above
-//!   the new cluster's first log index, which is chosen to be many times the wall-clock time in
-//!   milliseconds.
+//! - A token is at least the cluster time in milliseconds.
+//! - After a restore or forced recovery, the old cluster's last token is unknown, and may be ahead
+//!   of the current time if its clocks were fast. Tokens then continue above the new cluster's
+//!   first log index, which is chosen to be many times the wall-clock time in milliseconds.
 //!
 //! The *leader task* is application code that runs only on the leader (`Node::while_leading`).
 //! External systems use its token to reject a deposed leader. *Cluster time* is the clock reading

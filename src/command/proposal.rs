@@ -8,7 +8,7 @@
 //! node sets the limits ([`Proposal::with_limits`], [`Proposal::with_key_retention`]).
 //!
 //! ```text
-//! format u8 | kind u8 | request u128 | a u64 | b u64 | c u64 | key | client | command
+//! format u8 | kind u8 | request ID u128 | a u64 | b u64 | c u64 | key | client | command
 //!
 //! kind              a              b             c
 //! open session      max sessions
@@ -186,7 +186,7 @@ impl Proposal {
             }
             KIND_OPEN_SESSION | KIND_SESSION | KIND_LEADER_TASK | KIND_HLC_OFFSET
             | KIND_LEARNER => {}
-            KIND_KEYED if header_word(bytes, 1) > Config::KEY_BYTES_MAX as u64 => {
+            KIND_KEYED if key_len(bytes) > Config::KEY_BYTES_MAX => {
                 return Err(malformed("key too long"));
             }
             KIND_KEYED if HEADER_BYTES + key_len(bytes) > bytes.len() => {
@@ -243,8 +243,8 @@ impl Proposal {
         str::from_utf8(client_name(&self.0)??).ok()
     }
 
-    /// Applies the proposing node's limits, and clears the key retention. A client must not control
-    /// the session table, which all clients share.
+    /// Replaces the sender's limits with the proposing node's, and clears the key retention. These
+    /// control eviction from the session table, which all clients share, so no client may set them.
     pub(crate) fn with_limits(self, sessions_max: u64, keys_max: u64) -> Self {
         let kind = match self.kind() {
             ProposalKind::OpenSession { .. } => ProposalKind::OpenSession { sessions_max },
@@ -292,6 +292,7 @@ impl Proposal {
             KIND_SET_VERSION => ProposalKind::SetVersion(
                 decode_version(&self.0).expect("invariant: the version was validated"),
             ),
+            // `KIND_KEYED` is the only other kind that passes validation.
             _ => ProposalKind::Keyed {
                 key: &self.0[HEADER_BYTES..HEADER_BYTES + key_len(&self.0)],
                 keys_max: header_word(&self.0, 0),
@@ -317,8 +318,7 @@ impl Proposal {
     }
 
     pub(crate) fn command(&self) -> &[u8] {
-        let client_field_len =
-            client_name(&self.0).flatten().map_or(0, |client_field_len| 1 + client_field_len.len());
+        let client_field_len = client_name(&self.0).flatten().map_or(0, |name| 1 + name.len());
         &self.0[HEADER_BYTES + key_len(&self.0) + client_field_len..]
     }
 }

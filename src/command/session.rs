@@ -122,8 +122,8 @@ struct Session {
 struct Responses(VecDeque<(u64, Bytes)>);
 
 impl SessionTable {
-    /// Opens session `id` at position `position`. Reopening an existing session only marks it as
-    /// used.
+    /// Opens session `id` at `position`, and returns `id`. Reopening an existing session only marks
+    /// it as used.
     pub(crate) fn open(&mut self, position: u64, id: u64, sessions_max: u64) -> u64 {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.last_used = position;
@@ -153,6 +153,8 @@ impl SessionTable {
             self.lru.insert(last_used, id);
             least_recent = least_recent.into_iter().chain([(last_used, id)]).min();
         }
+        // Every session scanned had been used since it was indexed. Evict the least recently used
+        // of them only if the table is too far above its limit.
         let is_over_slack = self.sessions.len() > sessions_max + sessions_max / SLACK_DIVISOR;
         if let Some((last_used, id)) = least_recent.filter(|_| is_over_slack) {
             self.lru.remove(&last_used);
@@ -238,7 +240,8 @@ impl SessionTable {
         }
     }
 
-    /// Renumbers all stored positions from 1, preserving their order.
+    /// Renumbers all stored positions from 1, preserving their order. Use this when the log's
+    /// positions restart lower, or to compare tables regardless of their absolute positions.
     pub(crate) fn renumbered(self) -> Self {
         let Self { sessions, lru, keys, keys_by_age, keys_bytes } = self;
         let used = sessions.values().map(|session| session.last_used);
@@ -367,7 +370,8 @@ impl Session {
 
     fn check(&mut self, sequence: u64, retry_floor: u64) -> DedupResult {
         self.raise_retry_floor(retry_floor);
-        // Injected bug: applies a delayed duplicate whose response was already discarded.
+        // Below the floor, this may be a delayed duplicate whose response was already discarded.
+        // The injected bug applies it again.
         if sequence < self.retry_floor && !bug_injected(Bug::FloorIgnored) {
             return DedupResult::Expired;
         }
@@ -387,6 +391,7 @@ impl Responses {
 
     fn insert(&mut self, sequence: u64, response: Bytes) {
         if self.0.is_empty() {
+            // Many sessions hold only one response, so avoid the default minimum capacity.
             self.0.reserve_exact(1);
         }
         match self.search(sequence) {

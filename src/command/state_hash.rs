@@ -9,8 +9,9 @@
 //! intervals differ by powers of two, members with different intervals still have indexes in
 //! common.
 //!
-//! Builds before protocol version 13 hash a hash set in iteration order. All other states hash
-//! alike in every build, so only the hash of a state with sets is withheld from those builds.
+//! Builds before protocol version 13 hash a `HashSet` in iteration order, whereas newer builds
+//! ignore its order. The hash of a state that contains such a set is therefore hidden from the
+//! older builds. All other states have the same hash in every build.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -52,6 +53,7 @@ pub(crate) struct StateHash {
     pub(crate) value: u64,
     /// Whether the state may contain a hash set, for which older builds compute another value.
     pub(crate) has_sets: bool,
+    /// Per-field hashes, which identify the field in which two states differ.
     pub(crate) fields: FieldPaths,
 }
 
@@ -69,16 +71,16 @@ impl StateHash {
         let has_sets =
             hashes.has_hash_set || hashes.has_table && machine.app_schema().state.has_set();
         let mut fields = hashes.paths();
-        // Sort first, so that all members keep the same fields, whatever the order of their maps.
+        // Keep the shortest paths. Sorting also makes all members keep the same fields, whatever
+        // the iteration order of their maps.
         fields.sort_by(|(one, _), (other, _)| (one.len(), one).cmp(&(other.len(), other)));
         fields.truncate(FIELDS_MAX);
         Ok(Self { value, has_sets, fields })
     }
 
-    /// Returns a peer's hash at `index`, from those that it has
-    /// [published](StateHashes::published), provided that it is comparable with this one. A hash
-    /// under the plain index may come from an older build, so it counts only if the state has no
-    /// sets.
+    /// Looks up the hash to compare with this one among a peer's
+    /// [published](StateHashes::published) hashes. A hash under the unflagged `index` may come from
+    /// an older build, so it is used only if the state has no hash sets.
     pub(crate) fn counterpart(&self, index: u64, published: &BTreeMap<u64, u64>) -> Option<u64> {
         match published.get(&(index | UNORDERED_SETS_FLAG)) {
             None if !self.has_sets => published.get(&index).copied(),
@@ -206,6 +208,7 @@ impl StateHashes {
         self.changed.notify_one();
     }
 
+    /// Returns the recent hash values by applied index.
     pub(crate) fn recent(&self) -> BTreeMap<u64, u64> {
         self.inner().recent.iter().map(|(index, hash)| (*index, hash.value)).collect()
     }

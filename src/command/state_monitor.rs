@@ -19,7 +19,8 @@ use crate::{
 /// The pause after a check, as a multiple of the time that the check took.
 const PAUSE_FACTOR: u32 = 100;
 
-/// A clone that is faster than this (20 GB/s) must share most of its data with the original.
+/// An upper bound on memory copy speed (20 GB/s). A state that clones faster than this uses
+/// structural sharing, as persistent collections do.
 const COPY_BYTES_PER_NS_MAX: u64 = 20;
 
 /// Schedules the checks of one node's state.
@@ -44,7 +45,7 @@ impl<R: Runtime> StateMonitor<R> {
     }
 
     /// Runs or starts a check if one is due, and raises the warnings. `progress` must change
-    /// whenever a command is applied. Commands must wait during the call.
+    /// whenever a command is applied. No command may be applied during the call.
     pub(crate) fn poll(&mut self, live: &Applier, progress: u64, warnings: &Warnings<R>) {
         if self.checked_progress != Some(progress) && self.is_due(live) {
             self.checked_progress = Some(progress);
@@ -95,6 +96,7 @@ impl<R: Runtime> StateMonitor<R> {
         let Some(clone) = clone_for_canary(live.machine()) else { return };
         let clone_time = R::Instant::now() - started;
         let clones = live.clones().clone();
+        // Eventual mode rolls back to clones, so it keeps a canary whatever the memory cost.
         let needs_canary = live.is_eventual();
         let schedule = self.schedule.clone();
         schedule.lock().next_at = None;
@@ -111,9 +113,10 @@ impl<R: Runtime> StateMonitor<R> {
     }
 }
 
-/// Whether cloning copies much of a large state, as with a `BTreeMap`. Keeping a canary would then
-/// double the memory use. The alternative is to hash each clone as it is taken, which only
-/// lengthens the pause that cloning already causes.
+/// Whether cloning copies much of a large state, as with a `BTreeMap`.
+///
+/// A canary would then double the memory use, so the caller releases it. Each clone is instead
+/// hashed when it is taken, which only lengthens the pause that cloning already causes.
 ///
 /// The clone time is compared with the state's size, not with the time that hashing took, because
 /// hashing runs at low priority.

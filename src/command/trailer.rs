@@ -88,6 +88,7 @@ impl StateTrailer {
             if read_tag(input, SCHEMA_TAG)? { codec::read(input)? } else { Vec::new() };
         let fingerprints =
             if read_tag(input, FINGERPRINTS_TAG)? { codec::read(input)? } else { Vec::new() };
+        // Schemas are compared by field name, so a bincode state is loaded unchecked.
         let has_field_names = encoding == Encoding::MessagePack;
         let Some(writer_schema) = from_bytes::<WriterSchema>(&bytes).filter(|_| has_field_names)
         else {
@@ -106,6 +107,7 @@ impl StateTrailer {
                  not define. The field's values are discarded on this node"
             );
         }
+        // `row_error` is set if some rows may be undecodable. Report it only if one actually is.
         if let Some(row_error) = row_error {
             tracing::info!(
                 "a table's row type has changed; scanning all rows to check that they are readable"

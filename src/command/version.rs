@@ -39,8 +39,8 @@ impl ClusterVersion {
         self.app_version.checked_sub(1)
     }
 
-    /// Packs the version into a non-zero integer: bit 0 is always set, bit 1 is the encoding, and
-    /// the high 32 bits are the application version.
+    /// Packs the version into a non-zero integer, for storage in an atomic. Bit 0 is always set,
+    /// bit 1 is the encoding, and the high 32 bits are the application version.
     pub(crate) fn to_bits(self) -> u64 {
         let (encoding, app_version) = self.to_words();
         1 | encoding << 1 | app_version << 32

@@ -17,7 +17,7 @@ pub(crate) const DATA_LOST: &str = "its data was lost";
 pub(crate) const NO_DNS_NAME: &str = "the caller's certificate has no DNS name";
 pub(crate) const ACCESS_DENIED: &str = "is not let in: see `Tls::refuse` and `Tls::only_granted`";
 
-// Phrases in errors. The first two must start the message.
+// Phrases in request errors. `APPLIED_WITHOUT_RESPONSE` and `TOO_LATE` must start the message.
 pub(crate) const APPLIED_WITHOUT_RESPONSE: &str = "the command was carried out, but ";
 pub(crate) const TOO_LATE: &str = "your operations come before what is final";
 pub(crate) const REPLACED: &str = "another process runs";

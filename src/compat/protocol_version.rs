@@ -1,9 +1,10 @@
 //! The protocol version, and its negotiation in message headers.
 //!
-//! Older builds reject replies with unknown fields. A requester therefore puts its highest protocol
-//! version in the header's `request` field, where the oldest builds send 0. The server omits any
-//! newer fields, and reports the version that it chose in the same header field. The oldest builds
-//! just echo the header, which reads as version 0.
+//! Older builds reject replies with unknown fields, so a requester announces its highest protocol
+//! version. The message header has no field for that, so the version reuses the request ID field
+//! (`request`), in which the oldest builds send 0. The server omits any newer fields from its
+//! reply, and reports the version that it chose in the same header field. The oldest servers just
+//! echo the header, which reads as reply version 0.
 //!
 //! The layout of the 128-bit field, from the most significant bit:
 //!

@@ -95,6 +95,7 @@ pub(crate) fn are_equivalent(one: &str, other: &str) -> bool {
 
 /// Whether `host` is an IPv6 address, with an optional zone name.
 fn is_ipv6(host: &str) -> bool {
+    // Only an empty zone is invalid, so any placeholder will do for a missing one.
     let (ip, interface) = host.split_once('%').unwrap_or((host, "any"));
     ip.parse::<Ipv6Addr>().is_ok() && !interface.is_empty()
 }

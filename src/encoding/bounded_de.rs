@@ -141,7 +141,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for BoundedDeserializer<
 }
 
 /// Implements `Deserializer` methods for scalars. They forward directly, since scalars cannot nest.
-macro_rules! plain {
+macro_rules! forward_scalars {
     ($($method:ident)*) => {$(
         #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -152,7 +152,7 @@ macro_rules! plain {
 
 /// Implements `Deserializer` methods for types that can nest. Each checks the stack budget and
 /// wraps the visitor, so that the limits also apply at the next level.
-macro_rules! with_parts {
+macro_rules! forward_compounds {
     ($($method:ident($($name:ident: $type:ty),*);)*) => {$(
         #[inline]
         fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
@@ -166,14 +166,14 @@ macro_rules! with_parts {
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<D> {
     type Error = D::Error;
 
-    plain! {
+    forward_scalars! {
         deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32
         deserialize_f64 deserialize_char deserialize_str deserialize_string deserialize_bytes
         deserialize_byte_buf deserialize_unit deserialize_identifier
     }
 
-    with_parts! {
+    forward_compounds! {
         deserialize_any();
         deserialize_option();
         deserialize_unit_struct(name: &'static str);
@@ -199,7 +199,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<D> {
 }
 
 /// Implements `Visitor` methods for scalars, which forward directly.
-macro_rules! visits {
+macro_rules! visit_scalars {
     ($($method:ident($type:ty);)*) => {$(
         #[inline]
         fn $method<E: Error>(self, value: $type) -> Result<V::Value, E> {
@@ -210,7 +210,7 @@ macro_rules! visits {
 
 /// Implements `Visitor` methods for compound values. Each wraps the accessor through which the
 /// visitor reads the nested values.
-macro_rules! visits_parts {
+macro_rules! visit_compounds {
     ($($method:ident($access:ident);)*) => {$(
         #[inline]
         fn $method<A: $access<'de>>(self, parts: A) -> Result<V::Value, A::Error> {
@@ -227,7 +227,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for BoundedDeserializer<V> {
         self.inner.expecting(f)
     }
 
-    visits! {
+    visit_scalars! {
         visit_bool(bool); visit_i8(i8); visit_i16(i16); visit_i32(i32); visit_i64(i64); visit_i128(i128);
         visit_u8(u8); visit_u16(u16); visit_u32(u32); visit_u64(u64); visit_u128(u128); visit_f32(f32);
         visit_f64(f64); visit_char(char); visit_str(&str); visit_borrowed_str(&'de str);
@@ -243,7 +243,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for BoundedDeserializer<V> {
         self.inner.visit_unit()
     }
 
-    visits_parts! {
+    visit_compounds! {
         visit_some(Deserializer);
         visit_newtype_struct(Deserializer);
         visit_seq(SeqAccess);

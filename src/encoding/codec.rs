@@ -1,4 +1,4 @@
-//! The bincode encoding of the library's own types. No other module uses the crate directly.
+//! The bincode encoding of the library's own types. No other module uses `bincode` directly.
 //!
 //! Integers are fixed-width and little-endian, so equal values have equal encodings. Checksums and
 //! compression are left to the frame and file formats.
@@ -7,8 +7,8 @@
 //!
 //! - Decoding rejects trailing bytes, lengths that exceed the input, and excessive nesting. Memory
 //!   use is thus bounded by the input's size, and the stack cannot overflow.
-//! - Every top-level value that is stored or sent starts with [`FORMAT_VERSION`], which [`encode_tagged`]
-//!   adds and [`decode_tagged`] checks. Nested values are not tagged again.
+//! - Every top-level value that is stored or sent starts with [`FORMAT_VERSION`], which
+//!   [`encode_tagged`] adds and [`decode_tagged`] checks. Nested values are not tagged again.
 
 use std::{
     io::{self, ErrorKind, Read},
@@ -140,7 +140,8 @@ fn io_error(error: bincode::ErrorKind) -> io::Error {
     }
 }
 
-/// A reader that allocates only as data arrives. bincode's own would trust a length prefix.
+/// A reader that allocates only as data arrives. bincode's default reader allocates whatever a
+/// length prefix claims.
 struct StreamingReader<'r> {
     input: &'r mut dyn Read,
     buffer: Vec<u8>,

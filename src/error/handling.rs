@@ -15,7 +15,8 @@ impl Error {
         }
         match self {
             Error::TooLarge(_) | Error::Refused(_) | Error::Stopped(_) => false,
-            // A result that cannot be delivered or decoded would fail in the same way again.
+            // The result could not be delivered (`CarriedOut`) or decoded (`Unreadable`), and a
+            // retry would fail in the same way.
             Error::Unknown(_) => {
                 !matches!(self.code(), ErrorCode::CarriedOut | ErrorCode::Unreadable)
             }

@@ -194,7 +194,8 @@ impl Error {
         CodedError { fact: code, text }: CodedError,
     ) -> Self {
         let plain = variant(text.clone());
-        // These variants always need a code, or they would be classified by their message.
+        // These variants need a suffix even for `ErrorCode::Unknown`. Without one, `code` would
+        // assume an older build and infer a code from the message.
         let needs_code = matches!(plain, Error::Refused(_) | Error::Stopped(_));
         if code == ErrorCode::Unknown && !needs_code {
             plain
@@ -428,7 +429,7 @@ impl ErrorCode {
     pub(crate) fn from_io(error: &io::Error) -> Self {
         let inner = error.get_ref();
         match inner.and_then(|inner| inner.downcast_ref::<CodedError>()) {
-            Some(coded) => coded.fact,
+            Some(CodedError { fact: code, .. }) => *code,
             None if inner.is_some_and(|inner| inner.is::<Corruption>()) => Self::Damaged,
             None if is_disk_full(error) => Self::DiskFull,
             None => Self::Unknown,

@@ -18,6 +18,7 @@ use crate::{
 };
 
 impl Applier {
+    /// Returns what is known about whether this state's clones share data.
     pub(crate) fn clones(&self) -> &Arc<CloneCheck> {
         &self.clones
     }
@@ -27,11 +28,12 @@ impl Applier {
     }
 
     pub(crate) fn is_eventual(&self) -> bool {
+        // Only eventual mode sets this field.
         self.initial_app_version.is_some()
     }
 
-    /// Returns the encoding for deep copies. Unlike a snapshot, a copy may precede the agreement on
-    /// the cluster's encoding.
+    /// Returns the encoding for deep copies. This is the state machine's default until the cluster
+    /// has agreed on an encoding.
     pub(crate) fn copy_encoding(&self) -> Encoding {
         self.version().map_or(self.machine.default_encoding(), |version| version.encoding)
     }
@@ -53,9 +55,11 @@ impl Applier {
         self.clones = other.successor();
     }
 
-    /// Copies the state machine for [`capture`](Self::capture). The copy is a plain clone, unless
-    /// clones are known to share data and eventual mode may roll back to it. It is then a deep copy
-    /// or, if that fails, a clone whose guard rejects any use for saving or hashing.
+    /// Copies the state machine for [`capture`](Self::capture), normally by cloning it.
+    ///
+    /// Eventual mode may roll back to the copy, so it needs a deep copy if the state is *isolated*:
+    /// clones were already known to share data when the state was created. If the deep copy fails,
+    /// this returns a clone with a guard that prevents it from being saved or hashed.
     pub(super) fn copy_for_capture(&self) -> (Box<dyn DynStateMachine>, Option<CloneGuard>) {
         if !(self.clones.is_isolated() && self.is_eventual()) {
             return (self.machine.capture(), None);
@@ -70,11 +74,13 @@ impl Applier {
     /// rather than include later commands. Call this before releasing the lock on the original.
     pub(crate) fn guarded(mut self) -> Self {
         if self.is_eventual() && self.clones.is_isolated() {
+            // `copy_for_capture` has already made a deep copy or set a guard.
             return self;
         }
         let encoding = self.copy_encoding();
         self.guard = self.clones.protect(&mut self.machine, encoding);
         if self.is_eventual() && self.clones.is_tainted() {
+            // The original may itself contain commands that were applied to one of its clones.
             self.guard = Some(CloneGuard::Shared);
         }
         self

@@ -37,6 +37,7 @@ impl SessionTable {
         tentative_count: u64,
     ) -> bool {
         let (late, following) = (order[index].0, &order[index + 1..]);
+        // The commands that belong after `late`, but have already been applied.
         let mut others = following.iter().filter(|(_, late)| !late).map(|(other, _)| other.kind());
         let is_full = |keys_max: u64| (self.keys.len() + order.len()) as u64 > keys_max;
         let is_retry = |key| table_before.contains_key(key);
@@ -62,8 +63,12 @@ impl SessionTable {
                     || self.would_apply_in_order((session, sequence), order, index, table_before))
             }
             ProposalKind::Keyed { key, keys_max } => {
+                // If the table may evict keys, it must be able to hold those of all tentative
+                // commands, and neither this command nor an applied one may be a retry.
+                let is_safe_from_eviction =
+                    !is_full(keys_max) || (keys_max > tentative_count && !is_retry(key));
                 // Commands with the same key conflict, because only the first is applied.
-                (!is_full(keys_max) || keys_max > tentative_count && !is_retry(key))
+                is_safe_from_eviction
                     && others.all(|other| match other {
                         ProposalKind::Session { .. } => true,
                         ProposalKind::Keyed { key: other, .. } => {

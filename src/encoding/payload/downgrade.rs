@@ -23,7 +23,7 @@ pub(crate) struct DowngradedCommand {
 }
 
 impl DowngradedCommand {
-    /// Returns the bytes to submit in place of `command`, or an error if they lost information.
+    /// Returns the bytes to submit in place of `command`. Fails if the downgrade lost information.
     pub(crate) fn into_replacement_for(self, command: &dyn Payload) -> Result<Bytes, Error> {
         let Self { command: downgraded, node_id: node, app_version: release } = self;
         match command.matches_encoded(&downgraded) {

@@ -46,7 +46,8 @@ impl<'a> PathTracker<'a> {
     /// Feeds one consumed byte to the tokenizer, and updates the path once a token is complete.
     fn on_byte(&mut self, byte: u8) {
         if self.partial_token.is_empty() {
-            // Containers are closed only now, because their last item might have failed to decode.
+            // A new token starts. Finished containers stay open until this point, so that the path
+            // still includes them if their last item fails to decode.
             while self
                 .containers
                 .pop_if(|container| container.items_started == container.len)

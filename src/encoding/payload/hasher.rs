@@ -520,6 +520,7 @@ impl<'a> CompoundHasher<'a> {
         if self.is_unordered {
             self.hasher.hash = mix(self.outer_hash, self.sum);
         }
+        // `List` serves as the end marker for every kind of compound value.
         self.hasher.add_token(ValueKind::List, self.count);
     }
 }
@@ -655,7 +656,9 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
                 hashes.has_table = true;
             }
             let mut map_hasher = self.begin_compound(ValueKind::Map)?;
-            MapDigest { sum: map_hasher.sum, count: map_hasher.count } = PENDING_MAP_DIGEST.get();
+            let MapDigest { sum, count } = PENDING_MAP_DIGEST.get();
+            map_hasher.sum = sum;
+            map_hasher.count = count;
             map_hasher.finish();
             return Ok(());
         }
@@ -681,7 +684,8 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<(), DigestError> {
-        // This reveals the collection even behind a lock or a hand-written `Serialize`.
+        // The type name of `I` identifies a hash set even if `visit` saw only a wrapper, such as a
+        // lock or a type with a hand-written `Serialize`.
         if self.order == ListOrder::IgnoredInSets {
             self.visited_type = Some(type_name::<I>());
         }
@@ -701,6 +705,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
         count: usize,
     ) -> Result<CompoundHasher<'a>, DigestError> {
         if let HashCollector::Schema(schema) = &mut self.collector {
+            // Record the field count under the empty name, to detect an appended field.
             schema.record_index([name, ""], "", u32::try_from(count).unwrap_or(u32::MAX));
         }
         self.begin_compound(ValueKind::Fields)
@@ -746,7 +751,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
 }
 
 /// Implements serde's traits for compound values with unnamed elements.
-macro_rules! lists {
+macro_rules! impl_unnamed_elements {
     ($($trait:ident, $method:ident;)*) => {$(
         impl ser::$trait for CompoundHasher<'_> {
             type Ok = ();
@@ -764,7 +769,7 @@ macro_rules! lists {
     )*};
 }
 
-lists! {
+impl_unnamed_elements! {
     SerializeSeq, serialize_element;
     SerializeTuple, serialize_element;
     SerializeTupleStruct, serialize_field;
@@ -772,7 +777,7 @@ lists! {
 }
 
 /// Implements serde's traits for compound values with named fields.
-macro_rules! structs {
+macro_rules! impl_named_fields {
     ($($trait:ident)*) => {$(
         impl ser::$trait for CompoundHasher<'_> {
             type Ok = ();
@@ -791,16 +796,16 @@ macro_rules! structs {
             fn skip_field(&mut self, name: &'static str) -> Result<(), DigestError> {
                 self.field_index += 1;
                 self.hasher.add_token(ValueKind::Skipped, self.count);
-                if let HashCollector::Schema(shape) = &mut self.hasher.collector {
-                    shape.record_index(self.owner, name, self.field_index);
+                if let HashCollector::Schema(schema) = &mut self.hasher.collector {
+                    schema.record_index(self.owner, name, self.field_index);
                 }
                 Ok(())
             }
 
             fn end(self) -> Result<(), DigestError> {
-                if let HashCollector::Schema(shape) = &mut self.hasher.collector {
+                if let HashCollector::Schema(schema) = &mut self.hasher.collector {
                     // Record the field count under the empty name, to detect an appended field.
-                    shape.record_index(self.owner, "", self.field_index);
+                    schema.record_index(self.owner, "", self.field_index);
                 }
                 self.finish();
                 Ok(())
@@ -809,7 +814,7 @@ macro_rules! structs {
     )*};
 }
 
-structs! { SerializeStruct SerializeStructVariant }
+impl_named_fields! { SerializeStruct SerializeStructVariant }
 
 impl ser::SerializeMap for CompoundHasher<'_> {
     type Ok = ();
@@ -817,6 +822,7 @@ impl ser::SerializeMap for CompoundHasher<'_> {
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), DigestError> {
         self.count += 1;
+        // Hash each entry from zero. `serialize_value` adds the result to the sum.
         self.hasher.hash = 0;
         let no_field_name = None;
         self.hasher.visit_child(no_field_name, key)

@@ -62,7 +62,8 @@ impl fmt::Display for Encoding {
     }
 }
 
-/// The prefix of a MessagePack payload. In bincode, it would be an impossible length or variant.
+/// The prefix of a MessagePack payload. Read as bincode, these bytes would be an impossibly large
+/// length or variant index, which is what tells the two encodings apart.
 const MSGPACK_PREFIX: [u8; 8] = *b"\xff6BMP\xff\xff\xff";
 
 /// Follows [`MSGPACK_PREFIX`] when an error message replaces the value. MessagePack never uses this
@@ -193,8 +194,8 @@ fn write_with_limit<T: Serialize + DeserializeOwned>(
         return Ok(bytes);
     }
     let hash_fields = |value: &T| hasher::field_hashes(value, usize::MAX);
-    let field = hash_fields(value).ok().zip(hash_fields(&decoded).ok());
-    let field = field.and_then(|(value, decoded)| value.difference(&decoded));
+    let hashes = hash_fields(value).ok().zip(hash_fields(&decoded).ok());
+    let field = hashes.and_then(|(original, decoded)| original.difference(&decoded));
     Err(to_error(mismatch_message(&field.unwrap_or_default())))
 }
 
@@ -230,13 +231,13 @@ const SCRATCH_BYTES_MAX: usize = 1 << 16;
 /// The encoding of `()`, a response that is common enough to avoid allocating for.
 const ENCODED_UNIT: [u8; 9] = *b"\xff6BMP\xff\xff\xff\xc0";
 
-/// Returns a nonzero hash that matches a command with its retries. With MessagePack, it also
-/// survives most schema changes.
+/// Returns a nonzero hash of a command, which tells a retry from a different command with the same
+/// idempotency key. With MessagePack, most schema changes do not affect the hash.
 pub(crate) fn command_fingerprint(command: &[u8]) -> u64 {
-    let loose = strip_msgpack_prefix(command)
+    let tolerant = strip_msgpack_prefix(command)
         .and_then(|value| msgpack::schema_tolerant_hash(value, msgpack::DEPTH_MAX));
     // Fall back to a CRC for bincode. Setting the lowest bit keeps the result nonzero.
-    loose.map_or_else(|| crc32fast::hash(command).into(), |(hash, _)| hash) << 1 | 1
+    tolerant.map_or_else(|| crc32fast::hash(command).into(), |(hash, _)| hash) << 1 | 1
 }
 
 /// Returns a hash that is stable across builds: FNV-1a of the MessagePack encoding, followed by the
@@ -366,13 +367,11 @@ pub(crate) fn with_msgpack_prefix(value: &[u8]) -> Vec<u8> {
 /// Whether `new` equals `old`, apart from fields that a newer application version has added.
 pub(crate) fn only_adds_fields(new: &[u8], old: &[u8]) -> bool {
     new == old
-        || new.strip_prefix(&MSGPACK_PREFIX).zip(old.strip_prefix(&MSGPACK_PREFIX)).is_some_and(
-            |(new, old)| {
-                // Each side is either one complete value or an error message, which must match
-                // exactly.
-                msgpack::only_adds_fields(new, old)
-            },
-        )
+        || match (strip_msgpack_prefix(new), strip_msgpack_prefix(old)) {
+            (Some(new), Some(old)) => msgpack::only_adds_fields(new, old),
+            // bincode has no field names, so only identical bytes match.
+            _ => false,
+        }
 }
 
 /// Returns the raw MessagePack of a payload, or `None` for bincode.

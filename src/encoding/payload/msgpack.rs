@@ -72,7 +72,7 @@ pub(super) fn read<T: DeserializeOwned>(input: &mut dyn io::Read) -> io::Result<
 /// slower than `read`, so call it only after an error.
 pub(super) fn decode_error_path<T: DeserializeOwned>(input: &mut dyn io::Read) -> String {
     let mut tracker = PathTracker::new(input);
-    bounded_de::take_failed_levels();
+    bounded_de::take_failed_levels(); // Reset the count left by earlier errors.
     if read::<T>(&mut tracker).is_ok() {
         return String::new();
     }
@@ -101,9 +101,11 @@ pub(super) fn only_adds_fields(new: &[u8], old: &[u8]) -> bool {
     }
 }
 
-/// Hashes the first value and returns the remaining input. Map order is ignored, as are nil entries
-/// unless they are the only entry. The hash thus survives reordering fields and adding a `None`
-/// field.
+/// Hashes the first value, and returns the hash and the remaining input.
+///
+/// Map order and entries with a nil value are ignored, so reordering fields or adding a `None`
+/// field does not change the hash. A map's only entry always counts, because it may be an enum
+/// variant.
 pub(super) fn schema_tolerant_hash(bytes: &[u8], depth_left: usize) -> Option<(u64, &[u8])> {
     let mix =
         |hash: u64, more: u64| (hash.rotate_left(23) ^ more).wrapping_mul(0x9e37_79b9_7f4a_7c15);

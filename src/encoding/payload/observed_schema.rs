@@ -85,7 +85,8 @@ impl ObservedSchema {
         }
     }
 
-    /// Records the index of a field or variant within its type.
+    /// Records the index of a field or variant within its type. With an empty `name`, `index` is
+    /// the variant's index or the number of fields.
     pub(super) fn record_index(
         &mut self,
         [type_name, variant]: [&'static str; 2],
