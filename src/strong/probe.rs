@@ -59,11 +59,9 @@ impl<R: Runtime> Prober<R> {
     /// Builds the body of a probe that identifies this node. `cluster_id` is 0 except in a request
     /// to commit to a bootstrap.
     pub(super) fn probe_request(&self, cluster_id: u64) -> ProbeRequest {
-        let node = self.ctx.identity.node;
-        let disk = self.ctx.identity.disk;
         ProbeRequest {
-            node_id: node,
-            disk_id: disk,
+            node_id: self.ctx.identity.node,
+            disk_id: self.ctx.identity.disk,
             cluster_id,
             peers: self.ctx.cluster_meta.peers.clone(),
             addr: None,
@@ -81,10 +79,12 @@ impl<R: Runtime> Prober<R> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let request = Message {
             kind: Kind::Probe,
+            // A probe has no request ID, so this field carries our protocol version instead.
             request: protocol_version::REQUEST_HEADER,
             body: body.into(),
         };
         let timeout = self.ctx.config.append_timeout;
+        // The highest commit index that this node has seen, which may be beyond the end of its log.
         let committed = self.ctx.log_indexes().committed.max(self.ctx.stats.lag.commit_index());
         let sent_us = self.ctx.stats.now_us();
         let reply = self.ctx.transport.call(&peer, Lane::Control, request, timeout).await;
@@ -100,7 +100,8 @@ impl<R: Runtime> Prober<R> {
         Ok(probe)
     }
 
-    /// Records a member's applied index. The index of a node from another cluster is meaningless.
+    /// Records how far a member's applied index lags behind `committed`, our commit index when the
+    /// probe was sent. Ignores a node that belongs to another cluster or has lost its disk.
     fn record_applied_index(&self, node_id: u64, probe: &NodeInfo, committed: u64) {
         let membership = self.ctx.membership();
         let progress = &self.ctx.stats.apply_progress;

@@ -3,7 +3,8 @@
 //! When startup detects corruption, [`Repair`] runs instead of the node. It fetches the lost log
 //! entries or a replacement snapshot from other members, and meanwhile serves its own intact
 //! entries to members that are also repairing. [`CorruptRange`] verifies that the fetched entries
-//! are the lost ones. sled files, tables and metadata files cannot be repaired.
+//! are the lost ones. Only the write-ahead log (WAL) engine and snapshots can be repaired: a log
+//! stored in sled, the tables and the metadata files cannot.
 //!
 //! # Invariants
 //!
@@ -119,15 +120,18 @@ enum SnapshotRepair {
 }
 
 impl SnapshotRepair {
-    /// Chooses the repair. `corrupt` is the last entry of a corrupt snapshot and whether the log
-    /// contains it. `intact` is the last entry of the newest intact snapshot or checkpoint, and
-    /// `purged` is the last entry that was purged from the log.
+    /// Chooses the repair.
+    ///
+    /// - `corrupt`: if the newest snapshot is corrupt, its last entry and whether the log has it.
+    /// - `intact`: the last entry of the newest intact snapshot or checkpoint.
+    /// - `purged`: the last entry that was purged from the log.
     fn choose(
         corrupt: Option<(LogId, bool)>,
         intact: Option<LogId>,
         purged: Option<LogId>,
     ) -> Self {
         match (corrupt, purged) {
+            // The log lacks the corrupt snapshot's last entry, so replay would lose entries.
             (Some((last, false)), _) => Self::Fetch(last),
             // Replay cannot bridge the gap between the intact state and the start of the log.
             (_, Some(purged)) if Some(purged) > intact => Self::Fetch(purged),
@@ -248,17 +252,16 @@ impl Repair {
                     let file = self.fetcher.fetch::<R>(&inspection.snapshots, from, last).await;
                     let file =
                         file.map_err(|error| PeerRepairError::Unavailable(error.to_coded().text))?;
-                    Some(file)
-                        .filter(|file| file.meta.last >= Some(last))
-                        .ok_or(PeerRepairError::Unusable(RepairError::Missing))
+                    if file.meta.last < Some(last) {
+                        return Err(PeerRepairError::Unusable(RepairError::Missing));
+                    }
+                    Ok(file)
                 };
                 Some(self.try_peers::<R, _>(inspection, fetch).await?)
             }
         };
-        let (snapshots, corrupt) = (
-            inspection.snapshots.clone(),
-            inspection.newest_snapshot.clone().filter(|snapshot| snapshot.is_corrupt),
-        );
+        let snapshots = inspection.snapshots.clone();
+        let corrupt = inspection.newest_snapshot.clone().filter(|snapshot| snapshot.is_corrupt);
         let replaced = R::blocking(move || snapshots.replace_corrupt(corrupt.as_ref(), file)).await;
         replaced.and_then(|replaced| replaced).map_err(|e| e.to_string())?;
         tracing::warn!("replaced a corrupt or missing snapshot; check this disk");

@@ -33,8 +33,8 @@ pub(crate) fn raft_config(
         max_payload_entries: config.append_entries_max,
         max_append_entries: Some(config.append_entries_max),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
-        // Queued state machine commands are tiny. With a short channel, openraft would block on a
-        // table checkpoint and stop responding to requests.
+        // The state machine reads no commands while it flushes its tables to disk. If this channel
+        // filled up meanwhile, openraft would stop responding. The queued commands are tiny.
         state_machine_channel_size: Some(1 << 20),
         // Disable openraft's automatic purging in favour of our own log retention.
         max_in_snapshot_log_to_keep: u64::MAX,

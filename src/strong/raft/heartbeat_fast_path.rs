@@ -31,8 +31,8 @@ struct FlushProgress {
 }
 
 impl HeartbeatFastPath {
-    /// Records a request whose entries follow `prev_log_id` and end at `last_log_id`. Returns
-    /// whether it is a heartbeat that would needlessly wait for the disk.
+    /// Records a request whose entries follow `prev_log_id` and end at `last_log_id`, which is
+    /// `None` for a heartbeat. Returns whether it may be acknowledged ahead of the pending fsync.
     pub(in crate::strong) fn on_append(
         &self,
         leader_vote: Vote,

@@ -71,7 +71,7 @@ impl<R: Runtime> RaftLog<R> {
     }
 
     /// Attaches a [`SlowDiskElection`], which is notified of each vote and lives as long as
-    /// openraft owns this log.
+    /// openraft owns this log. Also returns a handle for giving it the Raft metrics later.
     pub(crate) fn with_slow_disk_election(
         self,
         networks: &RaftClientFactory<R>,
@@ -89,7 +89,8 @@ impl<R: Runtime> RaftLog<R> {
         result.map_err(|error| self.stats.record_disk_error(error))
     }
 
-    /// Reads entries. The first size limit applies to the cache, and the second to the disk.
+    /// Reads up to `cached_bytes_max` of entries from the cache, or on a miss, up to
+    /// `disk_bytes_max` from the disk. `u64::MAX` means that the caller needs the whole range.
     async fn read(
         &self,
         range: Range<u64>,

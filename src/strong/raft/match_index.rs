@@ -4,7 +4,8 @@
 //! committed on the strength of those acknowledgements, so the follower must no longer count
 //! towards a quorum. openraft assumes that a match index never regresses, and would panic or stop
 //! replicating. [`MatchIndexGuard`] therefore hides the conflict from openraft and raises a
-//! warning. The follower detects the loss from the request's `prev_acked` flag, and stops itself.
+//! warning. The request's `prev_acked` flag tells the follower that it has acknowledged
+//! `prev_log_id`, so it detects the loss too, and stops itself.
 //!
 //! A conflict is compared only with what the follower had acknowledged before the request was sent,
 //! in the same term. A new leader starts with no such record.
@@ -63,15 +64,16 @@ impl<R: Runtime> MatchIndexGuard<R> {
         vote: &VoteOf<TypeConfig<R>>,
         last: LogIdOf<TypeConfig<R>>,
     ) {
-        let mut recorded = self.acked.lock();
-        match recorded.get_mut(&member_id) {
-            Some((recorded, matched)) if recorded == vote => *matched = last.max(*matched),
-            _ => drop(recorded.insert(member_id, (*vote, last))),
+        let mut acked = self.acked.lock();
+        match acked.get_mut(&member_id) {
+            Some((acked_vote, matched)) if acked_vote == vote => *matched = last.max(*matched),
+            _ => drop(acked.insert(member_id, (*vote, last))),
         }
     }
 
     /// Records a reply, and returns the last matching entry if the reply gives one. Fails if the
-    /// follower reports a conflict at an entry that it had acknowledged.
+    /// follower reports a conflict at an entry that it had acknowledged. `acked_prev` is what the
+    /// method of that name returned before the request was sent.
     pub(in crate::strong) fn on_reply(
         &self,
         member_id: u64,

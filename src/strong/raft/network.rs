@@ -161,6 +161,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig<R>>, StreamingError<TypeConfig<R>>> {
         let shared = &self.shared;
+        // A follower with too many unapplied entries is paused, and gets no snapshot for now.
         if self.is_paused() {
             let resumed = async {
                 while self.is_paused() {
@@ -191,9 +192,12 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         let sent = async {
             let transfer =
                 SnapshotTransfer::<R>::start(transport, &self.peer, &shared.config).await?;
+            // A peer whose disk was full will probably reject the first chunk again, so do not
+            // verify the whole file before sending it.
             let transfer =
                 transfer.after_rejection(shared.stats.peer_disk_was_full(self.target_id));
             log_pin.pin_after(index(&file));
+            // If the snapshot is only a checkpoint of on-disk tables, write it out as a file.
             let file = shared.store.materialize_snapshot(file).await;
             let file =
                 file.map_err(|e| overloaded("disk", format!("cannot write a snapshot: {e}")))?;
@@ -216,8 +220,9 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 shared.stats.record_snapshot_sent(self.target_id);
             }
             Select2::Second(Err(error)) => {
-                // Local corruption has its own warning. Corruption on the receiver arrives as
-                // `Refused`.
+                // Record the failure for diagnostics, unless the follower never responded or is
+                // repairing its data, or our own file is corrupt, which has its own warning.
+                // Corruption found by the receiver arrives as `Refused`, not as `Unavailable`.
                 let is_local_corruption =
                     matches!((error, error.code()), (Error::Unavailable(_), ErrorCode::Damaged));
                 if log_pin.has_started()

@@ -81,8 +81,8 @@ impl<R: Runtime> RaftPeerClient<R> {
         self.shared.compaction.backpressure.is_paused(self.target_id)
     }
 
-    /// Holds back a request while the follower is paused. openraft retains the log in the meantime,
-    /// so this fails once the follower is too far behind.
+    /// Holds back a request while the follower is paused. openraft cannot purge the follower's
+    /// entries meanwhile, so once it is too far behind, this fails to force a snapshot instead.
     pub(super) async fn wait_while_paused(
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,
@@ -107,7 +107,8 @@ impl<R: Runtime> RaftPeerClient<R> {
         queued_bytes: u64,
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         if window.has_timed_out() {
-            // Rule out a partition, and wait for the abandoned requests to clear the link.
+            // The last large request timed out. Send an empty one first: its reply shows that the
+            // follower is reachable, and that the timed-out requests no longer occupy the link.
             let empty = AppendEntriesRequest { entries: Vec::new(), ..*request };
             let reply = self.append(&empty, self.shared.config.append_timeout).await?;
             if !matches!(reply, AppendEntriesResponse::Success) {
@@ -129,6 +130,7 @@ impl<R: Runtime> RaftPeerClient<R> {
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let RaftNetworkContext { match_guard, stats, .. } = &*self.shared;
         let acked_prev = match_guard.acked_prev(self.target_id, request);
+        // The index range and send time of the entries, if there are any, for request tracing.
         let (first, last) = (request.entries.first(), request.entries.last());
         let sent = first
             .zip(last)
@@ -144,6 +146,7 @@ impl<R: Runtime> RaftPeerClient<R> {
             .await
         {
             Ok(reply) => match match_guard.on_reply(self.target_id, request, acked_prev, &reply) {
+                // The follower is so far behind that the log is no longer retained for it.
                 Ok(Some(last)) if self.record_progress(last) => Err(needs_snapshot()),
                 Ok(_) => {
                     if let Some((entries, start_us)) = sent {
@@ -200,11 +203,13 @@ impl<R: Runtime> RaftPeerClient<R> {
         timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig<R>>> {
         let header = RaftHeader { cluster_id: self.shared.cluster_meta.cluster_id(), prev_acked };
+        // A Raft RPC has no request ID, so the `request` field carries the header instead.
         let request = Message { kind, request: header.into(), body: codec::encode(request).into() };
         // In simulation, sometimes time out early.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => {
+                // The reply tells whether the follower has too many unapplied entries.
                 if kind == Kind::Append {
                     self.shared
                         .compaction

@@ -152,16 +152,17 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.deferred = Some(DeferredAppend { request, deadline });
     }
 
-    /// Queues a request. If `is_paused`, the request is held back until the pause ends.
-    fn send(&mut self, mut request: Request<R>, is_paused: bool) {
+    /// Queues a request. With `wait_out_pause`, it is held back until the follower's pause ends.
+    fn send(&mut self, mut request: Request<R>, wait_out_pause: bool) {
         let client = self.client;
         let mut bytes: u64 = request.entries.iter().map(payload_bytes::<R>).sum();
         let is_large = bytes > 0 && self.bytes_in_flight + bytes > WINDOW_BYTES_MIN;
-        let window = (is_large || is_paused).then(|| *client.window.lock());
+        // Only large or held-back requests are subject to the send window.
+        let window = (is_large || wait_out_pause).then(|| *client.window.lock());
         if let Some(window) = window
             && (self.bytes_in_flight + bytes > window.bytes()
                 || window.has_timed_out()
-                || is_paused)
+                || wait_out_pause)
         {
             bytes = truncate(&mut request, window.bytes().saturating_sub(self.bytes_in_flight));
             // A later request would leave a gap in the log, or overtake this one.
@@ -178,7 +179,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
                 // Boxed to keep the common case small.
                 Some(window) => {
                     Box::pin(async {
-                        if is_paused {
+                        if wait_out_pause {
                             client.wait_while_paused(&request).await?;
                         }
                         client.append_large(&request, window, queued_bytes).await
@@ -227,6 +228,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         // Injected bug `ReplyPassesForFresh`: let an old reply confirm a newer request.
         let suppress = next_is_empty && !bug_injected(Bug::ReplyPassesForFresh);
         let result = reply.map(|reply| reply.into_stream_result(prev_log_id, last));
+        // The stream continues only if the follower accepted the whole request.
         if matches!(&result, Ok(Ok(matching)) if *matching == last) {
             return (!suppress).then_some(result);
         }
@@ -242,7 +244,8 @@ fn payload_bytes<R: Runtime>(entry: &EntryOf<TypeConfig<R>>) -> u64 {
     }
 }
 
-/// Ends a request with the first entry that exceeds `bytes_max`, and returns its new size.
+/// Drops the entries after the one that takes the request's size past `bytes_max`, so at least one
+/// entry remains. Returns the new size.
 fn truncate<R: Runtime>(request: &mut Request<R>, bytes_max: u64) -> u64 {
     let mut bytes = 0;
     request.entries.retain(|entry| {

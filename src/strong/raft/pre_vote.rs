@@ -137,8 +137,8 @@ impl<R: Runtime> PreVoteGuard<R> {
         PendingVote(Some(&self.vote_timed_out))
     }
 
-    /// Returns whether a vote request has timed out since this node last knew a leader. Forgets the
-    /// timeout if `has_leader` is true.
+    /// Returns whether a vote request has timed out since this node last knew a leader. If
+    /// `has_leader` is true, also clears that flag for later calls.
     pub(super) fn poll_vote_timeout(&self, has_leader: bool) -> bool {
         self.vote_timed_out.fetch_and(!has_leader, atomic::Ordering::Relaxed)
     }

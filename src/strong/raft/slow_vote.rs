@@ -107,8 +107,8 @@ impl<R: Runtime> SlowDiskElection<R> {
         if let Some(timeout) = plan.early_request_timeout
             && matches!(R::timeout(timeout, self.request_votes(vote, timeout)).await, Ok(true))
         {
-            // The candidate's election timer has expired during the wait. Keep it from starting
-            // over.
+            // A majority has voted for this node, but its election timer expired during the wait.
+            // Keep it from starting a new election before openraft has collected those votes.
             suppress_for = suppress_for.max(config.election_timeout.start);
         }
         pre_vote_guard.suppress_for(suppress_for);
@@ -137,14 +137,15 @@ impl<R: Runtime> SlowDiskElection<R> {
             .collect();
         let mut granted = vec![self.shared.node_id];
         loop {
+            // A joint configuration needs a majority in both of its voter sets.
             let mut voter_sets = members.get_joint_config().iter();
             if voter_sets
                 .all(|set| granted.iter().filter(|id| set.contains(id)).count() * 2 > set.len())
             {
                 return true;
             }
-            let Some(voter) = responses.next().await else { return false };
-            granted.extend(voter);
+            let Some(voter_if_granted) = responses.next().await else { return false };
+            granted.extend(voter_if_granted);
         }
     }
 }

@@ -88,8 +88,8 @@ pub(crate) struct ReplicatedState<R: Runtime> {
     membership: StoredMembershipOf<TypeConfig<R>>,
     /// The IDs of all members that were ever removed.
     removed_node_ids: BTreeSet<u64>,
-    /// The staging file that holds this state's tables until it replaces the node's table file, and
-    /// whether the state came from a peer.
+    /// Set for a state that was decoded from a snapshot but is not installed yet: the temporary
+    /// file that holds its tables, and whether the snapshot came from a peer.
     staged_tables: Option<(Arc<TableStore>, bool)>,
     /// How long user code took for the last entry.
     timing: ApplyTiming,
@@ -111,7 +111,7 @@ pub(crate) struct StateSummary<R: Runtime> {
     pub(in crate::strong) has_key_retention: bool,
     /// If the store of idempotency keys is full, the time at which it will have space again.
     pub(in crate::strong) keys_full_until: Option<Time>,
-    /// Every node that was ever marked as a read replica.
+    /// Every node that was ever marked as a read replica, that is, a permanent learner.
     pub(in crate::strong) read_replicas: Arc<BTreeSet<u64>>,
     /// Whether the cluster has a [`ClusterVersion`].
     pub(in crate::strong) has_cluster_version: bool,
@@ -148,7 +148,7 @@ impl<R: Runtime> StateSummary<R> {
             self.read_replicas = state.applier.learners().clone();
         }
         self.keys_full_until = state.applier.keys_full_until();
-        // Only a versioned cluster uses the compressed snapshot layout.
+        // The applier switches to the compressed snapshot layout once it has a cluster version.
         self.has_cluster_version = state.applier.layout() == SnapshotLayout::Compressed;
     }
 }
@@ -254,6 +254,7 @@ impl<R: Runtime> SharedState<R> {
     ) -> io::Result<Self> {
         let mut state = ReplicatedState::new(applier);
         let loaded = checkpointer.load_state(checkpoint, |input| state.load_from(input));
+        // On a decoding error, read the checkpoint again to find the offending field.
         loaded.map_err(|error| {
             state.applier.with_field_path(error, |read| checkpointer.load_state(checkpoint, read))
         })?;
@@ -263,6 +264,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     fn new(checkpointer: Arc<Checkpointer>, state: ReplicatedState<R>) -> io::Result<Self> {
+        // Start checking that the application's `Clone` shares no mutable data with the original.
         state.applier.start_clone_check();
         let version = AtomicU64::new(state.applier.version().map_or(0, ClusterVersion::to_bits));
         let (time, next_timer_ms) =
@@ -353,9 +355,11 @@ impl<R: Runtime> SharedState<R> {
     }
 
     pub(in crate::strong) fn fault_code(&self) -> Option<ErrorCode> {
-        // A panic poisons the state at once, but becomes the fault only after a write to disk.
+        // A panic poisons the lock at once, but `fault` is set only after the panic has been
+        // recorded on disk. A table I/O error also panics, and must not be reported as `Panicked`.
         let has_panicked = self.state.is_poisoned() && self.checkpointer.fatal_error().is_none();
-        self.fault.get().map(|reason| reason.fact).or(has_panicked.then_some(ErrorCode::Panicked))
+        let code = self.fault.get().map(|reason| reason.fact);
+        code.or(has_panicked.then_some(ErrorCode::Panicked))
     }
 
     /// Runs a closure on the cached summary. This never waits for user code.
@@ -374,9 +378,10 @@ impl<R: Runtime> SharedState<R> {
         }
     }
 
-    /// Waits asynchronously for a slow mutation to finish, because each query would otherwise block
-    /// a thread on the lock. Then waits for a query permit, which limits how many queries run at
-    /// once while user code is slow.
+    /// Waits for a permit to run a query. Permits limit concurrency only while user code is slow.
+    ///
+    /// In that case, this first waits asynchronously for the write lock to be released, because
+    /// each query would otherwise block a thread on it.
     pub(in crate::strong) async fn query_permit(&self) -> SlowQueryPermit {
         while recently_blocked() {
             let changed = self.changed.notified();
@@ -430,8 +435,8 @@ impl<R: Runtime> SharedState<R> {
         let Some((applied, applier_clone)) = cloned else {
             return self.with_state(|state| f(state.applied, &state.applier));
         };
-        // Drop the clone inside the closure too: it may hold the last reference to a large file,
-        // which is slow to delete.
+        // Move the clone into the closure, so that its drop also counts as slow user code: it may
+        // hold the last reference to a large file, which is slow to delete.
         Ok(run_user_code(move || f(applied, &applier_clone)))
     }
 
@@ -528,7 +533,8 @@ impl<R: Runtime> SharedState<R> {
         if self.uses_tables.load(Ordering::Relaxed) {
             return;
         }
-        // Measure again if the result is borderline, because the first clone runs on cold code.
+        // The first clone runs with cold caches. If it exceeds the limit by less than a factor of
+        // 100, measure again.
         for _ in 0..3 {
             let is_timed = self.capture().is_ok();
             if !is_timed
@@ -544,6 +550,7 @@ impl<R: Runtime> SharedState<R> {
     /// Captures the state for a snapshot. Returns `None` while the state is ahead of openraft's
     /// applied index.
     pub(super) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
+        // `guarded` makes saving fail if later commands leak into the clone through shared data.
         let captured = self.capture_with(Applier::guarded)?;
         Ok((self.skip_through_index.load(Ordering::Relaxed) == 0).then_some(captured))
     }
@@ -596,7 +603,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Returns whether to skip an entry because a peer's snapshot already covers it. Must be called
-    /// for each entry in order, since it also ends the skipping.
+    /// for each entry in order, because it resets `skip_through_index` on reaching that index.
     pub(super) fn skip_if_covered(&self, id: LogId) -> bool {
         let skip_through_index = self.skip_through_index.load(Ordering::Relaxed);
         if skip_through_index == 0 {
@@ -626,7 +633,8 @@ impl<R: Runtime> SharedState<R> {
 
     /// Decodes a snapshot into a new state.
     pub(super) fn decode_snapshot(&self, file: &SnapshotFile) -> io::Result<ReplicatedState<R>> {
-        // Start from an empty applier. A clone would put three states in memory.
+        // Start from an empty applier. Decoding into a clone would hold three states in memory: the
+        // current one, its clone and the decoded one.
         let fresh =
             self.with_state(|state| state.applier.to_initial_state()).map_err(io::Error::other)?;
         ReplicatedState::from_snapshot(fresh, file, ReadPacing::Cooperative, &self.checkpointer)
@@ -855,6 +863,8 @@ impl<R: Runtime> ReplicatedState<R> {
     ) -> io::Result<Self> {
         let mut new_state = Self::new(applier);
         let ((), store) = checkpointer.import(|| new_state.load_snapshot(file, pacing))?;
+        // If the snapshot has tables, their rows are now in the staging file `store`. Complete that
+        // file with a checkpoint, so that the node can restart from it.
         if let Some(store) = store {
             let (captured, frozen_tables) = checkpointer.freeze(|| new_state.capture());
             let is_from_peer = file.origin == SnapshotOrigin::Received;
@@ -886,6 +896,7 @@ impl<R: Runtime> ReplicatedState<R> {
     fn load_snapshot(&mut self, file: &SnapshotFile, pacing: ReadPacing) -> io::Result<()> {
         let membership = decode_membership::<R>(&file.meta.membership)?;
         let loaded = file.load(pacing, |input| self.load_from(input));
+        // On a decoding error, read the snapshot again to find the offending field.
         loaded.map_err(|error| {
             self.applier.with_field_path(error, |read| file.load(ReadPacing::Cooperative, read))
         })?;

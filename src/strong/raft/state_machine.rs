@@ -91,6 +91,7 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     pub(crate) change_buffer: Arc<ChangeBuffer>,
     /// Fetches a peer's snapshot when an entry cannot be decoded.
     fetcher: Option<Arc<SnapshotFetcher>>,
+    /// Records a panic in `apply` on disk, so that an operator can skip the command.
     panic_journal: Option<Arc<PanicJournal>>,
     pending_peer_snapshot: Arc<Mutex<Option<PendingPeerSnapshot<R>>>>,
     /// Held while a snapshot file is written on demand for a transfer.
@@ -134,6 +135,15 @@ impl<R: Runtime> Drop for CheckpointGuard<'_, R> {
         // The next checkpoint may already be due.
         store.compaction.wake();
     }
+}
+
+/// The result of trying to write a checkpoint or a full snapshot.
+enum SnapshotAttempt {
+    Taken(SnapshotFile),
+    /// A newer state has replaced the captured one, or the node is shutting down.
+    Outdated,
+    /// The tables can no longer be read, which is fatal.
+    DiskFailed(io::Error),
 }
 
 /// How long to keep an on-demand snapshot file for another peer or a retry.
@@ -216,6 +226,7 @@ impl<R: Runtime> StateMachineStore<R> {
     }
 
     /// If `error` is a panic in `entry`, records it and returns an error that describes it.
+    /// `is_proposer` tells whether this process appended the entry as the leader.
     async fn on_apply_error(&self, error: io::Error, entry: LogId, is_proposer: bool) -> io::Error {
         let (ErrorCode::Panicked, Some(journal)) =
             (ErrorCode::from_io(&error), self.panic_journal.clone())
@@ -271,6 +282,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let members = self.state.with_summary(|state| state.membership().clone());
         let members = members.map_err(io::Error::other)?;
         let cluster_app_version = self.state.version().map_or(0, |version| version.app_version);
+        // A guess at which application version wrote the entry, for the operator.
         let writer = fetcher.infer_writer_version(&members, cluster_app_version).await;
         let text = format!(
             "{error}. {writer}. To skip the entry, this node is requesting a snapshot from the \
@@ -338,7 +350,8 @@ impl<R: Runtime> StateMachineStore<R> {
         let captured = self.state.capture_for_snapshot()?;
         let captured = captured.ok_or_else(|| io::Error::other("the state is being replaced"))?;
         let snapshots = self.snapshots.clone();
-        let checkpoint = (file.meta, file.origin);
+        let checkpoint_meta = file.meta;
+        let checkpoint_origin = file.origin;
         let written = low_priority::<R, _>(move || {
             snapshots.export(captured.meta(), WithTableRows(captured))
         });
@@ -347,13 +360,14 @@ impl<R: Runtime> StateMachineStore<R> {
         self.replace_current_snapshot(&file);
         let current = Arc::downgrade(&self.current_snapshot);
         let last = file.meta.last;
-        // The next checkpoint would release the file, but an idle node takes none.
+        // The next checkpoint deletes the file, but an idle node takes none. So after a while, make
+        // the checkpoint the current snapshot again, which also deletes the file.
         spawn::<R>(async move {
             R::sleep(TEMP_SNAPSHOT_TTL).await;
             let Some(current) = current.upgrade() else { return };
             let mut current = current.lock();
             if let Some(temp) = current.as_mut().filter(|file| file.is_export_at(last)) {
-                *temp = temp.without_file(checkpoint.0, checkpoint.1);
+                *temp = temp.without_file(checkpoint_meta, checkpoint_origin);
             }
         });
         Ok(file)
@@ -565,43 +579,40 @@ impl<R: Runtime> StateMachineStore<R> {
         let snapshots = self.snapshots.clone();
         let checkpointer = self.state.checkpointer.clone();
         let has_tables = frozen_tables.table_count > 0;
-        // `Ok(Err(None))` means that the checkpoint is outdated, and `Ok(Err(Some(_)))` is a fatal
-        // disk error. After an outer `Err`, the snapshot is retried later.
         let work = move || {
             let header = CheckpointHeader { meta: meta.clone(), is_received: false };
             match checkpointer.checkpoint(&frozen_tables, header, captured)? {
-                CheckpointOutcome::Saved(received) => {
-                    snapshots.publish_checkpoint(meta, received).map(Ok)
+                CheckpointOutcome::Saved(is_received) => {
+                    snapshots.publish_checkpoint(meta, is_received).map(SnapshotAttempt::Taken)
                 }
-                CheckpointOutcome::NeedsFullSnapshot(state) => snapshots.build(meta, state).map(Ok),
-                CheckpointOutcome::Outdated => Ok(Err(None)),
-                CheckpointOutcome::DiskFailed(error) => Ok(Err(Some(error))),
+                CheckpointOutcome::NeedsFullSnapshot(state) => {
+                    snapshots.build(meta, state).map(SnapshotAttempt::Taken)
+                }
+                CheckpointOutcome::Outdated => Ok(SnapshotAttempt::Outdated),
+                CheckpointOutcome::DiskFailed(error) => Ok(SnapshotAttempt::DiskFailed(error)),
             }
         };
         // A slow checkpoint throttles writes, so it does not run at background priority.
         let built =
             if has_tables { R::blocking(work).await } else { low_priority::<R, _>(work).await };
-        let built = match built.and_then(|built| built) {
-            Ok(Err(None)) => return empty_snapshot(),
-            Ok(Err(Some(error))) => {
+        let file = match built.and_then(|built| built) {
+            Ok(SnapshotAttempt::Taken(file)) => file,
+            Ok(SnapshotAttempt::Outdated) => return empty_snapshot(),
+            Ok(SnapshotAttempt::DiskFailed(error)) => {
                 self.state.fail(CodedError::from_io(&error));
                 return Err(error);
             }
-            Ok(Ok(file)) => Ok(file),
-            Err(error) => Err(error),
-        };
-        let file = match built {
             // This is not fatal: the state is intact, and recoverable from the last snapshot and
             // the log.
             Err(error) => {
                 let kind = if is_disk_full(&error) {
                     WarningKind::DiskFull
                 } else {
+                    // Used for every other failure too, not only a state that cannot be read back.
                     WarningKind::StateRoundTrip
                 };
                 return Ok(self.defer_snapshot(kind, &error));
             }
-            Ok(file) => file,
         };
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot taken");
         let elapsed = R::Instant::now() - started;
@@ -643,9 +654,8 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         // steal them.
         yield_now().await;
         let start_us = self.stats.now_us();
-        // Despite its name, this holds both the first and the last index that this call has
-        // applied.
-        let mut first = None;
+        // The first and the last index that this call has applied.
+        let mut applied_range = None;
         let mut commands = 0;
         let mut slice_start = R::Instant::now();
         while let Some((entry, responder)) = entries.try_next().await? {
@@ -670,6 +680,8 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 if let Some(journal) = &self.panic_journal {
                     journal.on_applied(id.index)?;
                 }
+                // If a state hash is due at this index, clone the state to hash it in the
+                // background.
                 let state_to_hash =
                     self.state_hashes.try_claim(id.index).then(|| applier.capture().guarded());
                 Ok((applier.take_duplicate_positions(), state_to_hash, take_dirty_bytes(), timing))
@@ -695,7 +707,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 self.state_hashes.spawn_hash::<R>(id.index, state);
             }
             commands += outcomes.len() as u64;
-            first = Some((first.map_or(id.index, |(first, _)| first), id.index));
+            applied_range = Some((applied_range.map_or(id.index, |(first, _)| first), id.index));
             let outcomes = match responder {
                 Some(responder) => {
                     let copy = outcomes.clone();
@@ -718,6 +730,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 );
                 let time = self.state.cluster_time().unwrap_or_default();
                 self.change_buffer.push(id.index, time, batch, outcomes, duplicates);
+                // With a long backlog, jump ahead to a snapshot from the leader if one is waiting.
                 if self.compaction.unapplied.is_full() {
                     Box::pin(self.load_offered_snapshot(id)).await?;
                 }
@@ -727,7 +740,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 }
             }
         }
-        if let Some((first, last)) = first {
+        if let Some((first, last)) = applied_range {
             self.stats.record_applied(commands, first..=last, start_us);
             if let Some(time) = self.state.cluster_time() {
                 self.clock.observe(time, start_us);
@@ -748,9 +761,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
         let read = low_priority::<R, _>(move || {
-            // Publishing gives the file its final name and retires older snapshots. Decode it
-            // first, so that the old one survives if it is unreadable. Publish it durably before
-            // returning, because openraft purges the log next.
+            // The snapshot was normally decoded (staged) when it was received.
             let staged = state
                 .lock_staged_state()
                 .take()
@@ -764,6 +775,9 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 None => Some(state.decode_snapshot(&file)?),
                 staged => staged,
             };
+            // Publishing gives the file its final name and retires older snapshots. It must follow
+            // decoding, so that the old snapshot survives if this one is unreadable. It must be
+            // durable before we return, because openraft purges the log next.
             let file = snapshots.publish(file)?;
             if let Some(new_state) = &mut new_state {
                 new_state.install_tables(&state.checkpointer)?;

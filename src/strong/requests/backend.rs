@@ -63,10 +63,13 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
         !term_guard.has_ended()
     }
 
+    /// Waits until this node loses the leadership under which a leader task was started.
     fn wait_for_run_end<'a>(&'a self, term_guard: &'a TermGuard) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut metrics = self.ctx.raft.server_metrics();
             while self.check_leadership(term_guard) {
+                // Also wake up periodically, because a lease can expire without a change in the
+                // metrics.
                 drop(R::timeout(self.ctx.config.heartbeat / 2, metrics.changed()).await);
             }
         })
@@ -162,6 +165,7 @@ impl<R: Runtime> Backend for Strong<R> {
         }
     }
 
+    /// Runs a query on the local state, and also returns a bound on how stale the result is.
     fn read_with_age<'a>(
         &'a self,
         query: &'a dyn Payload,

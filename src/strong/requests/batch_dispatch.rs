@@ -37,9 +37,9 @@ impl<R: Runtime> Strong<R> {
 
     /// Spawns a task for each proposal that cannot be batched, and returns the rest.
     ///
-    /// A proposal needs individual handling if it retries one that is still in flight, or if it
-    /// asks to be rejected when its idempotency key was reused. So does every proposal during a
-    /// rolling upgrade.
+    /// A proposal needs individual handling during a rolling upgrade, if it retries one that is
+    /// still in flight, or if it must be rejected when another command has already used its
+    /// idempotency key.
     fn spawn_unbatchable(&self, requests: Vec<Request>) -> Vec<Request> {
         let mixed_versions = self.schema_checker.has_mixed_versions();
         let is_unbatchable = |Request { message, .. }: &mut Request| {

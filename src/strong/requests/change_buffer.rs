@@ -197,10 +197,12 @@ impl ChangeBuffer {
             .range(..inner.backfilled.partition_point(|old| old.position <= last_position));
         let all =
             newer.chain(older.rev().cloned()).filter(|applied| applied.position <= last_position);
-        let (mut commands, next) = take_page(all);
+        // Fill the page from newest to oldest. It then starts after the first command that did not
+        // fit, or else where the buffer starts.
+        let (mut commands, first_omitted) = take_page(all);
         commands.reverse();
-        (inner.start_after_position < last_position)
-            .then(|| ChangeBackfill { after: next.unwrap_or(inner.start_after_position), commands })
+        let after = first_omitted.unwrap_or(inner.start_after_position);
+        (inner.start_after_position < last_position).then_some(ChangeBackfill { after, commands })
     }
 
     /// Returns the position up to which commands should be fetched from peers. `None` if none are

@@ -93,10 +93,13 @@ impl<R: Runtime> ChangeFeedService<R> {
             let members = self.ctx.state.with_summary(|state| state.membership().clone())?;
             match self.fetch_changes_from_peers(&members, request_id, from, new_deadline()).await {
                 Ok(Some(changes)) => return Ok(changes),
+                // A peer covers this position, but had no new changes before its poll ended.
                 Ok(None) => retry_deadline = None,
+                // Every peer responded, and none has the changes.
                 Err(unreachable) if unreachable.is_empty() => {
                     return Err(Error::refused(ErrorCode::NoLongerKept, message));
                 }
+                // An unreachable peer may have them, so retry until the deadline.
                 Err(_) if self.ctx.back_off(retry_until).await => {}
                 Err(unreachable) => {
                     return Err(missing_changes_error(
@@ -173,7 +176,8 @@ impl<R: Runtime> ChangeFeedService<R> {
 
     /// Returns the latest buffered changes up to position `last_position`, for a peer's backfill.
     pub(super) fn handle_backfill(&self, last_position: u64) -> Option<ChangeBackfill> {
-        // Use openraft's applied index, which only advances once the entry is in the buffer.
+        // Respond only if this node has applied `last_position`, or the page could have a gap. Use
+        // openraft's applied index, which only advances once the entry is in the buffer.
         let applied = self
             .ctx
             .raft

@@ -58,6 +58,8 @@ impl<R: Runtime> Service for StrongService<R> {
         Box::pin(async move { strong.dispatch(request, deadline).await }.instrument(span))
     }
 
+    /// If `request` is a long poll, returns a future that replies "no change yet" without waiting
+    /// for one. The transport uses it to free capacity.
     fn interrupt_long_poll(
         &self,
         request: &Message,
@@ -69,6 +71,7 @@ impl<R: Runtime> Service for StrongService<R> {
         let watch_service = self.0.watch_service.clone();
         let id = request.request_id();
         Some(Box::pin(async move {
+            // A node that is cut off must not claim that nothing has changed.
             let fresh = Box::pin(watch_service.confirm_fresh(id, remaining)).await;
             rpc::reply(id, &fresh.map(|()| None::<()>).map_err(rpc::stopped_as_not_leader))
         }))
@@ -161,6 +164,7 @@ impl<R: Runtime> Strong<R> {
                     .await
             }
             StrongRequest::Probe => {
+                // In a probe, the `request` field carries the caller's protocol version.
                 versioned::reply(message.request, &Box::pin(self.handle_probe(&message.body)).await)
             }
             StrongRequest::Write(rpc) => Box::pin(self.dispatch_write(id, rpc, deadline)).await,
@@ -292,20 +296,19 @@ impl<R: Runtime> Strong<R> {
             PeerRpc::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
             PeerRpc::StateHash { index } => rpc::reply(id, &Ok(self.state_hashes.at(index))),
             PeerRpc::SchemaSummary => rpc::reply(id, &self.consistency.state_schema().await),
-            PeerRpc::ChangeBackfill { last_position: upto } => {
-                rpc::reply(id, &Ok(self.change_feed.handle_backfill(upto)))
+            PeerRpc::ChangeBackfill { last_position } => {
+                rpc::reply(id, &Ok(self.change_feed.handle_backfill(last_position)))
             }
-            PeerRpc::FetchEntries { cluster_id: cluster, range } => {
-                rpc::reply(id, &repair::handle_fetch_entries(&self.ctx, cluster, range).await)
+            PeerRpc::FetchEntries { cluster_id, range } => {
+                rpc::reply(id, &repair::handle_fetch_entries(&self.ctx, cluster_id, range).await)
             }
-            PeerRpc::FetchSnapshot { download_id, offset, must_cover: entry } => {
-                rpc::reply(id, &self.snapshots.backup_chunk(download_id, offset, Some(entry)).await)
+            PeerRpc::FetchSnapshot { download_id, offset, must_cover } => {
+                let chunk = self.snapshots.backup_chunk(download_id, offset, Some(must_cover));
+                rpc::reply(id, &chunk.await)
             }
-            PeerRpc::SplitBrain { cluster_id: cluster, member_id: member, disk_id: disk } => {
-                rpc::reply(
-                    id,
-                    &Ok(self.split_brain_guard.handle_split_brain_notice(cluster, member, disk)),
-                )
+            PeerRpc::SplitBrain { cluster_id, member_id, disk_id } => {
+                let guard = &self.split_brain_guard;
+                rpc::reply(id, &Ok(guard.handle_split_brain_notice(cluster_id, member_id, disk_id)))
             }
         }
     }
@@ -337,6 +340,8 @@ impl<R: Runtime> Strong<R> {
             wall_time_ms: Some(wall_clock_ms::<R>()),
             recovered_from: self.ctx.cluster_meta.previous_cluster(),
             moved_peers: Some(self.ctx.transport.moved_members().into_iter().collect()),
+            // Split-brain evidence: a node of another cluster that expected a different disk here,
+            // and whether the cluster that ours was force-recovered from is still serving.
             disk_mismatch_from: self.fence.contacted_by(self.ctx.stats.now_us()),
             split_brain: self.fence.saw_original_serving(self.ctx.stats.now_us()),
             schemas: Some(self.ctx.schemas.fingerprints()),
@@ -379,10 +384,11 @@ impl<R: Runtime> Strong<R> {
             );
         }
         if caller.knows_disk {
+            // Reject a clone of a member, or an earlier run of it.
             self.addresses.check_incarnation(caller).await?;
         }
-        // Record the highest protocol version that the caller supports (`reads`).
-        self.ctx.peer_versions.on_connected(caller.node, caller.passport.reads);
+        let max_protocol_version = caller.passport.reads;
+        self.ctx.peer_versions.on_connected(caller.node, max_protocol_version);
         self.ctx.schemas.on_connected(caller);
         Ok(())
     }

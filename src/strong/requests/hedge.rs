@@ -34,7 +34,7 @@ pub(super) async fn hedged<R: Runtime, T, F: Future<Output = Result<T, Error>> +
             timeout *= 2;
             let attempt_deadline = deadline.min(R::Instant::now() + timeout);
             match send(attempt_deadline).await {
-                // This attempt timed out and there is time left, so send another.
+                // This attempt's deadline has passed but the overall one has not, so send another.
                 Err(_) if (attempt_deadline..deadline).contains(&R::Instant::now()) => {}
                 response => return response,
             }

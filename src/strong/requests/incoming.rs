@@ -43,10 +43,14 @@ pub(super) enum StrongRequest {
     Peer(PeerRpc),
 }
 
-/// A request on the write path other than a plain proposal. [`AdminRequest`] documents the fields.
+/// A request on the write path other than a plain proposal.
 pub(super) enum WriteRpc {
+    /// A proposal to pass on to the leader, from a client that cannot reach it.
     Forward { proposal: Bytes },
+    /// Proposals to append as one entry. `forwarded` is set if a follower has passed them on.
     ProposeBatch { proposals: Vec<Bytes>, forwarded: bool },
+    /// Downgrades a command by re-encoding it on the member with the oldest application version,
+    /// or on the receiver if `local` is set.
     Reencode { command: Bytes, local: bool },
 }
 
@@ -75,7 +79,7 @@ pub(super) enum DiagnosticRpc {
 
 /// An admin operation.
 pub(super) enum OperatorRpc {
-    /// The chunk at byte `offset` of the backup download `id`.
+    /// The chunk at byte `offset` of the backup download `download_id`.
     Backup {
         download_id: u128,
         offset: u64,
@@ -88,15 +92,26 @@ pub(super) enum OperatorRpc {
 /// An RPC between members that is not part of Raft. Clients may not send these, because they
 /// identify the sender as a node, expose internal state or speak for a cluster.
 pub(super) enum PeerRpc {
+    /// Lets the receiver record that node `from` can reach it.
     Ping { from: u64 },
+    /// Reports that node `from` is replaying its log at startup.
     Replaying { from: u64, entries_left: u64 },
+    /// Asks for the history of the application's schemas.
     Schemas,
+    /// Asks for the fields and variants of the state's types.
     SchemaSummary,
+    /// Asks for the hash of the state at a log index, to detect divergence.
     StateHash { index: u64 },
+    /// Asks for recently applied commands, to refill the sender's change feed.
     ChangeBackfill { last_position: u64 },
+    /// Asks for log entries, to repair the sender's corrupt log.
     FetchEntries { cluster_id: u64, range: Range<u64> },
+    /// Asks for a chunk of a snapshot that includes the entry `must_cover`.
     FetchSnapshot { download_id: u128, offset: u64, must_cover: LogId },
+    /// Reports that cluster `cluster_id` still has a leader, and lists `member_id` on `disk_id`.
+    /// The receiver rejects writes if its own cluster conflicts with that one.
     SplitBrain { cluster_id: u64, member_id: u64, disk_id: u64 },
+    /// Asks whether a command that panics in `apply` may be skipped.
     Skip { command: CommandId },
 }
 

@@ -125,8 +125,8 @@ impl ProposalQueue {
         receiver
     }
 
-    /// Queues a submission, and returns its number for [`was_dequeued`](Self::was_dequeued) with
-    /// the receiver.
+    /// Queues a submission. Returns its number, for [`was_dequeued`](Self::was_dequeued), and the
+    /// receiver for its result. `term_guard` is set if the submission comes from a leader task.
     pub(super) fn enqueue(
         &self,
         proposals: Vec<Proposal>,
@@ -137,8 +137,8 @@ impl ProposalQueue {
         let bytes = proposals.iter().map(|proposal| proposal.bytes().len()).sum();
         let (responder, receiver) = oneshot::channel();
         let mut queue = self.lock();
-        // Check under the lock. The next leader task's start entry goes through this queue after
-        // this task has ended, so no write of this task can follow that entry.
+        // Reject a write from a leader task that has ended. The next task's start entry is queued
+        // only after that, so checking under the lock ensures that no stale write can follow it.
         if term_guard.is_some_and(TermGuard::has_ended) {
             drop(responder.send(Err(Error::NotLeader { leader: None })));
             // Submissions are numbered from 1, so number 0 is never in the queue.

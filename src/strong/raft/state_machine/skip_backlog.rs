@@ -59,7 +59,8 @@ impl<R: Runtime> StateMachineStore<R> {
             return Ok(());
         };
         let last_index = file.meta.last.map_or(0, |last| last.index);
-        // The file of an abandoned transfer may already have been replaced.
+        // A closed channel means that the transfer was abandoned, so a later one may have replaced
+        // its file.
         if last_index <= applied.index || sender.is_closed() {
             return Ok(());
         }
@@ -89,6 +90,8 @@ impl<R: Runtime> StateMachineStore<R> {
     pub(super) fn finish_skipping(&self, installed: &SnapshotFile) {
         let Some(last) = installed.meta.last else { return };
         self.pending_peer_snapshot().take_if(|pending| pending.file.meta.last <= Some(last));
+        // Called only for its side effect: it stops skipping if `last` is the last covered entry or
+        // later.
         self.state.skip_if_covered(last);
     }
 }
