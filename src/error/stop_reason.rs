@@ -21,6 +21,7 @@ impl StopReason {
     /// state has diverged, or `apply` panics.
     pub fn restart_helps(&self) -> bool {
         use ErrorCode::{Damaged, DiskFull, DiskHangs, Unknown};
+        // `Unknown` is the code of any other failed disk operation.
         matches!(self.code(), Unknown | DiskFull | DiskHangs | Damaged)
     }
 }

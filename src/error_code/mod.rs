@@ -148,7 +148,7 @@ impl ErrorCode {
         CodedError { fact: self, text: text.into() }
     }
 
-    /// Returns the code's number on the wire. It is never 0, which older builds send.
+    /// Returns the code's number on the wire. 0 is reserved for older builds, which send no code.
     pub(crate) fn number(self) -> u128 {
         self as u128
     }

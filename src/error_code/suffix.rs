@@ -5,8 +5,7 @@
 //! members forward it unchanged.
 //!
 //! Only this suffix and the request ID before it are parsed. Messages without a code are classified
-//! by
-//! [`legacy_messages`](crate::compat::legacy_messages).
+//! by [`legacy_messages`](crate::compat::legacy_messages).
 
 use super::ErrorCode;
 use crate::types::text::printable;

@@ -150,8 +150,8 @@ impl<R: Runtime> EventualContext<R> {
         request: Message,
         timeout: Duration,
     ) -> Result<Message, Error> {
-        // `call_explained` is `call_within` with error codes. The 0 is the expected cluster ID,
-        // left unspecified because the peer handshake checks it.
+        // `call_explained` is an RPC whose failure carries an error code. The 0 accepts any cluster
+        // ID, because the peer handshake checks it. `Lane::Log` is the replication connection.
         let reply = self.transport.call_explained(0, peer, Lane::Log, request, timeout).await;
         reply.map_err(|error| Error::from_coded(Error::Unavailable, error.to_coded_error()))
     }

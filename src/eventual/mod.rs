@@ -188,15 +188,19 @@ impl<R: Runtime> Eventual<R> {
             }
         };
         let schema_check = StartupSchemaCheck::read(machine, &*disk)?;
-        for operation in recovered.operations.iter().filter(|_| schema_check.needs_log()) {
-            // The replay below reports undecodable operations.
-            if let Ok(proposal) = Proposal::from_bytes(operation.payload.clone()) {
-                schema_check.check(&*disk, Some(proposal.command()))?;
+        if schema_check.needs_log() {
+            // Refuse to start if a schema change would alter the meaning of a logged command.
+            for operation in &recovered.operations {
+                // The replay below reports undecodable operations.
+                if let Ok(proposal) = Proposal::from_bytes(operation.payload.clone()) {
+                    schema_check.check(&*disk, Some(proposal.command()))?;
+                }
             }
         }
         let opened =
             SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e));
         let (snapshots, snapshot) = opened?;
+        // The 0 is a placeholder for the initial application version. `load_base_state` sets it.
         let mut empty_applier =
             schema_check.configure_applier(Applier::new_eventual((machine.create)(), 0));
         let load_base_state = |mut applier: Applier, initial_app_version| {
@@ -236,7 +240,7 @@ impl<R: Runtime> Eventual<R> {
             let (base_state, final_prefix) =
                 load_base_state(empty_applier.to_initial_state(), initial_app_version)
                     .map_err(|e| StartError::io("load the snapshot", e))?;
-            let clones = base_state.applier.clones().clone();
+            let clone_check = base_state.applier.clones().clone();
             match Replica::open(
                 node_and_disk_id,
                 &member_ids,
@@ -246,7 +250,10 @@ impl<R: Runtime> Eventual<R> {
             ) {
                 Ok(replica) => break replica,
                 // Clones of the state share mutable data, so replay again with deep copies.
-                Err(_) if clones.is_tainted() => empty_applier.inherit_clone_check(&clones),
+                Err(_) if clone_check.is_tainted() => {
+                    empty_applier.inherit_clone_check(&clone_check);
+                }
+                // The log may come from an older application version, so try the previous one.
                 Err(fault @ ReplicaError::FinalResponseChanged { .. })
                     if initial_app_version > oldest_app_version =>
                 {
@@ -300,8 +307,8 @@ impl<R: Runtime> Eventual<R> {
             .cluster_version()
             .is_some_and(|version| version.encoding == Encoding::MessagePack)
         {
-            let no_command = None;
-            schema_check.check(&*disk, no_command)?;
+            // `None` checks the commands that the snapshot covers, which are no longer available.
+            schema_check.check(&*disk, None)?;
         }
         let weak_disk = Arc::downgrade(&disk);
         let schemas = schema_check.into_registry(disk)?;

@@ -44,7 +44,8 @@ impl<R: Runtime> HealthReporter<R> {
 
     /// Warns while a pending timer makes this node reject writes.
     fn update_timer_warning(&self) {
-        // `due` is the application's code. After a fault, the state may be inconsistent.
+        // `next_timer_at` calls the application's `StateMachine::due`, which may panic. Skip it on
+        // a stopped node, whose state may be inconsistent.
         let has_timer =
             || self.store.replica().tentative().current().applier.next_timer_at().is_some();
         let is_blocked = self.context.check_running().is_ok() && catch_panic(has_timer) == Ok(true);
@@ -53,11 +54,13 @@ impl<R: Runtime> HealthReporter<R> {
             .set(WarningKind::UnsupportedTimer, is_blocked.then(|| UNSUPPORTED_TIMER.into()));
     }
 
-    /// Checks the application's state for mistakes, and warns about them.
+    /// Checks the application's state for mistakes, such as clones that share mutable data, and
+    /// warns about them.
     pub(super) fn check_state(&self, monitor: &mut StateMonitor<R>) {
         let warnings = &self.health.warnings;
         let has_warned = || warnings.message(WarningKind::SharedState).is_some();
         let had_warned = has_warned();
+        // Limits rebuilds of the in-memory states to one attempt per check.
         self.store.allow_rebuild();
         // Ignore the error: a stopped node needs no check.
         let _ = self.store.with_replica(|replica| {

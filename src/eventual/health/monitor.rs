@@ -24,9 +24,8 @@ use crate::{
 
 /// A node's observations of its disk and its peers.
 pub(in crate::eventual) struct EventualHealth<R: Runtime> {
-    /// When the log write of the clock's ceiling (the upper bound on its timestamps) started, if it
-    /// is still waiting for its fsync. That write recurs even on an idle node, so it serves as a
-    /// disk probe.
+    /// When the pending fsync started, if any. Only the write that persists the clock's upper bound
+    /// is timed. It recurs even on an idle node, so it serves as a disk probe.
     fsync_started: Mutex<Option<R::Instant>>,
     /// Each peer's latest progress sample, and when it last made progress.
     peer_progress: Mutex<BTreeMap<u64, (ClosedTimestampSample, R::Instant)>>,
@@ -67,12 +66,12 @@ impl<R: Runtime> EventualHealth<R> {
     ) -> BTreeMap<u64, Duration> {
         let now = R::Instant::now();
         let mut progress = self.peer_progress.lock();
-        let since = |(node, sample): (u64, ClosedTimestampSample)| {
+        let with_last_progress = |(node, sample): (u64, ClosedTimestampSample)| {
             let unchanged =
                 progress.get(&node).filter(|(before, _)| !sample.progressed_since(*before));
             (node, (sample, unchanged.map_or(now, |(_, since)| *since)))
         };
-        *progress = samples.map(since).collect();
+        *progress = samples.map(with_last_progress).collect();
         progress.iter().map(|(node, (_, since))| (*node, now - *since)).collect()
     }
 

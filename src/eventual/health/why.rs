@@ -34,13 +34,14 @@ impl<R: Runtime> HealthReporter<R> {
         let peers: Vec<_> = self.context.membership().replicators().collect();
         let requests = peers.iter().map(async |replicator| {
             let body = codec::encode(&StatusRequest::EventualStatus).into();
+            // Here the `request` field carries our protocol version instead of a request ID.
             let request =
                 Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
             // Use the control connection, because the replication connection blocks when the peer's
-            // disk does. The 0 leaves the expected cluster ID unspecified. `call_explained` is
-            // `call_within` with error codes.
+            // disk does. `call_explained` is an RPC whose failure carries an error code.
+            let any_cluster_id = 0;
             let call = self.context.transport.call_explained(
-                0,
+                any_cluster_id,
                 &replicator.peer,
                 Lane::Control,
                 request,
@@ -67,7 +68,8 @@ impl<R: Runtime> HealthReporter<R> {
     #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
     pub(in crate::eventual) fn update_gauges(&self) {
         self.update_timer_warning();
-        metric::LOG_WAITS.set(self.health.pending_fsync_duration().as_secs_f64());
+        let fsync_wait_secs = self.health.pending_fsync_duration().as_secs_f64();
+        metric::LOG_WAITS.set(fsync_wait_secs);
         let warnings = self.health.warnings().count() + self.context.transport.warnings().len();
         metric::WARNINGS.set(warnings as f64);
         // `PROMISE_AGE` is how long a peer has made no progress towards finality. Reset it for

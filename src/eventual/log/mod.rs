@@ -131,8 +131,9 @@ pub(super) enum OperationLogEntry {
     ClusterId(u64),
     /// This node's Paxos acceptor state for the next membership change.
     Acceptor(AcceptorState),
-    /// This node was *excluded*: it was removed, or its disk can no longer rejoin. The remaining
-    /// members had the operations in `replicated`. An empty vector clears the exclusion.
+    /// This node was *excluded*: it was removed, or its disk can no longer rejoin. `replicated`
+    /// covers the operations that had reached the remaining members. An empty vector clears the
+    /// exclusion.
     Excluded {
         replicated: VersionVector,
     },
@@ -180,7 +181,7 @@ pub(crate) struct LogMetadata {
     /// The cluster ID, or 0 if none is known yet.
     pub(crate) cluster_id: u64,
     pub(super) acceptor: Option<AcceptorState>,
-    /// If this node was excluded from the cluster, the operations that the members had.
+    /// If this node was excluded, the operations that had reached the remaining members.
     pub(crate) replicated_at_exclusion: Option<VersionVector>,
     /// A lower bound for future notice numbers, set when the data directory turns out to have been
     /// replaced by an older copy. 0 otherwise.
@@ -304,8 +305,8 @@ struct OperationLogState {
     records_peer_responses: bool,
     /// The incarnation since which this log has recorded all local responses.
     responses_complete_since: Option<u64>,
-    /// The entries up to which the log may be purged: every operation, with its author and sequence
-    /// number, and the last entry of each run of other entries, with `None`.
+    /// The entries at which a purge may end, in log order. Each operation is listed with its author
+    /// and sequence number. Consecutive other entries share one item: the last one's ID and `None`.
     purge_points: VecDeque<(LogId, Option<(ReplicaId, u64)>)>,
     /// Index of the first entry.
     first_index: u64,
@@ -321,6 +322,7 @@ impl OperationLogState {
             Some(operation) => {
                 self.bytes_since_purge += operation.payload.len() as u64 + OPERATION_OVERHEAD_BYTES;
             }
+            // Consecutive entries without an operation share one purge point.
             None => drop(self.purge_points.pop_back_if(|(_, operation)| operation.is_none())),
         }
         self.purge_points.push_back((id, operation.map(|it| (it.author, it.sequence))));
@@ -336,6 +338,7 @@ const PURGE_ENTRIES_MIN: usize = 256;
 impl RecoveredLog {
     /// Returns whether the log has never held an operation or a timestamp ceiling.
     pub(crate) fn is_new(&self) -> bool {
+        // These two fields may be set on a new node. All others must have their defaults.
         let LogMetadata { initial_app_version, cluster_id, .. } = self.metadata;
         self.operations.is_empty()
             && self.metadata
@@ -361,7 +364,7 @@ impl OperationLog {
         let author = ReplicaId { node, incarnation };
         let since_incarnation = *state.responses_complete_since.get_or_insert(incarnation);
         let log = Self { store, author, app_version, state: Mutex::new(state) };
-        // No need to wait: operations are fsynced before they are sent, which covers these too.
+        // No need to wait: the fsync of the first operation also makes these entries durable.
         log.append_entries(
             &[
                 OperationLogEntry::Start { incarnation },
@@ -456,7 +459,7 @@ impl OperationLog {
         self.state().metadata.initial_app_version
     }
 
-    /// Returns the operations that the members had, if this node was excluded from the cluster.
+    /// If this node was excluded, returns the operations that had reached the remaining members.
     pub(crate) fn replicated_at_exclusion(&self) -> Option<VersionVector> {
         self.state().metadata.replicated_at_exclusion.clone()
     }
@@ -521,11 +524,12 @@ impl OperationLog {
         let purgeable_count =
             state.purge_points.iter().take_while(|(_, operation)| is_purgeable(operation)).count();
         let Some(&(up_to, _)) =
-            purgeable_count.checked_sub(1).and_then(|header| state.purge_points.get(header))
+            purgeable_count.checked_sub(1).and_then(|last| state.purge_points.get(last))
         else {
             return;
         };
-        // A purge rewrites all retained revocations, so skip it if it would save too little.
+        // A purge rewrites all retained revocations. It pays off only if it removes at least four
+        // entries per revocation, or one operation per two revocations.
         let retained_revocations = state.feed.len() + state.outbox.iter().len();
         let purged_entries =
             usize::try_from(up_to.index + 1 - state.first_index).unwrap_or(usize::MAX);

@@ -88,12 +88,12 @@ fn replay_entry(
                 .extend((first_sequence..).map(|sequence| (author, sequence)).zip(responses));
         };
     match entry {
-        OperationLogEntry::LegacyResponseHashes { first_sequence, hashes: digests } => {
-            let logged = |digest| LoggedResponse {
-                response: TentativeResponse::Hash(digest),
+        OperationLogEntry::LegacyResponseHashes { first_sequence, hashes } => {
+            let logged = |hash| LoggedResponse {
+                response: TentativeResponse::Hash(hash),
                 app_version: None,
             };
-            add_responses(first_sequence, &mut digests.into_iter().map(logged));
+            add_responses(first_sequence, &mut hashes.into_iter().map(logged));
         }
         OperationLogEntry::Responses { app_version, first_sequence, responses } => {
             let logged = |response| LoggedResponse { response, app_version: Some(app_version) };
@@ -121,6 +121,7 @@ fn replay_entry(
             state.outbox.insert(revocation);
         }
         OperationLogEntry::Outbox(outbox_state) => {
+            // Only builds that record peers' responses write this entry.
             (state.outbox.state, state.records_peer_responses) = (outbox_state, true);
         }
         OperationLogEntry::Operation(operation) => recovered.operations.push(operation),

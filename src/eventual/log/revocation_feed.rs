@@ -130,6 +130,7 @@ impl RevocationFeed {
     ) -> Result<Vec<RevocationNotice>, String> {
         let ends = [self.by_number.first_key_value(), self.by_number.last_key_value()];
         let [first, last] = ends.map(|end| end.map_or(0, |(number, _)| *number));
+        // A full feed may have evicted notices, so it cannot be read from the beginning.
         let from_start = number == 0 && !self.is_full();
         if !from_start && (number > last || first > number + 1) {
             return Err(match last {
@@ -152,6 +153,7 @@ impl RevocationFeed {
             bytes += size_of::<RevocationNotice>()
                 + notice.command.len()
                 + notice.outcome.response_len();
+            // Always include the first notice, however large it is.
             before == 0 || bytes <= BATCH_BYTES_MAX
         };
         let next = self.by_number.range(number + 1..).map(|(_, notice)| notice);
@@ -176,9 +178,10 @@ impl RevocationFeed {
     /// Returns whether a notice for the operation that `node` accepted at `timestamp` may have been
     /// evicted.
     pub(crate) fn may_have_evicted(&self, node: u64, timestamp: HlcTimestamp) -> bool {
-        // Each node's notices are numbered in timestamp order.
-        let first = || self.iter().find(|revoked| revoked.author.node == node);
-        self.is_full() && first().is_none_or(|first| timestamp <= first.timestamp)
+        // Each node's notices are evicted in timestamp order, so none is missing after the oldest
+        // one that remains.
+        let oldest = || self.iter().find(|notice| notice.author.node == node);
+        self.is_full() && oldest().is_none_or(|oldest| timestamp <= oldest.timestamp)
     }
 
     /// Returns whether the feed is at capacity, so that notices may have been evicted.

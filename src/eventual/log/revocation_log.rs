@@ -78,8 +78,8 @@ impl OperationLog {
         }
     }
 
-    /// Records that an installed snapshot hides whether responses were revoked, for peers'
-    /// operations up to `covered` and local operations up to `local`.
+    /// Marks outcomes as unknown after installing a snapshot, which does not record revocations.
+    /// This affects peers' operations up to `covered`, and local operations up to `local`.
     pub(crate) fn save_unknown_outcomes(
         &self,
         covered: &VersionVector,
@@ -143,10 +143,11 @@ impl OperationLog {
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);
     }
 
-    /// Adds to this node's feed the unacknowledged notices of the members whose successor it is.
-    /// `orphans` are incarnations (runs of a node) whose disks were lost, and whose successor this
-    /// node now becomes. Calls `on_durable` to create the fsync callback only if there is something
-    /// to log.
+    /// Adds the unacknowledged notices that this node has taken over as a successor to its feed.
+    ///
+    /// First makes this node the successor of `orphans`, the incarnations (runs of a node) whose
+    /// disks were lost. `on_durable` creates the fsync callback, and is called only if there is
+    /// something to log.
     pub(crate) fn publish_adopted_notices(
         &self,
         orphans: Vec<ReplicaId>,

@@ -43,8 +43,8 @@ pub(crate) struct RevokedResponse {
     /// Identifies the command across retries: its idempotency key, or its session and sequence
     /// number.
     pub(crate) command_id: Bytes,
-    /// Whether an earlier attempt of the command already has a notice. Until the outbox has
-    /// recorded the [`RevocationBatch`], it only means that an earlier attempt exists.
+    /// Whether an earlier attempt of the command already has a notice. In a [`RevocationBatch`],
+    /// this is set for every retry. The outbox clears it if it finds no such notice.
     pub(crate) is_duplicate: bool,
 }
 
@@ -68,7 +68,8 @@ pub(crate) struct OutboxState {
     /// The removed members that this node has *adopted*: it is their successor, and delivers their
     /// notices.
     adopted_nodes: BTreeSet<u64>,
-    /// Earlier incarnations whose notices this node delivers, where the node ID is in use again.
+    /// Adopted incarnations whose node ID belongs to a current member, because that member was
+    /// added again or restarted on a new disk.
     adopted_authors: BTreeSet<ReplicaId>,
 }
 
@@ -192,12 +193,11 @@ impl RevocationOutbox {
             nodes.extend(before.difference(after));
             // On a removal, also adopt every other former member. The removed node may have been
             // their successor, or they may have been on the losing side of a split brain.
-            nodes.extend(
-                version_vector
-                    .keys()
-                    .map(|author| author.node)
-                    .filter(|it| !after.contains(it) && !before.is_subset(after)),
-            );
+            let is_removal = !before.is_subset(after);
+            if is_removal {
+                let known_nodes = version_vector.keys().map(|author| author.node);
+                nodes.extend(known_nodes.filter(|node| !after.contains(node)));
+            }
         }
         // If a node ID is added again, keep responsibility only for its earlier incarnations.
         let is_readded = |node: &u64| nodes.contains(node) && after.contains(node);
@@ -228,19 +228,21 @@ impl RevocationOutbox {
     pub(super) fn claim_adopted_notices(&mut self) -> Vec<RevocationNotice> {
         let OutboxState {
             acked_up_to: acked,
-            claimed_up_to: taken_over,
+            claimed_up_to: claimed,
             adopted_nodes: nodes,
             adopted_authors: authors,
             ..
         } = &mut self.state;
+        if nodes.is_empty() && authors.is_empty() {
+            return Vec::new();
+        }
         let mut notices = Vec::new();
         // Visit each author once, jumping over its range of revocations.
         let mut next_author = self.revoked.keys().next().map(|(author, _)| *author);
-        while let Some(author) = next_author.filter(|_| !nodes.is_empty() || !authors.is_empty()) {
+        while let Some(author) = next_author {
             let end = (author, u64::MAX);
             if nodes.contains(&author.node) || authors.contains(&author) {
-                let watermark =
-                    acked.get(&author).max(taken_over.get(&author)).copied().unwrap_or(0);
+                let watermark = acked.get(&author).max(claimed.get(&author)).copied().unwrap_or(0);
                 let pending = self.revoked.range((author, watermark.saturating_add(1))..=end);
                 notices.extend(
                     pending.filter(|(_, it)| !it.is_duplicate).map(|(_, it)| it.notice.clone()),
@@ -249,7 +251,7 @@ impl RevocationOutbox {
             let later = self.revoked.range((Excluded(end), Unbounded));
             next_author = later.map(|((author, _), _)| *author).next();
         }
-        merge_into(taken_over, notices.iter().map(|notice| (notice.author, notice.sequence)));
+        merge_into(claimed, notices.iter().map(|notice| (notice.author, notice.sequence)));
         notices
     }
 }

@@ -185,6 +185,7 @@ fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<Unrep
             Some(TentativeResponse::Full(Outcome::Response(response))) => Some(response),
             _ => None,
         };
+        // Timestamps may run ahead of real time by an agreed offset, which is subtracted below.
         let hlc_offset_ms = metadata
             .hlc_offset
             .filter(|offset| offset.effective_from <= timestamp)

@@ -255,14 +255,14 @@ impl<R: Runtime> MembershipService<R> {
         let (node_id, is_new) =
             (self.context.identity.node, self.store.with_replica(|replica| Ok(replica.is_new()))?);
         // If a forced recovery removed this node, try to overrule it, because the removed members
-        // may still be a running majority. A new node has never joined, so it need not.
+        // may still be a running majority. A new node never joined, so it has nothing to contest.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
         let previous_ids = {
             let membership = &mut *self.context.membership();
             let is_overruled =
                 next.nodes.contains_key(&node_id) && membership.members.is_overruled_by(&next);
-            // If the members that our own forced recovery removed have overruled it, send them our
-            // log, but only once.
+            // Our own forced recovery lost to the members that it removed. Start the task that
+            // sends them our log, unless it is already running.
             if is_overruled && !is_new && !std::mem::replace(&mut membership.is_surrendering, true)
             {
                 runtime::spawn::<R>(self.split_brain.clone().surrender_log_and_stop(next.clone()));

@@ -91,6 +91,7 @@ impl<R: Runtime> Drainer<R> {
         loop {
             let exchanged = self.context.peer_exchanged.notified();
             match self.store.with_replica(|replica| Ok(is_done(replica))) {
+                // Not done yet: check again after the next exchange, unless the deadline passes.
                 Ok(false) if R::timeout_at(deadline, exchanged).await.is_ok() => {}
                 done => return done == Ok(true),
             }

@@ -130,8 +130,8 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// Validates a peer's handshake, adopts its membership if that is newer, and describes this
-    /// node. `header` is the message's `request` field, which here carries the remote node's
-    /// cluster ID.
+    /// node. `header` is the message's `request` field, which here carries a short tag of the
+    /// caller's cluster ID.
     pub(in crate::eventual) async fn handle_handshake(
         &self,
         handshake: HandshakeRequest,
@@ -216,8 +216,8 @@ impl<R: Runtime> HandshakeService<R> {
             version_vector: response.version_vector,
             protocol_version: response.protocol_version,
         };
-        // Record the peer's version vector first. It is needed if this node turns out to be
-        // removed.
+        // Record the peer's version vector first. If this node turns out to be removed, the vector
+        // shows which of its writes were replicated.
         self.store.with_replica(|replica| Ok(replica.on_handshake(node, info)))??;
         // Ignore a report that our disk is retired if the peer's membership is outdated, or comes
         // from a forced recovery (a removal without a vote) that may still be overruled.
@@ -247,7 +247,7 @@ impl<R: Runtime> HandshakeService<R> {
             peer_has_data
                 || log
                     .initial_app_version()
-                    .is_none_or(|local_members| *initial_app_version < local_members)
+                    .is_none_or(|local_version| *initial_app_version < local_version)
         };
         if let Some(initial_app_version) = response.initial_app_version.filter(takes_precedence)
             && log.initial_app_version() != Some(initial_app_version)
@@ -278,8 +278,9 @@ impl<R: Runtime> HandshakeService<R> {
         let body = codec::encode(&StatusRequest::Schemas).into();
         // The 0 means no request ID, which only clients' requests have.
         let request = Message { kind: Kind::Status, request: 0, body };
-        let knows_all_schemas = true;
         let no_fingerprints = None;
+        // This only affects the result of `record_fingerprints`, which is ignored below.
+        let knows_all_schemas = true;
         match rpc::read_reply::<Vec<u8>>(
             &self.context.call_peer(peer, request, self.context.config.append_timeout).await?,
         ) {
@@ -339,6 +340,7 @@ impl<R: Runtime> HandshakeService<R> {
     /// lost, and skips ahead in the numbering of revocation notices, because the lost runs may have
     /// used the next numbers. Call this after trying to contact every peer.
     pub(in crate::eventual) fn detect_disk_rollback(&self) {
+        // `None` means that there was no rollback.
         let Ok(Some(lost)) = self.store.with_replica(|replica| Ok(replica.ops_lost_to_rollback()))
         else {
             return;

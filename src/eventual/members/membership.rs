@@ -35,6 +35,11 @@ const DAY_MS: u64 = 86_400_000;
 /// reappear and need its writes.
 const OVERRULE_WINDOW_MS: u64 = 30 * DAY_MS;
 
+/// Returns whether a membership ID comes from a forced recovery.
+fn is_forced_id(id: u64) -> bool {
+    id & 1 == 1
+}
+
 /// One version of the cluster's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EventualMembership {
@@ -69,8 +74,8 @@ impl EventualMembership {
         (self.id, self.ids())
     }
 
-    /// Returns a descendant with the same members, and an even ID derived from the random number
-    /// `random`.
+    /// Returns a descendant with the same members. Its ID is `random` rounded down to an even
+    /// number, because odd IDs mark forced recoveries.
     pub(super) fn child(&self, random: u64) -> Self {
         let mut next = Self { id: random & !1, ..self.clone() };
         next.ancestors.insert(self.id);
@@ -84,7 +89,7 @@ impl EventualMembership {
         Self { id: id | 1, ..next }
     }
 
-    /// Returns a descendant in which `node` is a member at `addr`. `random` must be random.
+    /// Returns a descendant in which `node` is a member at `addr`. Its ID derives from `random`.
     pub(super) fn with_node(&self, random: u64, node: u64, addr: String) -> Self {
         let mut next = self.child(random);
         next.removed.remove(&node);
@@ -92,7 +97,7 @@ impl EventualMembership {
         next
     }
 
-    /// Returns a descendant without `node`. `random` must be random.
+    /// Returns a descendant without `node`. Its ID derives from `random`.
     pub(super) fn without_node(&self, random: u64, node: u64) -> Self {
         let mut next = self.child(random);
         next.removed.extend(next.nodes.remove(&node).map(|addr| (node, addr)));
@@ -111,7 +116,7 @@ impl EventualMembership {
 impl EventualMembership {
     /// Returns whether a forced recovery created this membership.
     pub(in crate::eventual) fn is_forced(&self) -> bool {
-        self.id & 1 == 1
+        is_forced_id(self.id)
     }
 
     /// Returns the IDs in this membership's history that are not in the history of `other`.
@@ -127,9 +132,9 @@ impl EventualMembership {
         other: &'a Self,
         now_ms: u64,
     ) -> impl Iterator<Item = u64> + 'a {
-        // Odd IDs come from forced recoveries, and their high bits hold the creation time.
-        let times = self.ids_since_fork(other).filter(|id| id & 1 == 1).map(|id| id >> RANDOM_BITS);
-        times
+        self.ids_since_fork(other)
+            .filter(|id| is_forced_id(*id))
+            .map(|id| id >> RANDOM_BITS) // The high bits hold the creation time.
             .filter(move |recovered_at_ms| *recovered_at_ms <= now_ms + DAY_MS)
             .map(move |recovered_at_ms| now_ms.saturating_sub(recovered_at_ms))
     }
@@ -137,8 +142,8 @@ impl EventualMembership {
     /// Returns whether this membership descends from `other` through a forced recovery and excludes
     /// `node`.
     pub(super) fn has_force_removed(&self, node: u64, other: &Self) -> bool {
-        let is_lost = self.ancestors.contains(&other.id) && !self.nodes.contains_key(&node);
-        is_lost && self.ids_since_fork(other).any(|id| id & 1 == 1)
+        let is_removed = self.ancestors.contains(&other.id) && !self.nodes.contains_key(&node);
+        is_removed && self.ids_since_fork(other).any(is_forced_id)
     }
 
     /// Returns whether a forced recovery was recent enough that the removed members may reappear.
@@ -149,7 +154,7 @@ impl EventualMembership {
     /// Returns whether `next` undoes a forced recovery in this membership's history: it does not
     /// descend from that recovery, and it still contains a member that was removed here.
     pub(super) fn is_overruled_by(&self, next: &Self) -> bool {
-        self.ids_since_fork(next).any(|id| id & 1 == 1)
+        self.ids_since_fork(next).any(is_forced_id)
             && self.removed.keys().any(|node| next.nodes.contains_key(node))
     }
 
@@ -157,7 +162,8 @@ impl EventualMembership {
     /// the one with the lowest node ID, then the higher membership ID.
     fn rank_against(&self, other: &Self) -> impl Ord + use<> {
         let lowest = Reverse(self.nodes.keys().next().copied());
-        (self.ids_since_fork(other).all(|id| id & 1 == 0), self.nodes.len(), lowest, self.id)
+        let is_unforced = !self.ids_since_fork(other).any(is_forced_id);
+        (is_unforced, self.nodes.len(), lowest, self.id)
     }
 }
 

@@ -77,6 +77,7 @@ impl<R: Runtime> PaxosService<R> {
                     Ok(PaxosResponse::Preempted((round, _))) => {
                         return Ok(PaxosOutcome::Preempted(round));
                     }
+                    // The acceptor already has a newer membership, so this instance is decided.
                     Ok(PaxosResponse::MembershipMismatch(membership))
                         if membership.supersedes(members) =>
                     {
@@ -156,6 +157,7 @@ impl<R: Runtime> PaxosService<R> {
             let (_, proposer) = request.ballot;
             return Err(other_cluster_error(&format!("the proposing node {proposer}")));
         }
+        // In the prepare phase, veto the removal of a member that this node can still reach.
         if request.proposed.is_none() {
             let find_running =
                 |r: &Replica| request.removed.iter().copied().find(|node| r.is_reachable(*node));

@@ -50,8 +50,9 @@ impl<R: Runtime> PeerProber<R> {
         let members = self.context.membership().members.clone();
         let handshake = HandshakeRequest { mode: Mode::Eventual, node_id: node, disk_id, members };
         let body = codec::encode(&handshake).into();
-        let request = protocol_version::request_header_with_cluster(self.store.cluster_id());
-        let request = Message { kind: Kind::Probe, request, body };
+        // Instead of a request ID, send our protocol version and a short tag of our cluster ID.
+        let header = protocol_version::request_header_with_cluster(self.store.cluster_id());
+        let request = Message { kind: Kind::Probe, request: header, body };
         let reply = self.context.call_peer(peer, request, timeout).await?;
         match versioned::read_reply(&reply) {
             Ok(response) => Ok(Some(response)),
@@ -67,7 +68,7 @@ impl<R: Runtime> PeerProber<R> {
             node: Some(self.context.identity.node),
             disk: None,
         };
-        // No response, or a response from a different node ID, is no evidence of a clone.
+        // The call fails if the address is unreachable or has another node ID. Neither is a clone.
         let Ok(Some(response)) = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await else {
             return Ok(());
         };

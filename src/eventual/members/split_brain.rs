@@ -91,11 +91,12 @@ fn contest_outcome(
     uptimes_ms: &BTreeMap<u64, Option<u64>>,
     recovery_age_ms: u64,
 ) -> ContestOutcome {
+    // Returns the members that have been running since before the recovery.
     let eligible = |count_unreachable: bool| -> BTreeSet<u64> {
-        let confirmed = uptimes_ms.iter().filter(|(_, uptime)| {
+        let predating = uptimes_ms.iter().filter(|(_, uptime)| {
             uptime.map_or(count_unreachable, |uptime| uptime > recovery_age_ms)
         });
-        confirmed.map(|(node, _)| *node).collect()
+        predating.map(|(node, _)| *node).collect()
     };
     match (eligible(false), eligible(true)) {
         (confirmed, _) if is_quorum(members, &confirmed) => ContestOutcome::Wins,
@@ -142,6 +143,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         incoming: EventualMembership,
     ) -> Result<EventualMembership, Error> {
         let members = self.context.membership().members.clone();
+        // The members on the force-recovered side.
         let rivals = incoming.ids();
         // Injected bug: a running majority accepts its removal instead of contesting it.
         if !incoming.has_force_removed(self.context.identity.node, &members)
@@ -281,6 +283,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 "the peer has not yet learned the result of the membership vote".into(),
             ));
         }
+        // The winners no longer accept our operations if they have retired our disk or removed us.
         if retired || !members.nodes.contains_key(&node) {
             return Ok(!members.nodes.contains_key(&node));
         }
@@ -325,13 +328,15 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 &self.context.call_peer(peer, sync_request, SURRENDER_RPC_TIMEOUT).await?,
             );
             match (result, last) {
+                // The peer acknowledged the final, empty request.
                 (Ok(_), None) => break,
                 (Ok(response), Some((author, sequence)))
                     if contains_op(&response.version_vector, author, sequence) =>
                 {
                     on_progress();
                 }
-                // Our log has a purged gap, or the winners have already finalized later operations.
+                // The peer did not take the batch. Either we have purged operations that it needs
+                // first, or it has already finalized later ones.
                 (Ok(_), Some(_)) => return Ok(false),
                 (Err(error), _) if error.code() == ErrorCode::TooLate => return Ok(false),
                 (Err(error), _) => return Err(error),

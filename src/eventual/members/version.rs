@@ -127,6 +127,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         match (self.store.with_replica(|replica| Ok(replica.cluster_version()))?, result) {
             // Either our proposal or another member's took effect.
             (Some(version), _) => Ok(version),
+            // Only our proposal's outcome is unknown. The client's command was never submitted.
             (None, Err(Error::Unknown(reason))) => Err(Error::Unavailable(reason)),
             (None, result) => result.map(|_| version),
         }

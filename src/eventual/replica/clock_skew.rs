@@ -71,16 +71,15 @@ impl Replica {
     /// Returns the wall-clock time, clamped to the allowed skew around the median of all clocks.
     pub(crate) fn corrected_wall_ms(&self, wall_ms: u64) -> u64 {
         if self.peers.values().all(|peer| peer.clock_offset.is_none()) {
+            // No peer has been sampled yet, so use the result of `correct_implausible_clock`.
             return wall_ms.saturating_add_signed(self.clock_correction_ms);
         }
         let (ahead_ms, max_ms) = (self.ahead_of_median_ms(wall_ms), self.config.clock_skew_max_ms);
-        let bug = if ahead_ms > 0 { Bug::ClockTrusted } else { Bug::SlowClockTrusted };
-        if !bug_injected(bug) {
-            wall_ms.saturating_add_signed(ahead_ms.clamp(-max_ms, max_ms) - ahead_ms)
-        } else {
-            // Injected bug: trusts a local clock that is far ahead or far behind.
-            wall_ms
+        // Injected bug: trusts a local clock that is far ahead or far behind.
+        if bug_injected(if ahead_ms > 0 { Bug::ClockTrusted } else { Bug::SlowClockTrusted }) {
+            return wall_ms;
         }
+        wall_ms.saturating_add_signed(ahead_ms.clamp(-max_ms, max_ms) - ahead_ms)
     }
 
     /// Returns a conservative estimate of how far the local clock is ahead of the median.
@@ -95,6 +94,7 @@ impl Replica {
             && !is_before(later.saturating_add(HLC_SLACK_MS), last_ms);
         let was_reset =
             is_before(earlier, EARLIEST_PLAUSIBLE_MS) && !is_before(later, EARLIEST_PLAUSIBLE_MS);
+        // The offsets say how far each clock is ahead of ours, so negate the median.
         if has_gone_back || was_reset { -later } else { -earlier }
     }
 
@@ -115,6 +115,8 @@ impl Replica {
         }
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.clock_offset = Some(old.map_or(new, |old| old.merge(new)));
+            // Keep presuming that the clock was fixed only if the new sample is consistent with
+            // that and less precise.
             peer.presumed_offset =
                 peer.presumed_offset.filter(|presumed| presumed.is_better_than(new));
             peer.agreed_with_majority = false;
@@ -129,15 +131,15 @@ impl Replica {
     /// peer, because the known offsets may be stale or missing, and the HLC cannot move back after
     /// following a wrong clock.
     pub(crate) fn accept_clock_step(&mut self, step: Option<i64>) -> Option<i64> {
-        let Some(step_ms) = step.filter(|step_ms| *step_ms > 0 && !self.peers.is_empty()) else {
-            self.samples_at_step = None;
-            return step;
-        };
-        let samples_at_step = *self.samples_at_step.get_or_insert(self.clock_sample_count);
-        (self.clock_sample_count > samples_at_step).then(|| {
-            self.samples_at_step = None;
-            step_ms
-        })
+        let is_forward = step.is_some_and(|step_ms| step_ms > 0);
+        if is_forward && !self.peers.is_empty() {
+            let samples_at_step = *self.samples_at_step.get_or_insert(self.clock_sample_count);
+            if self.clock_sample_count <= samples_at_step {
+                return None; // No peer has been sampled since the step.
+            }
+        }
+        self.samples_at_step = None;
+        step
     }
 
     /// Adjusts the peers' offsets after the local clock stepped from `before_ms` by `step_ms`.
@@ -168,6 +170,7 @@ impl Replica {
             let Some(offset) = peer.ahead_ms(wall_ms) else { continue };
             peer.agreed_with_majority |= !is_outlier(&offset);
             if !peer.agreed_with_majority {
+                // Make up an exact sample in which the peer's clock shows the median time.
                 let time_ms = wall_ms.saturating_add_signed(median_ms);
                 peer.presumed_offset = ClockOffset::from_round_trip(time_ms, wall_ms, wall_ms);
             }

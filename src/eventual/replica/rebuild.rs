@@ -2,7 +2,7 @@
 //!
 //! This is the remedy for a state whose clones share mutable data: every rollback checkpoint may
 //! then contain later commands. The snapshot is intact, because it was verified when it was saved,
-//! and `arrivals` retains all operations that the snapshot does not include.
+//! and the replica keeps all later operations in memory, in `arrivals`.
 
 use super::{
     Replica, ReplicaError,
@@ -34,14 +34,15 @@ impl Replica {
             return Ok(None);
         }
         operations.sort_unstable_by_key(|op| (op.timestamp, op.author));
+        // The range stops the loop once the state has `count` operations.
         for (op, _) in operations.into_iter().zip(state.op_count..count) {
             state.apply((op.timestamp, op.author), &Proposal::from_bytes(op.payload.clone())?)?;
         }
         Ok((state.op_count == count).then_some(state))
     }
 
-    /// Replaces all states in memory with ones that derive from `snapshot`. Does nothing if the
-    /// snapshot is from a peer and has yet to be installed, which replaces them too.
+    /// Recomputes all states in memory from `snapshot`. Does nothing if that is a peer's snapshot
+    /// that is not installed yet, because installing it will replace the states anyway.
     pub(crate) fn rebuild(
         &mut self,
         snapshot: (ReplicaState, FinalPrefix),

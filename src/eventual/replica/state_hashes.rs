@@ -1,8 +1,9 @@
 //! Detects state divergence by comparing the state hashes in peers' sync messages.
 //!
 //! Only hashes taken after the same number of final operations are compared. This node counts as
-//! diverged only if it is [`outvoted_by`], which is decided once a majority agrees on a hash or all
-//! members have reported. The caller then rules out version differences and stops the node.
+//! diverged only if its peers outvote it (see [`outvoted_by`]). The vote is decided once a majority
+//! agrees on a hash or all members have reported. The caller then rules out version differences and
+//! stops the node.
 //!
 //! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
 //! Only the final state is hashed, because tentative states legitimately differ.
@@ -22,9 +23,9 @@ use crate::{
 /// never compared.
 const HASH_FORMAT_FLAG: u64 = 1 << 63;
 
-/// Returns the `(count, hash)` pair to send in a digest. The hash of a state with sets gets a
-/// different flag from [`HASH_FORMAT_FLAG`], so that older builds, which hash sets in iteration
-/// order, ignore it.
+/// Returns the `(count, hash)` pair to send in a digest, with a format flag set in `count`. A state
+/// that contains sets uses `UNORDERED_SETS_FLAG` instead of [`HASH_FORMAT_FLAG`]. Builds that hash
+/// sets in iteration order do not know that flag, and so ignore the hash.
 pub(in crate::eventual) fn tag_state_hash(count: u64, hash: &StateHash) -> (u64, u64) {
     let flag = if hash.has_sets { UNORDERED_SETS_FLAG } else { HASH_FORMAT_FLAG };
     (count | flag, hash.value)

@@ -80,9 +80,9 @@ const COMMUTE_PAIRS_MAX: usize = 1 << 14;
 /// occasionally.
 const COMMUTE_MISSES_MAX: u32 = 16;
 
-/// The positions that [`ReplicaState::position_and_time`] derives from timestamps overflow in the
-/// year 2109, which a wrong clock can reach. From this value on, they are derived from the
-/// operation count instead.
+/// The first position that [`ReplicaState::position_and_time`] derives from the operation count
+/// instead of the timestamp. Timestamp-based positions overflow in the year 2109, which a wrong
+/// clock can reach.
 const COUNT_BASED_POSITION_START: u64 = u64::MAX - (1 << 48);
 
 /// A fatal error in the tentative log.
@@ -167,7 +167,8 @@ impl ReplicaState {
         Self { applier: self.applier.capture(), op_count: self.op_count }
     }
 
-    /// Returns a copy to save or hash in the background. See [`Applier::guarded`].
+    /// Returns a copy to save or hash in the background. If later commands leak into the copy
+    /// through shared data, that work fails instead of including them; see [`Applier::guarded`].
     pub(crate) fn capture_guarded(&self) -> Self {
         Self { applier: self.applier.capture().guarded(), op_count: self.op_count }
     }
@@ -279,6 +280,7 @@ impl TentativeLog {
         batch: Vec<(Operation, Proposal)>,
         replayed: Option<background_replay::BackgroundReplay>,
     ) -> Result<(), TentativeLogError> {
+        // The end of the log before this batch. New operations that sort before it are late.
         let last = self.entries.last_key_value().map(|(key, _)| *key);
         let mut new_keys = Vec::with_capacity(batch.len());
         for (Operation { author, sequence, timestamp, .. }, proposal) in batch {
@@ -408,8 +410,11 @@ impl TentativeLog {
     /// Resets the current state to the latest checkpoint before `key`. Returns its last sort key.
     fn roll_back(&mut self, key: OrderKey) -> Result<Option<OrderKey>, TentativeLogError> {
         self.stats.rollbacks += 1;
+        // Drop the checkpoints at or after `key`.
         self.checkpoints.split_off(&key);
         if self.checkpoints.is_empty() {
+            // Move the base state up to the frontier, so that no later rollback replays the final
+            // operations again.
             self.advance_base(self.final_count)?;
         }
         let (from, state) = match self.checkpoints.last_key_value() {
@@ -443,10 +448,10 @@ impl TentativeLog {
             }
             entry.outcome = Some(outcome);
             entry.is_retry = self.current.applier.duplicate_count() > duplicates_before;
-            if self.current.op_count - last_checkpoint_count
-                >= checkpoint_spacing(end_count - self.current.op_count)
-                && (!self.current.applier.clones().is_isolated()
-                    || self.current.op_count - last_checkpoint_count >= DEEP_COPY_SPACING_MIN)
+            let since_checkpoint = self.current.op_count - last_checkpoint_count;
+            let needs_deep_copy = self.current.applier.clones().is_isolated();
+            if since_checkpoint >= checkpoint_spacing(end_count - self.current.op_count)
+                && (!needs_deep_copy || since_checkpoint >= DEEP_COPY_SPACING_MIN)
             {
                 self.current.sample_clones();
                 self.checkpoints.insert(*key, self.current.capture());
@@ -473,6 +478,7 @@ impl TentativeLog {
             self.checkpoints.iter().map(|(key, state)| (*key, state.op_count)).collect();
         for (index, (key, count)) in counts.iter().enumerate() {
             let next_count = counts.get(index + 1).map_or(end_count, |(_, count)| *count);
+            // Drop this checkpoint if its neighbours are close enough. Always keep the last one.
             if index + 1 < counts.len()
                 && next_count - last_kept_count <= checkpoint_spacing(end_count - next_count)
             {
@@ -554,6 +560,7 @@ impl TentativeLog {
     fn advance_base(&mut self, count: u64) -> Result<(), TentativeLogError> {
         self.advance_base_to_checkpoint(count);
         // If every operation is final, copy the current state instead of applying them again.
+        // Skip this shortcut if it would need a deep copy (`is_isolated`).
         if self.undecodable.is_none()
             && self.base_state.op_count < count
             && self.current.op_count == count
