@@ -1,7 +1,8 @@
 //! Guards the [`Replica`] (eventual mode's in-memory protocol state), with the log and snapshots
 //! that make it durable.
 //!
-//! Log writes are issued under the replica lock, so the log has the replica's arrival order.
+//! Log writes are issued under the replica lock, so the log lists operations in the order in which
+//! they reached the replica.
 
 use std::{
     panic::{self, AssertUnwindSafe},
@@ -58,8 +59,8 @@ pub(super) struct ReplicaStore<R: Runtime> {
     storage: Mutex<Option<EventualStorage>>,
     /// How many operations, in arrival order, are durable. Updated from the log's thread.
     durable_count: Arc<AtomicU64>,
-    /// Whether `rebuild` was attempted since the last `allow_rebuild`. This limits the rate of
-    /// attempts that fail.
+    /// Set by `rebuild` and cleared by `allow_rebuild`, so that a failing rebuild is not retried on
+    /// every access to the replica.
     is_rebuild_paused: AtomicBool,
     context: Arc<EventualContext<R>>,
 }
@@ -96,6 +97,7 @@ impl<R: Runtime> ReplicaStore<R> {
         }));
         let reason = match result {
             Ok(Ok(value)) => {
+                // `change` may have captured a state for the periodic divergence check.
                 if let Some(ReplicaState { applier, op_count: count }) =
                     replica.take_state_to_hash()
                 {

@@ -21,6 +21,7 @@ const BLOCKING_THREADS_MAX: usize = 4_096;
 /// Rejects a request from a thread without a tokio runtime. A request runs in its caller's task,
 /// where tokio would panic at the first timer, possibly after the command has been proposed.
 pub(crate) fn require_runtime<R: Runtime>() -> Result<(), Error> {
+    // Other runtimes, such as the simulator, do not need tokio.
     if TypeId::of::<R>() != TypeId::of::<TokioRuntime>()
         || tokio::runtime::Handle::try_current().is_ok()
     {
@@ -94,8 +95,8 @@ impl NodeRuntime {
         Box::pin(async { drop(task.await) })
     }
 
-    /// Runs `log` on a thread that neither the node's tasks nor process exit wait for. It inherits
-    /// the caller's tracing subscriber.
+    /// Runs `log`, which logs a message, on a separate thread. A blocked log writer then delays
+    /// neither the node's tasks nor process exit. The thread inherits the caller's subscriber.
     pub(crate) fn spawn_log(&self, log: fn()) -> BoxFuture<'static, ()> {
         let dispatch = tracing::dispatcher::get_default(Clone::clone);
         let task = self

@@ -72,7 +72,7 @@ pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
     /// Returns the cluster's name.
     fn cluster_name(&self) -> &str;
 
-    /// Performs a linearizable read.
+    /// Performs a linearizable read in strong mode, or a local read in eventual mode.
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>>;
 
     /// Performs a read that reflects every write acknowledged more than `age` ago.
@@ -132,6 +132,7 @@ pub(crate) async fn encode_prefix<'a, F: Future<Output = Result<Bytes, Error>>>(
         let next = encode(*command).await;
         bytes += next.as_ref().map_or(0, Bytes::len);
         match next {
+            // The first command is included whatever its size.
             first if encoded.is_empty() => encoded.push(first?),
             Ok(next) if bytes <= bytes_max => encoded.push(next),
             _ => break,

@@ -164,6 +164,7 @@ impl<S: Grouped> Groups<S> {
         &self,
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Vec<Result<S::Response, Error>> {
+        // Split the commands by shard, and remember each command's shard in `indexes`.
         let mut batches: Vec<Vec<S::Command>> = self.shards.iter().map(|_| Vec::new()).collect();
         let route = |command| {
             self.command_shard_index(&command).inspect(|index| batches[*index].push(command))
@@ -172,6 +173,7 @@ impl<S: Grouped> Groups<S> {
         let results =
             join_all(self.shards.iter().zip(batches).map(|(shard, batch)| shard.write_many(batch)))
                 .await;
+        // Restore the input order by taking the next result from each command's shard.
         let mut results: Vec<_> = results.into_iter().map(Vec::into_iter).collect();
         indexes
             .into_iter()

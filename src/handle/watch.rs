@@ -56,6 +56,7 @@ impl<S: StateMachine> Watch<S> {
     /// watch cannot continue, for example because the node has stopped or is in eventual mode.
     pub async fn next(&mut self) -> Result<S::Answer, Error> {
         loop {
+            // Do not send a cursor to a cluster that did not issue it.
             let event = match check_same_cluster(self.cluster_id, self.backend.cluster_id()) {
                 Err(replaced) if self.cursor.is_some() => Err(replaced),
                 _ => self.backend.watch(&self.query, self.cursor).await,
@@ -180,6 +181,7 @@ impl<S: StateMachine> Changes<S> {
                 }
             }
         };
+        // `decode_query_result` decodes any payload, so it serves for the command too.
         match (decode_query_result(&command), decode_response(&response)) {
             (Ok(command), Ok(response)) => {
                 self.after_position = position;
@@ -206,8 +208,8 @@ impl<S> fmt::Debug for Changes<S> {
     }
 }
 
-/// Fails if a position from cluster `issuer` is used with a different cluster `current`. A position
-/// whose cluster is unknown (0) is accepted.
+/// Fails if the cluster that issued a position is not the current one. Both arguments are cluster
+/// IDs. An `issuer` of 0 means unknown, and is accepted.
 pub(crate) fn check_same_cluster(issuer: u64, current: u64) -> Result<(), Error> {
     match issuer == 0 || issuer == current {
         true => Ok(()),

@@ -29,7 +29,8 @@ fn can_continue_after(error: &Error) -> bool {
     is_command_rejection(error) || error.is_applied_without_response()
 }
 
-/// Returns whether a rejection is specific to one command, as opposed to its caller.
+/// Returns whether a rejection is specific to one command. `Forbidden` is not, because it applies
+/// to every command from that caller.
 fn is_command_rejection(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::TooLarge(_)) && error.code() != ErrorCode::Forbidden
 }
@@ -58,6 +59,7 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
                 Some(pending) => match pending.await {
                     (Ok(results), latency) => (results, latency),
                     (Err(error), _) if is_command_rejection(&error) => {
+                        // Nothing was applied. Halve the batch to isolate the rejected command.
                         size = batch.len() / 2;
                         continue;
                     }

@@ -35,8 +35,8 @@ use crate::{
 /// A state up to this size, not counting its tables, is checked and copied while commands wait.
 const SMALL_STATE_BYTES: u64 = 64 << 10;
 
-/// A limit that no state reaches. Unlike `None`, it makes hashing run without yielding the CPU, for
-/// use while commands wait.
+/// A size limit that no state reaches. Hashing yields the CPU only if it has no limit (`None`), so
+/// pass this instead when commands are waiting for the hash.
 const ANY_SIZE: Option<u64> = Some(u64::MAX);
 
 /// [`CloneCheck::check_sampled`] checks on this many calls before it starts to skip some.
@@ -195,32 +195,37 @@ impl CloneCheck {
         hashes
     }
 
-    /// Prepares a fresh clone of the live state for use in the background, while commands still
-    /// wait. Either replaces it with a deep copy, or returns a guard to verify after its use.
+    /// Prepares a fresh clone of the live state for use in the background. Must be called before
+    /// the next command is applied.
+    ///
+    /// Either replaces `clone` with a deep copy, or returns a guard to pass to `verify` once the
+    /// clone has been used.
     pub(crate) fn protect(
         &self,
         clone: &mut Box<dyn DynStateMachine>,
         encoding: Encoding,
     ) -> Option<CloneGuard> {
-        let small = self.hash_if_small(&**clone);
-        if small.is_some() && !self.is_shared() {
+        let small_hashes = self.hash_if_small(&**clone);
+        if small_hashes.is_some() && !self.is_shared() {
             self.verify_canary();
         }
         // A state with tables may be slow to deserialize, for example if it rebuilds an index.
-        let is_cheap_to_copy = small.as_ref().is_some_and(|hashes| !hashes.has_table);
+        let is_cheap_to_copy = small_hashes.as_ref().is_some_and(|hashes| !hashes.has_table);
         if (is_cheap_to_copy || self.is_shared())
             && let Some(copy) = deep_copy(&**clone, encoding)
         {
             *clone = copy;
             return None;
         }
-        if small.is_none()
+        // Hashing a large state would delay commands, so prefer the canary as its guard.
+        if small_hashes.is_none()
             && let Some(canary) = self.canary()
         {
             return Some(CloneGuard::Canary(canary));
         }
         // If hashing fails, saving the state fails too, and reports the reason.
-        let hashes = small.or_else(|| fingerprint(&**clone, ListOrder::IgnoredInSets, ANY_SIZE))?;
+        let hashes =
+            small_hashes.or_else(|| fingerprint(&**clone, ListOrder::IgnoredInSets, ANY_SIZE))?;
         self.bytes.store(hashes.bytes, Relaxed);
         Some(CloneGuard::Hashes(Box::new(hashes)))
     }

@@ -170,6 +170,7 @@ impl<S: StateMachine> TypedMachine<S> {
     }
 
     pub(crate) fn validate_command(command: &[u8]) -> Result<u32, CodecError> {
+        // `since` returns the first application version that supports the command.
         let read = payload::read_with_stack_margin::<S::Command>(command);
         read.map(|command| S::since(&command))
             .map_err(|error| with_field_path(error, &Self::traced_schema().command, command))
@@ -195,7 +196,8 @@ impl<S: StateMachine> TypedMachine<S> {
     }
 }
 
-/// Traces a state machine's schemas on first use, and caches them for the life of the process.
+/// Derives a state machine's schemas with `trace` on first use, and caches them for the life of the
+/// process.
 fn cached_schema(type_id: TypeId, trace: fn() -> AppSchema) -> &'static AppSchema {
     static SCHEMAS: Mutex<BTreeMap<TypeId, &'static AppSchema>> = Mutex::new(BTreeMap::new());
     let cache = || SCHEMAS.lock();
@@ -252,17 +254,15 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     fn commutes(&self, commands: &[(&[u8], bool)]) -> bool {
         // Walk backwards, collecting the on-time commands that follow the current one.
         let mut later_commands = Vec::new();
-        commands.iter().rev().all(|(command, is_flagged)| {
-            match payload::read::<S::Command>(command) {
-                Ok(command) if *is_flagged => {
-                    later_commands.iter().all(|other| S::commutes(&command, other))
-                }
-                Ok(command) => {
-                    later_commands.push(command);
-                    true
-                }
-                Err(_) => false,
+        commands.iter().rev().all(|(command, is_late)| match payload::read::<S::Command>(command) {
+            Ok(command) if *is_late => {
+                later_commands.iter().all(|other| S::commutes(&command, other))
             }
+            Ok(command) => {
+                later_commands.push(command);
+                true
+            }
+            Err(_) => false,
         })
     }
 

@@ -135,8 +135,9 @@ impl Shard {
         request_kind: &str,
         owning_shard: Option<Result<u32, Error>>,
     ) -> Result<(), Error> {
-        match owning_shard.transpose()?.filter(|group| *group != self.index) {
+        match owning_shard.transpose()? {
             None => Ok(()),
+            Some(group) if group == self.index => Ok(()),
             Some(group) => Err(Error::refused(
                 ErrorCode::Misconfigured,
                 format!(

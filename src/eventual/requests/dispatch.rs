@@ -115,6 +115,8 @@ impl<R: Runtime> Eventual<R> {
             Ok(request) => request,
             Err(error) => return rpc::reject(message, error),
         };
+        // The `request` field is overloaded: a request ID, or protocol versions in some messages.
+        // Handlers that depend on those versions take the raw `message.request`.
         let id = message.request_id();
         match request {
             EventualRequest::Propose { token, proposal } => {
@@ -191,7 +193,8 @@ impl<R: Runtime> Eventual<R> {
         if side_effects == SideEffects::Allowed {
             return self.reads.read_causal(token, query, wait_deadline).await;
         }
-        // The token's timestamp would advance the clock that orders other clients' writes.
+        // A read-only client must not advance the clock that orders other clients' writes. Strip
+        // the token's timestamp for the read, and restore it afterwards.
         let (result, mut updated_token) =
             self.reads.read_causal(token.without_timestamp(), query, wait_deadline).await?;
         updated_token.merge_timestamp(&token);
@@ -236,8 +239,8 @@ impl<R: Runtime> Eventual<R> {
     }
 }
 
-/// Decodes a request body. A failure is attributed to this node's build being older than the
-/// sender's.
+/// Decodes a request body. A failure is reported as `OlderBuild`, on the assumption that the sender
+/// runs a newer build.
 pub(in crate::eventual) fn decode_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     codec::decode(body).map_err(|e| Error::refused(ErrorCode::OlderBuild, e.to_string()))
 }

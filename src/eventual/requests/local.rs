@@ -113,6 +113,7 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
                 .receipts
                 .poll_on_finality(no_deadline, || self.receipts.receipt_outcome(receipt))
                 .await?;
+            // Without a deadline, the poll always returns `Some`.
             Ok(outcome.unwrap_or_default())
         })
     }
@@ -126,11 +127,11 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
             self.receipts.acknowledge_revoked(after);
             let no_deadline = None;
             // Fetch one at a time, so that each call acknowledges exactly what was processed.
-            let revoked = self
+            let notices = self
                 .receipts
                 .poll_on_finality(no_deadline, || self.receipts.notices_after(after, 1))
                 .await?;
-            Ok(revoked.unwrap_or_default())
+            Ok(notices.unwrap_or_default())
         })
     }
 }

@@ -70,7 +70,7 @@ impl<R: Runtime> ReceiptService<R> {
     ) -> Result<Option<ReceiptOutcome>, Error> {
         let node = self.context.identity.node;
         let issuer = id.node();
-        let is_local = id.node() == node;
+        let is_local = issuer == node;
         let (is_member, is_removed) = {
             let members = &self.context.membership().members;
             (members.nodes.contains_key(&issuer), members.removed.contains_key(&issuer))
@@ -81,6 +81,8 @@ impl<R: Runtime> ReceiptService<R> {
             )))
         };
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        // A current member checks its own receipts. The exception is a write from a disk that the
+        // member has since lost, if this node took over that disk's revocations.
         if !is_local
             && is_member
             && !log.with_revocations(|_, outbox| outbox.has_adopted(id.author))
@@ -104,15 +106,19 @@ impl<R: Runtime> ReceiptService<R> {
             }
             // The issuer may be a new member that this node does not know yet.
             None if !is_removed => return wrong_node(),
+            // The issuer was removed and no peer has the write, so the write is lost.
             None if is_synced => {
                 return refused(&format!(
                     "does not have this write, so the receipt cannot be checked. Node {issuer} \
                      accepted the write, but was removed before the write was replicated"
                 ));
             }
+            // The write may still arrive, or is still tentative.
             None | Some(false) => return Ok(None),
             Some(true) => {}
         }
+        // The write is final. Its response is confirmed unless a revocation is on record, or the
+        // records may be incomplete.
         let ReceiptId { author, sequence, stamp: timestamp } = id;
         log.with_revocations(|feed, outbox| {
             match feed.get(author, sequence).or(outbox.get(author, sequence)) {
@@ -177,7 +183,8 @@ impl<R: Runtime> ReceiptService<R> {
         match log.with_revocations(|feed, _| feed.read_after(after_number, max)) {
             // A draining node delivers no more notices. It has reported its acknowledgements to its
             // peers, and its successor will deliver the rest.
-            Ok(revoked) => Ok(Some(revoked).filter(|revoked| !revoked.is_empty() && !is_draining)),
+            Ok(notices) if notices.is_empty() || is_draining => Ok(None),
+            Ok(notices) => Ok(Some(notices)),
             Err(reason) => Err(Error::refused(
                 ErrorCode::NoLongerKept,
                 format!("node {} {reason}", self.context.identity.node),

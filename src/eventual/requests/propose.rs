@@ -122,9 +122,11 @@ impl<R: Runtime> Proposer<R> {
         ))
     }
 
-    /// Applies the proposals that need not wait, and logs them in one append. An `Err` element
-    /// marks a proposal that the caller has already deferred. Returns each proposal's result and a
-    /// receiver for the fsync.
+    /// Applies the proposals that need not wait, and logs them in one append. Returns each
+    /// proposal's result and a receiver for the fsync.
+    ///
+    /// An `Err` in `proposals` is a placeholder for a proposal that the caller has held back. Its
+    /// result is `Blocked`, so the results line up with the caller's batch.
     pub(super) fn apply_and_log(
         &self,
         replica: &mut Replica,
@@ -144,10 +146,12 @@ impl<R: Runtime> Proposer<R> {
                     .or_else(|| self.ignored_field_error(replica, &proposal))
                     .map(AcceptResult::Rejected);
                 let result = rejection.or_else(|| node_blocker.clone().map(AcceptResult::Blocked));
-                rejects_reuse_flags.extend(result.is_none().then_some(proposal.rejects_reuse()));
-                // The key check of `write_once_checked` has passed. Its flag moves from the
-                // operation to the recorded response.
-                ready.extend(result.is_none().then(|| proposal.with_reject_reuse(false)));
+                if result.is_none() {
+                    // The key check of `write_once_checked` has passed. Clear its flag in the
+                    // operation, and keep it for the recorded response instead.
+                    rejects_reuse_flags.push(proposal.rejects_reuse());
+                    ready.push(proposal.with_reject_reuse(false));
+                }
                 result
             }
         };
@@ -195,12 +199,10 @@ impl<R: Runtime> Proposer<R> {
         wall_ms: u64,
     ) -> Result<(), ReplicaError> {
         let new_offset = replica.next_hlc_offset(wall_ms);
-        let Some(log) = (new_offset.is_some() || replica.hlc_offset_ms() > 0)
-            .then(|| self.store.log())
-            .flatten()
-        else {
+        if new_offset.is_none() && replica.hlc_offset_ms() == 0 {
             return Ok(());
-        };
+        }
+        let Some(log) = self.store.log() else { return Ok(()) };
         if let Some(ms) = new_offset
             && replica.write_blocker(wall_ms).is_none()
         {
@@ -209,7 +211,8 @@ impl<R: Runtime> Proposer<R> {
                 ProposalKind::SetHlcOffset { offset_ms: ms },
                 &[],
             );
-            // Ignore a rejection, because the next command will be rejected too.
+            // A rejection can be ignored: the next command is rejected too, so it cannot see the
+            // wrong time.
             if let Some(Ok(operation)) = replica.accept_all(vec![proposal], wall_ms)?.pop() {
                 tracing::warn!(
                     node = self.context.identity.node,

@@ -77,7 +77,8 @@ impl<R: Runtime> ReadService<R> {
         self.when_ready(|| self.read_local(&encode_query(query, self.encoding()?)?)).await
     }
 
-    /// Like [`read_when_ready`](Self::read_when_ready), with the application's closure.
+    /// Like [`read_when_ready`](Self::read_when_ready), but passes the state to the application's
+    /// closure instead of running a query.
     pub(crate) async fn read_with(&self, read: StateReader<'_>) -> Result<(), Error> {
         let read_replica = |replica: &Replica| match replica.read_blocker() {
             Some(reason) => Err(reason),
@@ -95,6 +96,7 @@ impl<R: Runtime> ReadService<R> {
         loop {
             let exchanged = self.context.peer_exchanged.notified();
             let result = read();
+            // Retry only an `Unavailable` read, and only if this thread has a runtime to wait on.
             if !matches!(result, Err(Error::Unavailable(_)))
                 || require_runtime::<R>().is_err()
                 || R::timeout_at(deadline, exchanged).await.is_err()

@@ -121,8 +121,8 @@ impl<R: Runtime> WriteService<R> {
                     ProposalKind::OpenSession { sessions_max },
                     &[],
                 );
-                let (response, ..) = this.propose(open, &mut Token::default(), deadline).await?;
-                Ok(response)
+                let (outcome, _) = this.propose(open, &mut Token::default(), deadline).await?;
+                Ok(outcome)
             }
         };
         self.session.reserve::<R, _>(deadline, open).await

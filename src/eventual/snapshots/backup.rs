@@ -122,6 +122,7 @@ impl<R: Runtime> BackupService<R> {
             let last = LogId { term: 0, index: count };
             let encoding = applier.version().unwrap_or(ClusterVersion::LEGACY).encoding;
             let meta = SnapshotMeta { last: Some(last), membership: Bytes::new() };
+            // Write a temporary file that is never published. The open reader outlives `discard`.
             let file = snapshots.build_as_received(meta, ExportedState(applier.into_strong()))?;
             let reader = file.reader()?;
             let bytes = file.bytes;

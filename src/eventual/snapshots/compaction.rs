@@ -13,8 +13,8 @@
 //! - An operation is compacted only once it is in a durable snapshot and every peer has reported
 //!   having it. Only new members and those that lost their disk need a snapshot.
 //! - A member that already has all of a snapshot's operations does not install it.
-//! - Snapshots do not record revocations, so a response that one covers is reported as unknown and
-//!   never as confirmed.
+//! - Snapshots do not record revocations. After a node installs one, it reports the outcomes of the
+//!   writes in it as unknown, never as confirmed.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -97,19 +97,14 @@ impl<R: Runtime> SnapshotService<R> {
     /// Runs one compaction pass. `last_attempt_count` is the operation count of the last snapshot
     /// attempt, successful or not.
     async fn compact_once(&self, last_attempt_count: &mut u64) -> Result<(), Error> {
-        let snapshot_op_count = self
-            .store
-            .snapshot()
-            .and_then(|file| file.meta.last)
-            .map_or(0, |snapshot_op_count| snapshot_op_count.index);
-        // A snapshot is requested early, for example to replace a corrupt one.
-        let needs_rebuild = self.health.take_rebuild_request();
+        let snapshot_op_count =
+            self.store.snapshot().and_then(|file| file.meta.last).map_or(0, |last| last.index);
+        // A snapshot may be requested before it is due, for example to replace a corrupt one.
+        let is_requested = self.health.take_rebuild_request();
         let state_to_snapshot = self.store.with_replica(|replica| {
-            if !needs_rebuild
-                && replica.tentative().final_count()
-                    < snapshot_op_count.max(*last_attempt_count)
-                        + self.context.config.snapshot_entries
-            {
+            let last_count = snapshot_op_count.max(*last_attempt_count);
+            let entries_between = self.context.config.snapshot_entries;
+            if !is_requested && replica.tentative().final_count() < last_count + entries_between {
                 return Ok(None);
             }
             let (state, final_prefix) = replica.final_state()?;
@@ -136,9 +131,9 @@ impl<R: Runtime> SnapshotService<R> {
             self.store.with_replica(|replica| {
                 let (compacted, has_more) =
                     replica.compact(&final_prefix.covered, COMPACTION_BATCH);
-                // Keep the log after a forced recovery (a removal of members without a vote). If
-                // the removed members turn out to be alive and overrule it, the log is needed to
-                // hand over the writes or to list the lost ones.
+                // Keep the log after a forced recovery (a removal of members without a vote). The
+                // removed members may turn out to be alive and undo the recovery. The log is then
+                // needed to send them this node's writes, or to list the writes that are lost.
                 let must_retain = |log: &OperationLog| {
                     may_be_overruled && log.bytes_since_purge() < self.context.config.log_keep_bytes
                 };

@@ -44,7 +44,8 @@ impl<R: Runtime> ClockDriver<R> {
     /// handles wall-clock steps and advances the closed timestamp.
     pub(in crate::eventual) async fn persist_hlc_ceiling_loop(self: Arc<Self>) {
         let mut was_far_ahead = false;
-        let mut next_ceiling = || {
+        // Updates the clock, and returns a new ceiling if one must be persisted.
+        let mut tick = || {
             self.store.with_replica(|replica| {
                 if let Some(step_ms) =
                     replica.accept_clock_step(self.context.wall_clock.pending_step())
@@ -55,6 +56,7 @@ impl<R: Runtime> ClockDriver<R> {
                 }
                 let now_ms = self.context.wall_clock.now_ms();
                 self.proposer.update_hlc_offset(replica, now_ms)?;
+                // How far the latest timestamp is ahead of physical time.
                 let lead = replica
                     .last_timestamp()
                     .wall_ms()
@@ -78,7 +80,7 @@ impl<R: Runtime> ClockDriver<R> {
                 Ok(replica.next_ceiling(now_ms, CEILING_AHEAD_MS))
             })
         };
-        while let Ok(next_ceiling) = next_ceiling() {
+        while let Ok(next_ceiling) = tick() {
             self.context.finality_wakeup.notify_one();
             if let Some(ceiling) = next_ceiling {
                 if let Err(error) = self.save_ceiling(ceiling).await {

@@ -41,7 +41,8 @@ impl<R: Runtime> Finalizer<R> {
 
     /// Advances finality until the node stops.
     pub(in crate::eventual) async fn finality_loop(self: Arc<Self>) {
-        let next = || {
+        // Returns the next frontier, if any, and the revocations that it causes.
+        let prepare_next = || {
             self.store.with_replica(|replica| {
                 let next = replica.next_finality();
                 if next.is_some() {
@@ -58,20 +59,21 @@ impl<R: Runtime> Finalizer<R> {
             })
         };
         let mut was_synced = false;
-        while let Ok(next) = next() {
+        while let Ok(next) = prepare_next() {
             if self.divergence.stop_if_diverged().await.is_err() {
                 return;
             }
             // A client may be waiting for the outcome of a removed member's write. Once this node
             // has synced with every peer, it can tell whether that write was lost.
             let is_synced = self.store.replica().is_synced_with_all();
-            if !std::mem::replace(&mut was_synced, is_synced) && is_synced {
+            if is_synced && !was_synced {
                 self.context.finalized.notify_waiters();
             }
+            was_synced = is_synced;
             if self.publish_adopted_notices().await.is_err() {
                 return;
             }
-            let Some((batch, finality)) = next else {
+            let Some((revocations, finality)) = next else {
                 self.context.finality_wakeup.notified().await;
                 continue;
             };
@@ -80,7 +82,7 @@ impl<R: Runtime> Finalizer<R> {
                 && let Err(error) = self
                     .store
                     .persist(|log, on_durable| {
-                        log.save_finality(finality.clone(), batch, on_durable);
+                        log.save_finality(finality.clone(), revocations, on_durable);
                     })
                     .await
             {
@@ -104,6 +106,7 @@ impl<R: Runtime> Finalizer<R> {
                 && replica.is_synced_with_all()
                 && !replica.is_draining()
             {
+                // Peers' earlier incarnations on lost disks, whose notices this node takes over.
                 let orphans = replica.take_orphaned_authors();
                 log.publish_adopted_notices(orphans, || {
                     let (fsync_tx, fsync_rx) = oneshot::channel();

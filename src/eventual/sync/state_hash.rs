@@ -59,12 +59,8 @@ impl<R: Runtime> StateHashLogger<R> {
     }
 
     fn is_newer_than_logged_hash(&self, count: u64) -> bool {
-        count
-            > self
-                .store
-                .log()
-                .and_then(|log| log.state_hash())
-                .map_or(0, |state_hash| state_hash.op_count)
+        let logged = self.store.log().and_then(|log| log.state_hash());
+        count > logged.map_or(0, |logged| logged.op_count)
     }
 
     /// Hashes the final state during shutdown, and logs the hash.
@@ -79,6 +75,7 @@ impl<R: Runtime> StateHashLogger<R> {
             }
         });
         let Ok(Some(ReplicaState { applier, op_count: count })) = state else { return };
+        // Skip the hash if it times out, if its thread fails, or if the state cannot be hashed.
         if let Ok(Ok(Ok(hash))) =
             R::timeout(SHUTDOWN_HASH_TIMEOUT, R::blocking(move || StateHash::of(&applier))).await
         {

@@ -38,12 +38,16 @@ impl TentativeLog {
         let first =
             incoming.iter().map(|operation| (operation.timestamp, operation.author)).min()?;
         let last = self.entries.last_key_value().map(|(key, _)| *key);
+        // Start from the current state if all incoming operations sort last. Otherwise roll back to
+        // a checkpoint. `from` is the key of the last operation in `start_state`.
         let (from, start_state) = match last < Some(first) {
             true => (last.or(self.base_prefix.frontier), &self.current),
             false => self.checkpoint_before(first),
         };
         let (reapplied_count, incoming_count) =
             (self.current.op_count.checked_sub(start_state.op_count)?, incoming.len() as u64);
+        // Late operations that commute with the later ones need no replay. Expect that if the last
+        // attempt succeeded and there are few enough pairs to test.
         let may_commute = self.commute_misses == 0
             && (1..=COMMUTE_PAIRS_MAX as u64).contains(&(reapplied_count * incoming_count));
         if reapplied_count + incoming_count < min_commands
@@ -87,16 +91,18 @@ impl TentativeLog {
         }
         let range = (from.map_or(Unbounded, Excluded), Included(end));
         let count = self.base_state.op_count + self.entries.range(..=end).count() as u64;
-        let (ours, theirs) = (self.entries.range(range), replayed.entries.range(range));
+        let log_keys = self.entries.range(range).map(|(key, _)| key);
+        let replayed_keys = replayed.entries.range(range).map(|(key, _)| key);
         // The replay is valid only if it applied exactly the operations that the log has now.
-        if count != replayed.current.op_count || !ours.map(|e| e.0).eq(theirs.map(|e| e.0)) {
+        if count != replayed.current.op_count || !log_keys.eq(replayed_keys) {
             return None;
         }
-        let mut is_late = false;
+        // Copy the new outcomes. An entry that already has an outcome was applied before.
+        let mut rolled_back = false;
         for ((key, ours), (_, new)) in
             self.entries.range_mut(range).zip(replayed.entries.range_mut(range))
         {
-            is_late |= ours.outcome.is_some() && *key > first;
+            rolled_back |= ours.outcome.is_some() && *key > first;
             self.stats.revised += u64::from(ours.outcome.is_some() && ours.outcome != new.outcome);
             (ours.outcome, ours.is_retry) = (new.outcome.take(), new.is_retry);
         }
@@ -105,7 +111,7 @@ impl TentativeLog {
             .extend(replayed.checkpoints.into_iter().filter(|(key, _)| Some(*key) > from));
         self.current = replayed.current;
         self.stats.applies += replayed.stats.applies;
-        self.stats.rollbacks += u64::from(is_late);
+        self.stats.rollbacks += u64::from(rolled_back);
         Some(end)
     }
 }

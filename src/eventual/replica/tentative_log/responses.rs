@@ -32,10 +32,12 @@ use crate::{
 };
 
 impl TentativeLog {
-    /// Returns the first operation of `node` up to `up_to` whose replayed response differs from the
-    /// final response before the restart. The latter is in `revoked` if the response was revoked,
-    /// and otherwise in `responses`. Session expiry is ignored, because the application does not
-    /// decide it.
+    /// Finds `node`'s first operation, up to `up_to`, whose response changed on replay. Returns its
+    /// author and sequence number.
+    ///
+    /// The earlier response is looked up in `revoked`, and then in `responses`. A response that
+    /// only gained fields counts as unchanged. Skips expired-session outcomes, which do not come
+    /// from `apply`.
     pub(in crate::eventual::replica) fn find_changed_response(
         &self,
         (node, up_to): (u64, HlcTimestamp),
@@ -81,10 +83,12 @@ impl TentativeLog {
                 continue;
             };
             let Some(recorded) = responses.get(&(author, *sequence)) else {
+                // Without the original response, this node cannot tell whether it was revoked.
                 batch.unknown_up_to.insert(author, *sequence);
                 continue;
             };
-            // A checked write is discarded if a different command ends up owning its key.
+            // A checked write is discarded if a different command ends up owning its key. There
+            // is no separate outcome for that, so it is reported as `Expired`.
             let lost_key = *is_retry
                 && matches!(recorded.response, TentativeResponse::KeyChecked(_))
                 && applier.sessions().is_key_reused(proposal);
@@ -92,7 +96,8 @@ impl TentativeLog {
             if recorded.agrees_with(outcome, applier.binary_app_version()) {
                 continue;
             }
-            // `Ok` and `Err` only keep session-based and key-based command IDs distinct.
+            // All attempts of a command share this ID, so the outbox can deduplicate their notices.
+            // `Result` is only a tag here: `Ok` for a session's command, `Err` for a keyed one.
             let command_id = match proposal.kind() {
                 // The session exists, so this is a delayed attempt of a command that the client has
                 // stopped retrying. The client got its response elsewhere.

@@ -1,6 +1,6 @@
 //! Batches client writes that arrive together.
 //!
-//! A batch shares one acquisition of the replica lock, one log append and one session token.
+//! A batch shares one acquisition of the replica lock, one log append and one returned token.
 //! Batching does not change any result: each request is admitted, rejected or timed out
 //! individually. A command that has to wait, for example for the operations in its token, leaves
 //! the batch and runs separately.
@@ -102,10 +102,12 @@ impl<R: Runtime> WriteService<R> {
                 // Opening a session may evict another one that a command in this batch uses.
                 let opens_session = matches!(proposal.kind(), ProposalKind::OpenSession { .. });
                 // A checked key may collide with another key in this batch.
+                let has_checked_key = proposal.rejects_reuse();
                 if opens_session
-                    || proposal.rejects_reuse()
+                    || has_checked_key
                     || self.reads.token_blocker(replica, token).is_some()
                 {
+                    // The client never sees this error. The command runs separately instead.
                     return Err(Error::NotYet("this command cannot be batched".into()));
                 }
                 token.advance_clock_of(replica);
@@ -144,6 +146,7 @@ impl<R: Runtime> WriteService<R> {
         };
         self.context.wake_replication();
         for (caller, outcome) in accepted.into_iter().zip(outcomes) {
+            // `None` marks a caller that has timed out and already has its response.
             let Some(caller) = caller else { continue };
             caller.reply(&synced.clone().map(|()| (outcome, &batch_token)));
         }
