@@ -80,19 +80,19 @@ impl HttpResponse {
 /// Serves one request, and closes the connection.
 pub(super) async fn serve(
     mut stream: TcpStream,
-    answer: impl AsyncFnOnce(HttpRequest<'_>) -> HttpResponse,
+    handler: impl AsyncFnOnce(HttpRequest<'_>) -> HttpResponse,
 ) -> io::Result<()> {
     let head = TokioRuntime::timeout(READ_TIMEOUT, read_head(&mut stream)).await;
     let head = head.map_err(io::Error::other)??;
     let mut words = head.split(' ');
     let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let answer = match method {
+    let response = match method {
         _ if head.len() >= HEAD_BYTES_MAX => {
             HttpResponse::text(431, "The request is too long.\n".into())
         }
         "GET" | "HEAD" if path.starts_with('/') => {
-            answer(HttpRequest { path, query, host: parse_host(&head) }).await
+            handler(HttpRequest { path, query, host: parse_host(&head) }).await
         }
         "GET" | "HEAD" => HttpResponse::text(400, "This is not an HTTP request.\n".into()),
         _ if method.is_empty() || !method.bytes().all(|byte| byte.is_ascii_uppercase()) => {
@@ -100,7 +100,7 @@ pub(super) async fn serve(
         }
         _ => HttpResponse::text(405, "This endpoint is read-only; use GET or HEAD.\n".into()),
     };
-    stream.write_all(answer.encode(method != "HEAD").as_bytes()).await?;
+    stream.write_all(response.encode(method != "HEAD").as_bytes()).await?;
     stream.shutdown().await?;
     // Drain the input. Closing with unread data would reset the connection and lose the response.
     let drain = async {

@@ -42,9 +42,10 @@ pub(crate) struct Admission {
     /// One permit per KiB of in-flight payload.
     kib_limit: ConcurrencyLimit,
     command_bytes_max: usize,
-    /// The limit on client sessions. It travels in proposals, so that all members evict alike.
+    /// The limit on client sessions. It is copied into proposals, so that all members evict the
+    /// same sessions even if their configurations differ.
     sessions_max: u64,
-    /// The limit on idempotency keys, which also travels in proposals.
+    /// The limit on idempotency keys, which is also copied into proposals.
     keys_max: u64,
     /// The number of requests rejected because of overload.
     rejected_count: AtomicU64,
@@ -122,7 +123,7 @@ impl Admission {
     ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
         self.check_size("command", proposal.command())?;
         let proposal = proposal.with_limits(self.sessions_max, self.keys_max);
-        // The origin distinguishes client commands from the library's internal log entries.
+        // Clients may only open sessions and submit commands. The other kinds are internal.
         match proposal.kind() {
             ProposalKind::OpenSession { .. } => {}
             ProposalKind::SetVersion(_)
@@ -134,7 +135,8 @@ impl Admission {
                 return Err(Error::invalid("only members may start a leader task"));
             }
             ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {
-                // A positional encoding could decode as a different command after a schema change.
+                // Reject any other encoding. Bincode has no field names, so after a schema change
+                // it could decode as a different command.
                 if encoding_of(proposal.command()) != version.encoding {
                     return Err(encoding_mismatch("commands", version.encoding));
                 }
@@ -150,9 +152,10 @@ impl Admission {
                         ));
                     }
                     Ok(_) => {
-                        // Decoding sets this flag if it skips an unknown field. Only then is the
-                        // slower schema check needed.
-                        if let Some(schemas) = self.schemas.as_ref().filter(|_| take_ignored_flag())
+                        // `validate` sets this flag if it skipped an unknown field while decoding.
+                        // Only then is the slower schema check needed.
+                        if let Some(schemas) = &self.schemas
+                            && take_ignored_flag()
                         {
                             schemas.validate_command(proposal.command())?;
                         }

@@ -2,7 +2,8 @@
 //!
 //! [`admit_batch`] runs admission control on a batch, and [`wait_with_deadlines`] waits for the
 //! result while enforcing each request's deadline. A request gets one response: the result or a
-//! timeout. If application code panics during admission, only that request loses its response.
+//! timeout. If application code panics while admitting a request, that request is dropped without a
+//! response, and the rest of the batch continues.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

@@ -76,20 +76,23 @@ impl StartupSchemaCheck {
         self.comparison.needs_log_scan()
     }
 
-    /// Fails if this version cannot replay `command` faithfully. `None` stands for the commands
-    /// covered by a MessagePack snapshot.
+    /// Fails if this version cannot replay `command` faithfully. Pass `None` for the commands that
+    /// a MessagePack snapshot has replaced, to run only the checks that need no command bytes.
+    /// Bincode commands have no field names, and are not checked.
     pub(crate) fn check(&self, disk: &dyn Disk, command: Option<&[u8]>) -> Result<(), StartError> {
         let needs_check = self.needs_log()
             && command.is_none_or(|command| payload::strip_msgpack_prefix(command).is_some());
-        let rejection = needs_check
-            .then(|| self.comparison.rejection_reason((self.machine.app_schema)(), command));
-        rejection
-            .flatten()
+        if !needs_check {
+            return Ok(());
+        }
+        self.comparison
+            .rejection_reason((self.machine.app_schema)(), command)
             .map_or(Ok(()), |reason| Err(markers::incompatible_schema_error(disk, reason)))
     }
 
-    /// Fails if this application version is older than the version `agreed_version` in the log. Taking a
-    /// snapshot cannot resolve this.
+    /// Fails if this application version is older than `agreed_version`, which the members have
+    /// agreed on in the log. Unlike a command that cannot be replayed, this cannot be resolved by
+    /// taking a snapshot, because the snapshot records the version too.
     pub(crate) fn check_app_version(
         &self,
         disk: &dyn Disk,
@@ -138,7 +141,7 @@ impl StartupSchemaCheck {
 
 /// The schemas of this node and its peers.
 pub(crate) struct SchemaRegistry {
-    /// This node's schemas. Its fingerprints are those of the command and the state, in that order.
+    /// This node's command, query and state schemas.
     local: &'static AppSchema,
     machine: MachineVtable,
     history: Mutex<SchemaHistory>,
@@ -222,10 +225,11 @@ impl SchemaRegistry {
         let already_fetched =
             reported.is_some() && self.fetched.lock().get(&member_id) == reported.as_ref();
         let before = history.member_fingerprints().get(&member_id).copied();
-        // Treat a schema that only a newer build can decode as unknown.
-        if !history.record_member_schema(member_id, reported.map(|(_, reported)| reported.command))
-            && already_fetched
-        {
+        let command_fingerprint = reported.map(|(_, fingerprints)| fingerprints.command);
+        let is_schema_known = history.record_member_schema(member_id, command_fingerprint);
+        // If the schema is still missing after a fetch, only a newer sixbells build can decode it.
+        // Treat the member as if it had reported no schema.
+        if !is_schema_known && already_fetched {
             let unknown_fingerprint = None;
             history.record_member_schema(member_id, unknown_fingerprint);
         }
@@ -265,8 +269,10 @@ impl SchemaRegistry {
         command: &[u8],
         is_member: impl Fn(u64) -> bool,
     ) -> Option<(u64, String)> {
-        let members =
-            self.schemas_differ().then(|| self.history().member_fingerprints().clone())?;
+        if !self.schemas_differ() {
+            return None;
+        }
+        let members = self.history().member_fingerprints().clone();
         let mut others = members.into_iter().filter(|(node_id, schema_fingerprint)| {
             !self.is_local_schema(*schema_fingerprint) && is_member(*node_id)
         });
@@ -278,14 +284,15 @@ impl SchemaRegistry {
         })
     }
 
-    /// Returns the reason, if any, why a peer with the given schemas cannot replay this node's
-    /// writes.
+    /// Returns the reason, if any, why a peer cannot replay this node's writes. `encoded` is the
+    /// peer's schema history.
     pub(crate) fn incompatibility_with(&self, encoded: &[u8]) -> Option<String> {
         let schema = from_bytes::<SchemaHistory>(encoded)?.into_app_schema()?;
         schema.rejection_reason(self.local, &self.history().retired.removed_fields)
     }
 
-    /// Whether the given peer's state schema differs from this node's, or cannot be decoded.
+    /// Whether the state schema in a peer's `encoded` history differs from this node's, or cannot
+    /// be decoded.
     pub(crate) fn state_schema_differs(&self, encoded: &[u8]) -> bool {
         from_bytes(encoded)
             .and_then(SchemaHistory::into_app_schema)
@@ -335,6 +342,8 @@ impl SchemaRegistry {
         let local_check = self.local.command.check_value(reencoded);
         let has_same_fields = local_check.ignored_fields.is_empty()
             && !self.history().may_ignore_fields(fingerprint, command);
+        // The peer produced `reencoded` although its schema should not accept `command`, so it fell
+        // back to something else, such as a catch-all enum variant.
         let is_unknown_variant =
             matches!(self.predict_decoding(fingerprint, command), Readability::Unreadable(_));
         has_same_fields
@@ -342,7 +351,8 @@ impl SchemaRegistry {
             && !(self.machine.commands_equal)(command, reencoded)
     }
 
-    /// Strips default-valued fields that another member does not know from a local command.
+    /// Strips each field of `command` that has its default value and that another member does not
+    /// know.
     pub(crate) fn strip_unknown_defaults(&self, command: &[u8]) -> Bytes {
         self.history()
             .mask_unknown_defaults(command, |other| (self.machine.commands_equal)(command, other))
@@ -386,8 +396,9 @@ impl SchemaRegistry {
         });
         // An older build may send a field whose removal was never recorded. That looks like a new
         // field, so reject nothing while such a build is present.
-        match lost_field.filter(|_| self.older_builds.lock().is_empty()) {
+        match lost_field {
             None => Ok(()),
+            Some(_) if !self.older_builds.lock().is_empty() => Ok(()),
             Some(field) => Err(Error::refused(
                 ErrorCode::OlderRelease,
                 format!(

@@ -9,9 +9,8 @@
 //! A *diagnosis* ([`Why`]) lists the cluster's problems and their remedies. It is computed from one
 //! [`Report`] per member.
 //!
-//! Read-only requests are retried if their connection breaks, and fail with the last error that has
-//! a known cause. An admin operation that may have been executed is never retried. It fails with
-//! `Unknown`.
+//! Read-only requests are retried if their connection breaks, and report the most specific error.
+//! An admin operation that may have been executed is never retried. It fails with `Unknown`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -156,6 +155,7 @@ impl AdminClient {
     pub async fn why(&self) -> Result<Why, Error> {
         let requests = join_all(self.addrs.iter().map(async |addr| {
             self.fetch_diagnosis(addr).await.map_err(|error| match error {
+                // The node is at its connection limit.
                 Error::Unavailable(_) if error.code() == ErrorCode::Full => {
                     format!(
                         "{addr}: {}. Try another member, or this member's `/why` HTTP endpoint",
@@ -332,7 +332,8 @@ impl AdminClient {
             match self.find_leader().await {
                 Ok(addr) => {
                     let reply = self.call_op(&addr, op).await;
-                    // The members name a dead leader until they have elected a new one.
+                    // The members keep reporting a dead leader until they have elected a new one,
+                    // so retry for a while if the operation could not be sent.
                     let may_be_failover = reply.as_ref().is_err_and(|error| !error.was_sent())
                         && Instant::now() < failover_deadline;
                     match op_result(reply) {
@@ -350,7 +351,8 @@ impl AdminClient {
                         None => Err(error),
                     };
                 }
-                // Retrying cannot fix a rejection such as a wrong secret.
+                // The node denied the connection, for example because of a wrong secret. Retrying
+                // cannot fix that.
                 Err(error) if error.refusal().is_some() => return Err(error),
                 Err(error) => last_error = error,
             }
@@ -389,9 +391,11 @@ impl AdminClient {
     /// Like [`send_op`](Self::send_op), but returns the raw reply or transport error.
     async fn call_op(&self, addr: &str, op: &AdminRequest) -> Result<Message, RpcError> {
         // A snapshot does not depend on the membership, so it needs no precondition.
-        let op = match self.expected_members.clone().filter(|_| *op != AdminRequest::Snapshot) {
-            Some(members) => &AdminRequest::IfMembers { members, op: Box::new(op.clone()) },
-            None => op,
+        let op = match self.expected_members.clone() {
+            Some(members) if *op != AdminRequest::Snapshot => {
+                &AdminRequest::IfMembers { members, op: Box::new(op.clone()) }
+            }
+            _ => op,
         };
         // An admin operation has no request ID (0), and is sent regardless of the cluster ID (0).
         // `call_explained` adds an error code (`fact`) to any failure.
@@ -400,8 +404,8 @@ impl AdminClient {
         self.transport.call_explained(0, &to, Lane::Client, message, ADMIN_OP_TIMEOUT).await
     }
 
-    /// Returns the leader's address. The report with the highest term wins, and within a term, the
-    /// leader's own.
+    /// Returns the leader's address. If the members disagree, the status with the highest term
+    /// wins. Within a term, the leader's own status wins.
     async fn find_leader(&self) -> Result<String, Error> {
         let statuses = join_all(self.addrs.iter().map(async |addr| {
             let reply = self.query_node(addr, &StatusRequest::Status, STATUS_TIMEOUT).await?;
@@ -427,6 +431,7 @@ impl AdminClient {
         }
         let reported: Vec<ReportedCluster> =
             responses.iter().map(|(reported, _)| reported.clone()).collect();
+        // If the addresses span several clusters, keep only the one with a leader, or fail.
         let mut tracker = ClusterTracker::default();
         tracker.choose_cluster(&reported, Duration::ZERO)?;
         responses.retain(|(reported, _)| {
@@ -436,6 +441,7 @@ impl AdminClient {
         let mut leader_by_term = BTreeMap::new();
         for (ReportedCluster { addr, .. }, status) in responses {
             let leader_addr = status.leader.and_then(|leader| {
+                // Prefer the address at which the leader responded over its advertised one.
                 let responder_addr = (leader == status.id).then_some(addr);
                 responder_addr.or_else(|| Some(status.voters.get(&leader)?.addr.clone()))
             });
@@ -481,7 +487,8 @@ impl AdminClient {
     }
 }
 
-/// Returns whether a connection was established but produced no response.
+/// Returns whether a connection was established but produced no response. `fact` is the
+/// error code.
 fn is_broken_connection(error: &RpcError) -> bool {
     error.was_sent() || error.fact == ErrorCode::HungUp
 }

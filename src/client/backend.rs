@@ -188,7 +188,7 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
-    /// Records the outcome of a request, and adds the request ID to the error of a traceable write.
+    /// Records the outcome of a request, and adds the request ID to a strong-mode write's error.
     fn finish_request<T>(
         &self,
         op: &'static str,
@@ -230,9 +230,8 @@ impl<R: Runtime> ClientCore<R> {
                 Err(_) if switched_cluster() => continue,
                 sequence => sequence?,
             };
-            let (target, proposal) = (RouteTarget::LeaderOf(cluster_id), || {
-                Proposal::new(request_id, sequence.proposal_kind(), command)
-            });
+            let target = RouteTarget::LeaderOf(cluster_id);
+            let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
             let response =
                 self.propose(request_id, target, &proposal, Outcome::into_response, deadline).await;
             match &response {
@@ -264,6 +263,7 @@ impl<R: Runtime> ClientCore<R> {
                 for _ in &commands {
                     sequences.push(self.reserve_sequence(request_id, deadline).await?);
                 }
+                // Batches have no message kind of their own, so they travel as `Kind::Admin`.
                 let body = &|| {
                     let proposals =
                         SequenceGuard::encode_proposals(&sequences, request_id, &commands);
@@ -359,11 +359,7 @@ impl<R: Runtime> ClientCore<R> {
         }
         let body = &|| proposal().into_bytes();
         let decode = &|reply: &Message| extract(rpc::read_reply(reply)?);
-        let timeout_policy = if self.config.mode == Mode::Strong {
-            TimeoutPolicy::WhileLeader
-        } else {
-            TimeoutPolicy::Fixed
-        };
+        let timeout_policy = TimeoutPolicy::WhileLeader;
         let request = ClientRequest {
             kind: Kind::Propose,
             id: request_id,
@@ -411,13 +407,13 @@ impl<R: Runtime> ClientCore<R> {
                 age: max_staleness,
             }));
             let (kind, target, body) = (Kind::Status, RouteTarget::Nearest, &|| encoded.clone());
-            let answer = &rpc::read_reply;
+            let decode = &rpc::read_reply;
             let request = ClientRequest {
                 kind,
                 id,
                 target,
                 body,
-                decode: answer,
+                decode,
                 timeout_policy: TimeoutPolicy::WhileLeader,
             };
             self.call_with_retry(&request, deadline).await
@@ -435,13 +431,13 @@ impl<R: Runtime> ClientCore<R> {
             let query = self.encode_query(query, deadline).await?;
             let encoded = Bytes::from(codec::encode(&StatusRequest::ReadWithAge { query }));
             let (kind, target, body) = (Kind::Status, RouteTarget::Nearest, &|| encoded.clone());
-            let answer = &rpc::read_reply::<(Bytes, Option<Duration>)>;
+            let decode = &rpc::read_reply::<(Bytes, Option<Duration>)>;
             let request = ClientRequest {
                 kind,
                 id,
                 target,
                 body,
-                decode: answer,
+                decode,
                 timeout_policy: TimeoutPolicy::WhileAlive,
             };
             let started = R::Instant::now();

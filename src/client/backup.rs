@@ -53,7 +53,7 @@ impl<R: Runtime> ClientCore<R> {
                 Box::pin(self.fetch_chunk(addr, backup_id, offset))
             };
             match save::<R>(&path, progress, &fetch).await {
-                // The local file cannot be written, so another node would not help.
+                // The local file cannot be written, or the node rejected the request. Give up.
                 Err(error @ Error::Refused(_)) => return Err(error),
                 Err(error) if is_less_specific(&error, &last_error) => {}
                 Err(error) => last_error = error,
@@ -85,6 +85,8 @@ impl<R: Runtime> ClientCore<R> {
                 Err(error) => error,
             };
             attempts += 1;
+            // Keep trying to resume a download in progress. Otherwise retry a few times without
+            // delay, and only if the node was reachable.
             if offset > 0 && R::Instant::now() < deadline {
                 R::sleep(RETRY_DELAY).await;
             } else if !error.was_sent() || attempts >= FIRST_CHUNK_ATTEMPTS {

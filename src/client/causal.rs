@@ -48,6 +48,7 @@ pub(super) const EVENTUAL_STATUS_REQUEST: ClientRequest<'static, EventualStatus>
     kind: Kind::Status,
     id: protocol_version::REQUEST_HEADER,
     target: RouteTarget::AnyNode,
+    // This has the same encoding as `StatusRequest::EventualStatus`.
     body: &|| codec::encode(&Mode::Eventual).into(),
     decode: &versioned::read_reply,
     timeout_policy: TimeoutPolicy::Fixed,
@@ -135,8 +136,9 @@ impl<R: Runtime> ClientCore<R> {
         addr: Option<String>,
     ) -> Result<EventualStatus, Error> {
         let work = async |_id, deadline| match &addr {
-            // `RouteTarget::Nearest` keeps this node from becoming the client's preferred node.
             Some(addr) => {
+                // `attempt` sends to `addr` whatever the target is. `Nearest` only keeps this node
+                // from becoming the client's preferred node, as it would with `AnyNode`.
                 let request =
                     ClientRequest { target: RouteTarget::Nearest, ..EVENTUAL_STATUS_REQUEST };
                 // Cluster ID 0 matches any cluster.

@@ -31,7 +31,7 @@ const MEMBERS_MAX: usize = 64;
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// A cluster that has had no leader for this long is unlikely to elect one.
+/// How long the client waits for its cluster to elect a leader before it may switch to another.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client's view of its cluster's identity and membership.
@@ -158,6 +158,7 @@ impl ClusterTracker {
             .filter(|reported| reported.has_leader)
             .map(|reported| (reported.cluster_id, &*reported.addr))
             .collect();
+        // Stay with the current cluster if it has a leader, or may be about to elect one.
         let may_elect = self.had_leader_recently(now)
             && with_id().any(|reported| reported.cluster_id == self.cluster_id);
         if with_leader.contains_key(&self.cluster_id) || may_elect {

@@ -29,7 +29,7 @@ use crate::{
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
 
 impl<R: Runtime> ClientCore<R> {
-    /// Fetches the status of the node at `addr`, in any cluster, and records its ID. Does not
+    /// Fetches the status of the node at `addr`, in any cluster, and records its node ID. Does not
     /// retry.
     pub(super) async fn fetch_status(
         &self,
@@ -79,6 +79,7 @@ impl<R: Runtime> ClientCore<R> {
                 }
                 // This attempt failed, so try the next address immediately.
                 Ok(Some((addr, None))) => drop(pending_addrs.remove(&addr)),
+                // The hedge delay has passed, so try the next address as well.
                 Err(_elapsed) if R::Instant::now() < deadline => {}
                 Ok(None) | Err(_) => return None,
             }
@@ -140,7 +141,10 @@ impl<R: Runtime> ClientCore<R> {
     pub(super) fn spawn_refresh(&self, addr: &str) {
         // A refresh adds load, so it is charged to the retry budget.
         let has_budget = self.retry_budget().withdraw(self.uptime(R::Instant::now()));
-        let Some(core) = self.weak_self.upgrade().filter(|_| has_budget) else { return };
+        if !has_budget {
+            return;
+        }
+        let Some(core) = self.weak_self.upgrade() else { return };
         let addr = addr.to_owned();
         spawn::<R>(async move {
             let deadline = R::Instant::now() + core.config.attempt_timeout;

@@ -115,8 +115,8 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<Bytes, Error> {
         let encoding = match self.encoding.get() {
             Some(encoding) => encoding,
-            // A node that supports both encodings accepts either, even before its cluster has
-            // chosen.
+            // Unlike a command, a query need not wait for the cluster to choose an encoding,
+            // because nodes accept MessagePack queries before then.
             None => Box::pin(self.fetch_encoding(deadline)).await?.unwrap_or(Encoding::MessagePack),
         };
         self.encode_payload(query, encoding)
@@ -135,13 +135,14 @@ impl<R: Runtime> ClientCore<R> {
             if let Some(encoding) = self.fetch_encoding(deadline).await? {
                 return Ok(encoding);
             }
-            // Open a session, because a new cluster chooses its encoding before it opens the first
-            // one.
+            // A new cluster chooses its encoding when a client opens the first session. Reserve
+            // and release a sequence number to trigger that.
             drop(self.reserve_sequence(random_request_id::<R>(), deadline).await?);
         }
     }
 
-    /// Returns the first response from any node, with that node's address.
+    /// Returns the first response from any node, with that node's address. If the hedged request
+    /// fails on every node, falls back to the retry loop, which also reports the cause.
     async fn first_response<T>(
         &self,
         request: &ClientRequest<'_, T>,
@@ -174,6 +175,7 @@ impl<R: Runtime> ClientCore<R> {
             Ok(cluster_encoding) => cluster_encoding,
             // The node runs in the other mode. The actual request will report the mismatch.
             Err(Error::Refused(_)) => None,
+            // Only a status request was sent, so the caller's request was certainly not executed.
             Err(Error::Unknown(reason)) => return Err(Error::Unavailable(reason)),
             Err(error) => return Err(error),
         };

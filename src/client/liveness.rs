@@ -50,7 +50,8 @@ impl ProbeResult {
         }
     }
 
-    /// Returns the failure that ends the pending attempt, or `None` to keep waiting.
+    /// Returns the failure that ends the pending attempt, or `None` to keep waiting. `kind` and
+    /// `policy` are those of the pending request.
     fn to_failure(&self, to: &Peer, kind: Kind, policy: TimeoutPolicy) -> Option<AttemptFailure> {
         let lost = |reason: String| Some(AttemptFailure::Transport(RpcError::lost(to, reason)));
         match self {

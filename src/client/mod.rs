@@ -364,7 +364,7 @@ impl<S: StateMachine> Client<S> {
     }
 
     /// Subscribes to the revocation notices of the node at `addr`. Each reports that reordering has
-    /// changed a response that the node returned. Eventual mode only. See
+    /// changed a response that the node returned. Eventual mode only. For `after`, see
     /// [`EventualNode::revoked_answers`](crate::EventualNode::revoked_answers).
     ///
     /// A client with only [`Rights::Read`](crate::Rights::Read) receives the notices, but does not
@@ -402,8 +402,8 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     /// Fails like [`read`](Self::read). Returns [`Error::Refused`] if the node is in strong mode.
     pub async fn eventual_status(&self) -> Result<EventualStatus, Error> {
-        let any_node = None;
-        self.backend.eventual_status(any_node).await
+        let current_node = None;
+        self.backend.eventual_status(current_node).await
     }
 
     /// Like [`status_of`](Self::status_of), for a node in eventual mode.

@@ -6,6 +6,8 @@
 //!
 //! Only the node that accepted a write can report its final outcome. The client stores no receipts,
 //! so it tries the nodes in turn until one recognizes the receipt as its own.
+//!
+//! A [`ReceiptRequest`] has no message kind of its own, so it travels as `Kind::Admin`.
 
 use bytes::Bytes;
 
@@ -116,6 +118,8 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
             let body = || codec::encode(&ReceiptRequest::ListRevocations { after }).into();
             loop {
                 let work = async |id, deadline| {
+                    // `attempt` sends to `to` whatever the target is. `Nearest` only keeps this
+                    // node from becoming the client's preferred node.
                     let (kind, target) = (Kind::Admin, RouteTarget::Nearest);
                     let request = ClientRequest {
                         kind,

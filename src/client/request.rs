@@ -64,6 +64,7 @@ pub(super) enum RouteTarget {
 /// A request that can be sent any number of times.
 pub(super) struct ClientRequest<'a, T> {
     pub(super) kind: Kind,
+    /// The request ID. A status request carries the protocol version here instead.
     pub(super) id: RequestId,
     pub(super) target: RouteTarget,
     /// Builds the body. Called for each attempt.
@@ -119,12 +120,12 @@ impl From<AttemptFailure> for Error {
         match failure {
             AttemptFailure::Response(error) => error,
             AttemptFailure::Transport(lost) if lost.was_sent() => lost.error.into(),
-            // The default conversion maps an unsent request to `NotLeader`, which suits a node,
-            // because it only tries the leader. A client has tried every node, so it reports the
-            // actual cause, the error code in `fact`. `Full` is the node's connection limit.
+            // `fact` is the error code. `Full` means that the node is at its connection limit.
             AttemptFailure::Transport(full) if full.fact == ErrorCode::Full => {
                 overloaded("connections", full.reason().text)
             }
+            // `into()` would map an unsent request to `NotLeader`, which suits a node that only
+            // tries the leader. A client tries every node, so it reports the actual cause.
             AttemptFailure::Transport(not_sent) => {
                 Error::from_coded(Error::Unavailable, not_sent.to_coded_error())
             }

@@ -13,10 +13,9 @@
 //!   session.
 //! - An attempt is limited by the remaining deadline and by `ClientConfig::attempt_timeout`. The
 //!   latter is extended while a healthy node is working on the request; see [`TimeoutPolicy`].
-//! - Every attempt after the first is charged to the retry budget, except for following a leader
-//!   redirect and for the first failover to each other node after one did not respond. If the
-//!   selector retries a suspected load balancer in place of such a failover, that retry is exempt
-//!   too.
+//! - Every attempt after the first is charged to the retry budget, unless it belongs to a long
+//!   poll, follows a leader redirect, or is the first failover to a healthy node after another node
+//!   did not respond. A retry of a suspected load balancer in place of such a failover is free too.
 
 use std::time::Duration;
 
@@ -58,8 +57,9 @@ pub(super) struct AttemptErrors {
     last_error: Option<Error>,
 }
 
-/// Returns whether `error` explains the failure less well than the previous error. An expired
-/// deadline is the least specific, then a transient connection failure, then a configuration error.
+/// Returns whether `error` explains the failure less well than the previous error. Only
+/// `Unavailable` errors are ranked. From least to most specific: an expired deadline, a transient
+/// connection failure, a configuration error.
 pub(super) fn is_less_specific(error: &Error, previous: &Error) -> bool {
     let (Error::Unavailable(_), Error::Unavailable(_)) = (error, previous) else { return false };
     let (code, previous) = (error.code(), previous.code());
@@ -142,7 +142,7 @@ impl<R: Runtime> ClientCore<R> {
                     request.kind == Kind::Propose && selector.is_forwarding(self.uptime(now));
                 (to, selector.cluster_id(request.target))
             };
-            let attempt = self.send(&to, cluster_id, request, route.is_forwarded, (now, deadline));
+            let attempt = self.send(&to, cluster_id, request, route.is_forwarded, now, deadline);
             let failure = match attempt.await {
                 Ok(response) => return Ok((response, to.addr)),
                 Err(failure) => failure,
@@ -187,6 +187,8 @@ impl<R: Runtime> ClientCore<R> {
         // Only eventual mode routes to `AnyNode`.
         let is_unknown_session =
             route.target == RouteTarget::AnyNode && error == Error::SessionExpired;
+        // If no attempt took effect, return `SessionExpired`, so that the caller resends the
+        // command in a new session.
         let give_up = is_unknown_session && errors.is_definite();
         if is_unknown_session && !give_up {
             // This node does not know the session yet, but an attempt on another node may have
@@ -243,7 +245,7 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
         let forward = false;
-        self.send(to, cluster_id, request, forward, (now, deadline)).await
+        self.send(to, cluster_id, request, forward, now, deadline).await
     }
 
     /// Like [`attempt`](Self::attempt), but can ask the node to forward a command to the
@@ -254,7 +256,8 @@ impl<R: Runtime> ClientCore<R> {
         cluster_id: u64,
         request: &ClientRequest<'_, T>,
         forward: bool,
-        (now, deadline): (R::Instant, R::Instant),
+        now: R::Instant,
+        deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
         let remaining = deadline.saturating_duration_since(now);
         let (request_timeout, attempt_timeout) =
@@ -268,8 +271,8 @@ impl<R: Runtime> ClientCore<R> {
         };
         // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
-        // `call_explained` sends the RPC, and adds an error code (`fact`) to any failure.
         let message = request.message(forward);
+        // `call_explained` sends the RPC, and adds an error code to any failure.
         let mut call =
             self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
         let reply = match request.timeout_policy {
@@ -288,8 +291,8 @@ impl<R: Runtime> ClientCore<R> {
                 // request. It then keeps waiting while the node is alive, even if it is not the
                 // leader.
                 let is_leader_unroutable = forward
-                    || request.kind != Kind::Propose
-                        && self.selector().is_forwarding(self.uptime(now));
+                    || (request.kind != Kind::Propose
+                        && self.selector().is_forwarding(self.uptime(now)));
                 let policy = if is_leader_unroutable {
                     TimeoutPolicy::WhileAlive
                 } else {
@@ -312,6 +315,8 @@ impl<R: Runtime> ClientCore<R> {
         let should_refresh = {
             let mut selector = self.selector();
             selector.on_response(&to.addr, now);
+            // Only the leader accepts a proposal, and eventual mode stays with the last node that
+            // responded. Any node can serve a read or a long poll, so those are only a hint.
             match (request.kind, request.target) {
                 (Kind::Propose, _) | (_, RouteTarget::AnyNode) => {
                     selector.set_preferred(&to.addr, now);
@@ -350,8 +355,10 @@ impl<R: Runtime> ClientCore<R> {
         }
         match select(call, self.probe_unresponsive(to, recent_cutoff)).await {
             Either::Left((reply, _)) => reply,
-            Either::Right((false, call)) => call.await,
-            Either::Right((true, _)) => {
+            Either::Right((is_unresponsive, call)) => {
+                if !is_unresponsive {
+                    return call.await;
+                }
                 Err(RpcError::lost(to, format!("{TIMEOUT_PREFIX}attempt_timeout")))
             }
         }

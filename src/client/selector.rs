@@ -22,8 +22,8 @@
 //! - If the leader's advertised address has never responded and no configured address reaches the
 //!   leader, the client asks other nodes to forward its commands.
 //! - If all members appear hidden, a configured address is assumed to be a load balancer. If a
-//!   request sent to it gets no response, it is retried before each hidden member, because it may
-//!   pick another node.
+//!   request sent to it gets no response, the client retries the balancer before it tries each
+//!   hidden member, because the balancer may pick another node.
 //! - Memory use is bounded, however many addresses the nodes advertise.
 
 use std::{
@@ -52,7 +52,7 @@ const NEAREST_COOLDOWN: Duration = Duration::from_secs(15);
 const REDIRECTS_MAX: u32 = 4;
 
 /// How long commands are forwarded before the client tries the leader directly again. The period
-/// doubles up to a maximum, because each direct attempt wastes a second behind a firewall.
+/// doubles up to a maximum, because behind a firewall each direct attempt has to time out.
 const FORWARD_PERIOD_MIN: Duration = Duration::from_secs(30);
 const FORWARD_PERIOD_MAX: Duration = Duration::from_secs(3_600);
 
@@ -216,13 +216,16 @@ impl EndpointSelector {
     pub(super) fn pick(&mut self, route: &mut RouteState, now: Duration) -> String {
         // Retry the suspected load balancer in place of a hidden member, but only on every other
         // attempt, in case the balancer itself is hung.
-        let balancer = route
-            .suspected_balancer
-            .clone()
-            .filter(|_| !route.is_retrying_balancer && self.is_next_hidden(route, now));
+        let balancer = match &route.suspected_balancer {
+            Some(addr) if !route.is_retrying_balancer && self.is_next_hidden(route, now) => {
+                Some(addr.clone())
+            }
+            _ => None,
+        };
         route.is_retrying_balancer = balancer.is_some();
         let chosen = balancer.or_else(|| self.next_untried(route, now).map(str::to_owned));
         let addr = chosen.unwrap_or_else(|| {
+            // No address is left in this round, so start the next one.
             route.tried.clear();
             route.is_first_round = false;
             let oldest_failure =
@@ -259,9 +262,11 @@ impl EndpointSelector {
 
     /// Returns the addresses in order of preference for this request.
     fn preference_order(&self, route: &RouteState) -> impl Iterator<Item = &str> {
-        let leader =
-            self.preferred_addr.as_deref().filter(|_| route.target != RouteTarget::Nearest);
-        leader.into_iter().chain(self.known_addrs())
+        let preferred = match route.target {
+            RouteTarget::Nearest => None,
+            _ => self.preferred_addr.as_deref(),
+        };
+        preferred.into_iter().chain(self.known_addrs())
     }
 
     /// Returns the configured addresses, followed by the advertised ones.
@@ -329,6 +334,9 @@ impl EndpointSelector {
     /// Returns the configured addresses that are missing from the membership reported by `addr`,
     /// and so may belong to another cluster. Returns nothing once the cluster has been chosen.
     pub(super) fn non_member_addrs(&self, addr: &str, status: &Status) -> Vec<String> {
+        if self.tracker.is_resolved {
+            return Vec::new();
+        }
         let members = status.voters.values().chain(status.learners.values());
         let members: Vec<String> = members.map(|member| member.addr.clone()).collect();
         let is_non_member = |configured: &&String| {
@@ -336,12 +344,7 @@ impl EndpointSelector {
                 && self.is_healthy(configured)
                 && !contains_addr(&members, configured)
         };
-        let non_members = self
-            .configured_addrs
-            .iter()
-            .filter(|_| !self.tracker.is_resolved)
-            .filter(is_non_member);
-        non_members.cloned().collect()
+        self.configured_addrs.iter().filter(is_non_member).cloned().collect()
     }
 
     /// Updates the membership from status responses, ignoring those of other clusters.
@@ -391,16 +394,17 @@ impl EndpointSelector {
         let error = match failure {
             AttemptFailure::Transport(error) => {
                 let action = self.on_no_response(route, addr, error, now);
-                // Rediscover before trying advertised addresses that have never responded, because
-                // each of them may use up a full attempt timeout.
-                let is_known = |addr: &str| {
-                    self.last_response_at.contains_key(addr)
-                        || self.configured_addrs.iter().any(|configured| configured == addr)
+                // If an address belonged to another cluster, rediscover once no promising address
+                // is left. An address that may be hidden could use up a full attempt timeout.
+                let has_promising_addr = match action {
+                    RetryAction::Stop => return action,
+                    RetryAction::Backoff => false,
+                    _ => {
+                        self.next_untried(route, now).is_some_and(|next| !self.may_be_hidden(next))
+                    }
                 };
-                let exhausted = action == RetryAction::Backoff
-                    || action != RetryAction::Stop
-                        && !self.next_untried(route, now).is_some_and(is_known);
-                let needs_rediscovery = exhausted && std::mem::take(&mut route.saw_other_cluster);
+                let needs_rediscovery =
+                    !has_promising_addr && std::mem::take(&mut route.saw_other_cluster);
                 return if needs_rediscovery { RetryAction::Rediscover } else { action };
             }
             AttemptFailure::Response(error) => error,
@@ -415,11 +419,13 @@ impl EndpointSelector {
             {
                 (self.forward_until, self.direct_until) =
                     (Duration::ZERO, now + FORWARD_PERIOD_MIN);
+                // Not a real redirect: retry at once, without forwarding or retry budget.
                 route.tried.remove(addr);
                 RetryAction::Redirect
             }
             Error::TooLarge(_) | Error::Refused(_) => RetryAction::Stop,
             error if error.is_applied_without_response() => RetryAction::Stop,
+            // In eventual mode (`AnyNode`), another node may still know the session.
             Error::SessionExpired if route.target != RouteTarget::AnyNode => RetryAction::Stop,
             _ if route.target == RouteTarget::Nearest => RetryAction::Stop,
             Error::NotLeader { leader: Some((leader_id, advertised_addr)) } => {
@@ -466,8 +472,8 @@ impl EndpointSelector {
                 self.tracker.request_refresh();
             }
             if matches!(error.fact, ErrorCode::Unknown | ErrorCode::Deadline) {
-                // Stop treating the address as a load balancer: its host may be down, in which case
-                // every retry would use up a full timeout.
+                // The connection attempt timed out or failed for no known reason, so the host may
+                // be down. Stop treating it as a load balancer, or each retry would time out too.
                 route.suspected_balancer.take_if(|balancer| balancer == addr);
             }
             route.saw_other_cluster |= error.fact == ErrorCode::OtherCluster;
@@ -522,9 +528,12 @@ impl EndpointSelector {
         }
     }
 
-    /// Returns whether the next address is probably hidden behind a load balancer: it has never
-    /// responded, another advertised address has only failed, and only configured ones have
-    /// responded. Trying it would then waste a full attempt timeout.
+    /// Returns whether the next address is probably hidden behind a load balancer, so that trying
+    /// it would waste a full attempt timeout. That is assumed if:
+    ///
+    /// - it is an advertised address other than the preferred one,
+    /// - no advertised address has ever responded, and
+    /// - at least one advertised address has failed.
     fn is_next_hidden(&self, route: &RouteState, now: Duration) -> bool {
         let is_hidden = |addr| self.may_be_hidden(addr) && self.has_only_failed(addr);
         let is_not_leader = |next: &str| self.preferred_addr.as_deref() != Some(next);
@@ -587,8 +596,10 @@ impl EndpointSelector {
         };
         let has_failed = route.tried.contains(advertised_addr)
             || !self.unreachable.allows_request(advertised_addr, now);
-        // The leader may now be at another configured address.
-        let may_be_reachable = is_configured || is_mapping_stale && self.configured_addrs.len() > 1;
+        // After a stale mapping, the leader may be at another configured address.
+        let may_be_reachable =
+            is_configured || (is_mapping_stale && self.configured_addrs.len() > 1);
+        // The leader is hidden if we only have its advertised address, which has never worked.
         let is_hidden = addr == advertised_addr
             && !may_be_reachable
             && has_failed

@@ -38,7 +38,8 @@ use crate::{
 /// the number of requests that a node accepts from one client before it applies backpressure.
 pub(super) const WATCHES_MAX: usize = LONG_POLLS_MAX;
 
-/// A long poll's deadline allows for this many unresponsive nodes.
+/// A long poll's deadline is this many times `ClientConfig::deadline`, because each unresponsive
+/// node can use up one such period before the poll fails over.
 const FAILOVER_NODES: u32 = 3;
 
 impl<R: Runtime> ClientCore<R> {
@@ -70,8 +71,8 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
-    /// Tries each node once after one no longer had the changes at `from`, because another may
-    /// retain more history. `gap_message` is the first node's error text.
+    /// Asks each node once for the changes at `from`. Called after one node has reported, with
+    /// `gap_message`, that it no longer has them, because another may retain more history.
     async fn fetch_changes_from_any_node(
         &self,
         gap_message: String,
@@ -105,6 +106,7 @@ impl<R: Runtime> ClientCore<R> {
                 ..request
             };
             match self.call_with_retry(&request, R::Instant::now() + self.config.deadline).await {
+                // `NoLongerKept` is conclusive. After any other failure, report the gap below.
                 Err(error) if error.code() != ErrorCode::NoLongerKept => {}
                 result => return result,
             }

@@ -125,8 +125,8 @@ impl Outcome {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
     }
 
-    /// Converts the outcome for the caller that submitted the proposal. A reused key is an error only
-    /// if `rejects_reuse` is set.
+    /// Converts the outcome for the caller that submitted the proposal. A reused key is an error
+    /// only if `rejects_reuse` is set.
     pub(crate) fn for_caller(self, rejects_reuse: bool) -> Result<Self, Error> {
         match self {
             _ if self.is_skipped() => Err(skipped_error()),
@@ -195,6 +195,7 @@ pub(crate) struct Applier {
     cluster_time: Option<Time>,
     /// The last fencing token issued to a leader task, or 0 until all members support tokens.
     fencing_token: u64,
+    /// Relates positions to cluster time, so that idempotency keys can expire by age.
     key_expiry: ExpiryIndex,
     /// If the idempotency keys exceed their memory budget, the time at which some will expire.
     keys_full_until: Option<Time>,
@@ -215,6 +216,7 @@ pub(crate) struct Applier {
     /// The IDs of all nodes ever added as permanent learners (read replicas that are not awaiting
     /// promotion). Node IDs are not reused, so none is removed.
     learner_ids: Arc<BTreeSet<u64>>,
+    /// The schema information that is saved after the state machine.
     trailer: StateTrailer,
     /// Detects whether clones of the state machine share mutable data. Shared with all copies of
     /// this state, and not replicated.
@@ -314,7 +316,9 @@ impl Applier {
     ) -> Result<Outcome, CodecError> {
         let duplicates_before = self.duplicate_count;
         let no_accept_time = None;
-        Ok(match self.apply_in_order(position, position, no_accept_time, proposal)? {
+        let new_session_id = position;
+        // If `duplicate_count` grows, the response came from the deduplication cache.
+        Ok(match self.apply_in_order(position, new_session_id, no_accept_time, proposal)? {
             Outcome::Response(original_response)
                 if self.duplicate_count > duplicates_before
                     && self.sessions.is_key_reused(proposal) =>
@@ -354,7 +358,8 @@ impl Applier {
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
         let dedup = self.sessions.check_late(position, proposal.kind());
-        self.execute(position, position, Some(accepted_at), proposal, dedup)
+        let new_session_id = position;
+        self.execute(position, new_session_id, Some(accepted_at), proposal, dedup)
     }
 
     /// Applies the proposal if `dedup` says that it is new. Otherwise returns the cached response
@@ -421,6 +426,7 @@ impl Applier {
                 }
                 let context = match accepted_at {
                     None => self.apply_context(position, proposal.client()),
+                    // Eventual mode has no log index to pass.
                     Some(time) => At::new(
                         self.effective_app_version(),
                         None,
@@ -513,14 +519,16 @@ impl Applier {
         let is_independent = |index: usize| {
             self.sessions.is_independent(order, index, &state_before.sessions, tentative_count)
         };
-        let mut late = (0..order.len()).filter(|index| order[*index].1);
-        late.all(is_independent) && {
-            let first_late_index = order.iter().position(|(_, late)| *late).unwrap_or(order.len());
-            let order = &order[first_late_index..];
-            let commands: Vec<_> =
-                order.iter().map(|(proposal, late)| (proposal.command(), *late)).collect();
-            self.machine.commutes(&commands)
+        // No late proposal may change how another one is deduplicated.
+        if order.iter().enumerate().any(|(index, (_, late))| *late && !is_independent(index)) {
+            return false;
         }
+        // The application decides whether the commands themselves commute.
+        let first_late_index = order.iter().position(|(_, late)| *late).unwrap_or(order.len());
+        let order = &order[first_late_index..];
+        let commands: Vec<_> =
+            order.iter().map(|(proposal, late)| (proposal.command(), *late)).collect();
+        self.machine.commutes(&commands)
     }
 
     /// Records the cluster time at `position`, and returns which idempotency keys may be evicted.
@@ -633,6 +641,7 @@ impl Applier {
             None => version.app_version,
             Some(_) => version.agreed_app_version().unwrap_or(0),
         };
+        // Nothing is encoded here. `Unencodable` is used because it displays `reason` verbatim.
         too_old_reason(agreed, self.machine.app_version())
             .map_or(Ok(()), |reason| Err(CodecError::Unencodable(reason)))
     }
@@ -817,7 +826,7 @@ impl Applier {
             let time = self.cluster_time.unwrap_or_default().as_millis().rotate_left(32);
             return Ok(self.machine.digest()? ^ sessions.map_err(io::Error::other)? ^ time);
         }
-        // This must match the hash computed by builds that predate cluster versions (`bff0375`).
+        // This must match the hash computed by builds that predate cluster versions.
         let mut out = ChecksumWriter::buffered(io::sink());
         self.save(&mut out)?;
         let (_, bytes, crc) = ChecksumWriter::finish(out)?;
@@ -845,6 +854,7 @@ impl Applier {
         }
         let encoding = version.unwrap_or(ClusterVersion::LEGACY).encoding;
         let machine = self.machine.read(encoding, input)?;
+        // `fingerprints` are the hashes of the commands that used each idempotency key.
         let (trailer, fingerprints) = self.trailer.read(&*machine, encoding, input)?;
         (self.machine, self.trailer) = (machine, trailer);
         self.clones = self.clones.successor();
