@@ -72,8 +72,8 @@ struct CurrentStore {
 /// The outcome of a checkpoint.
 #[derive(Debug)]
 pub(crate) enum CheckpointOutcome<S> {
-    /// The checkpoint is durable. The `bool` is `true` if the state was received from another node
-    /// and no entry has been applied to it since.
+    /// The checkpoint is durable. The `bool` is its header's `is_received`: the state came from
+    /// another node, and no entry has been applied to it since.
     Saved(bool),
     /// The state needs a full snapshot, because it has no tables or the disk cannot store them.
     NeedsFullSnapshot(S),
@@ -298,7 +298,8 @@ impl Checkpointer {
         // reading `has_tables`, so either this checkpoint stops or shutdown sees that there are
         // tables.
         let had_tables = self.has_tables.swap(true, Ordering::SeqCst);
-        let (last_log_id, current) = (header.meta.last, self.current().clone());
+        let last_log_id = header.meta.last;
+        let current = self.current().clone();
         // The frozen state is outdated if its file has been replaced or discarded since the freeze,
         // or if the current file already includes later log entries.
         let is_outdated = match (&frozen.store, &current) {
@@ -312,6 +313,7 @@ impl Checkpointer {
         if is_outdated || self.shutting_down.load(Ordering::SeqCst) {
             return Ok(CheckpointOutcome::Outdated);
         }
+        // Write into the current file, or create one for the first checkpoint.
         let (store, header) = match current {
             // An unchanged state stays marked as received, because the log may still be missing its
             // entries.

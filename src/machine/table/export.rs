@@ -29,10 +29,11 @@ impl<S: SnapshotState> SnapshotState for WithTableRows<S> {
         let check = || {
             let mut bytes = Vec::new();
             self.0.save(&mut bytes)?;
-            self.0.into_read_back_check()?(&mut &bytes[..])
+            let read_back = self.0.into_read_back_check()?;
+            read_back(&mut &bytes[..])
         };
         with_mode(SerdeMode::Sampling(SAMPLE_ROWS), check).0?;
-        // Everything has been checked by now, so the saved file need not be decoded.
+        // Return a no-op check: the state was checked above, and `save` checks every row.
         Ok(Box::new(|_| Ok(())))
     }
 }

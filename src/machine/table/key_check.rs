@@ -14,14 +14,14 @@ use crate::runtime::sync::Mutex;
 
 /// Checks a key that is about to be inserted.
 pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &TableLayers) {
-    // Skip types known to be safe. Primitives, and tuples and arrays of them, have no module path.
+    // Skip `String`, primitives, and tuples and arrays of primitives. Only the names of other types
+    // contain a module path, and thus a colon.
     let is_known_safe =
         !type_name::<K>().contains(':') || type_name::<K>() == type_name::<String>();
-    let Some(problem) =
-        (!is_known_safe).then(|| find_problem(key, bytes, &layers.neighbours(bytes))).flatten()
-    else {
+    if is_known_safe {
         return;
-    };
+    }
+    let Some(problem) = find_problem(key, bytes, &layers.neighbours(bytes)) else { return };
     let name = type_name::<K>();
     debug_assert!(false, "`{name}` cannot be the key of a table, because {problem}");
     static WARNED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());

@@ -63,8 +63,9 @@ pub(super) struct TableLayers {
     previous_version: TableVersion,
     /// In a checkpoint's clone, the live table to update when the checkpoint completes.
     live_table: Option<Weak<RwLock<TableLayers>>>,
-    /// The on-disk rows once `frozen` has been written. Shared, so that a clone that has replaced
-    /// the live table also learns of the completed checkpoint.
+    /// The new on-disk rows, set once the checkpoint has written `frozen`. All clones share this
+    /// cell. If the application has replaced the live table with a clone, `live_table` does not
+    /// reach that clone, so it picks the rows up from here at its next freeze.
     flushed_rows: Arc<OnceLock<Arc<DiskTable>>>,
     pub(super) len: u64,
     pub(super) hash: TableHash,
@@ -145,13 +146,14 @@ impl TableLayers {
             return;
         }
         let KeyRange { mut from, mut to } = KeyRange::single(key);
-        // Find the nearest rows that are visible in the older levels. The tombstone may grow up to
-        // an adjacent tombstone only if it does not swallow one of those rows.
+        // Find the nearest rows below and above `key` that are visible in the older levels.
         let [prev, next] = neighbours(&self.frozen, key);
         let prev =
             prev.into_iter().chain(self.first_visible(on_disk.prev, ScanDirection::Reverse)).max();
         let next =
             next.into_iter().chain(self.first_visible(on_disk.next, ScanDirection::Forward)).min();
+        // Extend the tombstone to the nearest one on each side, unless that would hide `prev` or
+        // `next`.
         if let Some(tombstone) = self.active.prev_tombstone(key)
             && prev.is_none_or(|prev| tombstone.to.as_ref().is_some_and(|to| prev < *to))
         {
@@ -186,7 +188,8 @@ impl TableLayers {
     }
 
     /// Moves the rows from `key` onwards into a new table. `smaller_digest` is the count and hash
-    /// of the smaller half, and the direction says on which side of `key` that half lies.
+    /// of the smaller half. `direction` is `Forward` if that is the upper half, and `Reverse` if it
+    /// is the lower one.
     pub(super) fn split_off(
         &mut self,
         key: &EncodedKey,
@@ -199,6 +202,8 @@ impl TableLayers {
             ScanDirection::Forward => ((&mut upper, higher), (&mut *self, lower)),
             ScanDirection::Reverse => ((&mut *self, lower), (&mut upper, higher)),
         };
+        // Each half hides the other's range with a tombstone. To keep the cost proportional to the
+        // smaller half, its values are copied out of the memtable and removed from the larger half.
         smaller.active.values =
             smaller.active.scan(small_range.clone(), ScanDirection::Forward).collect();
         smaller.active.add_tombstone(large_range);
@@ -214,7 +219,8 @@ impl TableLayers {
         upper
     }
 
-    /// Returns a key below and a key above `key`, the nearest that are cheap to find.
+    /// Returns a key below and a key above `key`, for checking the key order. They are not always
+    /// the nearest ones, and their rows may have been deleted.
     pub(super) fn neighbours(&self, key: &[u8]) -> [Option<EncodedKey>; 2] {
         let [below, above] = neighbours(&self.active, key);
         // Most inserts append, so avoid a disk read that would only find no higher key.
@@ -249,7 +255,8 @@ impl TableLayers {
     /// That holds if this table's on-disk rows already include that modification, or if it came
     /// from this table's own previous freeze. Otherwise, a clone of this table wrote it.
     pub(super) fn is_based_on(&self, stored_version: TableVersion) -> bool {
-        self.disk_rows.as_ref().is_some_and(|rows| stored_version.0 <= rows.checkpoint_seq)
+        let (stored_seq, _) = stored_version;
+        self.disk_rows.as_ref().is_some_and(|rows| stored_seq <= rows.checkpoint_seq)
             || stored_version == self.previous_version
     }
 

@@ -157,6 +157,7 @@ impl Memtable {
             return;
         }
         let KeyRange { mut from, mut to } = span;
+        // Whether a range that ends at `to` touches or overlaps one that starts at `key`.
         let reaches =
             |to: &Option<EncodedKey>, key: &EncodedKey| to.as_ref().is_none_or(|to| to >= key);
         if let Some(before) = self.prev_tombstone(&from).filter(|span| reaches(&span.to, &from)) {
@@ -164,6 +165,7 @@ impl Memtable {
         }
         while let Some(next) = self.next_tombstone(&from).filter(|span| reaches(&to, &span.from)) {
             self.tombstones.remove(&next.from);
+            // Keep the later end. `None` is unbounded, so it wins.
             to = to.zip(next.to).map(|(one, other)| one.max(other));
         }
         self.tombstones.insert(from, to);

@@ -61,6 +61,7 @@ impl Levels {
                     .scan(range, direction)
                     .map(|(key, entry)| (key, RowValue::InMemory(entry.value))),
             )),
+            // The level after the memtables is the disk.
             None => {
                 let mut rows = self.disk_rows.as_ref()?.range(&range, direction);
                 let rows = iter::from_fn(move || rows.next_row());
@@ -84,8 +85,8 @@ impl Levels {
                 .find_map(|memtable| memtable.covering_tombstone(&entry.0))
             {
                 None => return Some(entry),
-                // Seek only on the second hit: many tombstones cover one row, and a step is
-                // cheaper.
+                // This tombstone has hidden two consecutive rows, so seek past it. Seeking at the
+                // first row would be wasteful, because many tombstones cover a single row.
                 Some(tombstone) if previous_tombstone.as_ref() == Some(&tombstone) => {
                     *source = range
                         .remaining_after(&tombstone, direction)

@@ -413,6 +413,7 @@ where
             let (key, mut value): (K, V) = (decode_key(&encoded_key), decode_value(&row_value));
             let old_hash = Self::row_hash(&encoded_key, &value);
             let new = keep(&key, &mut value).then_some(value);
+            // Write only if the row was removed or modified.
             if new.as_ref().is_none_or(|value| Self::row_hash(&encoded_key, value) != old_hash) {
                 self.put(encoded_key.to_vec(), Some(old_hash), new);
             }
@@ -446,7 +447,8 @@ where
         let mut halves = halves.map(|(direction, span)| {
             (direction, read_lock(&self.layers).entries(span), MapDigest::default())
         });
-        // Scan both halves in lockstep, so that the cost depends only on the smaller one.
+        // Count and hash both halves in lockstep until one ends, so that the cost depends only on
+        // the smaller one. `direction` only labels the half: both are scanned forward.
         loop {
             for (direction, entries, digest) in &mut halves {
                 let Some((bytes, row_value)) = entries.next() else {
@@ -473,7 +475,7 @@ where
     /// Returns the row count and the sum of the row hashes, scanning only if that is not cached.
     fn map_digest(&self, order: ListOrder) -> MapDigest {
         let layers = read_lock(&self.layers);
-        let (sum, count, is_placeholder) =
+        let (cached, count, is_placeholder) =
             (layers.hash.clone(), layers.len, layers.placeholder_id.is_some());
         drop(layers);
         let scan = || {
@@ -485,13 +487,14 @@ where
             });
             entries.fold(0, u64::wrapping_add)
         };
-        // The cached sum ignores the order of hash sets only, so ignoring the order of all lists
-        // takes a scan. A placeholder has no rows to scan, and was hashed when it was decoded.
+        // The cached sum uses `IgnoredInSets`, so `Ignored` takes a scan. The exception is a
+        // placeholder, which has no rows and holds only the sum computed while it was decoded.
         let sum = match order {
             ListOrder::Ignored if !is_placeholder => scan(),
             _ => {
-                let base = sum.base.get_or_init(|| scan().wrapping_sub(sum.delta));
-                base.wrapping_add(sum.delta)
+                // `base` is the sum when the table was opened, and `delta` the change since then.
+                let base = cached.base.get_or_init(|| scan().wrapping_sub(cached.delta));
+                base.wrapping_add(cached.delta)
             }
         };
         MapDigest { sum, count }
@@ -525,6 +528,7 @@ impl<K, V> Clone for Table<K, V> {
             serde_mode::access_mode(|mode| {
                 let frozen = match mode {
                     SerdeMode::Freezing(frozen) => frozen,
+                    // The caller wants a clone of the state with empty tables.
                     SerdeMode::Detaching => return Some(TableLayers::new()),
                     _ => return None,
                 };

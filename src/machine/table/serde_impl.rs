@@ -74,6 +74,7 @@ where
                 let layers = read_lock(&self.layers);
                 TableRepr::Fingerprint(MapDigest { sum: layers.hash.delta, count: layers.len })
             }
+            // An in-memory round trip: set a clone aside, and write its index in place of an ID.
             SerdeMode::Copying(tables) => {
                 tables.push(read_lock(&self.layers).clone());
                 TableRepr::Id(tables.len() as u64 - 1)
@@ -122,9 +123,9 @@ where
                  table. To convert the field, restore a backup with this application version",
             ));
         }
-        // The 0 is the last checkpoint that these rows include. This process numbers its
-        // checkpoints from 1, so `TableLayers::is_based_on` sees all of them as newer.
-        let rows = self.store.open_table(table_id, 0).map_err(E::custom)?;
+        // These rows predate this process's checkpoints, which are numbered from 1.
+        let checkpoint_seq = 0;
+        let rows = self.store.open_table(table_id, checkpoint_seq).map_err(E::custom)?;
         let unknown_hash = None;
         Ok(Table::from_layers(TableLayers::from_rows(rows, unknown_hash)))
     }
@@ -167,6 +168,7 @@ where
                     seen_ids: &mut seen_ids,
                     types: PhantomData,
                 };
+                // MessagePack is self-describing, so it can tell an ID from a map. bincode cannot.
                 let table = match deserializer.is_human_readable() {
                     true => deserializer.deserialize_any(visitor),
                     false => u64::deserialize(deserializer)

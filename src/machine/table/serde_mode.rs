@@ -98,15 +98,13 @@ pub(super) fn access_mode<T>(access: impl FnOnce(&mut SerdeMode) -> T) -> T {
 /// Runs `work` without loading tables into memory. They are reduced to hashes, unless the current
 /// mode already uses IDs or samples.
 pub(crate) fn without_loading_rows<T>(work: impl FnOnce() -> T) -> T {
-    match access_mode(|mode| {
+    let avoids_loading_rows = access_mode(|mode| {
         matches!(
             mode,
             SerdeMode::Checkpointing(_) | SerdeMode::Opening(..) | SerdeMode::Sampling(_)
         )
-    }) {
-        true => work(),
-        false => detecting_tables(work).0,
-    }
+    });
+    if avoids_loading_rows { work() } else { detecting_tables(work).0 }
 }
 
 /// Runs `work` with tables reduced to hashes, and returns whether it deserialized any table.

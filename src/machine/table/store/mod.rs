@@ -74,12 +74,16 @@ const CACHE_BYTES: usize = 32 << 20;
 /// The bytes of rows written per transaction when importing a table.
 const IMPORT_BATCH_BYTES: usize = 8 << 20;
 
+/// The `checkpoint_seq` of a table view that was not opened by a checkpoint.
+const NO_CHECKPOINT: u64 = 0;
+
 /// An open table file.
 pub(crate) struct TableStore {
     /// `None` only during drop, which closes the database before the file can be deleted.
     database: Option<Database>,
-    /// Maps each table ID to the version that last modified the table, or to `(0, 0)` if no
-    /// checkpoint of this process has modified it.
+    /// Maps each table ID to the version that last modified the table: a checkpoint's sequence
+    /// number and the table's position in it. `(0, 0)` if no checkpoint of this process has
+    /// modified the table.
     table_versions: Mutex<BTreeMap<u64, TableVersion>>,
     free_pages: Mutex<FreePages>,
     /// The first error that made the file unreadable.
@@ -243,14 +247,14 @@ impl TableStore {
     ) -> Option<ScrubCursor> {
         let table_id = *self.table_versions().range(start_id..).next()?.0;
         let start_key = if table_id == start_id { start_key } else { EncodedKey::default() };
-        // Skip the table if a checkpoint has deleted it in the meantime. The 0 means that no
-        // checkpoint opens this view.
-        let last_key = self.open_table(table_id, 0).map(|rows| {
+        // Reading a corrupt row records a fatal error and then panics, so catch the panic.
+        let last_key = self.open_table(table_id, NO_CHECKPOINT).map(|rows| {
             panic::catch_unwind(AssertUnwindSafe(|| rows.scrub(start_key, budget_bytes)))
         });
         match last_key {
             Ok(Ok(Some(last_key))) => Some(ScrubCursor(table_id, successor(&last_key))),
             _ if self.fatal_error.get().is_some() => None,
+            // The table has been read to its end, or a checkpoint has deleted it in the meantime.
             _ => Some(ScrubCursor(table_id + 1, EncodedKey::default())),
         }
     }
@@ -289,22 +293,19 @@ impl TableStore {
         let fill_result = fill(&mut |key, row| {
             batch_bytes += key.len() + row.len();
             batch.push((key, row));
-            match batch_bytes >= IMPORT_BATCH_BYTES {
-                _ if self.shutting_down.load(Ordering::Relaxed) => {
-                    Err(io::Error::other("the node was shut down"))
-                }
-                true => {
-                    batch_bytes = 0;
-                    catch_redb_panic(|| self.insert_batch(table_id, mem::take(&mut batch)))
-                        .map_err(|e| self.to_io_error(e))
-                }
-                false => Ok(()),
+            if self.shutting_down.load(Ordering::Relaxed) {
+                return Err(io::Error::other("the node was shut down"));
             }
+            if batch_bytes < IMPORT_BATCH_BYTES {
+                return Ok(());
+            }
+            batch_bytes = 0;
+            catch_redb_panic(|| self.insert_batch(table_id, mem::take(&mut batch)))
+                .map_err(|e| self.to_io_error(e))
         });
         catch_redb_panic(|| self.insert_batch(table_id, batch)).map_err(|e| self.to_io_error(e))?;
         self.table_versions().insert(table_id, TableVersion::default());
-        // The 0 means that no checkpoint opens this view.
-        Ok((fill_result, self.open_table(table_id, 0)?))
+        Ok((fill_result, self.open_table(table_id, NO_CHECKPOINT)?))
     }
 
     /// Inserts one batch in its own transaction, because redb's memory use grows with the number of
@@ -318,8 +319,8 @@ impl TableStore {
         let name = table_id.to_string();
         let mut table =
             transaction.open_table(TableDefinition::<RawBytes, RawBytes>::new(&name))?;
-        // Appending sorted rows fills pages completely. Unsorted rows, as from a `HashMap`, fall
-        // back to ordinary inserts.
+        // Append while the rows are sorted, which fills pages completely. From the first row that
+        // is out of order, as from a `HashMap`, fall back to ordinary inserts.
         let (mut end_cursor, mut unsorted) =
             (table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?, Vec::new());
         for (key, row) in rows {

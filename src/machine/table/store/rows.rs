@@ -91,14 +91,16 @@ impl DiskTable {
         let found = read_or_panic(&self.store, || {
             self.table.get_owned(key).map(|row| row.inspect(assert_within_page))
         });
+        // Confirm a miss with a second, verified search, because corruption could hide the row.
         if found.is_none() && self.neighbours(key).exists {
             fail_corrupt(&self.store, OUT_OF_ORDER);
         }
         found.map(|row| StoredRow::verified(key.into(), row, &self.store))
     }
 
-    /// Finds and verifies the neighbours of `key`. A search misled by a corrupt key ends either
-    /// next to that key or between rows that do not enclose `key`, and both cases are detected.
+    /// Finds and verifies the neighbours of `key`. If a corrupt key misleads the search, it ends
+    /// either next to the corrupt row, which fails its checksum, or between two rows that do not
+    /// enclose `key`.
     pub(in crate::machine::table) fn neighbours(&self, key: &[u8]) -> KeyNeighbours {
         let mut checksums_match = true;
         let mut key_of = |(key, row): (AccessGuard<'_, RawBytes>, AccessGuard<'_, RawBytes>)| {
@@ -128,8 +130,8 @@ impl DiskTable {
         neighbours
     }
 
-    /// Whether a search for each key finds the other next to it. This detects a corrupt page
-    /// pointer that leads to valid rows from elsewhere in the tree.
+    /// Whether fresh searches find `next` right after `prev`, and `prev` right before `next`. This
+    /// detects a corrupt page pointer that leads to valid rows from elsewhere in the tree.
     fn are_adjacent(&self, prev: Option<&[u8]>, next: Option<&[u8]>) -> bool {
         fn has_key(
             found: Option<(AccessGuard<'_, RawBytes>, AccessGuard<'_, RawBytes>)>,
@@ -264,10 +266,10 @@ impl DiskCursor {
             Ok::<_, redb::StorageError>(next)
         });
         let Some((key, row)) = next else {
-            return self
-                .remaining_rows
-                .filter(|left| *left != 0)
-                .map(|_| fail_corrupt(&self.store, OUT_OF_ORDER));
+            if self.remaining_rows.is_some_and(|left| left != 0) {
+                fail_corrupt(&self.store, OUT_OF_ORDER);
+            }
+            return None;
         };
         let row = StoredRow::verified(key.value().into(), row, &self.store);
         let last = self.last_key.replace(row.key());

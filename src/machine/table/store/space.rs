@@ -58,6 +58,7 @@ impl SpaceEstimate {
         self.dirty_pages += 2 * changes.tombstones().count() as u64;
         let mut previous_key: Option<&EncodedKey> = None;
         for (key, entry) in &changes.values {
+            // Whether no stored row lies between the previous changed key and this one.
             let is_adjacent = |rows: &DiskTable| {
                 previous_key.is_some() && rows.neighbours(key).prev.as_ref() <= previous_key
             };
@@ -81,7 +82,8 @@ impl SpaceEstimate {
         reusable_bytes: u64,
     ) -> u64 {
         let write_bytes = self.page_bytes(allocated_bytes.saturating_sub(reusable_bytes));
-        // redb may fill holes in the sparse file before it reuses freed pages.
+        // Writes that fit into free pages normally need no new space. However, redb may fill holes
+        // in the sparse file first, and those do take new space.
         (RESERVE_BYTES + write_bytes.saturating_sub(reusable_bytes))
             .max(write_bytes.min(hole_bytes))
     }
@@ -106,8 +108,8 @@ pub(super) struct FreePages {
     checks_until_recount: u32,
 }
 
-/// The number of failed space checks between two counts of the free pages. A count may be outdated,
-/// because readers can pin pages that are later freed.
+/// The number of failed space checks between two counts of the free pages. Counting once is not
+/// enough, because pages that a reader pinned during the count become free later.
 const RECOUNT_INTERVAL: u32 = 8;
 
 impl FreePages {

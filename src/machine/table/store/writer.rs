@@ -85,6 +85,7 @@ impl CheckpointWriter {
         layers: &TableLayers,
         encoding: Encoding,
     ) -> u64 {
+        // A placeholder comes from decoding the state to verify it. It has an ID but no rows.
         if let Some(table_id) = layers.placeholder_id.or(self.assigned_ids.get(&identity).copied())
         {
             return table_id;
@@ -142,9 +143,10 @@ impl CheckpointWriter {
         let mut estimate =
             SpaceEstimate { new_bytes: state_bytes as u64, ..SpaceEstimate::default() };
         for TableWrite { layers, needs_full_rewrite, .. } in &self.tables {
-            estimate.add(&layers.changes(), layers.disk_rows.as_deref().filter(|_| precise));
-            if let Some(rows) = layers.disk_rows.as_ref().filter(|_| *needs_full_rewrite) {
-                // Assume conservatively that this table takes up its whole file.
+            let rows_to_read = if precise { layers.disk_rows.as_deref() } else { None };
+            estimate.add(&layers.changes(), rows_to_read);
+            if *needs_full_rewrite && let Some(rows) = &layers.disk_rows {
+                // Estimate the size of a row as if this table took up its whole file.
                 let (file_bytes, stored_rows) =
                     (rows.store.file.usage().allocated_bytes, rows.len().max(1));
                 estimate.copied_bytes += file_bytes / stored_rows * layers.len.min(stored_rows);
