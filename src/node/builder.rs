@@ -161,9 +161,9 @@ impl<S: StateMachine> Builder<S> {
         let mut listed = BTreeSet::new();
         for (id, addr) in peers {
             let addr = addr.into();
-            let (is_duplicate, previous) =
-                (!listed.insert(id), self.setup.peers.insert(id, addr.clone()));
-            // A second call may repeat a member, at the same address.
+            let is_duplicate = !listed.insert(id);
+            let previous = self.setup.peers.insert(id, addr.clone());
+            // An ID may be repeated only by a later call, and only with the same address.
             if let Some(previous) = previous.filter(|previous| is_duplicate || *previous != addr) {
                 self.duplicate_peer_error = Some(format!(
                     "peers: node {id} is listed twice, at {previous} and at {addr}; give each \

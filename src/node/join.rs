@@ -17,7 +17,7 @@ use crate::{
     transport::{audit, rpc::AdminRequest},
 };
 
-/// How long a new node keeps trying while its request has no effect.
+/// How long a new node retries after retryable errors. An unknown outcome restarts the timeout.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ impl Join {
                            Pass this node's real address to `advertise`";
             return Err(StartError::Config(problem.into()));
         };
-        // All nodes may share one list of seeds.
+        // Skip this node's own address, so that all nodes can share one list of seeds.
         seeds.retain(|seed| !address::are_equivalent(seed, &addr));
         if seeds.is_empty() {
             let problem = "join: no other node is listed. To bootstrap a cluster, use `peers`";
@@ -91,7 +91,8 @@ impl Join {
                 return Ok(());
             };
             if !error.is_definite() {
-                // The node may still be catching up, or the leader may have changed.
+                // The outcome is unknown: the node may still be catching up, or the leader may have
+                // changed.
                 deadline = Instant::now() + JOIN_TIMEOUT;
             } else if !error.is_retryable() {
                 return Err(error);

@@ -55,33 +55,34 @@ pub(crate) fn recover<R: Runtime>(
     let log_state = log.state();
     let (snapshots, snapshot) =
         SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e))?;
-    let (checkpoints, checkpoint) =
+    let (checkpointer, checkpoint) =
         Checkpointer::from_disk(disk).map_err(|e| StartError::io("open the tables", e))?;
     // Ignore a table checkpoint that is older than the snapshot. That happens if the snapshot came
     // from a peer, or if the state no longer has tables.
-    let last = snapshot.as_ref().and_then(|file| file.meta.last);
+    let snapshot_last = snapshot.as_ref().and_then(|file| file.meta.last);
     let checkpoint = checkpoint.filter(|checkpoint| {
         // Injected bug: loads a checkpoint that is older than the snapshot.
-        checkpoint.header.meta.last >= last || bug_injected(Bug::TablesTooOld)
+        checkpoint.header.meta.last >= snapshot_last || bug_injected(Bug::TablesTooOld)
     });
     // A checkpoint without a matching snapshot file serves as the snapshot.
     let snapshot = match &checkpoint {
-        Some(checkpoint) if checkpoint.header.meta.last != last || snapshot.is_none() => Some(
-            snapshots
-                .checkpoint_handle(checkpoint.header.meta.clone(), checkpoint.header.is_received),
-        ),
+        Some(checkpoint) if checkpoint.header.meta.last != snapshot_last || snapshot.is_none() => {
+            let header = &checkpoint.header;
+            Some(snapshots.checkpoint_handle(header.meta.clone(), header.is_received))
+        }
         _ => snapshot,
     };
     check_log(&**disk, &identity, &log_state, snapshot.as_ref())?;
     let schema_check = StartupSchemaCheck::read(machine, &**disk)?;
-    let (machine, checkpoints) =
-        (schema_check.configure_applier(Applier::new((machine.create)())), Arc::new(checkpoints));
+    let applier = schema_check.configure_applier(Applier::new((machine.create)()));
+    let checkpointer = Arc::new(checkpointer);
     let state = match &checkpoint {
         Some(checkpoint) => {
-            SharedState::from_checkpoint(checkpoints, machine, checkpoint).map_err(|e| {
+            SharedState::from_checkpoint(checkpointer, applier, checkpoint).map_err(|e| {
                 let context = "load the state with its tables. If a field is no longer a \
                      `Table`, take a backup with the last application version that used the \
                      table, and restore the backup with this version. Cause";
+                // An `IncompatibleState` error names its own remedy, so omit the hint.
                 StartError::io(
                     if IncompatibleState::is_cause_of(&e) {
                         "load the state with its tables"
@@ -92,7 +93,7 @@ pub(crate) fn recover<R: Runtime>(
                 )
             })
         }
-        None => SharedState::from_snapshot(checkpoints, machine, snapshot.as_ref())
+        None => SharedState::from_snapshot(checkpointer, applier, snapshot.as_ref())
             .map_err(|e| StartError::io("load the snapshot", e)),
     }?;
     if schema_check.needs_log() {
@@ -117,8 +118,8 @@ fn check_commands<R: Runtime>(
     snapshot: Option<LogId>,
 ) -> Result<(), StartError> {
     if state.version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
-        let no_command = None;
-        schema_check.check(disk, no_command)?;
+        // `None` stands for the commands that the snapshot already covers.
+        schema_check.check(disk, None)?;
     }
     let read_error = |error| StartError::io("read the log", error);
     let index_after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
@@ -150,6 +151,7 @@ pub(crate) fn load_identity(
     let (identity, is_new) = Identity::load_or_new(disk, expected)?;
     markers::check_data_name(disk, data_name)?;
     if is_new && log.state() != LogState::default() {
+        // `Foreign` means that another application or version wrote the directory.
         return Err(StartError::Foreign {
             file: disk.path("identity"),
             reason: "the data directory has a log but no identity file".into(),

@@ -34,8 +34,8 @@ const LOG_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often shutdown checks for a stalled disk.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// 850 polls take about 17 s. This keeps shutdown under 20 s, because Kubernetes kills a process
-/// after 30 s by default.
+/// 850 polls take about 17 s, which keeps shutdown under 20 s. That is well within the 30 s after
+/// which Kubernetes kills a process by default.
 const SHUTDOWN_POLLS_MAX: u32 = 850;
 
 /// 50 polls give the requests in flight about a second to finish before a shutdown.
@@ -201,7 +201,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
         }
         self.control.close();
         match &self.threads {
-            // The application's log writer may be what is blocked.
+            // Warn from another thread, because the `tracing` subscriber may be what is blocked.
             Some(threads) => drop(
                 select(threads.spawn_log(warn_shutdown_timed_out), real_sleep(LOG_TIMEOUT)).await,
             ),

@@ -126,7 +126,7 @@ pub(crate) struct NodeSetup {
     pub(crate) log_engine: Option<LogEngine>,
     /// The backup to bootstrap a new cluster from.
     pub(crate) restore_from: Option<PathBuf>,
-    /// The requested forced recovery. None is requested if it lists no lost nodes.
+    /// The requested forced recovery, if its `lost_node_ids` is not empty.
     pub(crate) force_recovery: ForceRecovery,
     /// The ID of a panicking command to skip, as the operator wrote it.
     pub(crate) skip_command: Option<String>,
@@ -135,7 +135,6 @@ pub(crate) struct NodeSetup {
     pub(crate) admin_addr: Option<String>,
     /// Host names that the admin server allows in addition to those of the peers.
     pub(crate) admin_host_names: Vec<String>,
-    /// The preferred leader.
     pub(crate) preferred_leader: Option<u64>,
     /// Corruption that was found and repaired earlier in this startup.
     pub(crate) repaired_corruption: Option<Corruption>,
@@ -320,6 +319,8 @@ impl NodeSetup {
             let reason = "restore: `peers` must list the new members, including this node";
             return Err(StartError::Config(reason.into()));
         }
+        // `Builder::recover` on an empty directory is an error. A request from `RECOVER_ENV` has a
+        // `last_log_id`, and is ignored with a warning below.
         if is_empty
             && self.force_recovery.last_log_id.is_none()
             && !self.force_recovery.lost_node_ids.is_empty()
@@ -337,6 +338,7 @@ impl NodeSetup {
             );
             remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
         }
+        // Read the markers left by an interrupted restore, or by a stop due to a diverged state.
         let (interrupted_restore, diverged) = {
             let disk = disk.clone();
             let pending_restore = move |disk: &dyn Disk| match markers::pending_restore(disk)? {
@@ -355,6 +357,7 @@ impl NodeSetup {
         if let (Some(backup), None) = (interrupted_restore, &self.restore_from) {
             return Err(unfinished_restore_error(&backup));
         }
+        // Restore a backup only into an empty directory.
         let restore_from = self.restore_from.take().filter(|_| is_empty);
         let pending_restore = match restore_from.clone() {
             Some(path) => {
@@ -371,13 +374,14 @@ impl NodeSetup {
             "starting in strong mode"
         );
         self.check_initial_state(machine, is_new)?;
-        // Claim the listen address and the data directory.
         let transport = RedirectingTransport::new(transport(&identity));
+        // A node that stopped because its state diverged may restart only if the hashes now agree.
         if let Some(marker) = diverged {
             let (state, log) = (state.clone(), log.clone());
             let replay = move |index| replay_state_hash(&state, &*log, index);
             divergence::ensure_resolved::<R>(marker, replay, &*transport, disk.clone()).await?;
         }
+        // Claim the listen address and the data directory.
         let restore_from = restore_from.map(|path| path.display().to_string());
         let name = (machine.data_name)();
         recovery::bind_and_init_dir::<R>(&identity, is_new, name, restore_from, &disk, &*transport)
@@ -399,11 +403,9 @@ impl NodeSetup {
         let listener =
             skip.agree(&identity, &cluster_meta, &state, &disk, transport.clone()).await?;
         // Perform the forced recovery, if one is requested and still applies.
-        let (lost, address_reused, last) = (
-            self.force_recovery.lost_node_ids,
-            self.force_recovery.address_reused,
-            log.state().last,
-        );
+        let lost = self.force_recovery.lost_node_ids;
+        let address_reused = self.force_recovery.address_reused;
+        let last = log.state().last;
         if is_already_recovered(self.force_recovery.last_log_id, last) {
             tracing::info!(
                 "the forced recovery has already been performed; {RECOVER_ENV} can be unset"
@@ -444,10 +446,12 @@ impl NodeSetup {
                 snapshot = Some(recovery_snapshot);
             }
         }
+        // Complete or abort a pending forced recovery, including one that a crash interrupted.
         finish_recovery::<R>(&identity, &cluster_meta, &state).await?;
         // Start Raft on the recovered state.
         let store = StateMachineStore::new(state, snapshots, snapshot, log.clone(), &config);
         let (node, fetch_transport) = (identity.node, transport.clone());
+        // Honour any lease that this node granted to a leader before the restart.
         store.pre_vote_guard.on_startup(node, log.state().vote, config.election_timeout.end);
         let store = store.with_peer_fetcher(SnapshotFetcher {
             node_id: node,
@@ -489,6 +493,7 @@ impl NodeSetup {
             store.clone(),
         );
         let storage = StorageHandles::new(log, disk);
+        // Starting Raft replays the log. Report the progress to the other members meanwhile.
         let replay_notices = announce_replay(node, &store, transport.clone());
         let raft = match raft.await {
             Ok(raft) => raft,
@@ -501,6 +506,7 @@ impl NodeSetup {
             }
         };
         drop(replay_notices);
+        // The slow-disk election handler needs Raft's metrics, which did not exist until now.
         election.upgrade().inspect(|election| election.set_metrics(raft.metrics()));
         // Assemble the node, and start serving.
         let strong = Strong::new(
@@ -614,6 +620,7 @@ impl NodeSetup {
         if !is_new && interrupted_restore.is_none() {
             remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
         }
+        // Restore a backup only into a new directory, or to repeat an interrupted restore.
         let restore_from = self.restore_from.filter(|_| is_new || interrupted_restore.is_some());
         if let (Some(backup), None) = (interrupted_restore, &restore_from) {
             return Err(unfinished_restore_error(&backup));
