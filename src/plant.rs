@@ -15,7 +15,7 @@ pub use crate::{
     },
 };
 
-// The names in earlier builds.
+// Aliases for code that uses the names from earlier releases.
 #[cfg(any(test, feature = "plant"))]
 #[doc(hidden)]
 pub use self::{

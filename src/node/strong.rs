@@ -73,12 +73,14 @@ impl<R: Runtime> NodeControl for Strong<R> {
 
     fn stopped(&self) -> BoxFuture<'_, String> {
         Box::pin(async move {
-            let stopped = metrics::wait_for_stop::<R>(self.ctx.raft.metrics()).await;
+            let raft_reason = metrics::wait_for_stop::<R>(self.ctx.raft.metrics()).await;
             if !self.ctx.is_closed() {
                 // Let peers fetch the stop reason first, because the caller may exit the process.
                 self.lifecycle.linger_for_peers().await;
             }
-            self.ctx.state.panic.append_to(self.ctx.state.fault().unwrap_or(stopped))
+            let reason = self.ctx.state.fault().unwrap_or(raft_reason);
+            // Add the message of the application's panic, if there was one.
+            self.ctx.state.panic.append_to(reason)
         })
     }
 
@@ -88,11 +90,13 @@ impl<R: Runtime> NodeControl for Strong<R> {
     }
 
     fn is_busy(&self) -> bool {
+        // Calls the inherent method of `Strong`, so this does not recurse.
         self.is_busy()
     }
 
     fn shutdown_stall_time(&self) -> Duration {
-        // Give the leadership transfer a chance to finish, even if the disk has stalled.
+        // Report no stall until the node is closed, so that the leadership transfer can finish
+        // even if the disk has stalled.
         if self.ctx.is_closed() { self.ctx.log_stall_time() } else { Duration::ZERO }
     }
 

@@ -48,6 +48,7 @@ impl NodeSetup {
 
     /// Normalizes every address in place, and rejects those that peers could not connect to.
     fn check_addresses(&mut self) -> Result<(), String> {
+        // Normalizes `addr` in place, and returns its port.
         let normalize = |setting: &str, addr: &mut String| -> Result<u16, String> {
             let address = address::normalize(addr);
             *addr =
@@ -88,12 +89,12 @@ impl NodeSetup {
         self.check_unique_addresses()
     }
 
-    /// Checks that no two members have the same address after applying routes. Members behind a
-    /// proxy may share an advertised address.
+    /// Checks that this node dials a different address for each member. A route overrides a
+    /// member's address in `peers`, so members behind a proxy may share an advertised address.
     fn check_unique_addresses(&self) -> Result<(), String> {
-        let effective_addr = |peer: &u64| match self.routes.get(peer).filter(|_| *peer != self.id) {
-            Some(route) => route,
-            None => &self.peers[peer],
+        let effective_addr = |peer: &u64| match self.routes.get(peer) {
+            Some(route) if *peer != self.id => route,
+            _ => &self.peers[peer],
         };
         let mut seen = Vec::new();
         for peer in self.peers.keys() {

@@ -94,10 +94,11 @@ impl AppSchema {
             .rejection_reason(&writer.command, &may_lose)
             .or_else(|| self.state.rejection_reason(&writer.state, &may_lose))
             .or_else(|| {
-                // Unlike a state field, a command field must not be missing even without a rename:
-                // replaying the commands without it could give a different state.
-                let mut diff = self.command.differences(&writer.command).into_iter();
-                let Difference { place: path, .. } = diff.find(|diff| {
+                // The checks above reject a missing (`Gone`) field only if it looks like a rename.
+                // Reject any other missing command field too, because replaying the commands
+                // without it could give a different state.
+                let mut differences = self.command.differences(&writer.command).into_iter();
+                let Difference { place: path, .. } = differences.find(|diff| {
                     matches!(diff.harm, Incompatibility::Gone(_)) && !may_lose(&diff.place)
                 })?;
                 Some(format!(
@@ -146,31 +147,34 @@ impl WriterSchema {
     ) -> Result<StateCompatibility, String> {
         let Self { state, may_lose, mut row_schemas } = self;
         // Earlier row schemas matter only if the old rows are kept.
-        row_schemas.retain(|_| keeps_rows);
+        if !keeps_rows {
+            row_schemas.clear();
+        }
         if state == reader.state {
             return Ok(StateCompatibility { row_schemas, ..StateCompatibility::default() });
         }
         let may_lose = |path: &str| {
             [&reader.may_lose, &may_lose, removed_fields].iter().any(|set| set.contains(path))
         };
-        let mut found = reader.state.differences(&state);
+        let mut differences = reader.state.differences(&state);
         let earlier = row_schemas.iter().flat_map(|earlier| reader.state.differences(earlier));
-        found.extend(earlier.filter(|found| found.is_in_row));
+        differences.extend(earlier.filter(|diff| diff.is_in_row));
+        // A changed key encoding matters only if the rows stay on disk under their old keys.
         let key_rejection =
-            found.iter().find_map(Difference::refusal_of_keys).filter(|_| keeps_rows);
+            differences.iter().find_map(Difference::refusal_of_keys).filter(|_| keeps_rows);
         if let Some(rejection) =
-            key_rejection.or_else(|| found.iter().find_map(|found| found.refusal(&may_lose)))
+            key_rejection.or_else(|| differences.iter().find_map(|diff| diff.refusal(&may_lose)))
         {
             return Err(rejection);
         }
-        let row_error = found.iter().filter(|found| keeps_rows && found.is_in_row).find_map(
-            |found| match &found.harm {
+        let row_error = differences.iter().filter(|diff| keeps_rows && diff.is_in_row).find_map(
+            |diff| match &diff.harm {
                 Incompatibility::Unreadable(reason) => Some(format!(
                     "a table has a row that this application version cannot read. {}: {reason}. \
                      Keep the types of existing rows and add `#[serde(default)]` to new fields. \
                      Alternatively, take a backup with the previous version and restore the \
                      backup with this version",
-                    found.subject()
+                    diff.subject()
                 )),
                 _ => None,
             },
@@ -178,13 +182,14 @@ impl WriterSchema {
         if keeps_rows && !row_schemas.contains(&state) {
             row_schemas.push(state);
         }
-        let ignored = found.into_iter().filter(|found| {
-            matches!(found.harm, Incompatibility::Gone(_)) && !may_lose(&found.place)
-        });
+        // `Gone` is a saved field that the reader lacks, and `place` is that field's path.
+        let ignored = differences
+            .into_iter()
+            .filter(|diff| matches!(diff.harm, Incompatibility::Gone(_)) && !may_lose(&diff.place));
         Ok(StateCompatibility {
             row_schemas,
             row_error,
-            ignored_fields: ignored.map(|found| found.place).collect(),
+            ignored_fields: ignored.map(|diff| diff.place).collect(),
         })
     }
 }

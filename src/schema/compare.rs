@@ -116,12 +116,13 @@ impl SchemaComparison<'_> {
         }
     }
 
-    /// Records the differences between two type definitions at `path`.
+    /// Records the differences between two type definitions at `path`. `Type::Maybe` is an
+    /// `Option`, and `Type::Plain` is a primitive.
     fn compare_resolved(
         &mut self,
         path: &str,
         (reader, reader_name): NamedType<'_>,
-        (writer, theirs): NamedType<'_>,
+        (writer, writer_name): NamedType<'_>,
     ) {
         let is_precise = !self.reader.is_coarse && !self.writer.is_coarse;
         match (reader, writer) {
@@ -133,7 +134,9 @@ impl SchemaComparison<'_> {
             }
             // The unit type ("nothing") is encoded as nil, which decodes as `None`.
             (Type::Maybe(_), Type::Plain(primitive)) if primitive == "nothing" => {}
-            (Type::Maybe(reader), writer) => self.compare(path, (reader, ""), (writer, theirs)),
+            (Type::Maybe(reader), writer) => {
+                self.compare(path, (reader, ""), (writer, writer_name));
+            }
             (reader, Type::Maybe(writer)) => {
                 self.record_unreadable(
                     path,
@@ -160,6 +163,7 @@ impl SchemaComparison<'_> {
             (Type::Plain(bytes), Type::List(byte)) | (Type::List(byte), Type::Plain(bytes))
                 if bytes == "bytes" && **byte == Type::Plain("u8".into()) => {}
             (Type::Tuple(readers), Type::Tuple(writers)) => {
+                // The reader's tuple may be longer if its extra elements have defaults.
                 let extra = readers.get(writers.len()..);
                 if !extra.is_some_and(|extra| {
                     extra.iter().all(|part| matches!(part, Type::Defaulted(_)))
@@ -189,8 +193,9 @@ impl SchemaComparison<'_> {
             }
             (
                 Type::Map(key, value) | Type::Table(key, value, _),
-                Type::Map(writer_key, theirs) | Type::Table(writer_key, theirs, _),
+                Type::Map(writer_key, writer_value) | Type::Table(writer_key, writer_value, _),
             ) => {
+                // A map cannot read the rows that a table left on disk.
                 if matches!((reader, writer), (Type::Map(..), Type::Table(..)))
                     && !self.is_in_row
                     && is_precise
@@ -198,10 +203,10 @@ impl SchemaComparison<'_> {
                     self.record(path, Incompatibility::Key);
                 }
                 self.compare_unnamed(path, key, writer_key);
-                self.compare_unnamed(path, value, theirs);
+                self.compare_unnamed(path, value, writer_value);
             }
             (Type::Fields(readers), Type::Fields(writers)) => {
-                self.compare_fields((readers, reader_name), (writers, theirs));
+                self.compare_fields((readers, reader_name), (writers, writer_name));
             }
             (Type::Fields(_), Type::Map(..)) => {
                 self.record(
@@ -212,12 +217,16 @@ impl SchemaComparison<'_> {
                 );
             }
             (Type::Variants(readers), Type::Variants(writers)) => {
-                self.compare_variants((readers, reader_name), (writers, theirs));
+                self.compare_variants((readers, reader_name), (writers, writer_name));
             }
-            (Type::Tagged(tag, readers), Type::Tagged(their_tag, writers)) if tag == their_tag => {
+            (Type::Tagged(tag, readers), Type::Tagged(writer_tag, writers))
+                if tag == writer_tag =>
+            {
+                // `readers` is empty if the tracer could not list the reader's variants.
                 for name in writers.difference(readers).filter(|_| !readers.is_empty()) {
                     self.record_unreadable(path, format!("unknown variant `{name}`"));
                 }
+                // The tracer cannot see the contents of a tagged enum's variants.
                 self.record(path, Incompatibility::Unseen);
             }
             // The struct may have the tag as an ordinary field.
@@ -267,6 +276,7 @@ impl SchemaComparison<'_> {
                 Some(reader) => {
                     self.compare(&path, (reader, &reader_variant), (writer, &writer_variant));
                 }
+                // The reader knows this variant under another of its names.
                 None if self
                     .writer
                     .aliases(writer_name, name)
@@ -366,8 +376,8 @@ impl SchemaComparison<'_> {
             | (Type::List(reader) | Type::Set(reader), Type::List(writer) | Type::Set(writer)) => {
                 same(reader, writer)
             }
-            (Type::Map(key, value), Type::Map(writer_key, writer_type)) => {
-                same(key, writer_key) && same(value, writer_type)
+            (Type::Map(key, value), Type::Map(writer_key, writer_value)) => {
+                same(key, writer_key) && same(value, writer_value)
             }
             (reader_type, writer_type) => {
                 let (Some(reader_parts), Some(writer_parts)) =
@@ -386,6 +396,7 @@ impl SchemaComparison<'_> {
                 is_len_compatible
                     && reader_parts.iter().zip(&writer_parts).all(
                         |((reader_name, reader_type), (writer_name, writer_type))| {
+                            // A rename keeps the encoding, but a move to another position does not.
                             let has_moved = reader_name != writer_name
                                 && !writer_name.is_empty()
                                 && reader_parts.iter().any(|(name, _)| name == writer_name);

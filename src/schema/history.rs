@@ -62,7 +62,8 @@ pub(crate) struct StartupCheck {
     pub(crate) removed_fields: BTreeSet<String>,
     /// State fields whose values this node loses by rolling back. Other members may keep them.
     pub(crate) lost_fields: BTreeSet<String>,
-    /// Why this version must not replay commands, if the cluster has any in MessagePack.
+    /// Why this version's command schema is incompatible with the previous one. It prevents startup
+    /// only if the cluster uses MessagePack, because the checks do not apply to bincode.
     rejection: Option<String>,
     /// Command fields that only the previous version read. Replay would drop them, so no command in
     /// the log may set them.
@@ -75,8 +76,8 @@ impl StartupCheck {
         self.rejection.is_some() || !self.unsupported_fields.is_empty()
     }
 
-    /// Returns why this version must not start on a directory with MessagePack commands.
-    /// `logged_command` is a command that it would replay.
+    /// Returns why this version must not start on a directory with MessagePack commands: either its
+    /// schema is incompatible, or replaying `logged_command` would drop a field that is set.
     pub(crate) fn rejection_reason(
         &self,
         current: &AppSchema,
@@ -119,9 +120,11 @@ impl SchemaHistory {
             })
         });
         removed_fields.extend(current.may_lose.iter().cloned());
-        let (Some(previous), mut check) = (previous, StartupCheck::default()) else {
+        let Some(previous) = previous else {
+            // This is the first start, or the version and its schemas are unchanged.
             return StartupCheck::default();
         };
+        let mut check = StartupCheck::default();
         // A schema can change without a new version number, so also recognize a superseded schema.
         let is_rollback = current.app_version < previous.app_version
             || current.app_version == previous.app_version
@@ -129,7 +132,9 @@ impl SchemaHistory {
         if !is_rollback {
             // This is an upgrade. Fields that it drops count as deliberately removed, unless they
             // look like a rename.
-            superseded_ids.extend(Some(previous.id()).filter(|previous| *previous != current.id()));
+            if previous.id() != current.id() {
+                superseded_ids.insert(previous.id());
+            }
             let may_lose = |path: &str| current.may_lose.contains(path);
             check.rejection = current.command.rejection_reason(&previous.command, &may_lose);
             let schema_pairs = [
@@ -137,12 +142,13 @@ impl SchemaHistory {
                 (&current.query, &previous.query),
                 (&current.state, &previous.state),
             ];
-            let found =
+            let differences =
                 schema_pairs.into_iter().flat_map(|(reader, writer)| reader.differences(writer));
-            let removed = found.filter(|found| {
-                matches!(found.harm, Incompatibility::Gone(_)) && found.refusal(&may_lose).is_none()
+            // `Gone` is a field that `current` lacks. It has a `refusal` if it looks like a rename.
+            let removed = differences.filter(|diff| {
+                matches!(diff.harm, Incompatibility::Gone(_)) && diff.refusal(&may_lose).is_none()
             });
-            check.removed_fields.extend(removed.map(|found| found.place));
+            check.removed_fields.extend(removed.map(|diff| diff.place));
         }
         removed_fields.extend(check.removed_fields.iter().cloned());
         check.unsupported_fields.extend(previous.command.fields_missing_from(&current.command));

@@ -121,7 +121,9 @@ impl Type {
             Type::Set(_) => true,
             Type::Maybe(inner) | Type::List(inner) | Type::Defaulted(inner) => inner.has_set(),
             Type::Map(_, value) => value.has_set(),
-            Type::Table(one, two, three) => [one, two, three].iter().any(|ty| ty.has_set()),
+            Type::Table(key, row, stored_key) => {
+                [key, row, stored_key].iter().any(|ty| ty.has_set())
+            }
             Type::Tuple(types) => types.iter().any(Type::has_set),
             Type::Fields(fields) => fields.values().any(|field| field.value_type.has_set()),
             Type::Variants(variants) => variants.values().any(Type::has_set),
@@ -156,6 +158,7 @@ impl Schema {
     /// undetected.
     #[doc(alias = "opaque_paths")]
     pub fn unseen(&self) -> BTreeSet<String> {
+        // Comparing the schema with itself reports `Unseen` at each opaque path.
         let differences = self.differences(self).into_iter();
         differences
             .filter(|difference| difference.harm == Incompatibility::Unseen)
@@ -179,6 +182,6 @@ fn display_name(type_name: &str) -> String {
     }
 }
 
-// A type alias would not let callers import the variants.
+// The name in earlier releases. A type alias would not let callers import the variants.
 #[doc(hidden)]
 pub use Incompatibility as Harm;

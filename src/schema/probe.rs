@@ -174,7 +174,9 @@ impl TracerState {
     /// Excludes the innermost field or variant from future samples after its sample failed, unless
     /// `should_retry` shows that there already is another change to try.
     pub(super) fn exclude_failed_part(&mut self) {
-        if let Some(part) = self.sample_stack.pop().filter(|_| !self.should_retry) {
+        if let Some(part) = self.sample_stack.pop()
+            && !self.should_retry
+        {
             self.should_retry = self.excluded.insert(part);
         }
     }
@@ -256,7 +258,7 @@ pub(super) struct TracingDeserializer<'a> {
     state: &'a mut TracerState,
     /// The remaining path to the target. `None` builds a sample.
     path: Option<&'a [PathStep]>,
-    /// The name of the Rust type being deserialized.
+    /// The name of the Rust type being deserialized, or empty inside an `Option` or a newtype.
     rust_type: Name,
     /// The variant whose content is being deserialized, or empty if there is none.
     variant: Name,
@@ -268,6 +270,7 @@ impl<'a> TracingDeserializer<'a> {
         path: Option<&'a [PathStep]>,
         rust_type: Name,
     ) -> Self {
+        // At the target of a `Sample` probe, stop following the path and build a sample.
         let is_sample = matches!((path, &state.probe), (Some([]), TypeProbe::Sample));
         Self { state, path: path.filter(|_| !is_sample), rust_type, variant: "" }
     }
@@ -277,9 +280,11 @@ impl<'a> TracingDeserializer<'a> {
         self.path.filter(|path| path.is_empty()).map(|_| &self.state.probe)
     }
 
-    /// Completes a `Kind` probe at the target, and fails instead of building a sample on which user
-    /// code could panic, if a panic would abort the process. Takes the type names of the visitor
-    /// and its output.
+    /// Handles the type's request for a value of `kind`. The tuple holds the type names of the
+    /// visitor and its output. Returns an error, which stops the deserialization, in two cases:
+    ///
+    /// - This is the target of a `Kind` probe, which now has its result.
+    /// - User code could panic on the sample, and a panic would abort the process.
     fn on_kind(
         &mut self,
         kind: SerdeKind,
@@ -317,7 +322,7 @@ fn visitor_type_names<'de, V: Visitor<'de>>() -> (Name, Name) {
 
 /// Implements the `Deserializer` methods for primitives, given each one's name in the schema and
 /// its sample value. Numbers use 1, which `NonZero` types accept too.
-macro_rules! plain {
+macro_rules! deserialize_primitives {
     ($($method:ident $name:literal $visit:ident($($value:expr)?);)*) => {$(
         fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
             self.on_kind(SerdeKind::Primitive($name), visitor_type_names::<V>())?;
@@ -333,7 +338,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         !self.state.is_in_stored_key
     }
 
-    plain! {
+    deserialize_primitives! {
         deserialize_bool "bool" visit_bool(true);
         deserialize_i8 "i8" visit_i8(1);
         deserialize_i16 "i16" visit_i16(1);

@@ -30,7 +30,8 @@ impl Difference {
                 // A removed field is rejected only if the struct also gained a field, which
                 // suggests a rename.
                 let (owner, field) = place.split_once('.')?;
-                let (_, added) = added.iter().find(|added| !may_lose(added))?.split_once('.')?;
+                let rename_candidate = added.iter().find(|path| !may_lose(path))?;
+                let (_, added) = rename_candidate.split_once('.')?;
                 Some(format!(
                     "the field `{field}` of `{owner}` is on disk but missing from this application \
                      version. If the field was renamed to `{added}`, add `#[serde(alias = \
@@ -78,7 +79,10 @@ impl Schema {
 
     /// Whether this schema has a field at the given path.
     pub(super) fn has_field(&self, path: &str) -> bool {
-        let declares_field = |owner: &str, ty: &Type| matches!(ty, Type::Fields(fields) if fields.keys().any(|field| field_path(owner, field) == path));
+        let declares_field = |owner: &str, ty: &Type| match ty {
+            Type::Fields(fields) => fields.keys().any(|field| field_path(owner, field) == path),
+            _ => false,
+        };
         self.types.iter().any(|(name, ty)| match ty {
             Type::Variants(variants) => variants
                 .iter()

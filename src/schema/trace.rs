@@ -148,13 +148,13 @@ impl<'a> SchemaTracer<'a> {
         else {
             return Type::Any;
         };
-        if !matches!(kind, SerdeKind::Struct(..) | SerdeKind::Enum(..))
-            && self.visitors.contains(&visitor)
-        {
+        let is_named = matches!(kind, SerdeKind::Struct(..) | SerdeKind::Enum(..));
+        if !is_named && self.visitors.contains(&visitor) {
+            // The type contains itself through newtypes and collections alone.
             return Type::Any;
         }
         // Structs and enums are visited only once, which already breaks any cycle through them.
-        let is_named = matches!(kind, SerdeKind::Struct(..) | SerdeKind::Enum(..));
+        // Cycle detection therefore starts afresh inside each one.
         let outer_visitors = is_named.then(|| std::mem::take(&mut self.visitors));
         self.visitors.push(visitor);
         let traced = self.trace_kind(kind, output_type, variant);
@@ -299,7 +299,9 @@ impl<'a> SchemaTracer<'a> {
         for names in by_index.into_values() {
             let field_type = self.trace_child(PathStep::Field(names[0]), "");
             let required_name = names.iter().copied().find(|name| required.contains(name));
-            // serde's errors use the canonical name, which distinguishes it from the aliases.
+            // `names` holds one field's name and aliases. serde's errors use the canonical name, so
+            // take it from the missing-field error, or supply two of the names to provoke a
+            // duplicate-field error.
             let canonical = match names[..] {
                 [one, other, ..] if required_name.is_none() => {
                     match self.run_probe(TypeProbe::Fields(vec![one, other])) {

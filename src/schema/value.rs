@@ -126,6 +126,7 @@ impl<'a> ValueChecker<'a> {
         match (ty, token) {
             (Type::Named(name), _) => {
                 let named = self.schema.types.get(name).unwrap_or(&Type::Any);
+                // Only a map has fields or variant content, whose paths start at this type.
                 let is_map = matches!(token, Token::Map(_));
                 let location = if is_map {
                     ValueLocation { type_name: name, variant: "", field: "", ..location }
@@ -190,8 +191,10 @@ impl<'a> ValueChecker<'a> {
                     }
                 }
             }
+            // serde writes the tag as the first entry. Only the tag is checked, and `names` is
+            // empty if the tracer could not list the variants.
             (Type::Tagged(tag, names), Token::Map(_)) => match next_token(rest) {
-                Some((Token::Text(token), rest)) if token == tag.as_bytes() => {
+                Some((Token::Text(key), rest)) if key == tag.as_bytes() => {
                     match next_token(rest)? {
                         (Token::Text(name), _)
                             if !names.is_empty()
@@ -210,11 +213,14 @@ impl<'a> ValueChecker<'a> {
             (Type::Plain(primitive), token) if !primitive_accepts(primitive, token) => {
                 self.record_error(location, &format!("this value does not fit into `{primitive}`"));
             }
+            // Accepted without further checks. serde can also read a list from bytes, and a struct
+            // from a list.
             (Type::Plain(_) | Type::Any, _)
             | (Type::List(_), Token::Bytes(_))
             | (Type::Fields(_), Token::List(_)) => {}
             _ => self.record_error(location, "incompatible types"),
         }
+        // `rest` starts after the first token, so a collection's elements must still be skipped.
         if matches!(token, Token::List(1..) | Token::Map(1..)) {
             payload::skip_first_value(bytes)
         } else {
@@ -268,8 +274,8 @@ impl<'a> ValueChecker<'a> {
         value: &'b [u8],
         location: ValueLocation<'a>,
     ) -> Option<&'b [u8]> {
-        let (path, name_end) =
-            (field_path(&location.type_path(), &sanitize_name(name)), self.input_len - value.len());
+        let path = field_path(&location.type_path(), &sanitize_name(name));
+        let name_end = self.input_len - value.len();
         let (token, _) = next_token(value)?;
         let is_empty = matches!(
             token,
@@ -280,22 +286,27 @@ impl<'a> ValueChecker<'a> {
         if name.iter().all(|byte| *byte == MASK_BYTE) {
             return payload::skip_first_value(value);
         }
-        let (ignored, name) = (&mut self.result.ignored_fields, name_end - name.len()..name_end);
+        let name_range = name_end - name.len()..name_end;
+        let ignored = &mut self.result.ignored_fields;
         let is_full = ignored.len() >= IGNORED_FIELDS_MAX;
         match ignored.iter_mut().find(|existing| existing.path == path) {
             Some(existing) => {
                 existing.is_empty &= is_empty;
                 existing.is_zero &= is_zero;
-                existing.name_ranges.push(name);
+                existing.name_ranges.push(name_range);
             }
             None if is_full => self.record_error(location, "too many unknown fields"),
-            None => ignored.push(IgnoredField { path, is_empty, is_zero, name_ranges: vec![name] }),
+            None => {
+                let name_ranges = vec![name_range];
+                ignored.push(IgnoredField { path, is_empty, is_zero, name_ranges });
+            }
         }
         payload::skip_first_value(value)
     }
 }
 
-/// Whether a primitive type can decode `value`, as far as the token shows.
+/// Whether a primitive type can decode `value`, as far as the token shows. In a schema, `text` is a
+/// string, `letter` is a `char`, and `nothing` is `()`.
 fn primitive_accepts(primitive: &str, value: Token<'_>) -> bool {
     match (parse_numeric_type(primitive), value) {
         // Floats accept any number, and 128-bit integers are encoded as bytes.

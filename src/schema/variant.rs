@@ -6,7 +6,8 @@ use crate::encoding::payload::{self, Encoding};
 impl Schema {
     /// Returns the variant's name, or `None` unless the root type is an externally tagged enum.
     ///
-    /// The name comes from the schema, because a string or a map key is encoded like a variant.
+    /// Only a name that the schema declares is returned. A string or a map key is encoded like a
+    /// variant, so a name taken straight from `value` could reveal application data.
     pub(crate) fn variant_of(&self, value: &[u8]) -> Option<&str> {
         let (Type::Variants(variants), type_name) = self.resolve(&self.root, "") else {
             return None;
@@ -14,6 +15,7 @@ impl Schema {
         let name = match payload::encoding_of(value) {
             Encoding::MessagePack => variants.get_key_value(payload::variant_name(value))?.0,
             Encoding::Bincode => {
+                // bincode starts an enum with the variant's declaration index.
                 let index = u64::from(u32::from_le_bytes(*value.first_chunk()?));
                 let indexes = &self.name_indexes.get(type_name)?.indexes;
                 indexes.iter().find(|(_, declared)| **declared == index)?.0

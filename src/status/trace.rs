@@ -119,7 +119,8 @@ impl Trace {
                 slowest: None,
             };
         };
-        let is_leader = |s: &NodeTrace| s.steps.iter().any(|timed| timed.step == Step::Proposed);
+        let is_leader =
+            |trace: &NodeTrace| trace.steps.iter().any(|timed| timed.step == Step::Proposed);
         let leader = traces.iter().find(|trace| is_leader(trace));
         let rows = traces.iter().flat_map(|trace| aligned_rows(trace, leader));
         let mut rows: Vec<Row> = rows.collect();
@@ -131,7 +132,7 @@ impl Trace {
         rows.sort_by_key(|row| (row.from_us, row.node, row.step));
         let slowest = leader.and_then(|leader| slowest_step(leader, &rows));
         let commands = traces.iter().map(|trace| trace.commands).max().unwrap_or(0);
-        Self { request: request_id, entry: last.or(Some(entry)), commands, rows, slowest }
+        Self { request: request_id, entry: Some(entry), commands, rows, slowest }
     }
 }
 
@@ -180,24 +181,19 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
     let majority = usize::try_from(leader.majority).unwrap_or(usize::MAX);
     // Descriptions of the steps on the critical path, keyed by duration in microseconds.
     let mut steps_by_duration: BTreeMap<i64, String> = BTreeMap::new();
-    if let Some(last) = acknowledged.get(majority.saturating_sub(1)) {
-        if let Step::Sent(node) = last.step {
+    // `ack` completed the majority. It is a follower's response or the leader's own disk write.
+    if let Some(ack) = acknowledged.get(majority.saturating_sub(1)) {
+        if let Step::Sent(node) = ack.step {
             // Failed send attempts are not recorded, and appear as a delay before the last one.
-            let send_delay = last.from_us - total.from_us;
+            let send_delay = ack.from_us - total.from_us;
             steps_by_duration
                 .insert(send_delay, format!("waiting to send or resend the entry to node {node}"));
-        }
-        match last.step {
-            Step::Sent(node) => {
-                let disk = find(node, Step::Disk).map_or(0, duration);
-                steps_by_duration.insert(disk, format!("disk write on node {node}"));
-                steps_by_duration
-                    .insert(duration(last) - disk, format!("network round trip to node {node}"));
-            }
-            _ => drop(
-                steps_by_duration
-                    .insert(duration(last), format!("disk write on node {}", last.node)),
-            ),
+            let disk = find(node, Step::Disk).map_or(0, duration);
+            steps_by_duration.insert(disk, format!("disk write on node {node}"));
+            steps_by_duration
+                .insert(duration(ack) - disk, format!("network round trip to node {node}"));
+        } else {
+            steps_by_duration.insert(duration(ack), format!("disk write on node {}", ack.node));
         }
     }
     if let Some(queued) = find(leader.node, Step::Waited) {

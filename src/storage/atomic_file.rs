@@ -61,11 +61,11 @@ pub(super) fn read<T: DeserializeOwned>(
         let (file, reason) = (disk.path(name), reason.to_owned());
         StartError::Damaged(Corruption { file, offset: offset as u64, reason })
     };
-    let body = bytes
+    let body_len = bytes
         .len()
         .checked_sub(4)
         .ok_or_else(|| corrupt(0, "the file is shorter than its checksum"))?;
-    let (body, crc) = bytes.split_at(body);
+    let (body, crc) = bytes.split_at(body_len);
     if crc32fast::hash(body).to_le_bytes() != crc {
         return Err(corrupt(0, "checksum does not match"));
     }

@@ -120,7 +120,8 @@ impl BackupWriter {
             let reason = format!("{} is a directory; specify a file path", path.display());
             return Err(io::Error::new(io::ErrorKind::IsADirectory, reason));
         }
-        // The final rename must not replace a device, a pipe or a symlink.
+        // The final rename must not replace a device, a pipe or a symlink, so reject special files
+        // and resolve symlinks.
         let path = &match fs::metadata(path) {
             Ok(found) if !found.is_file() => {
                 let reason =
@@ -240,10 +241,10 @@ pub(super) fn verify(file: &mut dyn DiskReader, path: &Path) -> Result<Backup, S
         file.read_exact(part).map_err(io)?;
     }
     let info_len = u64::from(u32::from_le_bytes(info_len));
-    let info_offset = trailer_offset
-        .checked_sub(info_len)
-        .filter(|_| magic == *MAGIC && info_len < INFO_BYTES_MAX);
-    let info_offset = info_offset.ok_or_else(not_a_backup)?;
+    if magic != *MAGIC || info_len >= INFO_BYTES_MAX {
+        return Err(not_a_backup());
+    }
+    let info_offset = trailer_offset.checked_sub(info_len).ok_or_else(not_a_backup)?;
     file.seek(SeekFrom::Start(info_offset)).map_err(io)?;
     let mut info = Vec::new();
     (&mut *file).take(info_len).read_to_end(&mut info).map_err(io)?;

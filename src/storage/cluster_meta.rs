@@ -16,8 +16,8 @@
 //! - A commitment to bootstrap a cluster is durable before it is acknowledged, and applies to one
 //!   cluster only. Until that cluster forms, the commitment may move to another cluster ID with the
 //!   same peers, which happens when the initiating node loses its disk.
-//! - Directories written by builds that predate cluster IDs (`bff0375`) do not have the file, and
-//!   have cluster ID 0.
+//! - Directories written by builds that predate cluster IDs (commit `bff0375`) do not have the
+//!   file, and have cluster ID 0.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -142,7 +142,9 @@ impl ClusterMeta {
         let stored = self.lock().clone();
         match &stored.bootstrap_peers {
             _ if stored.cluster_id == cluster_id => return Ok(()),
+            // This node has neither committed to a cluster nor joined one.
             None if stored.cluster_id == 0 => {}
+            // The initiating node lost its disk, and is retrying with a new cluster ID.
             Some(agreed) if *agreed == peers => {}
             Some(agreed) => {
                 let others = format_peers(agreed);

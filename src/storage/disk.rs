@@ -128,6 +128,7 @@ impl OsDisk {
         let context = || format!("open data directory {}", dir.display());
         create_private_dir(dir).map_err(|e| StartError::io(context(), e))?;
         let dir_lock = lock::DirLock::acquire(dir)?;
+        // After a failed fsync, the page cache may hold data that never reached the disk.
         page_cache::evict_dir(dir).map_err(|e| StartError::io(context(), e))?;
         Ok(Self { dir: dir.to_owned(), _lock: Some(dir_lock) })
     }
@@ -144,8 +145,8 @@ impl OsDisk {
 pub(super) fn create_private_dir(dir: &Path) -> io::Result<()> {
     // Fsync the parent of every new directory. Always include the parent of `dir`, because an
     // interrupted startup may have created `dir` without syncing it.
-    let ancestor = dir.ancestors().skip(1).take_while(|ancestor| !ancestor.as_os_str().is_empty());
-    let missing = ancestor.take_while(|ancestor| !ancestor.exists()).count();
+    let ancestors = dir.ancestors().skip(1).take_while(|ancestor| !ancestor.as_os_str().is_empty());
+    let missing = ancestors.take_while(|ancestor| !ancestor.exists()).count();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     dir.ancestors().skip(1).take(missing + 1).try_for_each(|ancestor| match sync_dir(ancestor) {
         // The parent may be traversable but not readable (mode 711). A journaling file system
@@ -174,7 +175,7 @@ pub(crate) fn is_volatile(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == TMPFS_MAGIC)
 }
 
-/// Only Linux commonly mounts directories in memory.
+/// Always `false`, because only Linux commonly mounts directories in memory.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn is_volatile(_dir: &Path) -> bool {
     false

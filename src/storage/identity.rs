@@ -37,7 +37,8 @@ impl Identity {
     ///
     /// # Errors
     /// [`StartError::WrongIdentity`] when the directory belongs to another node or cluster, or
-    /// holds the log of another engine; [`StartError::Foreign`] for another format.
+    /// holds the log of another engine; [`StartError::Foreign`] when the identity file has an
+    /// unsupported format, or the directory has other files but no identity file.
     pub(crate) fn load_or_new(
         disk: &dyn Disk,
         new: Identity,
@@ -46,6 +47,7 @@ impl Identity {
             return Ok((found, false));
         }
         let names = disk.names().map_err(|e| StartError::io("list data directory", e))?;
+        // Only a staged backup and the leftovers of an interrupted first startup may be here.
         if let Some(other) = names.iter().find(|name| {
             **name != atomic_file::temp_name(IDENTITY_FILE)
                 && *name != STAGED_BACKUP

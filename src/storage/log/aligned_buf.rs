@@ -12,6 +12,7 @@ pub(in crate::storage) struct AlignedBuf {
     /// `padding_bytes` bytes that reach up to a block boundary, followed by the contents.
     memory: Vec<u8>,
     padding_bytes: usize,
+    /// The requested capacity, to which `consume` shrinks the buffer after it has grown.
     capacity: usize,
 }
 

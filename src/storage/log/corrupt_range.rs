@@ -172,8 +172,9 @@ impl CorruptRange {
         let remainder_bytes =
             self.length().checked_sub(entry_bytes).ok_or(RepairError::Unverified)?;
         // Infer from its length whether the remainder held a vote. A marker is 38 bytes long and a
-        // vote 39, so it takes 38 votes (39 markers' worth) to add up to a whole number of markers.
-        // Together with truncated entries fewer could, but truncation requires a leader change.
+        // vote 39, so a remainder with votes is a multiple of 38 only if it has at least 38 votes,
+        // which take as much space as 39 markers. Truncated entries can have any length and would
+        // defeat this argument, but there are none if the leader never changed.
         let has_no_vote = remainder_bytes <= MARKER_BYTES
             || (self.has_one_leader() && remainder_bytes < MARKER_BYTES * 39);
         if !remainder_bytes.is_multiple_of(MARKER_BYTES) || !(has_no_vote || self.has_later_vote) {
@@ -202,9 +203,10 @@ impl CorruptRange {
     /// Returns whether the node followed a single leader from before the range to the end of the
     /// log.
     fn has_one_leader(&self) -> bool {
+        // In openraft, a vote is committed once a majority has elected its candidate.
         let term = self.state_before.vote.filter(|vote| vote.committed).map(|vote| vote.term);
-        let terms = [self.state_before.last, self.lost_indexes().map(|(_, anchor)| anchor)];
-        terms.iter().all(|id| id.map(|id| id.term) == term) && Some(self.max_later_term) <= term
+        let bounds = [self.state_before.last, self.lost_indexes().map(|(_, anchor)| anchor)];
+        bounds.iter().all(|id| id.map(|id| id.term) == term) && Some(self.max_later_term) <= term
     }
 
     /// Parses the corrupt bytes as a single entry, without verifying them.
@@ -238,6 +240,8 @@ impl CorruptRange {
         let is_one_entry =
             count == 1 && records::declared_len(&self.bytes) == Some(self.bytes.len());
         let is_purged = count > 0 && lost.end - 1 <= self.purged?.index;
+        // The range must not have held the latest vote: either a later record has the vote, or the
+        // range is exactly one entry.
         if !is_purged || !(self.has_later_vote || is_one_entry) {
             return None;
         }
