@@ -24,9 +24,9 @@ const MACHINE_FILE: &str = "machine";
 const SCHEMA_FILE: &str = "types";
 const RESTORING_FILE: &str = "restoring";
 
-/// Appended to the stored data name while the members skip a command that panics. An older build
-/// would apply the command, but it rejects a directory whose name differs, and shows this text in
-/// its error.
+/// Appended to the stored data name while the members skip a command that panics. This locks out
+/// older builds, which would apply the command: they reject the directory because the data name
+/// differs, and show this text in their error.
 const SKIP_SUFFIX: &str = " (skipping a command, which requires a newer sixbells build)";
 
 /// Returns whether the file may exist before the directory's identity file is written. Other files

@@ -57,8 +57,8 @@ pub(crate) struct PanicRecord {
     /// Terms in which the node was the leader. It acknowledged no entry from `unapplied_from` on in
     /// those terms.
     pub(crate) led_terms: BTreeSet<u64>,
-    /// The record is void if the node's boot counter exceeds this value. A build that does not
-    /// maintain the record may then have applied the entries.
+    /// The record is valid only while the node's boot counter is at most this value. A higher count
+    /// means that a build that does not maintain the record may have run and applied the entries.
     pub(crate) boot_count_max: u32,
 }
 

@@ -107,6 +107,8 @@ pub(super) fn delete_retired(disk: &Weak<dyn Disk>) -> io::Result<()> {
         disk.sync_names()?;
     }
     loop {
+        // Truncates one file by one step, and removes it once it is empty. Returns `false` if no
+        // file is left or the node has stopped.
         let step = || -> io::Result<bool> {
             let Some(disk) = disk.upgrade() else { return Ok(false) };
             let names = disk.names()?;

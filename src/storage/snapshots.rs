@@ -201,6 +201,7 @@ impl SnapshotStore {
     /// # Errors
     /// Returns [`Corruption`] inside an `InvalidData` error if the newest snapshot is corrupt.
     pub(crate) fn open(disk: Arc<dyn Disk>) -> io::Result<(Self, Option<SnapshotFile>)> {
+        // Names are listed in sorted order, so the last snapshot is the newest.
         let mut newest = None;
         for name in disk.names()? {
             if name.starts_with(TEMP_PREFIX) {
@@ -250,8 +251,9 @@ impl SnapshotStore {
         replacement: Option<SnapshotFile>,
     ) -> io::Result<()> {
         let replacement = replacement.map(|file| self.publish(file)).transpose()?;
-        if let Some(corrupt) =
-            corrupt.filter(|it| replacement.is_none_or(|replacement| replacement.name != it.name))
+        // A replacement with the same name has already overwritten the corrupt file.
+        if let Some(corrupt) = corrupt
+            && replacement.is_none_or(|replacement| replacement.name != corrupt.name)
         {
             ignore_not_found(self.disk.remove(&corrupt.name))?;
         }
@@ -392,8 +394,8 @@ impl SnapshotStore {
         Ok(bytes + TRAILER_BYTES)
     }
 
-    /// Deletes a partly written file, and adds its path to `error`. On a full disk, the log needs
-    /// the space more urgently.
+    /// Deletes a partly written file, and adds its path to `error`. If the disk is full, this frees
+    /// space that the log needs.
     fn abort_write(&self, name: &str, error: &io::Error) -> io::Error {
         let _ = self.disk.remove(name);
         io::Error::new(error.kind(), format!("{}: {error}", self.disk.path(name).display()))
@@ -436,7 +438,7 @@ impl SnapshotStore {
     }
 }
 
-/// A writer that fsyncs periodically, because one large fsync at the end would stall the log's.
+/// A writer that fsyncs periodically, because one large fsync at the end would stall log writes.
 struct IncrementalSyncWriter {
     file: Box<dyn DiskFile>,
     unsynced_bytes: usize,
@@ -504,8 +506,8 @@ impl SnapshotFile {
         !self.name.is_empty()
     }
 
-    /// Returns a handle without a file, which represents a table checkpoint in place of this
-    /// export.
+    /// Returns a handle to a table checkpoint in the same store. Unlike `self`, it refers to no
+    /// snapshot file, so it does not keep an exported file alive.
     pub(crate) fn without_file(&self, meta: SnapshotMeta, origin: SnapshotOrigin) -> Self {
         Self { meta, origin, ..self.snapshots.placeholder() }
     }
@@ -557,9 +559,10 @@ impl SnapshotFile {
         let SnapshotStore { disk, open_files, .. } = &self.snapshots;
         let (path, remaining_bytes) = (disk.path(&self.name), self.bytes);
         let (file, guard) = open_files.open(&**disk, &self.name).map_err(|error| {
-            match error.kind() == io::ErrorKind::NotFound
-                && self.name >= *self.snapshots.lock_superseded()
-            {
+            // A missing file was lost, unless a newer snapshot has superseded it.
+            let is_lost = error.kind() == io::ErrorKind::NotFound
+                && self.name >= *self.snapshots.lock_superseded();
+            match is_lost {
                 true => Corruption {
                     file: path.clone(),
                     offset: 0,
@@ -647,9 +650,9 @@ impl SnapshotReader {
         let (chunk_len, mut chunk) = (self.remaining_bytes.min(bytes_max as u64), Vec::new());
         chunk.reserve_exact(usize::try_from(chunk_len).unwrap_or(0));
         (&mut self.file).take(chunk_len).read_to_end(&mut chunk)?;
-        let body = usize::try_from(self.remaining_bytes.saturating_sub(TRAILER_BYTES))
+        let body_remaining = usize::try_from(self.remaining_bytes.saturating_sub(TRAILER_BYTES))
             .unwrap_or(usize::MAX);
-        let (body, trailer) = chunk.split_at(body.min(chunk.len()));
+        let (body, trailer) = chunk.split_at(body_remaining.min(chunk.len()));
         self.crc.update(body);
         self.trailer.extend_from_slice(trailer);
         self.remaining_bytes -= chunk_len;

@@ -272,8 +272,8 @@ fn open_direct(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Returns whether the disk supports direct I/O in units of [`BLOCK_BYTES`]. Kernels too old to
-/// report the alignment do not support larger blocks either.
+/// Returns whether the disk supports direct I/O in units of [`BLOCK_BYTES`]. Assumes that it does
+/// if the kernel is too old to report the alignment, because such a kernel needs no larger unit.
 #[cfg(target_os = "linux")]
 fn supports_direct_io(file: &File) -> bool {
     use rustix::fs::{AtFlags, StatxFlags, statx};

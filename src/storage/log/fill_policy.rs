@@ -18,10 +18,12 @@ const SMALL_SYNC_BYTES: u64 = 16 << 10;
 /// The policy's state for the active segment.
 #[derive(Debug, Default)]
 pub(super) struct FillPolicy {
-    /// The offset of the first unfilled block. A segment from before a restart counts as filled.
+    /// The offset of the first unfilled block. `None` if the segment was filled in advance, which
+    /// is also assumed for a segment from before a restart.
     unfilled_from: Option<u64>,
     synced_bytes: u64,
     sync_count: u64,
+    /// Whether `try_skip_next` has already returned `true`.
     has_skipped_next: bool,
 }
 
@@ -40,7 +42,8 @@ impl FillPolicy {
     ) -> Option<Range<u64>> {
         self.synced_bytes += bytes;
         self.sync_count += 1;
-        if end <= self.unfilled_from? || bytes > SMALL_SYNC_BYTES {
+        let unfilled_from = self.unfilled_from?;
+        if end <= unfilled_from || bytes > SMALL_SYNC_BYTES {
             return None;
         }
         let start = end.next_multiple_of(BLOCK_BYTES as u64);

@@ -97,8 +97,8 @@ struct CommitQueueState {
     /// The engine's first error, with which all later writes fail.
     failure: Option<LatchedError>,
     is_closing: bool,
-    /// The number of callers blocked on a full queue. The writer skips the notification if there
-    /// are none, because it is just as expensive without a waiter.
+    /// The number of callers blocked on a full queue. The writer skips notifying `not_full` if
+    /// there are none, because a notification costs a system call even without a waiter.
     blocked_callers: usize,
     /// Whether the writer thread is waiting for work and has not been notified yet.
     is_writer_idle: bool,
@@ -129,8 +129,8 @@ impl<E: StorageEngine> GroupCommit<E> {
         Ok(this)
     }
 
-    /// Creates a store whose caller writes the groups. Caches up to `cache_bytes_max` bytes of
-    /// written entries.
+    /// Creates a store without a writer thread, so the caller must take and write each group.
+    /// Caches up to `cache_bytes_max` bytes of written entries.
     pub(in crate::storage) fn without_thread(
         OpenedEngine { engine, state, first_index }: OpenedEngine<E>,
         cache_bytes_max: usize,

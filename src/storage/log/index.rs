@@ -82,6 +82,7 @@ impl WalIndex {
     /// Removes obsolete segments from the index, and returns their paths.
     pub(in crate::storage) fn take_obsolete_segments(&mut self) -> Vec<PathBuf> {
         let mut obsolete = Vec::new();
+        // The oldest segment is obsolete if it has a successor and holds no live entry.
         while let Some(next) = self.segments.get(1)
             && self
                 .locations

@@ -74,7 +74,7 @@ impl LogDir {
     ) -> Result<Self, StartError> {
         let context = |e| StartError::io(format!("open log directory {}", dir.display()), e);
         // Evict the files from the page cache, which may hold data that a failed fsync never wrote.
-        // Injected bug: trust the page cache, which may hold data that was never persisted.
+        // Injected bug: skip the eviction.
         if !bug_injected(Bug::CacheBelieved) {
             files.forget(dir).map_err(context)?;
         }
@@ -160,6 +160,7 @@ impl LogDir {
             Err(e) => return Err(StartError::io(format!("read {}", file.display()), e)),
         };
         let foreign = |reason: String| StartError::Foreign { file: file.clone(), reason };
+        // The line has the form `MAGIC ENGINE VERSION CHECKSUM`.
         let mut words = found.split_ascii_whitespace();
         match (words.next(), words.next(), words.next()) {
             (Some(MAGIC), Some(name), _) if name != engine.to_string() => Err(foreign(format!(
@@ -243,6 +244,7 @@ impl LogDir {
         }
         let bytes = file_system::read_all(&*file);
         let bytes = bytes.map_err(|e| StartError::io(format!("read {}", path.display()), e))?;
+        // Re-encoding the value and comparing it with the file verifies the checksum and length.
         let watermark = bytes.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
         match watermark.filter(|watermark| bytes == encode_watermark(*watermark)) {
             Some(watermark) => Ok((file, watermark)),

@@ -69,7 +69,7 @@ impl PartialOrd for Vote {
                 Some(self.committed.cmp(&other.committed))
             }
             Ordering::Equal if self.voted_for != other.voted_for => None,
-            unequal => Some(unequal),
+            by_term => Some(by_term),
         }
     }
 }
@@ -103,8 +103,9 @@ pub type FlushCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Storage for the replicated log and the vote.
 ///
-/// Only `read` blocks on the disk. There is one writer at a time, but [`LogStore::read`] and
-/// [`LogStore::state`] may be called concurrently from other threads.
+/// Only `read` performs disk I/O in the calling thread. Writes are queued, and block only while the
+/// queue is full. There is one writer at a time, but [`LogStore::read`] and [`LogStore::state`] may
+/// be called concurrently from other threads.
 pub trait LogStore: Send + Sync + fmt::Debug + 'static {
     /// Returns the log's state, including writes that are not yet durable.
     fn state(&self) -> LogState;

@@ -13,8 +13,8 @@
 //! | 1 | [`END_MARKER`], which reads as zero if the record was only partly written |
 //!
 //! The checksum covers the position, so a misplaced or stale record fails to decode. A header is
-//! never all zeros, which distinguishes it from preallocated space. A corrupt length cannot cause
-//! an allocation.
+//! never all zeros, which distinguishes it from preallocated space. Decoding borrows from its
+//! input, so a corrupt length cannot cause a huge allocation.
 //!
 //! The durable position lets recovery tell corruption from a torn write: an invalid record cannot
 //! be torn if a later record states that it had already been fsynced.
@@ -210,7 +210,7 @@ impl<'a> RawRecord<'a> {
         let kind = header[16];
         if ![RecordType::Checkpoint, RecordType::Entry, RecordType::Change]
             .iter()
-            .any(|body| *body as u8 == kind)
+            .any(|known| *known as u8 == kind)
         {
             return Err(("the data at this position is not a record", None));
         }
@@ -259,7 +259,7 @@ pub(in crate::storage) fn decode(bytes: &[u8], position: u64) -> Result<DecodedR
     if position > POSITION_MAX {
         return Err("the log position is out of range".into());
     }
-    // Check this before the checksum, because recovery tries every offset after a torn record.
+    // Do this cheap check before the checksum: after a torn record, recovery tries every offset.
     if raw.durable_position > position {
         return Err("the record does not belong at this position".into());
     }
@@ -325,7 +325,7 @@ pub(in crate::storage) struct WalReplay {
     pub(in crate::storage) state: LogState,
     /// Whether any record has been replayed.
     has_started: bool,
-    /// The index from which all entries have been seen.
+    /// The first index of the entries that were replayed, which are contiguous from there on.
     pub(in crate::storage) first_index: u64,
     /// Whether the first checkpoint refers to unpurged entries in earlier segments.
     starts_mid_log: bool,
@@ -351,6 +351,7 @@ impl WalReplay {
                     return Err(format!("entries are out of sequence: {last} is followed by {id}"));
                 }
                 Some(_) => {}
+                // An empty log that was never purged may start at any index.
                 None => (self.first_index, self.starts_mid_log) = (id.index, false),
             },
             WalRecord::Change(LogChange::TruncateAfter(last))
@@ -370,6 +371,7 @@ impl WalReplay {
             WalRecord::Checkpoint(_) | WalRecord::Change(_) => {}
         }
         record.apply_to(&mut self.state);
+        // A truncation may have moved the end of the log below the first replayed entry.
         self.first_index = self.first_index.min(self.state.next_index());
         self.has_started = true;
         Ok(())

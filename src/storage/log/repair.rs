@@ -138,8 +138,10 @@ impl WalRepair {
     /// Reads entries from the start of `range`, stopping at corruption or at `bytes_max`.
     pub(crate) fn entries(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>> {
         let RepairScan { entries, state, .. } = &self.scan;
-        let first = entries.get(&range.start).filter(|_| range.start >= state.first_index());
-        let Some(first) = first else { return Ok(Vec::new()) };
+        if range.start < state.first_index() {
+            return Ok(Vec::new()); // The entry was purged.
+        }
+        let Some(first) = entries.get(&range.start) else { return Ok(Vec::new()) };
         let (mut records, mut bytes) = (Vec::new(), 0);
         for intact in range.map_while(|index| entries.get(&index)) {
             bytes += intact.location.payload_bytes();
@@ -218,6 +220,8 @@ impl RepairScan {
         if used_bytes == 0 {
             return;
         }
+        // Read the start position from the checkpoint, correcting one flipped bit if necessary.
+        // Without that position, no checksum in the segment can be verified.
         let verified_start = |bytes: &[u8]| {
             checkpoint_position(bytes)
                 .filter(|start_position| decode(bytes, *start_position).is_ok())
@@ -263,9 +267,10 @@ impl RepairScan {
     /// Records a corrupt range, with its position and bytes if they are known.
     fn on_corruption(&mut self, corrupt: Option<(u64, &[u8])>) {
         let is_first = self.corrupt_range_count == 0;
-        (self.corrupt_range_count, self.is_awaiting_anchor) =
-            (self.corrupt_range_count + 1, is_first);
-        if let Some((position, bytes)) = corrupt.filter(|_| is_first) {
+        self.corrupt_range_count += 1;
+        // Records after a second corrupt range cannot show which entries the first one held.
+        self.is_awaiting_anchor = is_first;
+        if is_first && let Some((position, bytes)) = corrupt {
             self.first_corrupt = Some(CorruptRange {
                 position,
                 bytes: bytes.to_vec(),
@@ -284,6 +289,7 @@ impl RepairScan {
     fn on_record(&mut self, DecodedRecord { record, durable_position, location }: &DecodedRecord) {
         self.durable_position = *durable_position;
         if let Some(range) = &mut self.first_corrupt {
+            // A checkpoint counts too, because it contains the vote.
             range.has_later_vote |=
                 matches!(record, WalRecord::Checkpoint(_) | WalRecord::Change(LogChange::Vote(_)));
             // If there is only one corrupt range, it must have held any commit or purge that this
@@ -295,8 +301,9 @@ impl RepairScan {
                 range.markers.extend(committed.map(LogChange::Committed));
                 range.markers.extend(purged.map(LogChange::Purge));
             }
-            // `None` means that the search for an anchor continues, and `Some(None)` that it fails.
-            let anchor = match *record {
+            // `None` if this record does not end the search for an anchor. Otherwise, the result of
+            // the search, which is `Some(None)` if there can be no anchor.
+            let search_result = match *record {
                 WalRecord::Entry(id) => {
                     range.max_later_term = range.max_later_term.max(id.term);
                     Some(Some(Anchor::Next(id)))
@@ -311,7 +318,9 @@ impl RepairScan {
                 }
                 WalRecord::Change(_) => None,
             };
-            if let Some(anchor) = anchor.filter(|_| self.is_awaiting_anchor) {
+            if self.is_awaiting_anchor
+                && let Some(anchor) = search_result
+            {
                 (range.anchor, self.is_awaiting_anchor) = (anchor, false);
             }
         }
@@ -319,6 +328,7 @@ impl RepairScan {
         // panic.
         let is_valid = match *record {
             WalRecord::Entry(id) => {
+                // If this index was seen before, a truncation was lost. Drop the old suffix.
                 drop(self.entries.split_off(&id.index));
                 self.entries.insert(
                     id.index,
@@ -343,8 +353,8 @@ impl RepairScan {
     }
 }
 
-/// Searches the start of `bytes` for a single bit flip that satisfies `validate`, and returns the
-/// corrected prefix.
+/// Flips each bit in the first `CHANGE_BYTES_MAX` bytes in turn, until `validate` returns `Some`.
+/// Returns those bytes with that bit flipped.
 fn find_bit_flip<T>(bytes: &[u8], validate: impl Fn(&[u8]) -> Option<T>) -> Option<Vec<u8>> {
     let mut window: Vec<u8> =
         bytes.iter().zip(0..CHANGE_BYTES_MAX).map(|(byte, _)| *byte).collect();

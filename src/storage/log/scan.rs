@@ -9,9 +9,10 @@
 //! torn tail, the normal result of a crash during a write, only if all of these hold:
 //!
 //! - They are in the last non-empty segment, and not below the durable watermark.
-//! - No later record states that they were already durable. Later records as such are expected,
+//! - No later record states that they were already durable. Other intact records may follow,
 //!   because a disk may persist the sectors of one group in any order.
-//! - The record's end marker, or its part of some sector, is still zero.
+//! - Part of the record was never written: its end marker is zero, or all of its bytes within one
+//!   sector are.
 //!
 //! The sector rule comes from etcd's WAL (`wal/decoder.go`, `isTornEntry`), which also preallocates
 //! its segments. Anything else is reported as [`Corruption`], with the record's file and offset.
@@ -145,8 +146,8 @@ pub(in crate::storage) fn segment_start(
     }
 }
 
-/// Scans the records of one segment, which begins at log position `start_position`. `used_bytes` is its length
-/// without trailing zeros.
+/// Scans the records of one segment, which begins at log position `start_position`. `used_bytes` is
+/// its length without trailing zeros.
 pub(in crate::storage) fn scan_segment(
     path: &Path,
     start_position: u64,
@@ -246,14 +247,15 @@ impl InvalidRecord<'_> {
         let end = self.offset
             + declared_len(&self.segment_bytes[self.offset..]).unwrap_or(HEADER_BYTES as usize);
         let Some(record) = self.segment_bytes.get(self.offset..end) else { return true };
-        let first = SECTOR_BYTES - self.offset % SECTOR_BYTES;
-        let (first, others) = record.split_at(first.min(record.len()));
+        let bytes_to_sector_end = SECTOR_BYTES - self.offset % SECTOR_BYTES;
+        let (first, others) = record.split_at(bytes_to_sector_end.min(record.len()));
         let unwritten = |part: &[u8]| part.iter().all(|byte| *byte == 0);
         record.ends_with(&[0]) || unwritten(first) || others.chunks(SECTOR_BYTES).any(unwritten)
     }
 }
 
-/// Fsyncs and reads a segment. Recovered entries may be acknowledged, so they must be durable.
+/// Fsyncs and reads a segment. After a process crash, its entries may be only in the page cache,
+/// and they must be durable before the node acknowledges them.
 fn sync_and_read(files: &dyn FileSystem, path: &Path) -> Result<Vec<u8>, StartError> {
     let read = || {
         let file = files.open(path, OpenMode::Whole)?;

@@ -91,7 +91,7 @@ enum SegmentJob {
         number: u64,
         bytes: u64,
     },
-    /// Zero-fills the pending segment up to this many [`PREALLOC_PARTS`].
+    /// Zero-fills the pending segment up to this many parts out of [`PREALLOC_PARTS`].
     Fill(u64),
     /// Completes the pending segment without writing more zeros, if the file system can.
     SkipFilling,
@@ -189,7 +189,7 @@ impl SegmentAllocator {
     }
 
     fn submit(&self, job: SegmentJob) {
-        // If the worker has stopped, the request for the next segment reports it.
+        // Sending fails only if the worker has stopped, which `wait_for_segment` reports.
         let _ = self.jobs.as_ref().map(|jobs| jobs.send(job));
     }
 }
@@ -345,7 +345,8 @@ impl PendingSegment {
 
     /// Marks the rest of the file as zero. Returns `false` if it still has to be filled.
     fn try_skip_filling(&mut self) -> bool {
-        // Include the zeros that are not synced yet, because a failed call may have lost them.
+        // Start at the last fsync, not at `written_bytes`. `zero_range` fsyncs the file, and if it
+        // fails, the unsynced zeros may be lost and must be written again.
         let offset = self.synced_bytes;
         if self.file.zero_range(offset, self.bytes - offset).is_err() {
             self.written_bytes = offset;

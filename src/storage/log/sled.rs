@@ -96,13 +96,14 @@ pub(in crate::storage) fn open(
     let db = open_db(&dir)?;
     let context = |e| StartError::io(format!("open log {}", path.display()), e);
     let file = File::open(&path).map_err(context)?;
-    // Recovered entries may be acknowledged, so make them durable first.
+    // Recovered entries may be only in the page cache. Fsync them before acknowledging them.
     file.sync_all().map_err(context)?;
     let index = if log_dir.is_new() {
         let index = SlotIndex::default();
         let created = SledBatch::new(index).commit(&db).and_then(|index| {
             db.flush().map_err(io_error)?;
             file.sync_all()?;
+            // sled also creates a configuration file and a directory for large values.
             File::open(dir.join("conf"))?.sync_all()?;
             sync_dir(&dir.join("blobs"))?;
             Ok(index)
@@ -125,6 +126,7 @@ pub(in crate::storage) fn open(
         index
     };
     let state = index.meta.state();
+    // The first slot may begin with purged entries, because a purge removes only whole slots.
     let first_index = index
         .slots
         .keys()
@@ -312,6 +314,7 @@ impl SledBatch {
             LogOp::Purge(_) => {
                 self.index.meta.apply(op);
                 let first_live_index = self.index.meta.state().first_index();
+                // Remove the slots that hold only purged entries.
                 while let Some((slot_start, _)) = self
                     .index
                     .slots
@@ -422,6 +425,7 @@ impl StorageEngine for SledEngine {
     fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>> {
         let slots: Vec<u64> = {
             let index = self.lock();
+            // Begin with the slot that contains `range.start`.
             let start =
                 index.slots.range(..=range.start).next_back().map(|(slot_start, _)| *slot_start);
             let start = start.unwrap_or(range.start);

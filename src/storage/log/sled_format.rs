@@ -69,7 +69,8 @@ pub(in crate::storage) fn is_incomplete(mut encoded: &[u8]) -> bool {
     (encoded.len() as u64) < length
 }
 
-/// Verifies and decodes the slot that starts at index `first_index`. Returns its checksum and entries.
+/// Verifies and decodes the slot that starts at index `first_index`. Returns its checksum and
+/// entries.
 pub(in crate::storage) fn decode_slot(
     first_index: u64,
     mut encoded: Bytes,

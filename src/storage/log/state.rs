@@ -84,7 +84,8 @@ impl LogState {
         last.is_none_or(|last| last.index + 1 >= self.first_index())
     }
 
-    /// Returns whether purging up to `upto` keeps the purged term from decreasing.
+    /// Returns whether a purge up to `upto` is valid: either it has no effect, or the term of
+    /// `upto` is at least that of the last purged entry.
     pub(crate) fn may_purge(&self, upto: LogId) -> bool {
         upto.index < self.first_index() || self.purged.is_none_or(|purged| purged.term <= upto.term)
     }
@@ -114,7 +115,8 @@ impl LogState {
             "terms must not decrease: purged {:?}, purge up to {upto}",
             self.purged
         );
-        // Compare indexes only: a snapshot also supersedes uncommitted entries of a later term.
+        // If the purge covers the whole log, the log continues after `upto`. Compare indexes only,
+        // because a snapshot also supersedes uncommitted entries of a later term.
         if upto.index >= self.next_index().saturating_sub(1) {
             self.last = Some(upto);
         }

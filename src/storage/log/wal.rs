@@ -264,8 +264,9 @@ impl WalWriter {
         index.lock().apply(record, location, &self.state);
     }
 
-    /// Flushes the buffer or rotates the segment if a record of size `bytes` does not fit. A record
-    /// larger than a whole segment extends the file.
+    /// Makes room for a record of size `bytes`: rotates the segment or flushes the buffer if the
+    /// record does not fit, and starts a new segment with its checkpoint. A record larger than a
+    /// whole segment extends the file.
     fn reserve(&mut self, bytes: u64, index: &Mutex<WalIndex>) -> io::Result<()> {
         if self.used_bytes() + bytes > self.segment_bytes && self.used_bytes() > 0 {
             self.flush()?;
@@ -293,6 +294,7 @@ impl WalWriter {
     /// Writes the buffered records, without syncing.
     fn flush(&mut self) -> io::Result<()> {
         if self.written_position < self.end_position {
+            // The buffer starts on a block boundary, so this rewrites the partial last block.
             let bytes = self.buffer.len();
             let offset = self.used_bytes() - bytes as u64;
             self.file.write_all_at(self.buffer.pad_to_block(), offset)?;
@@ -304,6 +306,8 @@ impl WalWriter {
 
     fn sync(&mut self) -> io::Result<()> {
         let bytes = self.end_position - self.durable_position;
+        // If small writes have reached blocks that were not zero-filled in advance, fill the next
+        // chunk now, so that the following fsyncs have no metadata to commit.
         if let Some(range) = self.fill_policy.on_sync(bytes, self.used_bytes(), self.segment_bytes)
         {
             let length = usize::try_from(range.end - range.start).map_err(io::Error::other)?;
@@ -339,7 +343,7 @@ impl WalWriter {
             self.sync()?;
         }
         let next = self.allocator.wait_for_segment().or_else(|error| {
-            // The failure may be old, and disk space may have been freed since.
+            // The preallocation may have failed long ago, and space may have been freed since.
             tracing::warn!(%error, "failed to create the next log segment; retrying");
             self.allocator.start_allocation(self.segment_number + 1, self.next_segment_bytes);
             self.allocator.wait_for_segment()

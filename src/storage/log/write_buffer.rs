@@ -116,8 +116,8 @@ impl WriteBuffer {
         self.evict();
     }
 
-    /// Returns whether a group should be written now. None may be in flight, and unless `force` is
-    /// set, a queued write must have a callback.
+    /// Returns whether a group should be written now. That requires that no other group is in
+    /// flight and, unless `force` is set, that some queued write has a callback.
     pub(in crate::storage) fn is_group_ready(&self, force: bool) -> bool {
         let wanted = force || self.queue.iter().any(|write| write.callback.is_some());
         !self.group_in_flight && !self.queue.is_empty() && wanted
@@ -136,7 +136,9 @@ impl WriteBuffer {
         let callbacks: Vec<FlushCallback> = callbacks.into_iter().flatten().collect();
         self.has_unsynced_writes |= !ops.is_empty();
         let needs_sync = self.has_unsynced_writes && !callbacks.is_empty();
-        self.has_unsynced_writes &= !needs_sync;
+        if needs_sync {
+            self.has_unsynced_writes = false;
+        }
         Some(WriteGroup { ops, callbacks, needs_sync, last_seq: self.queued_seq })
     }
 
@@ -166,7 +168,7 @@ impl WriteBuffer {
         }
         match op {
             LogOp::Append(records) => {
-                if let (true, Some(record)) = (was_empty, records.first()) {
+                if was_empty && let Some(record) = records.first() {
                     self.first_index = record.id.index;
                 }
                 for record in records {
@@ -220,8 +222,8 @@ impl WriteBuffer {
         let first_cached_index =
             self.cache.front().map_or(range.end, |(_, record)| record.id.index);
         let split_index = first_cached_index.clamp(range.start, range.end);
-        let skip = usize::try_from(split_index - first_cached_index.min(split_index))
-            .unwrap_or(usize::MAX);
+        let skip =
+            usize::try_from(split_index.saturating_sub(first_cached_index)).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end - split_index).unwrap_or(usize::MAX);
         let records = self.cache.iter().skip(skip).take(count).map(|(_, record)| record.clone());
         (range.start..split_index, take_up_to_bytes(records, bytes_max), self.truncation_count)

@@ -60,7 +60,8 @@ impl<R: Runtime> Bootstrap<R> {
         all_support_fencing: bool,
     ) -> Result<(), Error> {
         let stopped = || Error::Stopped("it was shut down".into());
-        // Take the state, to avoid holding two copies. After a failure, the backup is read again.
+        // Move the decoded backup out, to avoid holding two copies of the state. If this attempt
+        // fails, the next one reads the file again.
         let (path, loaded, progress) = {
             let mut restore = self.pending_restore();
             let restore = restore.as_mut().ok_or_else(stopped)?;
@@ -75,7 +76,7 @@ impl<R: Runtime> Bootstrap<R> {
         });
         let loaded = loaded.await.and_then(|loaded| loaded.map_err(io::Error::other));
         let loaded = loaded.map_err(|e| Error::Unavailable(e.to_string()))?;
-        let LoadedBackup { mut applier, last_log_id: last, copy_verbatim, .. } = loaded;
+        let LoadedBackup { mut applier, last_log_id: backup_last, copy_verbatim, .. } = loaded;
         // Only builds that support cluster time report their wall clock, so a sample from every
         // member shows that all of them can decode timestamps.
         if members
@@ -84,7 +85,9 @@ impl<R: Runtime> Bootstrap<R> {
         {
             applier.enable_time();
         }
-        let last = first_log_id_after_restore(last, applier.time(), wall_clock_ms::<R>());
+        // Place the snapshot far beyond the backup's last entry, so that no index of the old
+        // cluster is reused.
+        let last = first_log_id_after_restore(backup_last, applier.time(), wall_clock_ms::<R>());
         if all_support_fencing {
             applier.raise_fencing_token(last.index);
         }

@@ -132,7 +132,8 @@ impl<R: Runtime> Bootstrap<R> {
                     progress.members_with_backup.insert(node_id);
                 }
                 // A member with a backup must coordinate, or the cluster would start empty.
-                if progress.members_with_backup.first().or(peers.keys().next()) != Some(&node_id) {
+                let coordinator = progress.members_with_backup.first().or(peers.keys().next());
+                if coordinator != Some(&node_id) {
                     // Poll all peers again, because one may restart with or without a backup.
                     (progress.matching_members, progress.members_with_backup) = Default::default();
                     R::sleep(IDLE_POLL_INTERVAL).await;
@@ -329,8 +330,9 @@ impl<R: Runtime> Bootstrap<R> {
         if !peers_match {
             return Err(Error::invalid("has a different `peers` list"));
         }
-        // Two clusters that use the same node IDs may both list this node. Verify that the caller
-        // is the node in this node's own `peers` list.
+        // Two clusters that use the same node IDs may both list this node. If the two `peers` lists
+        // disagree on the caller's address, probe the locally listed address to verify that the
+        // caller is the node that runs there.
         if let Some(addr) =
             self.ctx.cluster_meta.peers.get(&node).filter(|addr| Some(*addr) != peers.get(&node))
         {
@@ -390,7 +392,8 @@ impl<R: Runtime> Bootstrap<R> {
     }
 }
 
-/// Extracts the part of an error that describes the node that caused it.
+/// Returns the text of `error` for use after "node N" in a warning. A refusal or unavailability
+/// error is reduced to its own message.
 fn failure_reason(error: &Error) -> String {
     match error {
         Error::Refused(_) | Error::Unavailable(_) => error.to_coded().text,
