@@ -21,7 +21,8 @@ pub(crate) struct ClockOffset {
     error_ms: i64,
     /// The local time of the measurement.
     measured_at_ms: i64,
-    /// The local time of the latest sample, which may only have confirmed a more precise estimate.
+    /// The local time of the latest sample. It is later than the measurement if `merge` kept this
+    /// estimate over a newer, less precise one.
     sampled_at_ms: i64,
 }
 

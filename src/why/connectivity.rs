@@ -85,21 +85,23 @@ fn has_tls_failure(view: &ClusterView<'_>, node_id: u64) -> bool {
 /// Returns whether the reporting members receive from a leader that they cannot reach. Their failed
 /// RPCs then say nothing about the health of the other members.
 fn follows_unreachable_leader(view: &ClusterView<'_>) -> bool {
+    // The leader's ID is known, but there is no report from it.
     view.leader.is_none() && view.leader_id.is_some()
 }
 
 /// Finds followers that receive messages from the leader but cannot send requests to it.
 pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
-    let findings =
-        view.reports.iter().filter(|_| follows_unreachable_leader(view)).filter_map(|report| {
-            let (id, leader) = (report.status.id, report.follows?);
-            let failed =
-                report.unreachable_peers().filter(|(_, reason)| !reason.fact.is_tls_error());
-            let (unreachable, reasons): (Vec<u64>, Vec<_>) = failed.unzip();
-            let evidence = unreachable.iter().zip(&reasons);
-            let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.fact));
-            let next = next.unwrap_or("Check that node's routing and firewall.");
-            unreachable.contains(&leader).then(|| {
+    if !follows_unreachable_leader(view) {
+        return Vec::new();
+    }
+    let findings = view.reports.iter().filter_map(|report| {
+        let (id, leader) = (report.status.id, report.follows?);
+        let failed = report.unreachable_peers().filter(|(_, reason)| !reason.fact.is_tls_error());
+        let (unreachable, reasons): (Vec<u64>, Vec<_>) = failed.unzip();
+        let evidence = unreachable.iter().zip(&reasons);
+        let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.fact));
+        let next = next.unwrap_or("Check that node's routing and firewall.");
+        unreachable.contains(&leader).then(|| {
             finding(
                 Cause::BrokenLink,
                 format!(
@@ -111,7 +113,7 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
                 &format!("{next} For the state of the rest of the cluster, query another member."),
             )
         })
-        });
+    });
     findings.collect()
 }
 
@@ -180,6 +182,7 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
              them.",
         ),
     };
+    // Suggest a restart only if some node's error has no more specific advice.
     let mut next_steps = Vec::new();
     next_steps.extend(
         codes().any(|code| advice::for_rpc_error(code).is_none()).then_some(restart_advice),
@@ -309,6 +312,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         .filter(|node| view.report(**node).is_none() && has_tls_failure(view, **node));
     let tls_failing =
         tls_failing.filter(|node| view.find_member_reaching(**node).is_none()).count();
+    // Voters that only fail TLS are running, so they count toward the quorum here.
     if view.live_voter_count() + tls_failing < view.quorum_size() {
         return Vec::new();
     }
@@ -330,6 +334,8 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         let (code, evidence) =
             (view.unreachable_code(node), unreachable_evidence(view, node).into_iter().collect());
         let observer = view.find_member_reaching(node);
+        // The fault is probably in the reporting members' own outbound links, which
+        // `outbound_blocked` reports.
         if follows_unreachable_leader(view)
             && (observer.is_some() || view.reports.iter().all(|r| r.follows.is_some()))
         {
@@ -354,7 +360,8 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                 ),
             ));
         }
-        let summary = match view.live_voter_count().saturating_sub(view.quorum_size()) {
+        let spare_voters = view.live_voter_count().saturating_sub(view.quorum_size());
+        let summary = match spare_voters {
             _ if view.leader_id.is_none() => format!("Node {node} is not responding."),
             _ if !view.voters.contains(&node) => {
                 format!(

@@ -98,7 +98,8 @@ impl Why {
             }
         }
         unreachable.extend(other.silent);
-        // In an eventual-mode cluster, a member that responds in strong mode is still unusable.
+        // Drop the members that either node reached. If the cluster is in eventual mode (`replicas`
+        // is not empty), a strong-mode report does not count, because that member is unusable.
         unreachable.retain(|node, _| {
             !replicas.is_empty() || reports.iter().all(|report| report.status.id != *node)
         });

@@ -16,7 +16,7 @@ use crate::status::{
 /// The write latency at which a cluster is not healthy, in microseconds.
 const SLOW_WRITE_US: u64 = 2_000_000;
 
-/// The number of one-second samples in which a slow or failed write still counts.
+/// How many of the latest one-second samples are checked for slow or failed writes.
 const RECENT_SECONDS: usize = 3;
 
 /// Finds members whose `apply` is blocked, or is seconds behind the committed log.

@@ -196,6 +196,7 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Finds learners left over from an earlier cluster. They reject the current leader, because they
 /// know its node ID with a different disk ID.
 fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
+    // Continue only if there is a leader and some member rejects its disk ID.
     view.leader.filter(|leader| view.lost_disks.contains_key(&leader.status.id))?;
     let sees_disk_mismatch = |report: &&Report| {
         report.unreachable_peers().any(|(_, reason)| reason.fact == ErrorCode::OtherDisk)
@@ -350,9 +351,10 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
     // Each slow link as `(from, to, round trip in microseconds)`.
     let slow: Vec<(u64, u64, u64)> = slow.collect();
     let Some((from, to, _)) = slow.iter().max_by_key(|(_, _, us)| *us) else { return Vec::new() };
-    let count = |node: u64| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
-    let is_one_link = count(*from) == slow.len() && count(*to) == slow.len();
-    let summary = match [*from, *to].into_iter().find(|node| count(*node) == slow.len()) {
+    let links_of = |node: u64| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
+    let is_one_link = links_of(*from) == slow.len() && links_of(*to) == slow.len();
+    let common_node = [*from, *to].into_iter().find(|node| links_of(*node) == slow.len());
+    let summary = match common_node {
         _ if is_one_link => format!("The network between nodes {from} and {to} is slow."),
         Some(node) => format!("The network to node {node} is slow."),
         None => "The network between the members is slow.".into(),
@@ -656,6 +658,7 @@ fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) ->
 fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
     // `date_ms` is the member's wall clock, or 0 if it reported none.
     let with_clock = || view.reports.iter().filter(|report| report.date_ms > 0);
+    // `ahead_ms` is that clock's offset from the clock of the node that collected the reports.
     let most_behind = with_clock().min_by_key(|report| report.ahead_ms);
     let most_ahead = with_clock().max_by_key(|report| report.ahead_ms);
     let (Some(most_behind), Some(most_ahead)) = (most_behind, most_ahead) else {
@@ -700,6 +703,8 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
 /// them.
 fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding> {
     let is_explained = |cause: Cause| match cause {
+        // The rules detect these from all reports. One member's warning is a fallback for when
+        // there is no leader and no rule has found anything.
         Cause::NoMajority | Cause::MemberDown | Cause::SlowNetwork | Cause::NoLeader => {
             !existing.is_empty() || view.leader_id.is_some()
         }

@@ -29,7 +29,8 @@ pub(super) struct ClusterView<'a> {
     pub(super) lost_disks: BTreeMap<u64, String>,
     /// Members that the others cannot find because their address has changed.
     pub(super) moved: Vec<u64>,
-    /// Members that have stopped, with the reason. Peers report it for those that have exited.
+    /// Members that have stopped, with the reason. If the process has exited, the reason comes from
+    /// its peers' reports.
     pub(super) stopped: BTreeMap<u64, CodedError>,
 }
 
@@ -68,15 +69,18 @@ impl<'a> ClusterView<'a> {
         let with_quorum =
             reports.iter().filter(|report| report.status.leads_a_quorum(QUORUM_ACK_TIMEOUT));
         let leader = with_quorum.max_by_key(|report| report.status.term);
+        // `follows` is a leader that the member receives messages from but cannot send requests to.
         let followed = reports.iter().filter_map(|report| report.follows);
         let mut followed = followed.filter(|leader| unreachable.contains_key(leader));
         let leader_id = leader.map(|report| report.status.id).or_else(|| followed.next());
         let moved = reports.iter().filter(|report| {
+            // `ways` holds the result of the member's ping to each peer.
             let cannot_reach_peers =
                 leader_id.is_none() && report.ways.values().any(Result::is_err);
             match report.moved_to {
                 Some(_) => cannot_reach_peers,
-                // The member does not know its new address, so it cannot announce it.
+                // The member does not know its new address. `is_misplaced` means that it has no
+                // leader and is unreachable at its registered address.
                 None => report.is_misplaced,
             }
         });

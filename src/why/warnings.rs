@@ -24,7 +24,8 @@ const SHORT_TTL: Duration = Duration::from_secs(10);
 /// again.
 const LONG_TTL: Duration = Duration::from_secs(60);
 
-/// The key by which warnings are deduplicated. A variant's `u64` is the ID of the affected node.
+/// The key by which warnings are deduplicated. A variant's `u64` is the ID of the affected member,
+/// which need not be the local node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WarningKind {
     /// There is not enough disk space to build or receive a snapshot.
@@ -45,18 +46,18 @@ pub(crate) enum WarningKind {
     HighLatency,
     /// Bootstrap with the given node is failing, or the cluster formed without it or without us.
     PeerMismatch(u64),
-    /// A copy of this member's data directory was started.
+    /// A copy of the given member's data directory was started.
     CopiedDisk(u64),
-    /// This member has lost entries that it had acknowledged.
+    /// The given member has lost entries that it had acknowledged.
     LostEntries(u64),
     /// Split brain: both sides of a forced recovery are serving, or this node lost its data and
     /// bootstrapped alone.
     SplitBrain,
-    /// This member is not responding to the leader.
+    /// The given member is not responding to the leader.
     Unresponsive(u64),
-    /// This member responds to the leader, but its log is seconds behind.
+    /// The given member responds to the leader, but its log is seconds behind.
     SlowReplication(u64),
-    /// This member has reported to the leader that it has too many unapplied entries.
+    /// The given member has reported to the leader that it has too many unapplied entries.
     UnappliedLog(u64),
     /// The application's `apply`, `tick` or `query` was slow.
     SlowCode,
@@ -217,8 +218,8 @@ impl<R: Runtime> Warnings<R> {
         }
     }
 
-    /// Clears warnings about removed members, and "not a member" warnings once both that node and
-    /// this one are members.
+    /// Clears warnings about removed members. Also clears a "not a member" warning about a peer
+    /// once both the peer and the local node (`node_id`) are members.
     pub(crate) fn retain_members(&self, node_id: u64, is_member: impl Fn(u64) -> bool) {
         let is_resolved = |(kind, warning): &(&WarningKind, &ActiveWarning<R>)| match **kind {
             WarningKind::LostEntries(member) | WarningKind::Unresponsive(member) => {

@@ -2,10 +2,11 @@
 //!
 //! When the pool is full, a new connection evicts an old one. With TLS, a connection that has sent
 //! nothing can be evicted immediately, whereas one that has sent data gets a grace period. If none
-//! can be evicted, the new connection is rejected rather than queued.
+//! can be evicted, the new connection is rejected. Without TLS, every connection gets a grace
+//! period, and the new connection waits for a slot.
 //!
-//! A quarter of the slots are reserved for recently authenticated addresses, with a cap per
-//! address, so that a flood cannot lock out members.
+//! With TLS, a quarter of the slots are reserved for *known* (recently authenticated) addresses,
+//! with a cap per address, so that a flood cannot lock out members.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -129,10 +130,14 @@ impl PendingHandshakes {
             None
         } else {
             // As a last resort, a known address evicts one of its own connections.
-            Some(known_addr.filter(|_| state.update(known_addr, evict) == Some(true))?)
+            let address = known_addr?;
+            if state.update(Some(address), evict) != Some(true) {
+                return None;
+            }
+            Some(address)
         };
-        let has_sent_data = false;
         // The peer has sent nothing yet, so it has no grace period.
+        let has_sent_data = false;
         Some(self.insert(&mut state, reserved_for, has_sent_data))
     }
 
@@ -142,10 +147,10 @@ impl PendingHandshakes {
             let delay = {
                 let mut state = self.lock();
                 let is_free = state.shared.0.len() < self.capacity;
+                // Every plaintext peer gets the grace period, as if it had sent data.
                 let has_sent_data = true;
                 let unreserved = None;
                 match if is_free { Ok(()) } else { state.shared.evict_one(PLAINTEXT_GRACE) } {
-                    // Every plaintext peer gets the grace period, as if it had sent data.
                     Ok(()) => return self.insert(&mut state, unreserved, has_sent_data),
                     Err(delay) => delay,
                 }
@@ -178,7 +183,8 @@ impl PendingHandshakes {
 }
 
 impl HandshakePoolState {
-    /// Updates the reserved slots of an address if it has any, or the shared slots for `None`.
+    /// Applies `change` to the slots reserved for an address, or to the shared slots if
+    /// `reserved_for` is `None`. Returns `None` if the address holds no reserved slots.
     fn update<T>(
         &mut self,
         reserved_for: Option<IpAddr>,

@@ -2,8 +2,8 @@
 //!
 //! An address is *known* if a peer there authenticated recently. Unknown addresses get
 //! [`PER_ADDRESS_RATE_MAX`] each and share a budget of [`UNKNOWN_RATE_MAX`]. A known address is
-//! unlimited until too many of its handshakes fail. Unknown addresses are evicted first, so a flood
-//! of them cannot displace the known ones.
+//! unlimited until too many of its handshakes fail. When the address table is full, unknown
+//! addresses are evicted first, so a flood of them cannot displace the known ones.
 //!
 //! Rejections are counted, and logged once a minute per address and reason.
 
@@ -130,7 +130,7 @@ impl HandshakeRateLimiter {
         to_log.inspect(|reason| audit::log_rejected_connections(address, 1, reason));
     }
 
-    /// Flushes the rejection counts last logged at least `min_age` ago.
+    /// Logs the pending rejection count of each reason that was last logged at least `min_age` ago.
     pub(super) fn flush(&self, min_age: Duration) {
         let to_log: Vec<_> = self
             .lock()
@@ -165,8 +165,8 @@ impl RateLimiterState {
             let priority = |stats: &AddressStats| (stats.is_known(), stats.last_active);
             let mut priorities: Vec<_> = self.by_address.values().map(priority).collect();
             let middle = priorities.len() / 2;
-            let middle = *priorities.select_nth_unstable(middle).1;
-            self.by_address.retain(|_, stats| priority(stats) > middle);
+            let median = *priorities.select_nth_unstable(middle).1;
+            self.by_address.retain(|_, stats| priority(stats) > median);
         }
         let stats = self.by_address.entry(address).or_default();
         stats.last_active = Some(Instant::now());

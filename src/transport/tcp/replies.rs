@@ -68,7 +68,9 @@ where
             replies.added.notified().await;
             continue;
         };
-        if slots.available_permits() + first.slots.num_permits() < SLOTS_PER_CONNECTION as usize {
+        let others_in_flight =
+            slots.available_permits() + first.slots.num_permits() < SLOTS_PER_CONNECTION as usize;
+        if others_in_flight {
             // Let other in-flight requests finish, so that one write covers their replies too.
             yield_now().await;
         }

@@ -66,7 +66,8 @@ const REQUESTS_MAX: usize = 1 << 16;
 const BATCH_REQUESTS_MAX: usize = 128;
 const BATCH_BYTES_MAX: usize = 1 << 16;
 
-/// The server's idle timeout: twice the callers', so that they close first.
+/// The server's idle timeout. It is twice that of the calling side, so that the caller closes an
+/// idle connection first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The TLS handshake timeout. The `Hello` that follows has its own.
@@ -90,6 +91,7 @@ pub(super) struct TcpServer {
     service: Arc<dyn Service>,
     tasks: Arc<TaskGroup>,
     sequencer: LaneSequencer,
+    /// Limits the open connections of clients and of members.
     permits: ConnectionPermits,
     /// Limits concurrent requests from clients.
     client_request_permits: Arc<Semaphore>,
@@ -99,7 +101,7 @@ pub(super) struct TcpServer {
     rate_limiter: HandshakeRateLimiter,
     denials: DenialLog,
     rejections: Arc<RejectionStats>,
-    /// The limit on connections of clients.
+    /// The limit to name in the warning when a client is rejected. `permits` enforces it.
     client_limit: ConnectionLimit,
     encryption: Option<Arc<dyn Encryption>>,
 }
@@ -316,7 +318,8 @@ impl TcpServer {
             }
         };
         let principal = Arc::new(Principal::new(hello.from, &peer_identity, peer));
-        // A client that could act as any member (plaintext or the cluster secret) is unrestricted.
+        // A peer that sends no node ID is a client. If it could have claimed to be any member (it
+        // uses plaintext or has the cluster secret), its rights are unrestricted.
         let client = hello.from.is_none().then(|| ClientAuth {
             rights: peer_identity
                 .rights
@@ -427,6 +430,8 @@ impl TcpServer {
     {
         loop {
             match self.dispatch_buffered(connection, reader).await {
+                // A client request above the configured limit gets an error reply. Any other bad
+                // length means that the stream is corrupt, and closes the connection.
                 Err(StreamError::Frame(FrameError::Length { found, limit }))
                     if connection.lane == Lane::Client
                         && (limit..=FRAME_BYTES_MAX).contains(&found) =>
@@ -464,11 +469,13 @@ impl TcpServer {
         loop {
             let mut frame = match reader.next_buffered() {
                 Ok(Some(frame)) => frame,
+                // The buffer has no complete frame left, or the next frame is malformed.
                 no_frame => {
                     self.dispatch(connection, &mut batch);
                     return no_frame.map(drop);
                 }
             };
+            // `shares` tells whether the service handles this kind of request in batches.
             let is_batchable =
                 connection.lane == Lane::Client && self.service.shares(frame.message.kind);
             if !is_batchable || !batch.can_add(&frame.message) {
@@ -490,6 +497,7 @@ impl TcpServer {
             let AuditClass { admin_op, is_reencode } = AuditClass::from_message(&frame.message);
             let mut audited = None;
             if let Some(ClientAuth { rights, name }) = &connection.client {
+                // Determine the access that the request needs only if it is enforced or audited.
                 let required =
                     (rights.is_some() || audit_writes).then(|| self.service.needs(&frame.message));
                 let is_write = required == Some(RequiredAccess::Client(Rights::Write));
@@ -507,11 +515,12 @@ impl TcpServer {
                     connection.replies.push(QueuedReply { call_id: frame.call_id, message, slots });
                     continue;
                 }
+                // Re-encoding a command for an older version needs the write right, but is not a
+                // write.
                 if is_write && audit_writes && !is_reencode {
                     audited = Some(AuditedRequest::Write);
                 }
-                // Attach the authenticated client name, for the state machine.
-                // Attach the authenticated client name.
+                // `sign` attaches the authenticated client name, for the state machine.
                 frame.message = self.service.sign(frame.message, name.as_deref());
             }
             if let Some(admin_op) = admin_op {
@@ -566,6 +575,8 @@ impl TcpServer {
             self.tasks.spawn(async move { service.serve_together(requests).await });
         } else if let Some(Request { message, remaining, answer: respond }) = requests.pop() {
             let serve = if batch.read_only { Service::serve_read_only } else { Service::serve };
+            // For a long poll, `interrupt_long_poll` only prepares an early reply. It is sent if
+            // the poll must be cut short to free the connection's slots.
             if connection.client.is_some()
                 && let Some(early_reply) = service.interrupt_long_poll(&message, remaining)
             {

@@ -1,8 +1,9 @@
 //! Reads and writes frames on a plaintext or TLS stream, batching I/O to save system calls.
 //!
 //! [`FrameReader::fill`] is cancellation-safe. A write fails after making no progress for
-//! [`WRITE_STALL_TIMEOUT`], so a peer that stops reading cannot pin resources. The read buffer is sized
-//! by the bytes that have actually arrived, so a peer cannot allocate memory by declaring a length.
+//! [`WRITE_STALL_TIMEOUT`], so a peer that stops reading cannot pin resources. The read buffer is
+//! sized by the bytes that have actually arrived, so a peer cannot allocate memory by declaring a
+//! length.
 
 use std::{
     io::{self, IoSlice},
@@ -47,7 +48,8 @@ pub(super) enum StreamError {
     Other(&'static str),
 }
 
-/// The first bytes of a TLS alert and a TLS handshake record, interpreted as a frame length.
+/// The first two bytes of a TLS alert record and of a TLS handshake record, as they appear in the
+/// low 16 bits of a frame length.
 const TLS_ALERT: usize = 0x0315;
 const TLS_HANDSHAKE: usize = 0x0316;
 
@@ -156,8 +158,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 /// Earlier frames usually still share the buffer, so reserving allocates a new one and copies the
 /// partial frame into it. A buffer that holds many frames makes that copy rare.
 fn bytes_to_reserve(buffer: &BytesMut, recent_body_bytes: usize) -> usize {
-    let trusted = buffer.len().max(2 * recent_body_bytes).max(READ_BYTES);
-    let rest_of_frame = wire::missing_bytes(buffer).min(trusted);
+    // The declared frame length is untrusted, so cap it based on what the peer has really sent.
+    let growth_max = buffer.len().max(2 * recent_body_bytes).max(READ_BYTES);
+    let rest_of_frame = wire::missing_bytes(buffer).min(growth_max);
     let needed = if rest_of_frame == 0 { READ_BYTES / 2 } else { rest_of_frame };
     if buffer.capacity() - buffer.len() >= needed {
         return 0;

@@ -47,7 +47,8 @@ impl AccessList {
         self.denied.insert(normalize(name));
     }
 
-    /// Returns the rights of a client. Check [`refused`](Self::refused) first.
+    /// Returns the rights of a client, or `None` if it must be rejected. This ignores the deny
+    /// list, so call `find_denied` first.
     pub(super) fn rights(&self, name: Option<&str>) -> Option<Rights> {
         name.and_then(|name| self.granted.get(&normalize(name))).copied().or(self.default_rights)
     }

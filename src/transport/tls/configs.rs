@@ -68,8 +68,8 @@ pub(super) struct TlsConfigs {
 }
 
 impl TlsConfigs {
-    /// `outbound_trust` holds the CAs for outbound connections, and `inbound_roots` those for inbound ones. If
-    /// `inbound_roots` is empty, this endpoint accepts no connections.
+    /// `outbound_trust` holds the CAs for outbound connections, and `inbound_roots` those for
+    /// inbound ones. If `inbound_roots` is empty, this endpoint accepts no connections.
     pub(super) fn new(
         (mut chain, key): (CertChain, PrivateKeyDer<'static>),
         outbound_trust: RootCertStore,
@@ -82,24 +82,24 @@ impl TlsConfigs {
         let matches_key = |cert: &CertificateDer<'static>| {
             CertifiedKey::new(vec![cert.clone()], signer.clone()).keys_match().is_ok()
         };
-        if let Some(own) = chain.iter().position(matches_key) {
-            chain[..=own].rotate_right(1);
+        if let Some(leaf_index) = chain.iter().position(matches_key) {
+            chain[..=leaf_index].rotate_right(1);
         }
 
         let verifier = |roots: RootCertStore| {
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
             verifier.build().map_err(|error| TlsConfigError::Certificate(error.to_string()))
         };
-        let outbound_trust =
+        let server_verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(outbound_trust), provider());
-        let outbound_trust = outbound_trust
+        let server_verifier = server_verifier
             .build()
             .map_err(|error| TlsConfigError::Certificate(error.to_string()))?;
         let mut client = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
-            .with_webpki_verifier(outbound_trust.clone())
+            .with_webpki_verifier(server_verifier.clone())
             .with_client_auth_cert(chain.clone(), key.clone_key())?;
-        let own = chain.clone();
+        let local_chain = chain.clone();
         client.resumption = Resumption::disabled();
         let mut all_inbound_roots = RootCertStore::empty();
         for (_, roots) in &inbound_roots {
@@ -125,8 +125,8 @@ impl TlsConfigs {
             server,
             server_name,
             client_verifiers,
-            server_verifier: outbound_trust,
-            local_chain: own,
+            server_verifier,
+            local_chain,
         })
     }
 
@@ -161,6 +161,7 @@ impl TlsConfigs {
 
     /// Returns whether peers that connect to `host` would reject this node's certificate.
     pub(super) fn lacks_host(&self, host: &str) -> bool {
+        // With a shared secret, peers verify the fixed `server_name` instead of the host.
         let name = ServerName::try_from(host).ok().filter(|_| self.server_name.is_none());
         name.is_some_and(|name| self.verify_server(&self.local_chain, &name).is_err())
     }
@@ -181,7 +182,11 @@ impl TlsConfigs {
         let bisect = |mut valid_at: Duration, mut invalid_at: Duration| {
             while valid_at.abs_diff(invalid_at) > Duration::from_secs(1) {
                 let middle = (valid_at + invalid_at) / 2;
-                *if is_valid_at(middle) { &mut valid_at } else { &mut invalid_at } = middle;
+                if is_valid_at(middle) {
+                    valid_at = middle;
+                } else {
+                    invalid_at = middle;
+                }
             }
             valid_at
         };
@@ -189,7 +194,7 @@ impl TlsConfigs {
         is_valid_at(now).then(|| bisect(now, Duration::ZERO)..bisect(now, VALIDITY_END_MAX))
     }
 
-    /// Describes this endpoint's certificate if it has expired or is not valid yet.
+    /// Returns "has expired" or "is not valid yet" if that applies to this endpoint's certificate.
     pub(super) fn validity_problem(&self) -> Option<&'static str> {
         let [leaf, intermediates @ ..] = &self.local_chain[..] else { return None };
         // Any name works, because rustls checks the validity period before the name.

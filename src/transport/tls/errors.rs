@@ -74,11 +74,11 @@ pub(super) fn is_validity_alert(error: &io::Error) -> bool {
     matches!(rustls_error(error), Some(Error::AlertReceived(AlertDescription::CertificateExpired)))
 }
 
-/// Describes a certificate that only the peer considers outside its validity period.
+/// Completes "the certificate ..." when only the peer finds it outside its validity period.
 pub(super) const CLOCK_SKEW_HINT: &str =
     "is valid according to the local clock; check for clock skew";
 
-/// Describes a certificate that has expired or is not valid yet.
+/// Completes "the certificate ..." if `error` says that it has expired or is not valid yet.
 pub(super) fn validity_problem(error: &Error) -> Option<&'static str> {
     let Error::InvalidCertificate(reason) = error else { return None };
     match reason {
@@ -165,6 +165,8 @@ fn rustls_error(error: &io::Error) -> Option<&Error> {
 }
 
 /// Explains why a certificate was rejected. In the messages, "it" is the certificate's holder.
+///
+/// `ErrorCode::OtherSecret` stands for any untrusted issuer, even if no shared secret is used.
 fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedError {
     let invalid = |text: &str| ErrorCode::CertificateInvalid.because(text);
     match reason {

@@ -63,7 +63,7 @@ const REVERIFY_INTERVAL: Duration = Duration::from_secs(60);
 /// Warn in the last eighth of a certificate's lifetime. Most tools renew in the last third.
 const EXPIRY_WARNING_DIVISOR: u32 = 8;
 
-/// The earliest that the expiry warning appears.
+/// The expiry warning appears at most this long before the certificate expires.
 const EXPIRY_WARNING_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
@@ -122,7 +122,8 @@ struct TlsState {
 impl TlsState {
     /// Updates the expiry metric and the host warning for a newly activated certificate.
     fn on_certificate_loaded(&mut self, source: &CredentialSource) {
-        if let Some(validity) = self.validity.as_ref().filter(|_| self.member_name.is_some()) {
+        let is_node = self.member_name.is_some();
+        if is_node && let Some(validity) = &self.validity {
             metric::CERTIFICATE_EXPIRY.set(validity.end.as_secs_f64());
         }
         // Only a warning, because peers may reach the node under another name.
@@ -313,8 +314,8 @@ impl CredentialSource {
         }
     }
 
-    /// Builds a configuration from file contents. `member_name` is the name that a node's certificate
-    /// must contain.
+    /// Builds a configuration from file contents. `member_name` is the name that a node's
+    /// certificate must contain.
     fn build_configs(
         &self,
         contents: &[Vec<u8>],
@@ -401,7 +402,8 @@ impl Encryption for Tls {
             let peer_chain = to_owned_chain(stream.get_ref().1.peer_certificates());
             let mut identity = configs.verify_client(&peer_chain, &self.access)?;
             if self.allow_plaintext {
-                // A member without TLS may run a build that cannot decode client names.
+                // Client names are replicated with their commands. While plaintext is allowed, some
+                // members may still run a build that cannot decode them, so drop the name.
                 identity.name = None;
             }
             let (read, write) = split(stream);
@@ -506,6 +508,7 @@ impl Tls {
         if let Some(name) = self.access.invalid_name() {
             return Err(format!("{name:?} in `grant` or `refuse` is not a valid DNS name"));
         }
+        // `default_rights` is `None` if `only_granted` was called.
         match (self.access.default_rights, &self.source) {
             (None, CredentialSource::Secret(_)) => Err(
                 "`Tls::only_granted` cannot be used with a shared secret. It identifies clients \

@@ -200,7 +200,7 @@ fn parse_lines(bytes: &[u8]) -> Result<Vec<SecretLine>, String> {
     }
 }
 
-/// Parses a credential (`rights:encode_hex`, with two 32-byte keys) or a cluster secret (`encode_hex`).
+/// Parses a credential (`RIGHTS:HEX`, with two 32-byte keys) or a cluster secret (`HEX`).
 fn parse_line(line: &str) -> Result<SecretLine, String> {
     if let Some((name, digits)) = line.split_once(':') {
         let rights = RIGHTS_NAMES.iter().find(|(known, _)| *known == name.trim());
