@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// How long after startup a node keeps checking whether it was removed, even though it has a
-/// leader. A forced recovery may have removed it together with enough other members to elect one.
+/// leader. A forced recovery may have removed so many members that they can elect their own leader.
 const STARTUP_REMOVAL_CHECK: Duration = Duration::from_secs(60);
 
 /// Cancels a task when dropped.
@@ -64,14 +64,17 @@ impl<R: Runtime> Strong<R> {
 
     /// Runs the loops that never return. Most share one task. All are dropped when the node closes.
     async fn run_loops(self: Arc<Self>) {
-        // Watches wait for the state lock, which a blocked `apply` holds.
+        // Watches get their own task because they wait for the state lock, which a blocked `apply`
+        // holds.
         let node = self.clone();
         let _watches = spawn_scoped::<R>(async move { node.watch_service.watch_loop().await });
-        // This must keep running even if another loop is blocked in the application's log writer.
+        // Stall detection gets its own task, so that it keeps running even if another loop is
+        // blocked in the application's `tracing` subscriber.
         let node = self.clone();
         let _stalled_apply =
             spawn_scoped::<R>(async move { node.leadership.stalled_apply_loop().await });
-        // If `apply` is blocked in the log writer, logging the warning blocks too.
+        // The warning about a stalled `apply` gets its own task too. If `apply` is blocked in the
+        // subscriber, logging the warning blocks as well, and must not hold up the other loops.
         let node = self.clone();
         let _apply_warnings =
             spawn_scoped::<R>(async move { node.health.apply_warning_loop().await });
@@ -131,6 +134,7 @@ impl<R: Runtime> Strong<R> {
             self.schema_checker.prune_schemas();
             self.watch_service.prune_watches();
             let majority_only = false;
+            // Whether every member's build supports timestamped log entries (cluster time).
             let all_support_time = self.clock_sync.sync_clocks(majority_only).await;
             self.clock_sync.update_time_ahead_warning(&mut skew_trend);
             self.health.check_leader_link(appends_before, &mut one_way_link).await;

@@ -370,8 +370,8 @@ table! {
     BUILD_INFO Gauge "sixbells_build_info" "Always 1, labelled with the sixbells version";
 }
 
-/// Sets the start time, and describes the metrics. A client must not call this, because a new start
-/// time would look like a restart of the node in its process.
+/// Sets the start time, and describes the metrics. A client must not call this: it may share its
+/// process with a node, and a new start time would look as if that node had restarted.
 pub(crate) fn on_node_start() {
     STARTED.set(TokioRuntime::wall().as_secs_f64());
     describe();

@@ -35,13 +35,13 @@ fn cache_slot(request: RequestId) -> (&'static AtomicU64, u64) {
 }
 
 /// Remembers that a request belongs to a trace.
-pub(crate) fn register_trace(request: RequestId, is_recorded: bool) {
+pub(crate) fn register_trace(request: RequestId, is_sampled: bool) {
     let (slot, tag) = cache_slot(request);
-    slot.store(tag | u64::from(is_recorded), Relaxed);
+    slot.store(tag | u64::from(is_sampled), Relaxed);
 }
 
 /// Whether the request's trace is sampled, or `None` if it has no trace.
-fn is_recorded(request: RequestId) -> Option<bool> {
+fn is_sampled(request: RequestId) -> Option<bool> {
     let (slot, tag) = cache_slot(request);
     let found = slot.load(Relaxed);
     (found != 0 && found & !1 == tag).then_some(found & 1 == 1)
@@ -49,7 +49,7 @@ fn is_recorded(request: RequestId) -> Option<bool> {
 
 /// Returns the trace flags for an outgoing frame.
 pub(crate) fn flags(request: RequestId) -> u8 {
-    match is_recorded(request) {
+    match is_sampled(request) {
         None => 0,
         Some(false) => TRACED,
         Some(true) => TRACED | SAMPLED,
@@ -78,13 +78,13 @@ pub(crate) fn current_trace_id() -> Option<RequestId> {
 
 /// Attaches `span` to the request's trace, if it has one.
 pub(crate) fn attach_to_trace(span: &Span, request: RequestId) {
-    let Some(is_recorded) = is_recorded(request) else { return };
+    let Some(is_sampled) = is_sampled(request) else { return };
     // The caller's span ID is not transmitted, so derive a nonzero one from the request ID.
     let [.., a, b, c, d, e, f, g, h] = request.to_be_bytes();
     let parent = SpanContext::new(
         TraceId::from_bytes(request.to_be_bytes()),
         SpanId::from_bytes([a, b, c, d, e, f, g, h | 1]),
-        TraceFlags::default().with_sampled(is_recorded),
+        TraceFlags::default().with_sampled(is_sampled),
         // The parent span is remote.
         true,
         TraceState::default(),

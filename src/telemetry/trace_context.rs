@@ -30,7 +30,7 @@ fn parse_traceparent(text: &str) -> Option<(RequestId, bool)> {
     if text.len() == 32 {
         return parse_request_id(text).map(|id| (id, true));
     }
-    // Later versions of the header may have more fields after the flags.
+    // Version 0 of the header has exactly four fields. Later versions may add more.
     let mut parts = text.splitn(5, '-');
     let mut next_hex_field = |digits: usize| {
         let is_hex = |b: u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
@@ -70,9 +70,9 @@ pub fn within_trace<F: Future>(
     traceparent: &str,
     future: F,
 ) -> impl Future<Output = F::Output> + use<F> {
-    let id = self::parse_traceparent(traceparent).map(|(id, _is_recorded)| {
+    let id = self::parse_traceparent(traceparent).map(|(id, _is_sampled)| {
         #[cfg(feature = "otel")]
-        super::otel::register_trace(id, _is_recorded);
+        super::otel::register_trace(id, _is_sampled);
         id
     });
     async move {

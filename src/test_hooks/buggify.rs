@@ -34,7 +34,8 @@ macro_rules! buggify_points {
 
 buggify_points! {
     // The points that end in `Waits` or `Wait` inject a delay. Those that end in `GivesUp` shorten
-    // an RPC's timeout.
+    // an RPC's timeout. `OrderWaits` delays a membership change, and `NewsWait` delays an outgoing
+    // sync request in eventual mode.
     BatchWaits "a batch waits for the log",
     ReadWaits "a confirmed read waits",
     ApplyWaits "an entry waits to be applied",

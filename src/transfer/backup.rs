@@ -164,7 +164,8 @@ impl<R: Runtime> BackupStreams<R> {
         }
     }
 
-    /// Returns the chunk at `offset` of download `download_id`. Awaits `open` to open a new download.
+    /// Returns the chunk at `offset` of download `download_id`. `open` provides the snapshot, and
+    /// is awaited only if this request starts a new download.
     pub(crate) async fn read_chunk(
         &self,
         download_id: u128,

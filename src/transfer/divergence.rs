@@ -1,7 +1,8 @@
 //! Fetches peers' state hashes to explain a divergence, and to decide whether it is resolved.
 //!
-//! In both modes, a node that is outvoted writes a [`DivergenceMarker`] before it stops. It starts
-//! again only if replaying its log up to the marker's index yields the other members' state.
+//! Members compare their state hashes in both strong and eventual mode. A node whose hash is
+//! outvoted writes a [`DivergenceMarker`] before it stops. It starts again only if replaying its
+//! log up to the marker's index yields the other members' state.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +30,8 @@ use crate::{
     },
 };
 
-/// How long to wait for a peer or the disk. It is short because a diverged node serves meanwhile.
+/// How long to wait for a peer or the disk. It is short because a diverged node keeps serving
+/// requests until the wait ends.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A comparison of state hashes that this node has lost.
@@ -54,11 +56,13 @@ impl Divergence<'_> {
     ) -> CodedError {
         let Self { index, position, local, winner: (winner, expected_hash), peers } = self;
         let hashes = fetch_all(transport, &peers, index).await;
-        // If every member has a different state, the winner may have stopped as well.
+        // Compare with the winner, or else with any peer that responded. If every member has a
+        // different state, the winner may have stopped as well.
         let (node, field) = match hashes.get_key_value(&winner).or(hashes.first_key_value()) {
             Some((node, hash)) => (*node, differing_field(&local.fields, &hash.fields)),
             None => (winner, String::new()),
         };
+        // `DIVERGED` lists the likely causes, and ends in "or a HashMap".
         let reason = format!(
             "after {position}, this node's state differs from that of node {node}{}; {DIVERGED} \
              that `apply` iterates over",

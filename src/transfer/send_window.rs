@@ -21,13 +21,18 @@ use crate::{
 /// The smallest window. A transfer of at most this size says nothing about the bandwidth.
 pub(crate) const WINDOW_BYTES_MIN: u64 = 4 << 10;
 
-/// The send window for one peer. A batch's `bytes` include the unacknowledged batches ahead of it.
+/// The send window for one peer.
+///
+/// The `bytes` argument of its methods is the size of a batch plus that of the unacknowledged
+/// batches ahead of it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendWindow {
+    /// The size of the window.
     bytes: u64,
     /// The timeout for a batch that fits the window.
     base_timeout: Duration,
-    /// The longest timeout that the failures so far justify.
+    /// Caps the timeout for a batch that exceeds the window. After a timeout, it is four times as
+    /// long as that batch waited, up to `timeout_max`.
     extended_timeout: Duration,
     timeout_max: Duration,
     has_timed_out: bool,
@@ -69,6 +74,7 @@ impl SendWindow {
         if bytes <= WINDOW_BYTES_MIN || bug_injected(Bug::FixedAppendSize) {
             return;
         }
+        // How many bytes the link carries in `time`, at this batch's rate.
         let bytes_within = |time: Duration| {
             let scaled = u128::from(bytes) * time.as_micros() / elapsed.as_micros().max(1);
             u64::try_from(scaled).unwrap_or(u64::MAX)
@@ -82,7 +88,7 @@ impl SendWindow {
                 self.bytes = measured.max(self.bytes + self.bytes / 32);
             }
         } else if elapsed >= self.base_timeout / 2 {
-            // An earlier failure is a broken connection rather than a timeout.
+            // Treat this as a timeout. A quicker failure would indicate a broken connection.
             self.has_timed_out = true;
             self.bytes = bytes_within(self.base_timeout / 4).clamp(WINDOW_BYTES_MIN, self.bytes);
             self.extended_timeout = (4 * elapsed).min(self.timeout_max);

@@ -76,7 +76,8 @@ impl SnapshotReceiver {
             .is_some_and(|state| state.transfers.contains_key(&sender_id))
     }
 
-    /// Discards transfers that have stalled for longer than `idle_timeout`, and deletes obsolete files.
+    /// Discards transfers that have stalled for longer than `idle_timeout`, and deletes obsolete
+    /// files.
     pub(crate) async fn clean_up<R: Runtime>(&self, idle_timeout: Duration) {
         // Do not wait for the lock: its holder may be blocked on a stalled disk.
         let Ok(mut state) = self.state.try_lock() else { return };
@@ -119,6 +120,8 @@ impl SnapshotReceiver {
             (state.next_file_id..)
                 .find(|file_id| transfers.values().all(|other| other.file_id != *file_id))
         };
+        // Reuse the file of this sender's open transfer, or pick an unused ID. That search is
+        // unbounded, so the final fallback is never reached.
         let file_id = transfer
             .as_ref()
             .map(|transfer| transfer.file_id)

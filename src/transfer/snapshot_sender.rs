@@ -223,6 +223,8 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             let (sent_at, timeout) =
                 (R::Instant::now(), if is_last { snapshot_timeout } else { self.chunk_timeout });
             let call = self.transport.call(self.peer, Lane::Snapshot, chunk.clone(), timeout);
+            // The last chunk is acknowledged only after the installation, which may be slow. Probe
+            // the peer meanwhile, to notice if it dies.
             let reply = match is_last {
                 false => call.await,
                 true => {
@@ -239,7 +241,8 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                     self.chunk_timeout = ((now - sent_at) * 2).max(append_timeout);
                     return Ok(reply);
                 }
-                // The peer still responds to probes, so the link may just be slow.
+                // The chunk timed out, but the peer still responds to probes. The link may just be
+                // slow, so retry with twice the timeout.
                 Err(_)
                     if timeout < snapshot_timeout
                         && now - sent_at >= timeout

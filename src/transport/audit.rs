@@ -97,7 +97,7 @@ impl Principal {
         Self { client, address }
     }
 
-    /// Logs the arrival of an admin operation. `order` describes it.
+    /// Logs the arrival of an admin operation. `order` is its description, such as "remove node 3".
     pub(crate) fn log_request(&self, order: &str) {
         let Self { client, address } = self;
         tracing::info!(target: "sixbells::audit", client, %address, order, outcome = "asked", "order");
@@ -119,7 +119,8 @@ impl Principal {
             tracing::info!(target: "sixbells::audit", client, %address, order, outcome, "order");
             return;
         }
-        // Each reply to a proposal begins with its outcome. Opening a session is not a write.
+        // Each reply to a proposal begins with its outcome. `Opened` means that the proposal only
+        // opened a session, which is not logged as a write.
         let failure = match codec::read::<Result<Outcome, Error>>(&mut &reply.body[..]) {
             Ok(Ok(Outcome::Opened(_))) | Err(_) => return,
             Ok(result) => result.and_then(Outcome::into_response).err(),
@@ -181,8 +182,8 @@ impl RejectionCounter {
         Some(kind)
     }
 
-    /// Takes the counts last logged at least `min_age` ago, and forgets kinds that have not
-    /// recurred.
+    /// Returns and resets the repeat count of each kind that was last logged at least `min_age`
+    /// ago. If such a kind has not recurred, it is forgotten instead.
     pub(crate) fn take_reportable(&mut self, min_age: Duration) -> Vec<(String, u64)> {
         let reportable =
             self.kinds.extract_if(.., |_, (logged_at, _)| logged_at.elapsed() >= min_age);
@@ -216,7 +217,8 @@ impl DenialLog {
         principal.log_denied(counter.record(op).map(|op| (op, 1)));
     }
 
-    /// Flushes the counts last logged at least `min_age` ago, and forgets idle clients.
+    /// Logs the repeats of each denial that was last logged at least `min_age` ago, and forgets
+    /// idle clients.
     pub(crate) fn flush(&self, min_age: Duration) {
         self.lock().retain(|_, (principal, counter)| {
             principal.log_denied(counter.take_reportable(min_age));

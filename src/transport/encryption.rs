@@ -127,6 +127,7 @@ impl PeerIdentity {
             MemberScope::All => true,
             MemberScope::None => false,
             MemberScope::Named(names) => {
+                // Without a cluster name, this is just the prefix `node-N.`.
                 let name = member_name(cluster_name.unwrap_or_default(), node_id);
                 names.iter().any(|cert_name| match cluster_name {
                     Some(_) => *cert_name == name,

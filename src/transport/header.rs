@@ -17,8 +17,8 @@
 use super::{HandshakeInfo, Message};
 use crate::{compat::protocol_version::Versions, error_code::ErrorCode, types::ids::RequestId};
 
-/// The flag for [`Message::reports_full_log`]. It is outside the bits of [`RaftHeader`], which a
-/// rejection may echo.
+/// The flag for [`Message::reports_full_log`]. It must not overlap the bits of [`RaftHeader`],
+/// because a rejection may echo the request's header, which would then read as this flag.
 const FULL_LOG_FLAG: u128 = 1 << 127;
 
 impl Message {

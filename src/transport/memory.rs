@@ -181,8 +181,7 @@ impl<R: Runtime> MemoryTransport<R> {
             );
             let service = listener.service.clone();
             drop(state);
-            // Report the mismatch to the node, which uses it to detect split brain.
-            // Report the disk ID mismatch to the node.
+            // Report the disk ID mismatch to the node, which uses it to detect split brain.
             service.mistaken(self.caller(to));
             return Err(ErrorCode::OtherDisk.because(message));
         }
@@ -191,6 +190,7 @@ impl<R: Runtime> MemoryTransport<R> {
 
     /// Describes this endpoint as it would appear in a handshake with `to`.
     fn caller(&self, to: &Peer) -> Caller {
+        // This node's own service, unless another transport has taken over the address.
         let local = {
             let state = self.network.state();
             let local = state.listeners.get(&self.addr);
@@ -198,7 +198,8 @@ impl<R: Runtime> MemoryTransport<R> {
                 .filter(|local| Arc::ptr_eq(&local.close_signal, &self.close_signal))
                 .map(|local| local.service.clone())
         };
-        // A client has no cluster ID or incarnation, so it sends zeros.
+        // `passport` returns a node's handshake metadata. A client has no cluster ID or
+        // incarnation, so it sends zeros.
         let info = local.map_or_else(|| HandshakeInfo::new(0, 0), |local| local.passport());
         Caller::new(self.identity.as_ref().map(|identity| identity.node), info, to)
     }
@@ -260,6 +261,7 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
             let route = self.route(to).map_err(not_sent)?;
             let peer_closed = match &route {
                 MemoryRoute::To(listener) => listener.close_signal.clone(),
+                // Never closed: across a cut link, the caller cannot see the peer shut down.
                 MemoryRoute::Partitioned => Arc::new(Semaphore::new(0)),
             };
             let exchange = self.exchange(route, to, request, timeout);

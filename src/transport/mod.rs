@@ -201,6 +201,7 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// The error is a human-readable reason, worded to follow the node's name, as in "node 3 ...".
     fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
+        // Accept the caller unless its cluster ID differs from this node's.
         Box::pin(ready(self.passport().fits(caller.passport)))
     }
 
@@ -222,7 +223,7 @@ pub trait Service: Send + Sync + 'static {
     /// Serves a request from a client that has only [`Rights::Read`].
     ///
     /// Override this if [`serve`](Self::serve) gives a read a side effect that such a client must
-    /// not cause. Requests of a kind that the service [`shares`](Self::shares) may bypass it.
+    /// not cause. Requests that are served in batches (see [`shares`](Self::shares)) may bypass it.
     fn serve_read_only(
         &self,
         request: Message,

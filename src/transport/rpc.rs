@@ -164,7 +164,7 @@ pub(crate) enum AdminRequest {
     Forward { proposal: Bytes },
     /// Adds a learner.
     AddLearner { node: u64, addr: String },
-    /// Executes the operation only if the membership matches. Older builds cannot decode this
+    /// Executes `op` only if the membership matches `members`. Older builds cannot decode this
     /// variant, and therefore reject it.
     IfMembers { members: BTreeSet<u64>, op: Box<AdminRequest> },
     /// Appends proposals atomically and in order, as one log entry, and returns [`BatchOutcomes`].
@@ -179,8 +179,8 @@ pub(crate) type BatchOutcomes = (Outcome, Vec<Outcome>);
 impl AdminRequest {
     /// Validates and normalises the address that this operation introduces, if any.
     ///
-    /// `current_addr` returns a member's current address. That address is accepted unchanged, so that
-    /// an operation on an existing member still matches it, however it is spelled.
+    /// `current_addr` returns a member's current address. That address is accepted unchanged,
+    /// because its normalised form might no longer match the membership.
     pub(crate) fn with_valid_address(
         mut self,
         transport: &dyn Transport,
@@ -256,9 +256,11 @@ pub(crate) enum StatusRequest {
     /// Returns the latest commands up to position `upto`, to refill a member's change feed. The
     /// response is `Option<ChangeBackfill>`, with `None` if the node retains none.
     ChangeBackfill { upto: u64 },
-    /// Reports that a majority just confirmed the leader of `cluster`, in which `member` has disk
-    /// ID `disk`. The receiver rejects writes if its own cluster was force-recovered from that one,
-    /// or now contains that member. Returns whether it does.
+    /// Notifies a force-recovered cluster that the original, `cluster`, still has a leader with a
+    /// quorum. `member` and `disk` identify the recovered node as the sender knows it.
+    ///
+    /// The receiver starts rejecting writes if its own cluster was recovered from `cluster`, or is
+    /// another cluster that contains that node. Returns `true` in that case.
     SplitBrain { cluster: u64, member: u64, disk: u64 },
     /// Like `Changes`, but fetches from the other members for a client that cannot reach them.
     ChangesFromPeers { from: u64 },
@@ -276,7 +278,8 @@ pub(crate) enum StatusRequest {
     /// version 13 reject this request.
     StateHash { index: u64 },
     /// Asks whether `command` may be skipped, and lists the members that the sender knows. Returns
-    /// the receiver's disk ID and its `Stance`. Older builds cannot decode this variant.
+    /// the receiver's disk ID and its `Stance`, such as whether it has already applied the command.
+    /// Older builds cannot decode this variant.
     Skip { command: CommandId, members: Members },
 }
 

@@ -11,12 +11,13 @@
 //! - The original is serving if one of its members, still on the same disk, belongs to it and
 //!   follows a leader with a quorum. The fork polls those members and they notify the fork, because
 //!   the network may work in only one direction.
-//! - A single-node fork that finds the original serving stops. A fork that has added voters, or
-//!   that was only notified, rejects writes.
+//! - If a poll shows that the original is serving, a single-node fork stops, and a fork that has
+//!   added voters rejects writes. A notification only makes a fork reject writes.
 //! - Alongside a fork that has added voters, the original accepts writes only if it never lost its
 //!   leader and the fork has confirmed that it rejects writes.
-//! - A cluster that was bootstrapped on empty disks rejects writes, and all reads except local
-//!   ones, while a member of an older cluster contacts it, unless it is already in use.
+//! - If a member of an older cluster contacts a cluster that was bootstrapped on empty disks, the
+//!   bootstrap was probably an accident. While that contact lasts, the new cluster rejects writes
+//!   and non-local reads, unless it is a multi-node cluster that is already in use.
 //!
 //! # Terms
 //!
@@ -36,9 +37,9 @@ use crate::{
 pub(crate) struct ClusterReport {
     pub(crate) disk_id: u64,
     pub(crate) cluster_id: u64,
-    /// The ID of the cluster that its cluster was recovered from, if any.
+    /// If the node's cluster is a fork, the ID of its original.
     pub(crate) recovered_from: Option<u64>,
-    /// Whether its cluster's leader itself reports having a quorum.
+    /// Whether the node's cluster has a leader, and that leader reports having a quorum.
     pub(crate) has_leader: bool,
 }
 
@@ -62,6 +63,7 @@ impl PreviousCluster {
         reported: &BTreeMap<u64, ClusterReport>,
         voter_count: usize,
     ) -> SplitBrainAction {
+        // Keep the original members that still have the same disk and follow a leader.
         let serving = reported.iter().filter(|(node, reported)| {
             let disk = self.members.get(node).map(|member| member.disk);
             disk == Some(reported.disk_id) && reported.has_leader
@@ -87,8 +89,8 @@ pub(crate) struct ForkedCluster {
     pub(crate) has_grown: bool,
     /// Whether the fork's leader recently confirmed that it rejects writes.
     pub(crate) is_fenced: bool,
-    /// Whether the original has had a leader continuously since it last saw the recovered node as a
-    /// member.
+    /// Whether the original has had a leader continuously since the node that started the fork was
+    /// last seen as its member.
     pub(crate) original_kept_leader: bool,
 }
 

@@ -93,8 +93,8 @@ impl<R: Runtime> VersionGate<R> {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let mut peers = membership.nodes().map(|(node, _)| *node).filter(|node| *node != node_id);
-        // Only builds that can decode timestamps report their wall clock. If all members have, this
-        // entry also enables timestamps.
+        // Only builds that can decode timestamps report their wall clock. If every peer has
+        // reported one, timestamp this entry, which also enables timestamps for the cluster.
         let result = if peers.all(|node| self.ctx.clock.has_sample(node)) {
             self.proposals.submit_timestamped(proposals, now_us)
         } else {
@@ -115,9 +115,9 @@ impl<R: Runtime> VersionGate<R> {
     async fn lowest_app_version(&self) -> Option<u32> {
         let polled = self.poll_app_versions().await;
         let cached = self.schema_checker.reported_app_versions();
-        // If a member has never responded to this process, the bootstrap predates the process. A
-        // cluster ID shows that it was done by a recent sixbells build, so assume that the member
-        // supports versions. Its application version is unknown and counts as 0.
+        // A member has reported nothing if this node has restarted since the bootstrap and
+        // has not reached the member again. Only recent builds assign a cluster ID, so if there is
+        // one, assume that the member supports versions, and count its application version as 0.
         let fallback = (self.ctx.cluster_meta.cluster_id() != 0).then_some(0);
         let app_versions = polled.into_iter().map(|(node, app_version)| {
             app_version.or_else(|| cached.get(&node).copied().unwrap_or(fallback))

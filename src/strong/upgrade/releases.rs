@@ -48,14 +48,10 @@ impl<R: Runtime> VersionGate<R> {
     /// Advances the cluster's application version if every member runs a newer one. Runs on the
     /// leader.
     pub(in crate::strong) async fn advance_cluster_app_version(&self) {
-        let Some(version) = self
-            .ctx
-            .state
-            .version()
-            .filter(|version| version.app_version < self.ctx.machine.app_version)
-        else {
+        let Some(version) = self.ctx.state.version() else { return };
+        if self.ctx.machine.app_version <= version.app_version {
             return;
-        };
+        }
         // The new version may rely on cluster time, so that must be enabled first.
         if self.ctx.state.cluster_time().is_none() {
             return;
@@ -116,7 +112,7 @@ impl<R: Runtime> VersionGate<R> {
         else {
             return Err(Error::NotLeader { leader: None });
         };
-        // This node is among the oldest, because members older than the cluster's version stop.
+        // If this node runs the cluster's version, no member is older, because older ones stop.
         // Injected bug `CommandUnread`: do not check that other versions can decode the command.
         if self.ctx.machine.app_version == cluster_release || bug_injected(Bug::CommandUnread) {
             return self.reencode_locally(&command);
@@ -142,6 +138,7 @@ impl<R: Runtime> VersionGate<R> {
                 self.ctx.schemas.predict_decoding(fingerprint, &command) == Readability::Readable
             })
         };
+        // An unreachable member may still run that version, so its schema must decode the command.
         let mut unreachable = app_versions.iter().filter(|(_, app_version)| app_version.is_none());
         if let Some((unreachable, _)) =
             unreachable.find(|(node, _)| !decodes_with(self.ctx.schemas.member_fingerprint(**node)))
@@ -153,12 +150,14 @@ impl<R: Runtime> VersionGate<R> {
             )));
         }
         // Until the next version is in the log, a member may roll back and replay this command, so
-        // the current version must support it. Without cluster time, the version never advances.
+        // the current version must support it. The exception is a cluster without cluster time,
+        // where the version never advances and waiting would block the command forever.
         if decodes_with(self.ctx.schemas.app_version_fingerprint(cluster_release))
             || self.ctx.state.cluster_time().is_none()
         {
             return self.reencode_locally(&command);
         }
+        // The command needs the next version, so accept it only once the cluster has switched.
         if matches!(self.ctx.leader(), Leader::Local) {
             self.advance_cluster_app_version().await;
         }

@@ -86,18 +86,19 @@ impl<R: Runtime> SchemaChecker<R> {
         probe: &NodeInfo,
     ) {
         let members = self.ctx.membership();
-        let node_id = self.ctx.identity.node;
+        let local_id = self.ctx.identity.node;
         let is_member = members.get_node(&node).is_some_and(|member| member.disk == probe.disk_id);
-        let mut others = members.nodes().filter(|(other, _)| ![node_id, node].contains(other));
+        let mut others = members.nodes().filter(|(other, _)| ![local_id, node].contains(other));
         let knows_other_schemas =
             others.all(|(other, _)| self.ctx.schemas.member_fingerprint(*other).is_some());
         let reported = probe.app_version.zip(probe.schemas);
-        if is_member
-            && self.ctx.schemas.record_fingerprints(node, reported, knows_other_schemas)
+        let needs_fetch =
+            is_member && self.ctx.schemas.record_fingerprints(node, reported, knows_other_schemas);
+        if needs_fetch
             && let (Some(reported), Ok(schema)) =
                 (reported, Box::pin(self.fetch_schema(node, addr)).await)
         {
-            self.ctx.schemas.record_fetched(node_id, node, reported, &schema);
+            self.ctx.schemas.record_fetched(local_id, node, reported, &schema);
         }
     }
 
@@ -148,8 +149,8 @@ impl<R: Runtime> SchemaChecker<R> {
         }
     }
 
-    /// Groups the members that run a different application, each with whether it recently
-    /// responded. Also forgets the versions of removed members.
+    /// Finds the peers whose application differs from this node's, and groups them by application
+    /// as `(node ID, is_responsive)` pairs. Also forgets the versions of removed members.
     fn group_peers_by_app(&self) -> BTreeMap<PeerApp, Vec<(u64, bool)>> {
         let cluster_app_version = self.ctx.state.version().map_or(0, |version| version.app_version);
         let members = self.ctx.membership();
@@ -160,6 +161,7 @@ impl<R: Runtime> SchemaChecker<R> {
         let mut groups = BTreeMap::<PeerApp, Vec<_>>::new();
         for (node, _) in members.nodes().filter(|(node, _)| **node != self.ctx.identity.node) {
             let app_version = app_versions.get(node).copied();
+            // The peer's fingerprint, if its schema differs from this node's.
             let fingerprint = self.ctx.schemas.member_fingerprint(*node).filter(|fingerprint| {
                 self.ctx.schemas.schemas_differ() && !self.ctx.schemas.is_local_schema(*fingerprint)
             });
@@ -174,8 +176,11 @@ impl<R: Runtime> SchemaChecker<R> {
             let newer = app_version.flatten().filter(|app_version| {
                 *app_version > cluster_app_version && *app_version != self.ctx.machine.app_version
             });
+            // Group by schema if that differs, or else by application version.
             if let Some(app) = fingerprint.map(PeerApp::Schema).or(newer.map(PeerApp::AppVersion)) {
-                groups.entry(app).or_default().push((*node, app_version != Some(None)));
+                // A peer without an entry has not been probed yet, and counts as responsive.
+                let is_responsive = app_version != Some(None);
+                groups.entry(app).or_default().push((*node, is_responsive));
             }
         }
         groups

@@ -92,8 +92,10 @@ pub(super) struct ConnectionPermits {
     pub(super) members: Arc<Semaphore>,
 }
 
-/// Runs the caller's side of the handshake. Returns the peer's cluster ID, or 0 if the node has
-/// none.
+/// Runs the caller's side of the handshake. Returns the peer's cluster ID, or 0 if it has none.
+///
+/// `to` is the intended peer, and `peer_identity` is what TLS has verified about the actual one.
+/// `explain` turns a stream error into its likely cause, such as a TLS misconfiguration.
 pub(super) async fn initiate<R, W>(
     reader: &mut FrameReader<R>,
     writer: &mut W,
@@ -215,7 +217,8 @@ where
             };
             let welcome =
                 encode_body(&Welcome { node_id: identity.node_id, disk_id: identity.disk_id });
-            let sent = send(writer, Kind::Welcome, welcome, service.passport().to_header()).await;
+            let local_info = service.passport();
+            let sent = send(writer, Kind::Welcome, welcome, local_info.to_header()).await;
             sent.map(|()| AcceptedHello { from, lane, permit }).map_err(HandshakeError::Protocol)
         }
         Err(rejection) => {
@@ -249,7 +252,6 @@ async fn admit_hello(
             hello.node_id == Some(identity.node_id) && hello.cluster_name == identity.cluster_name;
         if is_authenticated && targets_this_node && caller.knows_disk {
             // Report the disk ID mismatch to the node, which uses it to detect split brain.
-            // Report the disk ID mismatch to the node.
             service.mistaken(caller);
         }
         return Err(reason);
@@ -277,6 +279,7 @@ async fn admit_hello(
                 member_name(&identity.cluster_name, node)
             )));
         }
+        // A client whose certificate has no DNS name.
         None if matches!(&peer_identity.member_scope, MemberScope::Named(names) if names.is_empty()) =>
         {
             return Err(ErrorCode::CertificateName

@@ -42,7 +42,8 @@ use crate::{
     types::text::printable,
 };
 
-/// Allows for a round trip around the world and one lost SYN.
+/// The timeout for the TCP connection, and again for the TLS handshake. It allows for a round trip
+/// around the world and one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Upper bound of the first backoff.
@@ -180,6 +181,7 @@ async fn reconnect_loop(
                     failures = 0;
                     last_logged.clear();
                 }
+                // Without an error, the connection was closed because it was idle.
                 let Some(reason) = error.map(|error| error.to_string()) else { continue };
                 pending.fail_sent("broken", &reason);
                 if has_replied {
@@ -192,6 +194,7 @@ async fn reconnect_loop(
             Err(reason) => reason,
         };
         if reason.text != last_logged {
+            // `reword` replaces legacy phrases, which older builds parse, with clearer ones.
             tracing::warn!(%target, reason = reword(&reason.text), "failed to connect");
             last_logged.clone_from(&reason.text);
         }

@@ -1,9 +1,9 @@
 //! Keeps abandoned long polls from occupying all flow-control slots of a connection.
 //!
 //! A client does not tell the node when it drops a watch or change feed, so the poll holds its slot
-//! until it expires. If the slots run out, and there are more polls than a client can be waiting
-//! for, all polls on the connection end early. The client renews only those that it still needs.
-//! Polls also end when their connection closes.
+//! until it expires. A client waits for at most `LONG_POLLS_MAX` polls, so any excess is abandoned.
+//! If the slots run out and there is such an excess, all polls on the connection end early. The
+//! client renews only those that it still needs. Polls also end when their connection closes.
 
 use std::{mem, sync::Arc};
 

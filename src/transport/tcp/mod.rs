@@ -71,7 +71,7 @@ use crate::{
     telemetry::metric,
 };
 
-/// How many links to try if each retires before the request can be queued.
+/// How often to try queueing a request. An attempt fails if the link retires just before it.
 const ENQUEUE_ATTEMPTS_MAX: usize = 4;
 
 /// The listen backlog. The OS may cap it.
@@ -240,9 +240,9 @@ impl TcpTransport {
         let rpc = request.kind.name();
         let reply = self.exchange(cluster_id, to, lane, request, timeout).await;
         metric::RPC_DURATION.record_labelled(&[("rpc", rpc)], stopwatch.elapsed_secs());
-        reply.map_err(|CallFailure { was_sent: sent, metric_label: kind, reason }| {
-            metric::RPC_ERRORS.add_labelled(&[("kind", kind)], 1);
-            if sent { RpcError::lost(to, reason.text) } else { RpcError::not_sent(to, reason) }
+        reply.map_err(|CallFailure { was_sent, metric_label, reason }| {
+            metric::RPC_ERRORS.add_labelled(&[("kind", metric_label)], 1);
+            if was_sent { RpcError::lost(to, reason.text) } else { RpcError::not_sent(to, reason) }
         })
     }
 
@@ -268,7 +268,8 @@ impl TcpTransport {
             };
             match queue.enqueue(request, cluster_id, timeout) {
                 Ok(handle) if self.tasks.is_current_runtime() => return handle.reply().await,
-                // The link's timer runs on another runtime, which may be stalled.
+                // The link's timer runs on another runtime, which may be stalled, so enforce the
+                // timeout here as well.
                 Ok(handle) => {
                     let reply = TokioRuntime::timeout(timeout, handle.reply()).await;
                     return reply

@@ -50,7 +50,7 @@ type ReplySender = oneshot::Sender<Result<Message, CallFailure>>;
 pub(super) struct CallFailure {
     /// Whether the request may have left this process.
     pub(super) was_sent: bool,
-    /// The metric label.
+    /// The `kind` label for the RPC error counter, such as "timeout".
     pub(super) metric_label: &'static str,
     pub(super) reason: CodedError,
 }
@@ -82,7 +82,8 @@ struct PendingRequestsState {
     connect_error: Option<CodedError>,
     /// The link has ended; a new one may take its place.
     is_retired: bool,
-    /// When the peer last sent data or began to owe a reply. `None` if no reply is outstanding.
+    /// When the current wait for data began: at the last read, or when a request was sent while no
+    /// reply was outstanding. `None` once all replies have arrived.
     silent_since: Option<Instant>,
     /// Whether the connection is presumed dead, because a request timed out without any data.
     is_silent: bool,
