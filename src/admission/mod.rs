@@ -28,7 +28,7 @@ use crate::{
         version::ClusterVersion,
     },
     config::Config,
-    encoding::payload::{Encoding, encoding_of, take_ignored_flag},
+    encoding::payload::{Encoding, encoding_of, take_unknown_field_flag},
     error::{Error, overloaded},
     error_code::ErrorCode,
     machine::{erased::ValidateCommand, shard::Shard},
@@ -155,7 +155,7 @@ impl Admission {
                         // `validate` sets this flag if it skipped an unknown field while decoding.
                         // Only then is the slower schema check needed.
                         if let Some(schemas) = &self.schemas
-                            && take_ignored_flag()
+                            && take_unknown_field_flag()
                         {
                             schemas.validate_command(proposal.command())?;
                         }

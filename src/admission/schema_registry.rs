@@ -37,7 +37,7 @@ use crate::{
     schema::{
         Schema,
         app_schema::{AppSchema, fingerprint, from_bytes, to_bytes},
-        history::{Readability, SchemaHistory, StartupCheck},
+        history::{Readability, SchemaHistory, StoredSchemaComparison},
     },
     storage::{Disk, markers},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -54,7 +54,7 @@ pub(crate) struct StartupSchemaCheck {
     history: SchemaHistory,
     history_changed: bool,
     /// The result of comparing this application's schema with the stored history.
-    comparison: StartupCheck,
+    comparison: StoredSchemaComparison,
 }
 
 impl StartupSchemaCheck {
@@ -72,7 +72,7 @@ impl StartupSchemaCheck {
     }
 
     /// Whether the logged commands must be passed to [`check`](Self::check).
-    pub(crate) fn needs_log(&self) -> bool {
+    pub(crate) fn needs_log_scan(&self) -> bool {
         self.comparison.needs_log_scan()
     }
 
@@ -80,7 +80,7 @@ impl StartupSchemaCheck {
     /// a MessagePack snapshot has replaced, to run only the checks that need no command bytes.
     /// Bincode commands have no field names, and are not checked.
     pub(crate) fn check(&self, disk: &dyn Disk, command: Option<&[u8]>) -> Result<(), StartError> {
-        let needs_check = self.needs_log()
+        let needs_check = self.needs_log_scan()
             && command.is_none_or(|command| payload::strip_msgpack_prefix(command).is_some());
         if !needs_check {
             return Ok(());

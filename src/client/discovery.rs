@@ -73,7 +73,7 @@ impl<R: Runtime> ClientCore<R> {
                     pending_addrs.remove(&addr);
                     let now = self.uptime(R::Instant::now());
                     let mut selector = self.selector();
-                    selector.deprioritize(&pending_addrs, now);
+                    selector.mark_unresponsive(&pending_addrs, now);
                     selector.set_preferred_if_unset(&addr, now);
                     return Some((response, addr));
                 }

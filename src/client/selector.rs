@@ -313,7 +313,7 @@ impl EndpointSelector {
 
     /// Counts `addrs` as unresponsive, because another node responded while they were still
     /// pending.
-    pub(super) fn deprioritize(&mut self, addrs: &BTreeSet<String>, now: Duration) {
+    pub(super) fn mark_unresponsive(&mut self, addrs: &BTreeSet<String>, now: Duration) {
         addrs.iter().for_each(|addr| self.unresponsive.on_failure(addr, now));
     }
 

@@ -81,7 +81,11 @@ impl StateHash {
     /// Looks up the hash to compare with this one among a peer's
     /// [published](StateHashes::published) hashes. A hash under the unflagged `index` may come from
     /// an older build, so it is used only if the state has no hash sets.
-    pub(crate) fn counterpart(&self, index: u64, published: &BTreeMap<u64, u64>) -> Option<u64> {
+    pub(crate) fn comparable_peer_hash(
+        &self,
+        index: u64,
+        published: &BTreeMap<u64, u64>,
+    ) -> Option<u64> {
         match published.get(&(index | UNORDERED_SETS_FLAG)) {
             None if !self.has_sets => published.get(&index).copied(),
             flagged => flagged.copied(),
@@ -275,11 +279,11 @@ mod tests {
         hashes.record(20, hash(true));
         let new = hashes.published();
         assert_eq!((new.get(&10), new.get(&20)), (Some(&7), None), "as an older build reads them");
-        assert_eq!(hash(true).counterpart(10, &new), Some(7));
-        assert_eq!(hash(false).counterpart(20, &new), Some(7));
+        assert_eq!(hash(true).comparable_peer_hash(10, &new), Some(7));
+        assert_eq!(hash(false).comparable_peer_hash(20, &new), Some(7));
         let old = BTreeMap::from([(10, 8)]);
-        assert_eq!(hash(false).counterpart(10, &old), Some(8));
-        assert_eq!(hash(true).counterpart(10, &old), None);
+        assert_eq!(hash(false).comparable_peer_hash(10, &old), Some(8));
+        assert_eq!(hash(true).comparable_peer_hash(10, &old), None);
     }
 
     /// Hashing a large state under load must not occupy a core, and members that skip different

@@ -51,7 +51,7 @@ impl<R: Runtime> StateMonitor<R> {
             self.checked_progress = Some(progress);
             self.check(live, warnings);
         }
-        if let Some(problem) = live.clones().describe() {
+        if let Some(problem) = live.clone_check().describe() {
             let text = format!(
                 "{problem}. To protect its data, the node now pauses commands while it copies the \
                  state. Replace any `Arc<RwLock<T>>`, `Arc<Mutex<T>>` or shared atomic in the state \
@@ -62,7 +62,7 @@ impl<R: Runtime> StateMonitor<R> {
     }
 
     fn is_due(&self, live: &Applier) -> bool {
-        let clones = live.clones();
+        let clones = live.clone_check();
         let schedule = self.schedule.lock();
         let Some(next_at) = schedule.next_at else { return false };
         !clones.is_shared()
@@ -72,8 +72,8 @@ impl<R: Runtime> StateMonitor<R> {
 
     fn check(&self, live: &Applier, warnings: &Warnings<R>) {
         let started = R::Instant::now();
-        live.clones().check_if_small(live.machine());
-        if !live.clones().is_small() {
+        live.clone_check().check_if_small(live.machine());
+        if !live.clone_check().is_small() {
             return self.spawn_check(live);
         }
         if let Some(field) = find_unstable_order(live.machine(), live.copy_encoding()) {
@@ -95,7 +95,7 @@ impl<R: Runtime> StateMonitor<R> {
         let started = R::Instant::now();
         let Some(clone) = clone_for_canary(live.machine()) else { return };
         let clone_time = R::Instant::now() - started;
-        let clones = live.clones().clone();
+        let clones = live.clone_check().clone();
         // Eventual mode rolls back to clones, so it keeps a canary whatever the memory cost.
         let needs_canary = live.is_eventual();
         let schedule = self.schedule.clone();

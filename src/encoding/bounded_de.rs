@@ -26,7 +26,7 @@ const HINT_HALVING_STACK_BYTES: usize = 1 << 12;
 
 thread_local! {
     /// Whether the decoder has skipped a value, such as an unknown field. See
-    /// [`take_ignored_flag`].
+    /// [`take_unknown_field_flag`].
     static HAS_IGNORED: Cell<bool> = const { Cell::new(false) };
     /// The number of nested values that have failed to decode. See [`take_failed_levels`].
     static FAILED_LEVELS: Cell<usize> = const { Cell::new(0) };
@@ -56,7 +56,7 @@ macro_rules! counting_failure {
 
 /// Returns whether this thread has skipped an unknown value since the last call, and resets the
 /// flag.
-pub(crate) fn take_ignored_flag() -> bool {
+pub(crate) fn take_unknown_field_flag() -> bool {
     HAS_IGNORED.replace(false)
 }
 

@@ -188,7 +188,7 @@ impl<R: Runtime> Eventual<R> {
             }
         };
         let schema_check = StartupSchemaCheck::read(machine, &*disk)?;
-        if schema_check.needs_log() {
+        if schema_check.needs_log_scan() {
             // Refuse to start if a schema change would alter the meaning of a logged command.
             for operation in &recovered.operations {
                 // The replay below reports undecodable operations.
@@ -240,7 +240,7 @@ impl<R: Runtime> Eventual<R> {
             let (base_state, final_prefix) =
                 load_base_state(empty_applier.to_initial_state(), initial_app_version)
                     .map_err(|e| StartError::io("load the snapshot", e))?;
-            let clone_check = base_state.applier.clones().clone();
+            let clone_check = base_state.applier.clone_check().clone();
             match Replica::open(
                 node_and_disk_id,
                 &member_ids,
@@ -448,7 +448,7 @@ impl<R: Runtime> Eventual<R> {
         self.sender.reconcile_replicators();
         let schemas = self.context.schemas.clone();
         runtime::spawn::<R>(async move { schemas.persist_loop::<R>().await });
-        runtime::spawn::<R>(self.clock.clone().persist_hlc_ceiling_loop());
+        runtime::spawn::<R>(self.clock.clone().clock_loop());
         runtime::spawn::<R>(self.finalizer.clone().finality_loop());
         runtime::spawn::<R>(self.snapshots.clone().compaction_loop());
         runtime::spawn::<R>(self.reporter.clone().disk_space_loop());

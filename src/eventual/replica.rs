@@ -250,7 +250,7 @@ impl Replica {
         let no_replay = None;
         replica.insert_operations(operations, is_recovering, no_replay)?;
         let current = &replica.tentative.current().applier;
-        current.clones().check(current.machine());
+        current.clone_check().check(current.machine());
         if replica.needs_rebuild() {
             return Err(ReplicaError::SharedState);
         }
@@ -305,7 +305,7 @@ impl Replica {
         );
         // If clones of the state share data, the logged response may have been computed from a
         // corrupted clone. Only warn, because failing would keep every member from restarting.
-        if changed.is_some() && replica.tentative.current().applier.clones().is_shared() {
+        if changed.is_some() && replica.tentative.current().applier.clone_check().is_shared() {
             tracing::warn!(
                 "replaying the log changed a final response. The likely cause is that clones of \
                  the state share mutable data; see docs/runbook.md#shared-state"
@@ -743,7 +743,7 @@ impl Replica {
     /// Sets the application version for operations before the first agreed version. Only valid on a
     /// new node.
     pub(crate) fn set_initial_app_version(&mut self, app_version: u32) {
-        self.tentative.set_initial_release(app_version);
+        self.tentative.set_initial_app_version(app_version);
     }
 
     /// Returns an error if this node cannot serve requests because its application version cannot

@@ -71,7 +71,7 @@ pub(crate) struct CloneCheck {
     shared_field: OnceLock<String>,
     /// Whether sharing was already known when the lineage began. It has then used deep copies from
     /// its start, so all its copies are intact.
-    is_isolated: bool,
+    uses_deep_copies: bool,
     canary: Mutex<Option<Arc<Canary>>>,
     /// The state's size when it was last hashed, or a lower bound if it was too large for that.
     bytes: AtomicU64,
@@ -84,7 +84,7 @@ impl CloneCheck {
     pub(crate) fn successor(&self) -> Arc<Self> {
         let shared_field = self.shared_field.clone();
         Arc::new(Self {
-            is_isolated: shared_field.get().is_some(),
+            uses_deep_copies: shared_field.get().is_some(),
             shared_field,
             ..Self::default()
         })
@@ -95,13 +95,13 @@ impl CloneCheck {
         self.shared_field.get().is_some()
     }
 
-    pub(crate) fn is_isolated(&self) -> bool {
-        self.is_isolated
+    pub(crate) fn uses_deep_copies(&self) -> bool {
+        self.uses_deep_copies
     }
 
     /// Whether existing clones may contain commands that were applied to another clone.
     pub(crate) fn is_tainted(&self) -> bool {
-        self.is_shared() && !self.is_isolated
+        self.is_shared() && !self.uses_deep_copies
     }
 
     pub(crate) fn state_bytes(&self) -> u64 {

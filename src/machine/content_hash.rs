@@ -8,7 +8,7 @@ use super::StateMachine;
 use crate::encoding::payload::{
     self,
     field_hashes::{FieldHashes, in_field},
-    hasher::{ListOrder, state_fields},
+    hasher::{ListOrder, state_field_hashes},
 };
 
 /// A hash of a value's serialized content that ignores the order of maps and hash sets. Not part
@@ -19,7 +19,9 @@ pub struct ContentHash(FieldHashes);
 impl ContentHash {
     /// Hashes a value. All values that fail to serialize have the same hash.
     pub fn of<T: Serialize>(value: &T) -> Self {
-        Self(state_fields(value, ListOrder::IgnoredInSets, Some(u64::MAX)).unwrap_or_default())
+        Self(
+            state_field_hashes(value, ListOrder::IgnoredInSets, Some(u64::MAX)).unwrap_or_default(),
+        )
     }
 
     /// Checks that a snapshot of `state` would deserialize to the same content.

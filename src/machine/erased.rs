@@ -111,8 +111,8 @@ pub(crate) trait DynStateMachine: Send + Sync + fmt::Debug {
     /// Hashes the state, which is slow. The result does not depend on the encoding.
     fn digest(&self) -> io::Result<u64>;
 
-    /// Hashes each field of the state. See [`hasher::state_fields`]. The caller selects how tables
-    /// are hashed, with `table::with_cached_hashes` or `table::with_fingerprints`.
+    /// Hashes each field of the state. See [`hasher::state_field_hashes`]. The caller selects how
+    /// tables are hashed, with `table::with_cached_hashes` or `table::with_fingerprints`.
     fn field_hashes(&self, order: ListOrder, bytes_max: Option<u64>) -> io::Result<FieldHashes>;
 }
 
@@ -358,7 +358,7 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     }
 
     fn field_hashes(&self, order: ListOrder, bytes_max: Option<u64>) -> io::Result<FieldHashes> {
-        hasher::state_fields(&self.0, order, bytes_max).map_err(io::Error::other)
+        hasher::state_field_hashes(&self.0, order, bytes_max).map_err(io::Error::other)
     }
 
     fn digest(&self) -> io::Result<u64> {

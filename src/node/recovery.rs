@@ -96,7 +96,7 @@ pub(crate) fn recover<R: Runtime>(
         None => SharedState::from_snapshot(checkpointer, applier, snapshot.as_ref())
             .map_err(|e| StartError::io("load the snapshot", e)),
     }?;
-    if schema_check.needs_log() {
+    if schema_check.needs_log_scan() {
         check_commands(
             &schema_check,
             &**disk,

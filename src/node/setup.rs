@@ -53,7 +53,8 @@ use crate::{
         PendingRestore, Raft, RaftClientFactory, RaftLog, RedirectingTransport, SharedState,
         SnapshotFetcher, StateMachineStore, Strong, StrongService, announce_replay, describe_fatal,
         forced_recovery::{
-            Survivor, finish_recovery, force_new_cluster, is_already_recovered, replay_state_hash,
+            Survivor, finish_forced_recovery, force_new_cluster, is_already_recovered,
+            replay_state_hash,
         },
         raft_config,
         repair::Repair,
@@ -447,7 +448,7 @@ impl NodeSetup {
             }
         }
         // Complete or abort a pending forced recovery, including one that a crash interrupted.
-        finish_recovery::<R>(&identity, &cluster_meta, &state).await?;
+        finish_forced_recovery::<R>(&identity, &cluster_meta, &state).await?;
         // Start Raft on the recovered state.
         let store = StateMachineStore::new(state, snapshots, snapshot, log.clone(), &config);
         let (node, fetch_transport) = (identity.node, transport.clone());

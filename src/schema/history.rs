@@ -1,8 +1,8 @@
 //! The schema history of a data directory, and the schemas of the other members.
 //!
 //! [`SchemaHistory`] decides whether an application version may start on a directory, and whether
-//! every member can decode a command. It does no I/O: a [`StartupCheck`] tells the caller what to
-//! look for in the log.
+//! every member can decode a command. It does no I/O: a [`StoredSchemaComparison`] tells the caller
+//! what to look for in the log.
 //!
 //! An *application version* is a build of the user's program, numbered by `StateMachine::RELEASE`.
 //! A *fingerprint* is the hash of a schema. Fields are identified by paths such as
@@ -57,7 +57,7 @@ pub(crate) struct RetiredSchemas {
 
 /// The checks that an application version must pass before it runs on a directory.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct StartupCheck {
+pub(crate) struct StoredSchemaComparison {
     /// Fields that this upgrade removes.
     pub(crate) removed_fields: BTreeSet<String>,
     /// State fields whose values this node loses by rolling back. Other members may keep them.
@@ -70,7 +70,7 @@ pub(crate) struct StartupCheck {
     unsupported_fields: BTreeSet<String>,
 }
 
-impl StartupCheck {
+impl StoredSchemaComparison {
     /// Whether the caller has to scan the log.
     pub(crate) fn needs_log_scan(&self) -> bool {
         self.rejection.is_some() || !self.unsupported_fields.is_empty()
@@ -102,7 +102,7 @@ impl StartupCheck {
 
 impl SchemaHistory {
     /// Records the application version that is starting, and returns the checks it must pass.
-    pub(crate) fn record_start(&mut self, current: &AppSchema) -> StartupCheck {
+    pub(crate) fn record_start(&mut self, current: &AppSchema) -> StoredSchemaComparison {
         let previous =
             self.last_started.replace(current.clone()).filter(|previous| previous != current);
         self.record_app_version(
@@ -122,9 +122,9 @@ impl SchemaHistory {
         removed_fields.extend(current.may_lose.iter().cloned());
         let Some(previous) = previous else {
             // This is the first start, or the version and its schemas are unchanged.
-            return StartupCheck::default();
+            return StoredSchemaComparison::default();
         };
-        let mut check = StartupCheck::default();
+        let mut check = StoredSchemaComparison::default();
         // A schema can change without a new version number, so also recognize a superseded schema.
         let is_rollback = current.app_version < previous.app_version
             || current.app_version == previous.app_version

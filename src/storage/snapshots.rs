@@ -287,7 +287,7 @@ impl SnapshotStore {
 
     /// Writes a state that is ahead of the local log, as if a peer had sent it. The caller must
     /// [`publish`](Self::publish) the result.
-    pub(crate) fn build_as_received(
+    pub(crate) fn build_unpublished(
         &self,
         meta: SnapshotMeta,
         state: impl SnapshotState,

@@ -342,7 +342,7 @@ table! {
     LOG_BYTES Counter "sixbells_log_bytes_total" "Bytes written to the log";
     LOG_SYNCS Counter "sixbells_log_syncs_total" "Number of log fsyncs";
     LOG_SYNC Seconds "sixbells_log_sync_seconds" "Latency of log fsyncs";
-    LOG_WAITS Gauge "sixbells_log_sync_waiting_seconds" "How long the pending log fsync has been in progress";
+    LOG_SYNC_WAITING Gauge "sixbells_log_sync_waiting_seconds" "How long the pending log fsync has been in progress";
     LOG_GROUP_WRITES Numbers "sixbells_log_group_writes" "Number of writes per log fsync (group commit size)";
     LOG_CUT_TAILS Counter "sixbells_log_cut_tails_total" "Startups that truncated a torn write at the end of the log";
     SNAPSHOT Seconds "sixbells_snapshot_seconds" "Time taken to build a snapshot";
@@ -361,7 +361,7 @@ table! {
     BREAKER_OPEN Counter "sixbells_breaker_open_total" "Number of times a client opened its circuit breaker for a node";
     TENTATIVE Gauge "sixbells_eventual_tentative_operations" "Operations whose order is not yet final (eventual mode)";
     REVOKED Counter "sixbells_eventual_revoked_answers_total" "Tentative responses from this node that were later revoked (eventual mode)";
-    PROMISE_AGE Gauge "sixbells_eventual_promise_age_seconds" "Time since each peer last reported its closed timestamp; the oldest delays finality \
+    CLOSED_TIMESTAMP_AGE Gauge "sixbells_eventual_promise_age_seconds" "Time since each peer last reported its closed timestamp; the oldest delays finality \
          (eventual mode)";
     WARNINGS Gauge "sixbells_warnings" "Number of active warnings in the node's status";
     ALIVE Gauge "sixbells_alive" "Whether the node passes its liveness check (1 or 0)";

@@ -147,7 +147,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
 
     /// Skips the up-front verification if the previous transfer was rejected, because this one may
     /// well be rejected at its first chunk.
-    pub(crate) fn after_rejection(self, was_rejected: bool) -> Self {
+    pub(crate) fn skip_verification_if(self, was_rejected: bool) -> Self {
         Self { verify_first: !was_rejected, ..self }
     }
 

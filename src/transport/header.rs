@@ -10,14 +10,14 @@
 //! | `Refused` | [`Message::rejection_code`] |
 //! | A request for a [versioned](super::versioned) reply, and that reply | [`Message::versions`] |
 //! | A Raft RPC | [`Message::raft_header`] |
-//! | The reply to `AppendEntries` | [`Message::reports_full_log`] |
+//! | The reply to `AppendEntries` | [`Message::reports_apply_backlog`] |
 //!
 //! The oldest builds send 0 in place of the last five, so 0 always means "not specified".
 
 use super::{HandshakeInfo, Message};
 use crate::{compat::protocol_version::Versions, error_code::ErrorCode, types::ids::RequestId};
 
-/// The flag for [`Message::reports_full_log`]. It must not overlap the bits of [`RaftHeader`],
+/// The flag for [`Message::reports_apply_backlog`]. It must not overlap the bits of [`RaftHeader`],
 /// because a rejection may echo the request's header, which would then read as this flag.
 const FULL_LOG_FLAG: u128 = 1 << 127;
 
@@ -51,12 +51,12 @@ impl Message {
 
     /// Whether the follower that sent this reply has too many unapplied entries. Older builds
     /// neither set nor read the flag.
-    pub(crate) fn reports_full_log(&self) -> bool {
+    pub(crate) fn reports_apply_backlog(&self) -> bool {
         self.request & FULL_LOG_FLAG != 0
     }
 
     /// Sets the header of a reply to `AppendEntries`.
-    pub(crate) fn with_full_log(self, is_full: bool) -> Self {
+    pub(crate) fn with_apply_backlog(self, is_full: bool) -> Self {
         Self { request: if is_full { FULL_LOG_FLAG } else { 0 }, ..self }
     }
 

@@ -33,7 +33,7 @@ pub(crate) enum WarningKind {
     /// The disk is nearly full. Used in eventual mode, whose status has no field for free space.
     LowDiskSpace,
     /// The state does not survive a snapshot round trip.
-    StateRoundTrip,
+    SnapshotFailed,
     /// Clones of the state share mutable data.
     SharedState,
     /// Equal states serialize a sequence in different orders.
@@ -87,7 +87,7 @@ impl From<WarningKind> for why::Cause {
     fn from(kind: WarningKind) -> Self {
         match kind {
             WarningKind::DiskFull | WarningKind::LowDiskSpace => Self::FullDisk,
-            WarningKind::StateRoundTrip | WarningKind::PreferredLeader => Self::Other,
+            WarningKind::SnapshotFailed | WarningKind::PreferredLeader => Self::Other,
             WarningKind::Settings | WarningKind::UnsupportedTimer => Self::Other,
             WarningKind::Undecodable => Self::ReleasesDiffer,
             WarningKind::NoLeader => Self::NoMajority,

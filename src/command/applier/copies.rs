@@ -19,7 +19,7 @@ use crate::{
 
 impl Applier {
     /// Returns what is known about whether this state's clones share data.
-    pub(crate) fn clones(&self) -> &Arc<CloneCheck> {
+    pub(crate) fn clone_check(&self) -> &Arc<CloneCheck> {
         &self.clones
     }
 
@@ -61,7 +61,7 @@ impl Applier {
     /// clones were already known to share data when the state was created. If the deep copy fails,
     /// this returns a clone with a guard that prevents it from being saved or hashed.
     pub(super) fn copy_for_capture(&self) -> (Box<dyn DynStateMachine>, Option<CloneGuard>) {
-        if !(self.clones.is_isolated() && self.is_eventual()) {
+        if !(self.clones.uses_deep_copies() && self.is_eventual()) {
             return (self.machine.capture(), None);
         }
         match deep_copy(self.machine(), self.copy_encoding()) {
@@ -73,7 +73,7 @@ impl Applier {
     /// Prepares a captured state to be saved or hashed in the background. That work then fails
     /// rather than include later commands. Call this before releasing the lock on the original.
     pub(crate) fn guarded(mut self) -> Self {
-        if self.is_eventual() && self.clones.is_isolated() {
+        if self.is_eventual() && self.clones.uses_deep_copies() {
             // `copy_for_capture` has already made a deep copy or set a guard.
             return self;
         }

@@ -166,7 +166,7 @@ pub(crate) fn field_hashes<T: Serialize + ?Sized>(
 ///
 /// # Errors
 /// Fails if the state's `Serialize` fails, or if the state exceeds `bytes_max`.
-pub(crate) fn state_fields<T: Serialize + ?Sized>(
+pub(crate) fn state_field_hashes<T: Serialize + ?Sized>(
     state: &T,
     order: ListOrder,
     bytes_max: Option<u64>,

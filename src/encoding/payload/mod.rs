@@ -27,7 +27,7 @@ use self::{
     field_hashes::FieldHashes,
     hasher::{ListOrder, digest, scan_risks},
 };
-pub(crate) use super::bounded_de::take_ignored_flag;
+pub(crate) use super::bounded_de::take_unknown_field_flag;
 use super::{
     bounded_de::STACK_BYTES,
     codec::{self, CodecError},

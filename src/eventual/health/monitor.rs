@@ -30,7 +30,7 @@ pub(in crate::eventual) struct EventualHealth<R: Runtime> {
     /// Each peer's latest progress sample, and when it last made progress.
     peer_progress: Mutex<BTreeMap<u64, (ClosedTimestampSample, R::Instant)>>,
     /// Whether to take a snapshot even if none is due, for example because the latest is corrupt.
-    needs_snapshot_rebuild: AtomicBool,
+    is_snapshot_requested: AtomicBool,
     rebuild_throttle: RebuildThrottle<R>,
     pub(in crate::eventual) warnings: Warnings<R>,
 }
@@ -41,7 +41,7 @@ impl<R: Runtime> EventualHealth<R> {
         Self {
             fsync_started,
             peer_progress,
-            needs_snapshot_rebuild: AtomicBool::new(false),
+            is_snapshot_requested: AtomicBool::new(false),
             rebuild_throttle: RebuildThrottle::default(),
             warnings: Warnings::default(),
         }
@@ -77,18 +77,18 @@ impl<R: Runtime> EventualHealth<R> {
 
     /// Records that the latest snapshot is corrupt, and requests a rate-limited rebuild.
     pub(in crate::eventual) fn on_corrupt_snapshot(&self, corruption: &CodedError) {
-        self.needs_snapshot_rebuild
+        self.is_snapshot_requested
             .fetch_or(self.rebuild_throttle.try_start_rebuild(&self.warnings, corruption), Relaxed);
     }
 
     /// Requests a snapshot, even if none is due.
     pub(in crate::eventual) fn request_snapshot(&self) {
-        self.needs_snapshot_rebuild.store(true, Relaxed);
+        self.is_snapshot_requested.store(true, Relaxed);
     }
 
     /// Returns whether a snapshot was requested, and clears the request.
-    pub(in crate::eventual) fn take_rebuild_request(&self) -> bool {
-        self.needs_snapshot_rebuild.swap(false, Relaxed)
+    pub(in crate::eventual) fn take_snapshot_request(&self) -> bool {
+        self.is_snapshot_requested.swap(false, Relaxed)
     }
 
     /// Returns the active warnings, and logs any that are new.
@@ -102,7 +102,7 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::Corruption, ErrorCode::Damaged),
             (WarningKind::DiskFull, ErrorCode::DiskFull),
             (WarningKind::LowDiskSpace, ErrorCode::DiskFull),
-            (WarningKind::StateRoundTrip, ErrorCode::Unknown),
+            (WarningKind::SnapshotFailed, ErrorCode::Unknown),
             (WarningKind::SharedState, ErrorCode::Unknown),
             (WarningKind::UnstableOrder, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),

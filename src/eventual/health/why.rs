@@ -69,18 +69,19 @@ impl<R: Runtime> HealthReporter<R> {
     pub(in crate::eventual) fn update_gauges(&self) {
         self.update_timer_warning();
         let fsync_wait_secs = self.health.pending_fsync_duration().as_secs_f64();
-        metric::LOG_WAITS.set(fsync_wait_secs);
+        metric::LOG_SYNC_WAITING.set(fsync_wait_secs);
         let warnings = self.health.warnings().count() + self.context.transport.warnings().len();
         metric::WARNINGS.set(warnings as f64);
-        // `PROMISE_AGE` is how long a peer has made no progress towards finality. Reset it for
-        // removed members, which no longer block finality.
+        // `CLOSED_TIMESTAMP_AGE` is how long a peer has made no progress towards finality. Reset it
+        // for removed members, which no longer block finality.
         for node in self.context.membership().members.removed.keys() {
-            metric::PROMISE_AGE.set_labelled(&[("peer", &node.to_string())], 0.0);
+            metric::CLOSED_TIMESTAMP_AGE.set_labelled(&[("peer", &node.to_string())], 0.0);
         }
         let replica = self.store.replica();
         metric::TENTATIVE.set(replica.tentative().len() as f64);
         for (node, stalled) in self.health.update_stall_times(replica.peer_progress()) {
-            metric::PROMISE_AGE.set_labelled(&[("peer", &node.to_string())], stalled.as_secs_f64());
+            metric::CLOSED_TIMESTAMP_AGE
+                .set_labelled(&[("peer", &node.to_string())], stalled.as_secs_f64());
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::command::proposal::Proposal;
 impl Replica {
     /// Whether the states in memory are clones that turned out to share data.
     pub(crate) fn needs_rebuild(&self) -> bool {
-        self.tentative.current().applier.clones().is_tainted()
+        self.tentative.current().applier.clone_check().is_tainted()
     }
 
     /// Advances a snapshot's state to exactly `count` operations, which must be final. Returns

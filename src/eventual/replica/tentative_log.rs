@@ -69,8 +69,8 @@ const CHECKPOINT_SPACING_MIN: u64 = 64;
 /// Further back, the spacing is the distance from the end divided by this.
 const CHECKPOINT_SPACING_DIVISOR: u64 = 4;
 
-/// The minimum spacing if checkpoints must be deep copies (`is_isolated`), because clones of the
-/// state share mutable data. Deep copies cost far more than clones.
+/// The minimum spacing if checkpoints must be deep copies (`uses_deep_copies`), because clones of
+/// the state share mutable data. Deep copies cost far more than clones.
 const DEEP_COPY_SPACING_MIN: u64 = 1_024;
 
 /// The maximum number of pairs to test for commutativity. Above it, the log replays instead.
@@ -176,7 +176,7 @@ impl ReplicaState {
     /// Occasionally checks whether clones of this state share mutable data, which would let later
     /// operations alter a checkpoint.
     fn sample_clones(&self) {
-        self.applier.clones().check_sampled(self.applier.machine());
+        self.applier.clone_check().check_sampled(self.applier.machine());
     }
 }
 
@@ -449,7 +449,7 @@ impl TentativeLog {
             entry.outcome = Some(outcome);
             entry.is_retry = self.current.applier.duplicate_count() > duplicates_before;
             let since_checkpoint = self.current.op_count - last_checkpoint_count;
-            let needs_deep_copy = self.current.applier.clones().is_isolated();
+            let needs_deep_copy = self.current.applier.clone_check().uses_deep_copies();
             if since_checkpoint >= checkpoint_spacing(end_count - self.current.op_count)
                 && (!needs_deep_copy || since_checkpoint >= DEEP_COPY_SPACING_MIN)
             {
@@ -560,11 +560,11 @@ impl TentativeLog {
     fn advance_base(&mut self, count: u64) -> Result<(), TentativeLogError> {
         self.advance_base_to_checkpoint(count);
         // If every operation is final, copy the current state instead of applying them again.
-        // Skip this shortcut if it would need a deep copy (`is_isolated`).
+        // Skip this shortcut if it would need a deep copy (`uses_deep_copies`).
         if self.undecodable.is_none()
             && self.base_state.op_count < count
             && self.current.op_count == count
-            && !self.current.applier.clones().is_isolated()
+            && !self.current.applier.clone_check().uses_deep_copies()
         {
             self.base_state = self.current.capture();
             while let Some((key, entry)) = self.entries.pop_first() {
@@ -593,7 +593,7 @@ impl TentativeLog {
 
     /// Sets the application version for operations before the first agreed version. The log must be
     /// empty.
-    pub(crate) fn set_initial_release(&mut self, app_version: u32) {
+    pub(crate) fn set_initial_app_version(&mut self, app_version: u32) {
         self.base_state.applier.set_initial_app_version(app_version);
         self.current.applier.set_initial_app_version(app_version);
     }

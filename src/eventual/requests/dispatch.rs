@@ -139,7 +139,7 @@ impl<R: Runtime> Eventual<R> {
             EventualRequest::Receipt(ReceiptRequest::ListRevocations { after })
                 if side_effects == SideEffects::Suppressed =>
             {
-                Box::pin(self.receipts.list_revoked(id, after, deadline)).await
+                Box::pin(self.receipts.list_notices(id, after, deadline)).await
             }
             EventualRequest::Receipt(request) => {
                 Box::pin(self.handle_receipt_request(id, request, deadline)).await
@@ -232,8 +232,8 @@ impl<R: Runtime> Eventual<R> {
                 rpc::reply(id, &outcome.map_err(stopped_as_unavailable))
             }
             ReceiptRequest::ListRevocations { after } => {
-                self.receipts.acknowledge_revoked(after);
-                self.receipts.list_revoked(id, after, deadline).await
+                self.receipts.acknowledge_notices(after);
+                self.receipts.list_notices(id, after, deadline).await
             }
         }
     }

@@ -124,7 +124,7 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
         after: u64,
     ) -> BoxFuture<'a, Result<Vec<RevocationNotice>, Error>> {
         Box::pin(async move {
-            self.receipts.acknowledge_revoked(after);
+            self.receipts.acknowledge_notices(after);
             let no_deadline = None;
             // Fetch one at a time, so that each call acknowledges exactly what was processed.
             let notices = self

@@ -147,7 +147,7 @@ impl<R: Runtime> ReceiptService<R> {
     }
 
     /// Records that the application has handled this node's revocations up to `number`.
-    pub(in crate::eventual) fn acknowledge_revoked(&self, number: u64) {
+    pub(in crate::eventual) fn acknowledge_notices(&self, number: u64) {
         if let Some(log) = self.store.log() {
             // If the node has stopped, the listing that follows reports it.
             let _ = self.store.with_replica(|_| {
@@ -158,7 +158,7 @@ impl<R: Runtime> ReceiptService<R> {
     }
 
     /// Replies with the revocations that follow `after_number`, and acknowledges none.
-    pub(in crate::eventual) async fn list_revoked(
+    pub(in crate::eventual) async fn list_notices(
         &self,
         id: RequestId,
         after_number: u64,

@@ -123,7 +123,7 @@ impl<R: Runtime> BackupService<R> {
             let encoding = applier.version().unwrap_or(ClusterVersion::LEGACY).encoding;
             let meta = SnapshotMeta { last: Some(last), membership: Bytes::new() };
             // Write a temporary file that is never published. The open reader outlives `discard`.
-            let file = snapshots.build_as_received(meta, ExportedState(applier.into_strong()))?;
+            let file = snapshots.build_unpublished(meta, ExportedState(applier.into_strong()))?;
             let reader = file.reader()?;
             let bytes = file.bytes;
             file.discard()?;
@@ -174,7 +174,7 @@ pub(crate) fn restore(
     let state = ReplicaState { applier, op_count: info.last.index.max(1) };
     let (snapshots, _) = SnapshotStore::open(disk).map_err(restore_error)?;
     let file = snapshots
-        .build_as_received(snapshot_meta(&state, &final_prefix), state)
+        .build_unpublished(snapshot_meta(&state, &final_prefix), state)
         .map_err(restore_error)?;
     snapshots.publish(file).map(drop).map_err(restore_error)
 }

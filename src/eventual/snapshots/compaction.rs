@@ -100,7 +100,7 @@ impl<R: Runtime> SnapshotService<R> {
         let snapshot_op_count =
             self.store.snapshot().and_then(|file| file.meta.last).map_or(0, |last| last.index);
         // A snapshot may be requested before it is due, for example to replace a corrupt one.
-        let is_requested = self.health.take_rebuild_request();
+        let is_requested = self.health.take_snapshot_request();
         let state_to_snapshot = self.store.with_replica(|replica| {
             let last_count = snapshot_op_count.max(*last_attempt_count);
             let entries_between = self.context.config.snapshot_entries;
@@ -174,7 +174,7 @@ impl<R: Runtime> SnapshotService<R> {
                 let kind = if is_disk_full(&error) {
                     WarningKind::DiskFull
                 } else {
-                    WarningKind::StateRoundTrip
+                    WarningKind::SnapshotFailed
                 };
                 let text = format!(
                     "cannot take a snapshot. As a result, the log grows until a snapshot \
@@ -188,7 +188,7 @@ impl<R: Runtime> SnapshotService<R> {
     }
 
     fn clear_snapshot_warnings(&self) {
-        for cause in [WarningKind::DiskFull, WarningKind::StateRoundTrip, WarningKind::Undecodable]
+        for cause in [WarningKind::DiskFull, WarningKind::SnapshotFailed, WarningKind::Undecodable]
         {
             self.health.warnings.clear(cause);
         }

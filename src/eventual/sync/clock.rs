@@ -42,7 +42,7 @@ impl<R: Runtime> ClockDriver<R> {
 
     /// Keeps the durable ceiling, the upper bound on this node's timestamps, ahead of the HLC. Also
     /// handles wall-clock steps and advances the closed timestamp.
-    pub(in crate::eventual) async fn persist_hlc_ceiling_loop(self: Arc<Self>) {
+    pub(in crate::eventual) async fn clock_loop(self: Arc<Self>) {
         let mut was_far_ahead = false;
         // Updates the clock, and returns a new ceiling if one must be persisted.
         let mut tick = || {

@@ -49,7 +49,7 @@ impl<R: Runtime> Finalizer<R> {
                     // If clones of the state share mutable data, a rollback yields wrong responses,
                     // which must not become final.
                     let current = &replica.tentative().current().applier;
-                    current.clones().check_if_small(current.machine());
+                    current.clone_check().check_if_small(current.machine());
                     self.store.rebuild_if_needed(replica)?;
                     if replica.needs_rebuild() {
                         return Ok(None);

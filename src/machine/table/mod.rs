@@ -63,9 +63,9 @@ pub(crate) use self::{
     export::WithTableRows,
     layers::take_dirty_bytes,
     serde_mode::{
-        FrozenTables, detecting_tables, is_opening_checkpoint, nesting_limit, with_cached_hashes,
-        with_cloned_tables, with_empty_clones, with_fingerprints, with_sampled_rows,
-        with_tables_as_maps, without_loading_rows,
+        FrozenTables, is_opening_checkpoint, nesting_limit, with_cached_hashes, with_cloned_tables,
+        with_empty_clones, with_fingerprints, with_sampled_rows, with_tables_as_maps,
+        with_tables_hashed, without_loading_rows,
     },
     store::{CheckpointHeader, ScrubCursor, StoredCheckpoint, TableStore},
 };

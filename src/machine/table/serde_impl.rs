@@ -191,7 +191,7 @@ where
                     len += 1;
                     Ok(())
                 }));
-                // `true` tells `detecting_tables` that the state contains a table.
+                // `true` tells `with_tables_hashed` that the state contains a table.
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Hashing(order, true));
                 read?;
                 Ok(Self::from_layers(TableLayers::from_digest(MapDigest { sum, count: len })))

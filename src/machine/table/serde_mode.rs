@@ -104,11 +104,11 @@ pub(crate) fn without_loading_rows<T>(work: impl FnOnce() -> T) -> T {
             SerdeMode::Checkpointing(_) | SerdeMode::Opening(..) | SerdeMode::Sampling(_)
         )
     });
-    if avoids_loading_rows { work() } else { detecting_tables(work).0 }
+    if avoids_loading_rows { work() } else { with_tables_hashed(work).0 }
 }
 
 /// Runs `work` with tables reduced to hashes, and returns whether it deserialized any table.
-pub(crate) fn detecting_tables<T>(work: impl FnOnce() -> T) -> (T, bool) {
+pub(crate) fn with_tables_hashed<T>(work: impl FnOnce() -> T) -> (T, bool) {
     let (result, mode) = with_mode(SerdeMode::Hashing(ListOrder::Ignored, false), work);
     (result, matches!(mode, SerdeMode::Hashing(_, true)))
 }

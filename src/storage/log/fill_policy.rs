@@ -23,7 +23,7 @@ pub(super) struct FillPolicy {
     unfilled_from: Option<u64>,
     synced_bytes: u64,
     sync_count: u64,
-    /// Whether `try_skip_next` has already returned `true`.
+    /// Whether `take_skip_next_fill` has already returned `true`.
     has_skipped_next: bool,
 }
 
@@ -53,7 +53,7 @@ impl FillPolicy {
     }
 
     /// Returns `true`, at most once, if the next segment should be left unfilled.
-    pub(super) fn try_skip_next(&mut self) -> bool {
+    pub(super) fn take_skip_next_fill(&mut self) -> bool {
         let is_bulk = self.sync_count > 0 && self.synced_bytes / self.sync_count >= BULK_SYNC_BYTES;
         let should_skip = is_bulk && !self.has_skipped_next;
         self.has_skipped_next |= should_skip;
@@ -72,13 +72,13 @@ mod tests {
     #[test]
     fn only_a_bulk_load_skips_filling() {
         let mut policy = FillPolicy::default();
-        assert!(!policy.try_skip_next());
+        assert!(!policy.take_skip_next_fill());
         policy.on_sync(100, 100, SEGMENT_BYTES);
         policy.on_sync(BULK_SYNC_BYTES, BULK_SYNC_BYTES + 100, SEGMENT_BYTES);
-        assert!(!policy.try_skip_next());
+        assert!(!policy.take_skip_next_fill());
         policy.on_sync(2 * BULK_SYNC_BYTES, 3 * BULK_SYNC_BYTES + 100, SEGMENT_BYTES);
-        assert!(policy.try_skip_next());
-        assert!(!policy.try_skip_next());
+        assert!(policy.take_skip_next_fill());
+        assert!(!policy.take_skip_next_fill());
     }
 
     #[test]

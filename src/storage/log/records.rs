@@ -40,7 +40,7 @@ const LOG_ID_BYTES: u32 = 16;
 /// An upper bound on positions, which keeps position arithmetic from overflowing.
 const POSITION_MAX: u64 = 1 << 62;
 /// An upper bound on the size of any record other than an entry.
-pub(in crate::storage) const CHANGE_BYTES_MAX: u64 = 256;
+pub(in crate::storage) const NON_ENTRY_BYTES_MAX: u64 = 256;
 
 /// The type tag in a record's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -32,8 +32,8 @@ use super::{
     file_system::{OpenMode, read_file},
     log_dir::LogDir,
     records::{
-        self, CHANGE_BYTES_MAX, DecodedRecord, LogChange, RecordLocation, WalRecord, candidate_len,
-        checkpoint_position, decode,
+        self, DecodedRecord, LogChange, NON_ENTRY_BYTES_MAX, RecordLocation, WalRecord,
+        candidate_len, checkpoint_position, decode,
     },
     scan::{InvalidRecord, SEARCH_BUDGET_BYTES, used_len},
     segments::{self, SegmentDir},
@@ -353,11 +353,11 @@ impl RepairScan {
     }
 }
 
-/// Flips each bit in the first `CHANGE_BYTES_MAX` bytes in turn, until `validate` returns `Some`.
-/// Returns those bytes with that bit flipped.
+/// Flips each bit in the first `NON_ENTRY_BYTES_MAX` bytes in turn, until `validate` returns
+/// `Some`. Returns those bytes with that bit flipped.
 fn find_bit_flip<T>(bytes: &[u8], validate: impl Fn(&[u8]) -> Option<T>) -> Option<Vec<u8>> {
     let mut window: Vec<u8> =
-        bytes.iter().zip(0..CHANGE_BYTES_MAX).map(|(byte, _)| *byte).collect();
+        bytes.iter().zip(0..NON_ENTRY_BYTES_MAX).map(|(byte, _)| *byte).collect();
     for bit in 0..window.len() * 8 {
         window[bit / 8] ^= 1 << (bit % 8);
         if validate(&window).is_some() {

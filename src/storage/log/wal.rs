@@ -237,7 +237,7 @@ impl WalWriter {
                 LogOp::TruncateAfter(last) => LogChange::TruncateAfter(*last),
                 LogOp::Purge(upto) => LogChange::Purge(*upto),
             };
-            self.reserve(records::CHANGE_BYTES_MAX, index)?;
+            self.reserve(records::NON_ENTRY_BYTES_MAX, index)?;
             let location = self.encoder().change(&change);
             self.on_buffered(&WalRecord::Change(change), location, index);
         }
@@ -327,7 +327,7 @@ impl WalWriter {
             if self.requested_parts == 0 {
                 self.allocator.start_allocation(self.segment_number + 1, self.next_segment_bytes);
             }
-            if self.fill_policy.try_skip_next() {
+            if self.fill_policy.take_skip_next_fill() {
                 self.allocator.skip_filling();
             }
             self.allocator.fill_to(parts);

@@ -100,7 +100,7 @@ impl<R: Runtime> Bootstrap<R> {
         let snapshots = self.snapshots.storage().await.ok_or_else(stopped)?;
         progress.reset();
         let built = low_priority::<R, _>(move || {
-            snapshots.build_as_received(
+            snapshots.build_unpublished(
                 state.meta(),
                 ProgressCounting {
                     inner: RestoredState { state, copy_from: copy_verbatim.then_some(path) },

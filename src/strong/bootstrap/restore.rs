@@ -91,7 +91,7 @@ impl LoadedBackup {
         };
         // Validate the tables without keeping their rows in memory. `skipped_rows` is whether the
         // state has any table.
-        let (loaded, skipped_rows) = table::detecting_tables(|| load(opened, &mut applier));
+        let (loaded, skipped_rows) = table::with_tables_hashed(|| load(opened, &mut applier));
         let context = || {
             format!(
                 "decode the state in backup {}, which was written by a different application or \

@@ -181,7 +181,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
             let probes = pending.iter().map(async |(node, addr)| {
                 let probe = self.prober.probe_node(*node, addr).await.ok()?;
                 // The peer's hash at `index`, if it has one in a comparable format.
-                let hash = local.counterpart(index, &probe.state_hashes)?;
+                let hash = local.comparable_peer_hash(index, &probe.state_hashes)?;
                 // A build that reports no application version counts as version 0.
                 let app_version = probe.app_version.unwrap_or(0);
                 let process = (app_version, probe.incarnation);

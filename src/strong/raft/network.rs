@@ -195,7 +195,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
             // A peer whose disk was full will probably reject the first chunk again, so do not
             // verify the whole file before sending it.
             let transfer =
-                transfer.after_rejection(shared.stats.peer_disk_was_full(self.target_id));
+                transfer.skip_verification_if(shared.stats.peer_disk_was_full(self.target_id));
             log_pin.pin_after(index(&file));
             // If the snapshot is only a checkpoint of on-disk tables, write it out as a file.
             let file = shared.store.materialize_snapshot(file).await;

@@ -214,7 +214,7 @@ impl<R: Runtime> RaftPeerClient<R> {
                     self.shared
                         .compaction
                         .backpressure
-                        .set_full(self.target_id, reply.reports_full_log());
+                        .set_full(self.target_id, reply.reports_apply_backlog());
                 }
                 rpc::read_reply(&reply).map_err(|error| {
                     if matches!(error, Error::Stopped(_)) {

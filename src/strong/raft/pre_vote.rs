@@ -139,7 +139,7 @@ impl<R: Runtime> PreVoteGuard<R> {
 
     /// Returns whether a vote request has timed out since this node last knew a leader. If
     /// `has_leader` is true, also clears that flag for later calls.
-    pub(super) fn poll_vote_timeout(&self, has_leader: bool) -> bool {
+    pub(super) fn check_vote_timeout(&self, has_leader: bool) -> bool {
         self.vote_timed_out.fetch_and(!has_leader, atomic::Ordering::Relaxed)
     }
 

@@ -100,7 +100,7 @@ impl<R: Runtime> SlowDiskElection<R> {
         fsync_time: Duration,
     ) {
         let RaftNetworkContext { node_id: id, config, pre_vote_guard, .. } = &*self.shared;
-        let vote_timed_out = pre_vote_guard.poll_vote_timeout(vote.committed);
+        let vote_timed_out = pre_vote_guard.check_vote_timeout(vote.committed);
         let plan =
             SlowVotePlan::new(*id, vote_from_raft::<R>(vote), fsync_time, vote_timed_out, config);
         let mut suppress_for = plan.suppress_for;

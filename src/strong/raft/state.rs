@@ -429,7 +429,7 @@ impl<R: Runtime> SharedState<R> {
         let cloned = self.with_state(|state| {
             // If the application's `Clone` shares mutable data with the original, a clone could
             // expose a command that is only half applied.
-            let is_shared = state.applier.clones().is_shared();
+            let is_shared = state.applier.clone_check().is_shared();
             (!is_shared).then(|| (state.applied, state.applier.capture_for_query()))
         })?;
         let Some((applied, applier_clone)) = cloned else {

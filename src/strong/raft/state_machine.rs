@@ -417,7 +417,7 @@ impl<R: Runtime> StateMachineStore<R> {
     fn on_new_snapshot(&self, file: &SnapshotFile) {
         self.compaction.on_snapshot(file.bytes);
         self.warnings.clear(WarningKind::DiskFull);
-        self.warnings.clear(WarningKind::StateRoundTrip);
+        self.warnings.clear(WarningKind::SnapshotFailed);
         self.replace_current_snapshot(file);
     }
 
@@ -609,7 +609,7 @@ impl<R: Runtime> StateMachineStore<R> {
                     WarningKind::DiskFull
                 } else {
                     // Used for every other failure too, not only a state that cannot be read back.
-                    WarningKind::StateRoundTrip
+                    WarningKind::SnapshotFailed
                 };
                 return Ok(self.defer_snapshot(kind, &error));
             }

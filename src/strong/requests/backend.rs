@@ -172,14 +172,14 @@ impl<R: Runtime> Backend for Strong<R> {
     ) -> BoxFuture<'a, Result<Aged<Bytes>, Error>> {
         Box::pin(async move {
             let _permit = self.ctx.state.query_permit().await;
-            self.reads.stale_read_with_age(&self.reads.prepare_query(query)?)
+            self.reads.local_read_with_age(&self.reads.prepare_query(query)?)
         })
     }
 
     fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             let _permit = self.ctx.state.query_permit().await;
-            self.reads.stale_read(&self.reads.prepare_query(query)?)
+            self.reads.local_read(&self.reads.prepare_query(query)?)
         })
     }
 }

@@ -218,7 +218,7 @@ impl<R: Runtime> Strong<R> {
                 rpc::reply(id, &read.map_err(rpc::stopped_as_not_leader))
             }
             QueryRpc::ReadWithAge { query } => {
-                let read = self.reads.handle_stale_read_with_age(&query, deadline).await;
+                let read = self.reads.handle_local_read_with_age(&query, deadline).await;
                 rpc::reply(id, &read.map_err(rpc::stopped_as_not_leader))
             }
             QueryRpc::Changes { from } => {

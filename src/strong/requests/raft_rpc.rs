@@ -87,7 +87,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         }
         match kind {
             Kind::Append => rpc::reply(0, &self.handle_append_entries(body, prev_acked).await)
-                .with_full_log(self.ctx.compaction.unapplied.is_full()),
+                .with_apply_backlog(self.ctx.compaction.unapplied.is_full()),
             Kind::Vote | Kind::PreVote => {
                 rpc::reply(0, &Box::pin(self.handle_vote(kind, body)).await)
             }

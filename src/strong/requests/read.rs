@@ -10,7 +10,7 @@
 //! acknowledged before the read started. This guarantee does not depend on clocks.
 //!
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
-//! A local read (`stale_read` in this file) always skips it. No read writes anything, so a failed
+//! A local read always skips it. No read writes anything, so a failed
 //! read is safe to retry.
 //!
 //! *Admission* limits the requests in flight. An admitted request holds a permit until it
@@ -198,21 +198,21 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Queries the local state, and returns an upper bound on its staleness with the result.
-    pub(super) fn stale_read_with_age(&self, query: &[u8]) -> Result<Aged<Bytes>, Error> {
+    pub(super) fn local_read_with_age(&self, query: &[u8]) -> Result<Aged<Bytes>, Error> {
         // Read the bound first: a barrier that completes during the query says nothing about the
         // state that the query saw.
         let fresh_at = self.staleness.fresh_at();
         // A cluster that was bootstrapped by accident lacks the writes of the real one.
         let fresh_at = if self.fence.check_read().is_ok() { fresh_at } else { None };
-        let query_result = self.stale_read(query)?;
+        let query_result = self.local_read(query)?;
         Ok(Aged {
             answer: query_result,
             age: fresh_at.map(|confirmed_at| self.read_clocks().since(confirmed_at)),
         })
     }
 
-    /// Handles a client's request for [`stale_read_with_age`](Self::stale_read_with_age).
-    pub(super) async fn handle_stale_read_with_age(
+    /// Handles a client's request for [`local_read_with_age`](Self::local_read_with_age).
+    pub(super) async fn handle_local_read_with_age(
         &self,
         query: &[u8],
         deadline: R::Instant,
@@ -220,7 +220,7 @@ impl<R: Runtime> ReadService<R> {
         let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
         let _permit = permit.map_err(|_elapsed| query_expired())?;
         self.admission.validate_query(query, self.ctx.state.version())?;
-        self.stale_read_with_age(query).map(|aged| (aged.answer, aged.age))
+        self.local_read_with_age(query).map(|aged| (aged.answer, aged.age))
     }
 
     /// Runs a read barrier periodically, so that the node has a staleness bound if it becomes
@@ -293,7 +293,7 @@ impl<R: Runtime> ReadService<R> {
     /// Performs a local read, which queries the state without a barrier. It promises nothing about
     /// freshness, so it ignores the split-brain fence. It works even after a disk failure has
     /// stopped the node.
-    pub(super) fn stale_read(&self, query: &[u8]) -> Result<Bytes, Error> {
+    pub(super) fn local_read(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
         self.run_query(query)
     }
@@ -334,7 +334,7 @@ impl<R: Runtime> ReadService<R> {
         self.query_after_barrier(request_id, query, deadline).await
     }
 
-    /// Handles a client's request for `stale_read`.
+    /// Handles a client's request for `local_read`.
     pub(super) async fn handle_local_read(
         &self,
         id: RequestId,
@@ -345,7 +345,7 @@ impl<R: Runtime> ReadService<R> {
             return rpc::reply::<()>(id, &Err(query_expired()));
         };
         let valid = self.admission.validate_query(query, self.ctx.state.version());
-        rpc::reply(id, &valid.and_then(|()| self.stale_read(query)))
+        rpc::reply(id, &valid.and_then(|()| self.local_read(query)))
     }
 
     /// Handles linearizable reads that arrived together, with one read barrier for all of them.

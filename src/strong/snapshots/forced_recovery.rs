@@ -155,7 +155,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         .await
         .map_err(|e| StartError::Config(e.nested_message()))?;
     let written =
-        R::blocking(move || store.publish(store.build_as_received(recovered.meta(), recovered)?));
+        R::blocking(move || store.publish(store.build_unpublished(recovered.meta(), recovered)?));
     let file = written.await.map_err(io_error)?.map_err(io_error)?;
     wait_durable(|done| log.purge(last, done)).await.map_err(io_error)?;
     tracing::warn!(%ended, ?lost, "forced recovery complete. This node is the only member of a \
@@ -166,7 +166,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
 /// Assigns the recovered cluster its new ID once its first snapshot is durable. Until then, the
 /// node can still return to the original cluster. If a crash interrupts the recovery, the next
 /// startup completes or aborts it here.
-pub(crate) async fn finish_recovery<R: Runtime>(
+pub(crate) async fn finish_forced_recovery<R: Runtime>(
     identity: &Identity,
     cluster_meta: &ClusterMeta,
     state: &SharedState<R>,

@@ -79,8 +79,10 @@ impl TentativeLog {
     ) -> Option<OrderKey> {
         // Discard the replay if the replica has since rebuilt its states because their clones
         // shared mutable data. The replay started from such a clone.
-        if !std::sync::Arc::ptr_eq(replayed.current.applier.clones(), self.current.applier.clones())
-        {
+        if !std::sync::Arc::ptr_eq(
+            replayed.current.applier.clone_check(),
+            self.current.applier.clone_check(),
+        ) {
             return None;
         }
         let end = *replayed.entries.last_key_value()?.0;
