@@ -67,18 +67,20 @@ impl Backup {
         let info = open(file)?.info;
         let write_error = |e| StartError::io(format!("write to {}", dir.display()), e);
         create_private_dir(dir).map_err(write_error)?;
-        // A freshly formatted file system contains `lost+found`.
-        let is_lost_and_found = |name: &io::Result<fs::DirEntry>| {
-            name.as_ref().is_ok_and(|entry| entry.file_name() == "lost+found")
+        // A freshly formatted file system contains `lost+found`, and a failed attempt leaves its
+        // partial copy.
+        let partial = dir.join("restore.partial");
+        let is_ignored = |entry: &io::Result<fs::DirEntry>| {
+            entry.as_ref().is_ok_and(|it| it.file_name() == "lost+found" || it.path() == partial)
         };
         if let Some(found) =
-            fs::read_dir(dir).map_err(write_error)?.find(|name| !is_lost_and_found(name))
+            fs::read_dir(dir).map_err(write_error)?.find(|entry| !is_ignored(entry))
         {
             let found = found.map_err(write_error)?.path();
             let reason = "the data directory is not empty; choose an empty one".into();
             return Err(StartError::Foreign { file: found, reason });
         }
-        let (partial, staged) = (dir.join("restore.partial"), dir.join(STAGED_BACKUP));
+        let staged = dir.join(STAGED_BACKUP);
         let stage = || {
             let mut copy = create_private_file(&partial)?;
             io::copy(&mut File::open(file)?, &mut copy)?;

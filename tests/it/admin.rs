@@ -189,6 +189,9 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
 
     // A node that finds a backup in its data directory bootstraps a new cluster from it.
     let restore_dir = dir.path().join("new");
+    // A partial copy from an interrupted attempt does not block the next one.
+    std::fs::create_dir_all(&restore_dir).unwrap();
+    std::fs::write(restore_dir.join("restore.partial"), "partial").unwrap();
     assert_eq!(Backup::place(&file, &restore_dir).unwrap(), backup);
     assert!(Backup::place(&file, &restore_dir).is_err(), "the directory is no longer empty");
     let builder =
