@@ -41,6 +41,11 @@ impl<S: StateMachine> Cluster<S> {
         let Some(leader) = self.leader() else { return false };
         let Some(status) = self.status(leader) else { return false };
         if !status.voters.contains_key(&lost) && !status.learners.contains_key(&lost) {
+            let mut statuses = self.wanted().into_iter().filter_map(|node| self.status(node));
+            if statuses.any(|other| other.term > status.term) {
+                // This leader has been deposed, and may not know about a recently added member.
+                return false;
+            }
             // The node was lost before it became a member, so there is nothing to replace.
             self.retire(lost);
             *self.lost_node() = None;
