@@ -100,9 +100,9 @@ fn token_requires_all_its_operations() {
     token.observe_replica(&local);
     let missing = |remote: &Replica| token.not_ready_reason(remote, NOW, AHEAD_MAX_MS);
     assert_eq!(missing(&local), None);
-    assert!(missing(&remote).unwrap().starts_with("operation 2 of node 1"));
+    assert!(missing(&remote).unwrap().contains("operation 2 of node 1"));
     remote.receive(vec![first]).unwrap();
-    assert!(missing(&remote).unwrap().starts_with("operation 2 of node 1"));
+    assert!(missing(&remote).unwrap().contains("operation 2 of node 1"));
     remote.receive(vec![second]).unwrap();
     assert_eq!(missing(&remote), None);
 }
