@@ -21,6 +21,9 @@ use std::time::Duration;
 use crate::report::{Exit, Report};
 use crate::{Explanation, Verdict};
 
+/// The text that every report starts with.
+pub(crate) const DOCUMENT_START: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites";
+
 /// How to report an unknown verdict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Undecided {
@@ -80,9 +83,7 @@ pub fn xml(reports: &[Report], undecided: Undecided) -> String {
         write_suite(&mut inner, report, cases, &count);
     }
     let attributes = totals_attributes(&totals);
-    format!(
-        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites{attributes}>\n{inner}</testsuites>\n"
-    )
+    format!("{DOCUMENT_START}{attributes}>\n{inner}</testsuites>\n")
 }
 
 fn test_cases(report: &Report, undecided: Undecided) -> Vec<TestCase> {

@@ -110,8 +110,9 @@ pub struct Report {
 impl Report {
     /// The note for a `timeout` field that could be a boolean or a setting. The verdict repeats it,
     /// because the other interpretation could change the verdict.
-    pub(crate) const AMBIGUOUS_TIMEOUT: &str = "`timeout` is always 1, so it was assumed to be a \
-        setting and ignored; if it means that the operation timed out, rename it to `timed_out`";
+    pub(crate) const AMBIGUOUS_TIMEOUT: &str = "`timeout` is 1 wherever it is set, so it was \
+        assumed to be a setting and ignored; if it means that the operation timed out, rename it \
+        to `timed_out`";
 
     /// The note that marks a run without faults. The verdict repeats it, so that such a run is not
     /// mistaken for evidence of fault tolerance.

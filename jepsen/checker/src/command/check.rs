@@ -39,7 +39,7 @@ use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
 use super::hints::Hints;
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck};
-use super::{BadArguments, is_user_error};
+use super::{BadArguments, is_user_error, stale_junit};
 
 mod isolation;
 mod time_scale;
@@ -153,19 +153,15 @@ impl CheckArgs {
     /// Fails if the arguments conflict, a history cannot be read, or an output file cannot be
     /// written. An unreadable history does not stop the others from being reported.
     pub fn run(&self) -> anyhow::Result<Exit> {
-        if self.html.is_some() && self.files.len() > 1 {
-            let count = self.files.len();
-            let reason = format!("--html takes one history, but {count} were given");
-            return Err(BadArguments(reason).into());
+        if let Err(error) = self.check_file_count().and_then(|()| self.check_output_paths()) {
+            if let Some(path) = &self.junit {
+                stale_junit::replace(path, &error.0);
+            }
+            return Err(error.into());
         }
-        self.check_output_paths()?;
         let results: Vec<anyhow::Result<FileResult>> = match (self.follow, self.files.as_slice()) {
             (true, [file]) => vec![self.follow(file)],
-            (true, files) => {
-                let reason = format!("--follow takes one history, but {} were given", files.len());
-                return Err(BadArguments(reason).into());
-            }
-            (false, files) => files
+            (_, files) => files
                 .iter()
                 .map(|file| self.check_source(&HistorySource::from_arg(file)?))
                 .collect(),
@@ -349,6 +345,18 @@ impl<'a> HistorySource<'a> {
 }
 
 impl CheckArgs {
+    /// Rejects several histories if an option takes only one.
+    fn check_file_count(&self) -> Result<(), BadArguments> {
+        let count = self.files.len();
+        for (option, is_set) in [("--html", self.html.is_some()), ("--follow", self.follow)] {
+            if is_set && count > 1 {
+                let reason = format!("{option} takes one history, but {count} were given");
+                return Err(BadArguments(reason));
+            }
+        }
+        Ok(())
+    }
+
     /// Rejects an output path that would overwrite a history or another output.
     fn check_output_paths(&self) -> Result<(), BadArguments> {
         let canonicalize = |path: &PathBuf| fs::canonicalize(path).unwrap_or_else(|_| path.clone());

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::evidence::Access;
 use super::offline::{ModelConfig, ModelName};
 use crate::Verdict;
-use crate::history::{Clock, Operation, Outcome, SmolStr, Value};
+use crate::history::{Clock, FieldKind, Operation, Outcome, SmolStr, Value};
 use crate::model::AddAndGetCounter;
 use crate::report::Check;
 use crate::time_format::moment;
@@ -19,6 +19,23 @@ const EXAMINED_MAX: usize = 8;
 /// Field names that suggest a key, in addition to those that contain "key".
 const KEY_NAMES: [&str; 10] =
     ["k", "id", "name", "path", "register", "reg", "object", "item", "row", "account"];
+
+/// Strings that suggest an outcome wherever they occur in a field name.
+const OUTCOME_STEMS: [&str; 10] = [
+    "error",
+    "exception",
+    "timeout",
+    "timedout",
+    "status",
+    "outcome",
+    "fail",
+    "success",
+    "abort",
+    "cancel",
+];
+
+/// Strings that suggest an outcome only as whole words, because they also occur in other words.
+const OUTCOME_WORDS: [&str; 7] = ["err", "errno", "errcode", "exc", "ok", "code", "rc"];
 
 /// The parts of a history that hints are based on.
 pub(super) struct Hints<'a> {
@@ -44,11 +61,10 @@ impl Hints<'_> {
                 ModelName::Counter => self.counter_hint(culprit),
                 _ => self.value_hint(culprit),
             });
-        let hints: Vec<String> = hint.into_iter().chain(self.key_hint()).collect();
+        let hints = [hint, self.key_hint(), outcome_hint(self.unknown_fields)];
         for check in checks {
-            let Verdict::Invalid { explanation } = &mut check.verdict else { continue };
-            for hint in &hints {
-                explanation.sentence += &format!(". Hint: {hint}");
+            for hint in hints.iter().flatten() {
+                append(check, hint);
             }
         }
     }
@@ -176,6 +192,40 @@ impl Hints<'_> {
             _ => (None, value.untagged()),
         }
     }
+}
+
+/// Appends `hint` to the explanation of `check`, if it is a violation.
+pub(super) fn append(check: &mut Check, hint: &str) {
+    if let Verdict::Invalid { explanation } = &mut check.verdict {
+        explanation.sentence += &format!(". Hint: {hint}");
+    }
+}
+
+/// Points out skipped fields that may mark operations as failed or timed out.
+pub(super) fn outcome_hint(unknown_fields: &[SmolStr]) -> Option<String> {
+    // The parser has its own rules for the names that it knows, such as `timeout`.
+    let fields: Vec<String> = unknown_fields
+        .iter()
+        .filter(|field| FieldKind::of(field).is_none() && suggests_outcome(field))
+        .map(|field| format!("`{field}`"))
+        .collect();
+    if fields.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the checker skipped {}, which may record outcomes; if so, set `type` to `fail` for \
+         operations that had no effect, and to `info` for those that may have had one, as after a \
+         timeout",
+        fields.join(", ")
+    ))
+}
+
+fn suggests_outcome(field: &str) -> bool {
+    let name = field.to_lowercase();
+    let words: Vec<&str> = name.split(|symbol: char| !symbol.is_alphanumeric()).collect();
+    let joined = words.concat();
+    OUTCOME_STEMS.iter().any(|stem| joined.contains(stem))
+        || words.iter().any(|word| OUTCOME_WORDS.contains(word))
 }
 
 /// Whether two values look alike but have different types, such as `1`, `1.0` and `"1"`.

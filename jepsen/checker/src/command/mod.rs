@@ -18,6 +18,7 @@ mod generate;
 mod hints;
 mod kv;
 mod offline;
+mod stale_junit;
 
 pub use check::CheckArgs;
 pub use generate::GenArgs;
@@ -54,8 +55,13 @@ pub fn run<C: Parser>(command: impl FnOnce(&C) -> anyhow::Result<Exit>) -> ExitC
             // Printing fails only if the pipe is closed, and then we cannot report that either.
             let _ignored = error.print();
             // `--help` is not an error.
-            let exit = if error.use_stderr() { Exit::BadArguments } else { Exit::Valid };
-            return exit.into();
+            if !error.use_stderr() {
+                return Exit::Valid.into();
+            }
+            if let Some(path) = stale_junit::path_from_args() {
+                stale_junit::replace(&path, &error.to_string());
+            }
+            return Exit::BadArguments.into();
         }
     };
     // Map a panic to one of our exit codes. The panic hook has already printed its message.

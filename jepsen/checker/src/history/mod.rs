@@ -30,6 +30,8 @@ pub use events::event::{Details, Event, EventType, Process};
 pub(crate) use events::hints::InputHints;
 pub use events::process_names::ProcessNames;
 #[cfg(feature = "cli")]
+pub(crate) use events::records::FieldKind;
+#[cfg(feature = "cli")]
 pub(crate) use events::timestamp::UNIX_SECONDS;
 pub use events::value;
 pub use file::{Format, History, InputError, Operations, Skipped};

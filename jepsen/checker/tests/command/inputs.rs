@@ -97,7 +97,10 @@ fn timeout_is_a_boolean_only_if_it_holds_both_0_and_1() {
     assert_check(&format!("{history}{setting}"), "register", 1, "unknown field: timeout");
     let only_ones = history.replace(r#","timeout":0"#, "");
     let printed = assert_check(&only_ones, "register", 1, "write: 1 ok");
-    assert!(printed.lines().last().unwrap().contains("`timeout` is always 1"), "{printed}");
+    let note = "`timeout` is 1 wherever it is set";
+    assert!(printed.lines().last().unwrap().contains(note), "{printed}");
+    let one_or_empty = "f,value,call,return,timeout\nwrite,1,1,2,1\nread,,3,4,\n";
+    assert_check(one_or_empty, "register", 1, note);
     assert_check(&only_ones.replace("timeout", "timed_out"), "register", 0, "1 info");
 }
 

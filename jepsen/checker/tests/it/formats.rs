@@ -789,3 +789,42 @@ fn follow_counts_truncated_line_within_chunk() {
     assert_eq!(follower.push(text.as_bytes()).unwrap().len(), 2);
     assert_eq!(follower.finish().unwrap().1.other_lines, 1);
 }
+
+#[test]
+fn aligned_tables_are_rejected_with_export_advice() {
+    for table in [
+        "f      value  call  return\n-----  -----  ----  ------\nwrite  1      1     2\n",
+        "┌───┬───────┐\n│ f │ value │\n├───┼───────┤\n│ w │ 1     │\n└───┴───────┘\n",
+    ] {
+        let error = History::parse("h", table, Format::Auto).unwrap_err().to_string();
+        assert!(error.starts_with("h:1: the table is aligned for display"), "{error}");
+    }
+}
+
+#[test]
+fn legacy_encoding_is_rejected_with_a_remedy() {
+    let table = b"f;value;call;return;error\nwrite;1;1;2;Zeit\xfcberschreitung\n";
+    let parsed = History::from_bytes_with("h", table, Format::Auto, &TimeField::default());
+    let error = parsed.unwrap_err().to_string();
+    assert!(error.starts_with("h:2: ") && error.contains("save it as \"CSV UTF-8\""), "{error}");
+}
+
+#[test]
+fn placeholder_return_times_are_rejected_with_a_remedy() {
+    let parse = |start: &str, end: &str| {
+        let record = format!(r#"{{"f":"write","value":1,"start":{start},"end":{end}}}"#);
+        History::parse("h", &record, Format::Auto)
+    };
+    for (start, end) in [
+        ("5", "0"),
+        ("0", "-1"),
+        ("0.5", "0.0"),
+        (r#""2026-01-31T10:00:00Z""#, r#""0001-01-01T00:00:00Z""#),
+    ] {
+        let error = parse(start, end).unwrap_err().to_string();
+        assert!(error.contains("leave the return time empty"), "{error}");
+    }
+    for (start, end) in [("0", "0"), ("-5", "-1")] {
+        parse(start, end).unwrap();
+    }
+}

@@ -11,6 +11,7 @@ use super::{
     substitute_names, unsupported,
 };
 use crate::command::evidence::Evidence;
+use crate::command::hints::{append, outcome_hint};
 use crate::command::offline::CheckResults;
 use crate::history::Clock;
 use crate::history::stream::{StreamSource, StreamedHistory, each_with_hints};
@@ -72,6 +73,9 @@ impl CheckArgs {
             "anomalies": anomalies, "fails": level_name(fails), "holds": level_name(holds),
         });
         let mut check = Check { name: level.name().to_owned(), verdict, details };
+        if let Some(hint) = outcome_hint(&others) {
+            append(&mut check, &hint);
+        }
         substitute_names(&mut check, &names);
         let mut notes = skipped_notes(&skipped, &others);
         notes.insert(

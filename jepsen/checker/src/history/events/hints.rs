@@ -3,7 +3,7 @@
 /// What a report needs to know about the notation of a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InputHints {
-    /// Whether the `timeout` field was always 1, and was therefore ignored as a setting.
+    /// Whether 1 was the only value of the `timeout` field, which was ignored as a setting.
     pub(crate) ambiguous_timeout: bool,
     /// Whether timestamps were fractions or dates, which the parser has converted from seconds.
     pub(crate) in_seconds: bool,

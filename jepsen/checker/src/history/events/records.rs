@@ -285,7 +285,11 @@ impl RecordConverter {
                 let returned = take_return_time(&mut fields, end)?;
                 self.has_return_times |= returned != Value::Nil;
                 never_returned = is_infinite(&returned);
-                (invoked, if never_returned { None } else { RawTimestamp::parse(end, &returned)? })
+                if never_returned {
+                    (invoked, None)
+                } else {
+                    (invoked, parse_return_time(end, &returned, invoked)?)
+                }
             }
             RecordLayout::CompletionsOnly | RecordLayout::Alternating => {
                 (RawTimestamp::default(), Some(RawTimestamp::default()))
@@ -559,6 +563,30 @@ fn take_return_time(fields: &mut Fields, end_field: &str) -> Result<Value, Strin
         return Err(format!("the record has `{name}` instead of `{end_field}`: {advice}"));
     }
     Ok(returned.unwrap_or_default())
+}
+
+/// Parses the return time in the field `name`. Rejects common placeholders for a missing time.
+fn parse_return_time(
+    name: &str,
+    value: &Value,
+    invoked: RawTimestamp,
+) -> Result<Option<RawTimestamp>, String> {
+    let parsed = RawTimestamp::parse(name, value);
+    let is_placeholder = match &parsed {
+        Ok(returned) => {
+            returned.is_some_and(|returned| returned.sort_key() < invoked.sort_key())
+                && matches!(&*value.to_name(), "0" | "0.0" | "-1" | "-1.0")
+        }
+        // The zero value of Go's `time.Time`.
+        Err(_) => value.to_name().starts_with("0001-01-01"),
+    };
+    if is_placeholder {
+        return Err(format!(
+            "{name} {value} is before the operation was invoked: if the outcome is unknown, leave \
+             the return time empty or null"
+        ));
+    }
+    parsed
 }
 
 /// Merges the various error and timeout fields into a single `"error"` field.

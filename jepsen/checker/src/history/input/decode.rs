@@ -11,6 +11,10 @@ use std::io::Read;
 
 use flate2::read::MultiGzDecoder;
 
+/// The error for input in an unsupported encoding, such as Windows-1252.
+pub(super) const NOT_UTF8: &str =
+    "the input is not valid UTF-8: convert it to UTF-8 (in Excel, save it as \"CSV UTF-8\")";
+
 /// The UTF-8 byte order mark, which some editors write at the start of a file.
 pub(super) const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 

@@ -31,7 +31,7 @@ use std::str;
 
 use smol_str::SmolStr;
 
-use super::decode::{BYTE_ORDER_MARK, Decoder};
+use super::decode::{BYTE_ORDER_MARK, Decoder, NOT_UTF8};
 use super::loaded::InputError;
 use super::merge::ChunkMerger;
 use super::{source, unsupported};
@@ -173,7 +173,7 @@ impl Follower {
         let text = str::from_utf8(lines).map_err(|error| {
             let valid = &lines[..error.valid_up_to()];
             let line = 1 + memchr::memchr_iter(b'\n', valid).count();
-            self.error(ParseError { line, reason: "the input is not valid UTF-8".to_owned() })
+            self.error(ParseError { line, reason: NOT_UTF8.to_owned() })
         })?;
         let chunk = match self.syntax {
             Some(_) => ChunkPosition::Later { closing: None },

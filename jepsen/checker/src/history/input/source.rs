@@ -279,7 +279,7 @@ impl<'a> DetectedInput<'a> {
         let text = str::from_utf8(bytes).map_err(|error| {
             let valid = &bytes[..error.valid_up_to()];
             let line = 1 + memchr::memchr_iter(b'\n', valid).count();
-            self.error(line, "the input is not valid UTF-8")
+            self.error(line, decode::NOT_UTF8)
         })?;
         let mut batch = Batch::new(self.time_field);
         let mut merger = ChunkMerger::default();
@@ -287,12 +287,13 @@ impl<'a> DetectedInput<'a> {
         let parsed = (self.syntax.parser())(text, ChunkPosition::Whole, &mut batch)
             .and_then(|()| batch.finish_records());
         // EDN is the fallback, so a table with an unrecognized header ends up in its parser.
-        if parsed.is_err()
-            && self.syntax == Syntax::Edn
-            && batch.forms <= 1
-            && table::lacks_header(text)
-        {
-            return Err(self.error(1, table::NO_HEADER));
+        if parsed.is_err() && self.syntax == Syntax::Edn && batch.forms <= 1 {
+            if table::is_aligned(text) {
+                return Err(self.error(1, table::ALIGNED));
+            }
+            if table::lacks_header(text) {
+                return Err(self.error(1, table::NO_HEADER));
+            }
         }
         // A merge error concerns an event before the syntax error, so it takes precedence.
         merger

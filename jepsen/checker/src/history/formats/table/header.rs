@@ -3,7 +3,7 @@
 use csv::StringRecord;
 use smol_str::SmolStr;
 
-use super::{DELIMITERS, Row, cell, count_line_breaks, rows};
+use super::{ALIGNED, DELIMITERS, Row, cell, count_line_breaks, rows};
 use crate::history::Value;
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::parsed_event::Fields;
@@ -119,9 +119,7 @@ impl Header {
             && cells.iter().any(|cell| cell.contains("--"));
         // Padding cannot be told from the spaces in a string value, which are significant.
         if is_ruler {
-            return Err("the table is aligned for display: export it as CSV, for example with \
-                        `psql --csv` or `sqlite3 -csv -header`"
-                .to_owned());
+            return Err(ALIGNED.to_owned());
         }
         if is_dashes || self.has_time_unit(cells) {
             return Err("this row holds units or placeholders instead of data: remove it, and \

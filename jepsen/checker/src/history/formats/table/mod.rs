@@ -29,6 +29,21 @@ pub(crate) const NO_HEADER: &str = "the input looks like CSV or TSV, but its hea
      columns client, f, value, call and return for one row per operation, or process, type, f, \
      value and time for one row per event";
 
+/// The error for a table that is padded with spaces, as database shells print it.
+pub(crate) const ALIGNED: &str = "the table is aligned for display: export it as CSV, for example \
+    with `psql --csv` or `sqlite3 -csv -header`";
+
+/// Whether `start` begins with an underlined header, as `sqlite3 -column` and `-box` print it.
+pub(crate) fn is_aligned(start: &str) -> bool {
+    let is_ruler = |line: &str| {
+        (line.contains("--") || line.contains("──"))
+            && line.chars().all(|symbol| "-+ ─├┼┤".contains(symbol))
+    };
+    let lines = start.trim_start().lines().take_while(|line| !line.contains('{'));
+    // The header is the first line, or the second if the table has a border.
+    lines.skip(1).take(2).any(is_ruler)
+}
+
 /// Whether `start` has the header of a history.
 pub(crate) fn has_header(start: &str) -> bool {
     Header::find(start).is_some()

@@ -304,7 +304,7 @@ fn parsers_agree_on_corrupt_input() {
                     let reason = history(&bytes, format, parallel_config(100))
                         .map_err(format_error)
                         .unwrap_err();
-                    assert!(reason.ends_with("the input is not valid UTF-8"), "{reason}");
+                    assert!(reason.contains("the input is not valid UTF-8"), "{reason}");
                     // The incremental parser may report an earlier error than the invalid UTF-8.
                     parse_incrementally(rng, &bytes, format).map_err(format_error).unwrap_err();
                 }
