@@ -200,7 +200,8 @@ impl AdminClient {
                 // An older sixbells build can only report its status.
                 let reply = self.query_node(addr, &StatusRequest::Status, STATUS_TIMEOUT).await?;
                 let status: Status = versioned::read_reply(&reply)?;
-                // Mark the other members as unreachable, so that `why` contacts them directly.
+                // Mark the other members as unreachable, so that `AdminClient::why` contacts them
+                // directly.
                 let others = status.voters.iter().chain(&status.learners);
                 let others = others.filter(|(node_id, _)| **node_id != status.id).map(
                     |(node_id, member)| {
@@ -331,7 +332,7 @@ impl AdminClient {
         for _ in 0..LEADER_LOOKUP_ATTEMPTS {
             match self.find_leader().await {
                 Ok(addr) => {
-                    let reply = self.call_op(&addr, op).await;
+                    let reply = self.send_op_raw(&addr, op).await;
                     // The members keep reporting a dead leader until they have elected a new one,
                     // so retry for a while if the operation could not be sent.
                     let may_be_failover = reply.as_ref().is_err_and(|error| !error.was_sent())
@@ -385,11 +386,11 @@ impl AdminClient {
 
     /// Sends an admin operation to the node at `addr`, without retrying.
     async fn send_op(&self, addr: &str, op: &AdminRequest) -> Result<(), Error> {
-        op_result(self.call_op(addr, op).await)
+        op_result(self.send_op_raw(addr, op).await)
     }
 
     /// Like [`send_op`](Self::send_op), but returns the raw reply or transport error.
-    async fn call_op(&self, addr: &str, op: &AdminRequest) -> Result<Message, RpcError> {
+    async fn send_op_raw(&self, addr: &str, op: &AdminRequest) -> Result<Message, RpcError> {
         // A snapshot does not depend on the membership, so it needs no precondition.
         let op = match self.expected_members.clone() {
             Some(members) if *op != AdminRequest::Snapshot => {
@@ -397,8 +398,9 @@ impl AdminClient {
             }
             _ => op,
         };
-        // An admin operation has no request ID (0), and is sent regardless of the cluster ID (0).
-        // `call_explained` adds an error code (`fact`) to any failure.
+        // An admin operation has no request ID, so `request` is 0. The cluster ID passed to
+        // `call_explained` is 0 too, which matches any cluster. That method sends the RPC, and adds
+        // an error code to any failure.
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         let to = peer_at(addr);
         self.transport.call_explained(0, &to, Lane::Client, message, ADMIN_OP_TIMEOUT).await
@@ -487,8 +489,8 @@ impl AdminClient {
     }
 }
 
-/// Returns whether a connection was established but produced no response. `fact` is the
-/// error code.
+/// Returns whether a connection was established but produced no response. `error.fact` is the
+/// failure's error code.
 fn is_broken_connection(error: &RpcError) -> bool {
     error.was_sent() || error.fact == ErrorCode::HungUp
 }

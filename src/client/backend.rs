@@ -236,8 +236,9 @@ impl<R: Runtime> ClientCore<R> {
                 self.propose(request_id, target, &proposal, Outcome::into_response, deadline).await;
             match &response {
                 Err(Error::SessionExpired) => self.session.on_expired(&sequence),
-                // The client switched clusters, and the command had no effect on the old one.
-                // Learning the ID for the first time (from 0) is not a switch.
+                // The client switched clusters, and the command had no effect on the old one. If
+                // `cluster_id` is 0, the client has only learned its cluster's ID, which is not a
+                // switch.
                 Err(error) if error.is_definite() && cluster_id != 0 && switched_cluster() => {
                     continue;
                 }
@@ -309,8 +310,8 @@ impl<R: Runtime> ClientCore<R> {
             let core =
                 self.weak_self.upgrade().expect("invariant: the caller holds a strong reference");
             async move {
-                // In eventual mode, the session ID derives from the request ID, so a second session
-                // for the same command needs a fresh one.
+                // In eventual mode, the session ID derives from the request ID. One command may
+                // have to open a second session, so each session gets its own request ID.
                 let request_id = if core.config.mode == Mode::Eventual {
                     random_request_id::<R>()
                 } else {
@@ -425,7 +426,8 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
-    /// Reads from the nearest node, and adds the request's latency to the reported staleness.
+    /// Reads from the nearest node, and adds the request's latency to the reported staleness. Falls
+    /// back to a local read of unknown age if the node cannot bound the staleness.
     async fn read_with_staleness(&self, query: &dyn Payload) -> Result<Aged<Bytes>, Error> {
         let work = async |id, deadline| {
             let query = self.encode_query(query, deadline).await?;

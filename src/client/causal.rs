@@ -12,8 +12,9 @@
 //! Deduplication depends on this order. Each command carries a *floor*, the lowest sequence number
 //! that the client may still retry, and any command ordered after it with a lower sequence number
 //! is dropped. Suppose that one node acknowledges a write, and the client sends its next write to a
-//! node with a slow clock. If the second write got the earlier timestamp, its floor would discard
-//! the first, acknowledged write.
+//! node with a slow clock. The second write's floor is above the first write's sequence number. If
+//! the second write got the earlier timestamp, the first would be ordered after it and dropped,
+//! although it was acknowledged.
 //!
 //! # Invariants
 //!
@@ -137,8 +138,8 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<EventualStatus, Error> {
         let work = async |_id, deadline| match &addr {
             Some(addr) => {
-                // `attempt` sends to `addr` whatever the target is. `Nearest` only keeps this node
-                // from becoming the client's preferred node, as it would with `AnyNode`.
+                // `attempt` sends to `addr` whatever the target is. With the target `AnyNode`, a
+                // response would make this node the client's preferred node, so use `Nearest`.
                 let request =
                     ClientRequest { target: RouteTarget::Nearest, ..EVENTUAL_STATUS_REQUEST };
                 // Cluster ID 0 matches any cluster.

@@ -48,7 +48,7 @@ pub(super) struct ClusterTracker {
     refresh_interval: Duration,
     /// Whether `choose_cluster` has succeeded, so that the configured addresses need not be checked
     /// for other clusters again.
-    pub(super) is_resolved: bool,
+    pub(super) is_cluster_chosen: bool,
 }
 
 /// What one node reports about its cluster.
@@ -82,7 +82,7 @@ impl Default for ClusterTracker {
             leader_seen_at,
             refresh_at,
             refresh_interval,
-            is_resolved: false,
+            is_cluster_chosen: false,
         }
     }
 }
@@ -102,7 +102,8 @@ impl ClusterTracker {
         self.leader_seen_at = now;
     }
 
-    /// Returns whether the cluster had a leader recently enough that it may elect another.
+    /// Returns whether the cluster had a leader within `LEADERLESS_TIMEOUT`, in which case an
+    /// election may still be in progress.
     pub(super) fn had_leader_recently(&self, now: Duration) -> bool {
         now.saturating_sub(self.leader_seen_at) < LEADERLESS_TIMEOUT
     }
@@ -162,7 +163,7 @@ impl ClusterTracker {
         let may_elect = self.had_leader_recently(now)
             && with_id().any(|reported| reported.cluster_id == self.cluster_id);
         if with_leader.contains_key(&self.cluster_id) || may_elect {
-            self.is_resolved = true;
+            self.is_cluster_chosen = true;
             return Ok(false);
         }
         let cluster_ids: BTreeSet<u64> = with_id().map(|reported| reported.cluster_id).collect();
@@ -185,7 +186,7 @@ impl ClusterTracker {
                 ));
             }
         };
-        self.is_resolved = true;
+        self.is_cluster_chosen = true;
         let Some(chosen_id) = chosen_id else { return Ok(false) };
         let previous_id = std::mem::replace(&mut self.cluster_id, chosen_id);
         self.leader_seen_at = now;

@@ -86,7 +86,8 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
-    /// Looks up the node IDs at the configured addresses.
+    /// Looks up the node IDs at the configured addresses that are still unidentified, and updates
+    /// the membership from their responses.
     pub(super) async fn identify_nodes(&self, deadline: R::Instant) {
         let addrs = self.selector().unidentified_addrs();
         let statuses = self.discover_nodes(&addrs, deadline).await;
@@ -137,7 +138,8 @@ impl<R: Runtime> ClientCore<R> {
         self.apply_discovery(&statuses)
     }
 
-    /// Refreshes the membership from the node at `addr` in a background task.
+    /// Refreshes the membership from the node at `addr` in a background task, unless the retry
+    /// budget is exhausted.
     pub(super) fn spawn_refresh(&self, addr: &str) {
         // A refresh adds load, so it is charged to the retry budget.
         let has_budget = self.retry_budget().withdraw(self.uptime(R::Instant::now()));
@@ -180,7 +182,7 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     /// Chooses the cluster and updates its membership. Returns whether the client switched
-    /// clusters.
+    /// clusters, in which case the session is discarded.
     fn apply_discovery(&self, statuses: &[(ReportedCluster, Status)]) -> Result<bool, Error> {
         let now = self.uptime(R::Instant::now());
         let reported: Vec<ReportedCluster> =

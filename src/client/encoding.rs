@@ -60,7 +60,8 @@ impl EncodingCache {
 }
 
 impl<R: Runtime> ClientCore<R> {
-    /// Encodes a command for this cluster.
+    /// Encodes a command for this cluster. Discovers the encoding on first use, and downgrades the
+    /// command if the cluster runs an older application version.
     pub(super) async fn encode_command(
         &self,
         command: &dyn Payload,
@@ -155,7 +156,8 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     /// Fetches and caches the cluster's encoding. Returns `None` if the cluster has not chosen one
-    /// yet, or runs in the other consistency mode.
+    /// yet, or runs in the other consistency mode. In strong mode, this also discovers the
+    /// cluster's ID and members, and caches its application version.
     async fn fetch_encoding(&self, deadline: R::Instant) -> Result<Option<Encoding>, Error> {
         let cluster_encoding = match self.config.mode {
             Mode::Strong => match self.first_response(&STATUS_REQUEST, deadline).await {

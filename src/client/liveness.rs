@@ -57,7 +57,8 @@ impl ProbeResult {
         match self {
             Self::Unresponsive => lost(format!("{TIMEOUT_PREFIX}attempt_timeout")),
             Self::Leader => None,
-            // A follower serves queries and forwards batches, but rejects plain proposals.
+            // A follower serves queries and forwards `write_many` batches to the leader, but
+            // rejects a single command (`Kind::Propose`).
             Self::CaughtUp if kind != Kind::Propose => None,
             _ if policy == TimeoutPolicy::WhileAlive => None,
             // The query has not started on this node, so redirect it to the leader.

@@ -15,7 +15,8 @@
 //!   latter is extended while a healthy node is working on the request; see [`TimeoutPolicy`].
 //! - Every attempt after the first is charged to the retry budget, unless it belongs to a long
 //!   poll, follows a leader redirect, or is the first failover to a healthy node after another node
-//!   did not respond. A retry of a suspected load balancer in place of such a failover is free too.
+//!   did not respond. The selector may retry a suspected load balancer instead of making that
+//!   failover, and this retry is not charged either.
 
 use std::time::Duration;
 
@@ -234,8 +235,8 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
-    /// Makes a single attempt. The request is delivered only if the node belongs to `cluster_id` (0
-    /// matches any cluster).
+    /// Makes a single attempt, and records a successful response in the selector. The request is
+    /// delivered only if the node belongs to `cluster_id` (0 matches any cluster).
     pub(super) async fn attempt<T>(
         &self,
         to: &Peer,
@@ -316,7 +317,8 @@ impl<R: Runtime> ClientCore<R> {
             let mut selector = self.selector();
             selector.on_response(&to.addr, now);
             // Only the leader accepts a proposal, and eventual mode stays with the last node that
-            // responded. Any node can serve a read or a long poll, so those are only a hint.
+            // responded, so prefer that node from now on. Any node can serve a read or a long poll,
+            // so those responses do not replace an address that is already preferred.
             match (request.kind, request.target) {
                 (Kind::Propose, _) | (_, RouteTarget::AnyNode) => {
                     selector.set_preferred(&to.addr, now);

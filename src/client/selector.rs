@@ -83,8 +83,8 @@ pub(super) struct EndpointSelector {
     forward_until: Duration,
     /// The length of the latest forwarding period.
     forward_period: Duration,
-    /// Until this time, forwarding is disabled because a node rejected it.
-    direct_until: Duration,
+    /// Set when a node rejects a request to forward a command, as older builds do.
+    forwarding_disabled_until: Duration,
 }
 
 /// The routing state of one request.
@@ -175,7 +175,7 @@ impl EndpointSelector {
             tracker,
             forward_until: Duration::ZERO,
             forward_period: Duration::ZERO,
-            direct_until: Duration::ZERO,
+            forwarding_disabled_until: Duration::ZERO,
         }
     }
 
@@ -199,7 +199,7 @@ impl EndpointSelector {
 
     /// Returns whether `addr` has failed and has never responded.
     fn has_only_failed(&self, addr: &str) -> bool {
-        !self.is_healthy(addr) && !self.last_response_at.contains_key(addr)
+        !self.has_no_failures(addr) && !self.last_response_at.contains_key(addr)
     }
 
     /// Returns whether `addr` is only advertised, not configured, and has never responded.
@@ -273,14 +273,14 @@ impl EndpointSelector {
     fn known_addrs(&self) -> impl Iterator<Item = &str> {
         // Skip the advertised address of a node whose configured address works.
         let has_working_addr =
-            |node: u64| self.addr_by_node.get(&node).is_some_and(|addr| self.is_healthy(addr));
+            |node: u64| self.addr_by_node.get(&node).is_some_and(|addr| self.has_no_failures(addr));
         let discovered =
             self.tracker.discovered().filter(move |(node, _)| !has_working_addr(*node));
         self.configured_addrs.iter().map(String::as_str).chain(discovered.map(|(_, addr)| addr))
     }
 
     /// Prefers `addr` from now on. Its node executed a command, so it is the leader, or it served a
-    /// request in eventual mode.
+    /// request in eventual mode. Also records that the cluster has a leader.
     pub(super) fn set_preferred(&mut self, addr: &str, now: Duration) {
         self.tracker.on_leader_seen(now);
         if self.preferred_addr.as_deref() != Some(addr) {
@@ -289,7 +289,7 @@ impl EndpointSelector {
     }
 
     /// Prefers `addr` unless an address is preferred already. Any node can serve a read, so a
-    /// successful read does not identify the leader.
+    /// successful read does not identify the leader. Also records that the cluster has a leader.
     pub(super) fn set_preferred_if_unset(&mut self, addr: &str, now: Duration) {
         self.tracker.on_leader_seen(now);
         if self.preferred_addr.is_none() {
@@ -332,16 +332,17 @@ impl EndpointSelector {
     }
 
     /// Returns the configured addresses that are missing from the membership reported by `addr`,
-    /// and so may belong to another cluster. Returns nothing once the cluster has been chosen.
+    /// and so may belong to another cluster. Skips addresses with recorded failures. Returns
+    /// nothing once the cluster has been chosen.
     pub(super) fn non_member_addrs(&self, addr: &str, status: &Status) -> Vec<String> {
-        if self.tracker.is_resolved {
+        if self.tracker.is_cluster_chosen {
             return Vec::new();
         }
         let members = status.voters.values().chain(status.learners.values());
         let members: Vec<String> = members.map(|member| member.addr.clone()).collect();
         let is_non_member = |configured: &&String| {
             *configured != addr
-                && self.is_healthy(configured)
+                && self.has_no_failures(configured)
                 && !contains_addr(&members, configured)
         };
         self.configured_addrs.iter().filter(is_non_member).cloned().collect()
@@ -417,8 +418,8 @@ impl EndpointSelector {
                 if route.is_forwarded
                     && matches!(error.code(), ErrorCode::OlderBuild | ErrorCode::Forbidden) =>
             {
-                (self.forward_until, self.direct_until) =
-                    (Duration::ZERO, now + FORWARD_PERIOD_MIN);
+                self.forward_until = Duration::ZERO;
+                self.forwarding_disabled_until = now + FORWARD_PERIOD_MIN;
                 // Not a real redirect: retry at once, without forwarding or retry budget.
                 route.tried.remove(addr);
                 RetryAction::Redirect
@@ -550,7 +551,7 @@ impl EndpointSelector {
     fn free_failover_or_backoff(&self, route: &RouteState, now: Duration) -> RetryAction {
         match self.failover_or_backoff(route, now) {
             RetryAction::Failover
-                if self.next_untried(route, now).is_some_and(|next| self.is_healthy(next)) =>
+                if self.next_untried(route, now).is_some_and(|next| self.has_no_failures(next)) =>
             {
                 RetryAction::FreeFailover
             }
@@ -559,7 +560,7 @@ impl EndpointSelector {
     }
 
     /// Returns whether `addr` has no recorded failures.
-    fn is_healthy(&self, addr: &str) -> bool {
+    fn has_no_failures(&self, addr: &str) -> bool {
         !self.unreachable.has_failures(addr) && !self.unresponsive.has_failures(addr)
     }
 
@@ -573,8 +574,9 @@ impl EndpointSelector {
         }
     }
 
-    /// Handles a redirect from the node at `from`, given the leader's ID and advertised address.
-    /// Returns `false` if the redirect cannot be followed.
+    /// Handles a redirect from the node at `from`, given the leader's ID and advertised address. If
+    /// the leader is hidden, starts forwarding commands through other nodes instead. Returns
+    /// `false` if the redirect cannot be followed.
     pub(super) fn follow_redirect(
         &mut self,
         route: &mut RouteState,
@@ -606,7 +608,7 @@ impl EndpointSelector {
             && self.has_only_failed(advertised_addr);
         // Injected bug: never fall back to forwarding.
         if is_hidden
-            && now >= self.forward_until.max(self.direct_until)
+            && now >= self.forward_until.max(self.forwarding_disabled_until)
             && !bug_injected(Bug::NotPassedOn)
         {
             // The members are probably behind a load balancer, so start forwarding.
@@ -779,8 +781,8 @@ mod tests {
         );
     }
 
-    /// Otherwise writes would fail for the whole forwarding period, even with a reachable new
-    /// leader.
+    /// If the client kept forwarding through an older build, writes would fail for the whole
+    /// forwarding period, even with a reachable new leader.
     #[test]
     fn older_build_disables_forwarding() {
         for code in [ErrorCode::OlderBuild, ErrorCode::Forbidden] {

@@ -34,13 +34,13 @@ use crate::{
     types::ids::random_request_id,
 };
 
-/// The maximum number of watches and change feeds that wait for a response at once. This is half
-/// the number of requests that a node accepts from one client before it applies backpressure.
+/// The maximum number of watches and change feeds that wait for a response at once. It is well
+/// below the number of requests that a node accepts on one connection before applying backpressure.
 pub(super) const WATCHES_MAX: usize = LONG_POLLS_MAX;
 
 /// A long poll's deadline is this many times `ClientConfig::deadline`, because each unresponsive
 /// node can use up one such period before the poll fails over.
-const FAILOVER_NODES: u32 = 3;
+const LONG_POLL_DEADLINE_FACTOR: u32 = 3;
 
 impl<R: Runtime> ClientCore<R> {
     /// Waits for a query result that differs from the one at `cursor`, or for the first result.
@@ -138,7 +138,7 @@ impl<R: Runtime> ClientCore<R> {
         let _permit = self.watch_limit.try_acquire(1).ok_or_else(limit_error)?;
         loop {
             let work = async |id, _| {
-                let deadline = R::Instant::now() + FAILOVER_NODES * self.config.deadline;
+                let deadline = R::Instant::now() + LONG_POLL_DEADLINE_FACTOR * self.config.deadline;
                 let (kind, target, body) = (Kind::Status, RouteTarget::Leader, &|| poll.clone());
                 // Wrap `NotYet` in `Ok`, so that it reaches the caller instead of being retried.
                 let decode = &|reply: &Message| match rpc::read_reply::<Option<T>>(reply) {
