@@ -111,8 +111,8 @@ impl Outcome {
     }
 
     /// Like [`for_caller`](Self::for_caller), for one of several outcomes in a reply. It never
-    /// fails, because an error would reject the other commands too. The receiver recognizes a
-    /// skipped command by its response, in `into_response`.
+    /// fails, because an error would reject the other commands too. A skipped command therefore
+    /// keeps its `SKIPPED_RESPONSE`, which the receiver turns into an error in `into_response`.
     pub(crate) fn for_batch_caller(self) -> Self {
         match self {
             Outcome::KeyReused(response) => Outcome::Response(response),
@@ -125,8 +125,8 @@ impl Outcome {
         if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
     }
 
-    /// Converts the outcome for the caller that submitted the proposal. A reused key is an error
-    /// only if `rejects_reuse` is set.
+    /// Converts the outcome for the caller that submitted the proposal. A skipped command is always
+    /// an error. A reused key is an error only if `rejects_reuse` is set.
     pub(crate) fn for_caller(self, rejects_reuse: bool) -> Result<Self, Error> {
         match self {
             _ if self.is_skipped() => Err(skipped_error()),
@@ -265,8 +265,8 @@ impl Applier {
         self
     }
 
-    /// Advances the cluster time at position `position`, and fires the timers that are due. Returns
-    /// whether there were any. Time never moves backwards.
+    /// Advances the cluster time at `position`, and fires the state machine's timers that are due.
+    /// Returns whether there were any. Time never moves backwards.
     pub(crate) fn advance_time(&mut self, position: u64, time: Time) -> bool {
         let now = self.cluster_time.map_or(time, |last| last.max(time));
         self.cluster_time = Some(now);
@@ -393,7 +393,9 @@ impl Applier {
                     }
                     ProposalKind::SetVersion(version) => {
                         self.check_app_version(version)?;
-                        // Several members may propose a version, and an older one may arrive last.
+                        // Several members may propose a version, and an older one may arrive last,
+                        // so keep the highest application version. The encoding stays as it was
+                        // first set.
                         self.version =
                             Some(self.version.map_or(version, |current| ClusterVersion {
                                 app_version: current.app_version.max(version.app_version),
@@ -455,8 +457,8 @@ impl Applier {
         }
     }
 
-    /// Passes a command to the state machine, unless it is skipped. A panic continues to unwind as
-    /// a [`CommandPanic`].
+    /// Passes a command to the state machine, unless an operator has skipped it. A panic continues
+    /// to unwind as a [`CommandPanic`].
     fn run_command(
         &mut self,
         position: u64,
@@ -546,7 +548,8 @@ impl Applier {
         self.keys_full_until
     }
 
-    /// Returns whether time-based key retention has taken effect.
+    /// Returns whether a command with a key retention policy has been applied, so that idempotency
+    /// keys now expire by age.
     pub(crate) fn has_key_retention(&self) -> bool {
         self.key_expiry.is_active()
     }
@@ -635,19 +638,21 @@ impl Applier {
 
     /// Fails if this binary's application version is older than the cluster's.
     fn check_app_version(&self, version: ClusterVersion) -> Result<(), CodecError> {
-        // Strong mode (`None`) stores the version as it is. Eventual mode (`Some`) stores it plus
-        // one, with 0 for "not agreed".
+        // `initial_app_version` is `None` in strong mode, which stores the application version as
+        // it is. Eventual mode stores it plus one, with 0 for "not agreed".
         let agreed = match self.initial_app_version {
             None => version.app_version,
             Some(_) => version.agreed_app_version().unwrap_or(0),
         };
-        // Nothing is encoded here. `Unencodable` is used because it displays `reason` verbatim.
+        // This is not an encoding failure. Callers expect a `CodecError`, and `Unencodable` is the
+        // only variant that displays `reason` verbatim.
         too_old_reason(agreed, self.machine.app_version())
             .map_or(Ok(()), |reason| Err(CodecError::Unencodable(reason)))
     }
 
     /// Moves the state into a new cluster with the given version. Cached responses are re-encoded
-    /// now, because their types may change later.
+    /// now, because their types may change later. The old cluster's permanent learners and key
+    /// expiry index are discarded.
     pub(crate) fn adopt_version(&mut self, version: ClusterVersion) -> Result<(), CodecError> {
         let machine = &self.machine;
         self.sessions
@@ -767,7 +772,7 @@ impl Applier {
         }
     }
 
-    /// Copies a serialized state without its header.
+    /// Copies the state machine and the trailer of a serialized state, and skips its header.
     pub(crate) fn copy_machine(
         saved: &mut dyn io::Read,
         out: &mut dyn io::Write,

@@ -5,12 +5,16 @@
 //!
 //! ```text
 //! single     proposal
-//! multiple   format u8 | 3 u8 | (length u32 | proposal)*     (little-endian)
-//! timed      format u8 | 5 u8 | time u64 | (length u32 | proposal)*
+//! multiple   format u8 | kind u8 | (length u32 | proposal)*
+//! timed      format u8 | kind u8 | time u64 | (length u32 | proposal)*
 //! ```
 //!
-//! Only a timed batch may be empty, in which case it just fires the timers that are due. Timed
-//! batches are never sent to members that do not support cluster time.
+//! Integers are little-endian. `kind` is `KIND_BATCH` or `KIND_TIMED_BATCH`. A proposal has its own
+//! kind at the same offset, so that byte tells the three layouts apart. `time` is the cluster time.
+//!
+//! Only a timed batch may be empty, in which case it only advances the cluster time. That fires the
+//! state machine's timers (`StateMachine::due`) when no commands arrive. Timed batches are never
+//! sent to members that do not support cluster time.
 //!
 //! All external input goes through [`ProposalBatch::from_bytes`], so a `ProposalBatch` is always
 //! well formed.
@@ -294,7 +298,8 @@ mod tests {
         assert!(ProposalBatch::from_bytes(nested.into()).is_err(), "a batch in a batch");
     }
 
-    /// Later builds must read existing logs, so these bytes may change only together with `FORMAT`.
+    /// Later builds must read existing logs, so these bytes may change only together with
+    /// `FORMAT_VERSION`.
     #[test]
     fn golden_bytes() {
         let (proposals, encoded) = batch(2);

@@ -145,9 +145,9 @@ impl ClientSession {
         })
     }
 
-    /// Maps the outcomes of a batch, given as `(first, rest)`, to one result per command. If the
-    /// whole batch failed, a definite error is returned as is, and an indefinite one becomes the
-    /// result of every command.
+    /// Maps the outcomes of a batch, given as `(first, rest)`, to one result per command, and
+    /// discards the session if it has expired. If the whole batch failed, a definite error is
+    /// returned as is, and an indefinite one becomes the result of every command.
     pub(crate) fn complete_batch(
         &self,
         guards: &[SequenceGuard],

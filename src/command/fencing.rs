@@ -1,11 +1,12 @@
 //! Computes the fencing token for each run of the leader task.
 //!
-//! - A token exceeds all earlier tokens. It also exceeds the term, because builds that predate
-//!   per-run tokens (up to `e7ddf01`) used the term as the token.
+//! - A token exceeds all earlier tokens. It also exceeds the term, because older builds had no
+//!   token for each run, and used the term instead.
 //! - A token is at least the cluster time in milliseconds.
 //! - After a restore or forced recovery, the old cluster's last token is unknown, and may be ahead
 //!   of the current time if its clocks were fast. Tokens then continue above the new cluster's
-//!   first log index, which is chosen to be many times the wall-clock time in milliseconds.
+//!   first log index, which is chosen to be many times the wall-clock time in milliseconds, and so
+//!   exceeds any token that came from a clock.
 //!
 //! The *leader task* is application code that runs only on the leader (`Node::while_leading`).
 //! External systems use its token to reject a deposed leader. *Cluster time* is the clock reading

@@ -51,7 +51,7 @@ impl KeyRetention {
 pub(crate) struct ExpiryIndex(VecDeque<(u64, Time)>);
 
 impl ExpiryIndex {
-    /// Returns whether time-based retention has taken effect.
+    /// Returns whether time-based retention has taken effect, which it does with the first sample.
     pub(crate) fn is_active(&self) -> bool {
         !self.0.is_empty()
     }

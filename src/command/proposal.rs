@@ -381,7 +381,7 @@ mod tests {
     use crate::encoding::payload::Encoding;
 
     #[test]
-    fn every_origin_round_trips() {
+    fn every_kind_round_trips() {
         for kind in [
             ProposalKind::SetVersion(ClusterVersion {
                 encoding: Encoding::MessagePack,
@@ -462,7 +462,8 @@ mod tests {
         assert_eq!(command.clone().with_limits(100, 50), command);
     }
 
-    /// Later builds must read existing logs, so these bytes may change only together with `FORMAT`.
+    /// Later builds must read existing logs, so these bytes may change only together with
+    /// `FORMAT_VERSION`.
     #[test]
     fn golden_bytes() {
         let encoded = Proposal::new(0x0102, ProposalKind::Keyed { key: b"k", keys_max: 3 }, b"c");

@@ -14,14 +14,15 @@
 //!
 //! - The table is a function of the log alone. It reads no clock, and its limits come from the
 //!   entries. Sessions do not time out; they are only evicted to make space.
-//! - The table is bounded. Above `sessions_max`, the least recently used session is evicted, with a
-//!   little slack while the search for one is incomplete. Above `keys_max`, the oldest key past its
-//!   retention period is evicted. A session holds at most [`SEQUENCE_WINDOW`] responses.
+//! - The table is bounded. Above `sessions_max`, the least recently used session is evicted. The
+//!   search for it is limited, so the table may exceed `sessions_max` slightly; see
+//!   `SLACK_DIVISOR`. Above `keys_max`, the oldest key past its retention period is evicted. A
+//!   session holds at most [`SEQUENCE_WINDOW`] responses.
 //! - A command is applied only if its session exists and its sequence number is at least the
 //!   session's floor. Once its response is discarded, it can never be applied again.
 //! - A key's command fingerprint affects only the caller's response. It may differ between members,
 //!   because older builds do not store it.
-//! - Cloning is O(1), because apply waits while a snapshot is captured.
+//! - Cloning is O(1), because no command can be applied while a snapshot is captured.
 
 mod out_of_order;
 
@@ -149,12 +150,13 @@ impl SessionTable {
                 self.sessions.remove(&id);
                 return true;
             }
-            // The session has been used since it was indexed, so move it to its true position.
+            // The session has been used since it was added to `lru`, so move it to its true
+            // position.
             self.lru.insert(last_used, id);
             least_recent = least_recent.into_iter().chain([(last_used, id)]).min();
         }
-        // Every session scanned had been used since it was indexed. Evict the least recently used
-        // of them only if the table is too far above its limit.
+        // Every session scanned had been used since it was added to `lru`. Evict the least recently
+        // used of them only if the table is too far above its limit.
         let is_over_slack = self.sessions.len() > sessions_max + sessions_max / SLACK_DIVISOR;
         if let Some((last_used, id)) = least_recent.filter(|_| is_over_slack) {
             self.lru.remove(&last_used);

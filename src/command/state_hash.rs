@@ -4,14 +4,15 @@
 //! diverges between members, and clients may not notice until a failover. [`StateHashes`] records
 //! state hashes by log index, and each mode compares them in its own way.
 //!
-//! Apply waits only for the state to be captured. Hashing runs in the background, one state at a
-//! time, for at most a tenth of the time. If it cannot keep up, the interval doubles. Because the
-//! intervals differ by powers of two, members with different intervals still have indexes in
-//! common.
+//! Commands wait only while the state is captured. Hashing runs in the background, one state at a
+//! time, for at most a tenth of the time. If it cannot keep up, the interval doubles. A doubled
+//! interval is a multiple of the original one, so members with different intervals still hash some
+//! of the same indexes.
 //!
 //! Builds before protocol version 13 hash a `HashSet` in iteration order, whereas newer builds
 //! ignore its order. The hash of a state that contains such a set is therefore hidden from the
-//! older builds. All other states have the same hash in every build.
+//! older builds, which would report a false divergence. All other states have the same hash in
+//! every build.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -123,7 +124,7 @@ struct HashingGuard(Arc<StateHashes>);
 
 impl Drop for HashingGuard {
     fn drop(&mut self) {
-        self.0.inner().is_busy = false;
+        self.0.lock().is_busy = false;
     }
 }
 
@@ -149,7 +150,7 @@ impl StateHashes {
         if self.interval_entries == 0 || !index.is_multiple_of(self.interval_entries) {
             return false;
         }
-        let inner = &mut *self.inner();
+        let inner = &mut *self.lock();
         if !index.is_multiple_of(self.interval_entries.saturating_mul(1 << inner.backoff_shift)) {
             return false;
         }
@@ -191,11 +192,11 @@ impl StateHashes {
     #[cfg(test)]
     pub(crate) fn hash_blocking(&self, index: u64, state: &Applier) {
         self.record(index, StateHash::of(state).expect("hashing an in-memory state cannot fail"));
-        self.inner().is_busy = false;
+        self.lock().is_busy = false;
     }
 
     fn record(&self, index: u64, hash: StateHash) {
-        let recent = &mut self.inner().recent;
+        let recent = &mut self.lock().recent;
         recent.insert(index, Arc::new(hash));
         while recent.len() > RECENT_HASHES_MAX {
             recent.pop_first();
@@ -214,7 +215,7 @@ impl StateHashes {
 
     /// Returns the recent hash values by applied index.
     pub(crate) fn recent(&self) -> BTreeMap<u64, u64> {
-        self.inner().recent.iter().map(|(index, hash)| (*index, hash.value)).collect()
+        self.lock().recent.iter().map(|(index, hash)| (*index, hash.value)).collect()
     }
 
     /// Returns the recent hashes to send to a peer. Each appears under its index with
@@ -222,7 +223,7 @@ impl StateHashes {
     /// value.
     pub(crate) fn published(&self) -> BTreeMap<u64, u64> {
         let mut published = BTreeMap::new();
-        for (index, hash) in &self.inner().recent {
+        for (index, hash) in &self.lock().recent {
             published.insert(index | UNORDERED_SETS_FLAG, hash.value);
             if !hash.has_sets {
                 published.insert(*index, hash.value);
@@ -233,25 +234,25 @@ impl StateHashes {
 
     /// Returns the hash at `index`, if it is still retained.
     pub(crate) fn at(&self, index: u64) -> Option<StateHash> {
-        self.inner().recent.get(&index).map(|hash| StateHash::clone(hash))
+        self.lock().recent.get(&index).map(|hash| StateHash::clone(hash))
     }
 
     /// Returns the last index at which the state matched another member's.
     pub(crate) fn last_matched_index(&self) -> Option<u64> {
-        self.inner().last_matched_index
+        self.lock().last_matched_index
     }
 
     /// Returns the latest hash as `(applied index, hash)`.
     pub(crate) fn newest(&self) -> Option<(u64, Arc<StateHash>)> {
-        self.inner().recent.last_key_value().map(|(index, hash)| (*index, hash.clone()))
+        self.lock().recent.last_key_value().map(|(index, hash)| (*index, hash.clone()))
     }
 
     /// Records that the state at `index` matched another member's.
     pub(crate) fn record_match(&self, index: u64) {
-        self.inner().last_matched_index = Some(index);
+        self.lock().last_matched_index = Some(index);
     }
 
-    fn inner(&self) -> MutexGuard<'_, StateHashesInner> {
+    fn lock(&self) -> MutexGuard<'_, StateHashesInner> {
         self.inner.lock()
     }
 }
@@ -294,10 +295,10 @@ mod tests {
         let due =
             |up_to: u64| (1..=up_to).filter(|index| hashes.try_claim(*index)).collect::<Vec<_>>();
         assert_eq!(due(40), [10], "the others are skipped while the first is running");
-        assert_eq!(hashes.inner().backoff_shift, 2, "backed off at 20 and at 40");
+        assert_eq!(hashes.lock().backoff_shift, 2, "backed off at 20 and at 40");
         let mut hashed = Vec::new();
         for index in 41..=1_000 {
-            hashes.inner().is_busy = false;
+            hashes.lock().is_busy = false;
             hashed.extend(hashes.try_claim(index).then_some(index));
         }
         assert_eq!(hashed[..3], [80, 120, 160], "every fourth");
@@ -312,7 +313,7 @@ mod tests {
         let caller = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let state = Applier::new(TypedMachine::<Sum>::boxed());
         caller.block_on(async { hashes.spawn_hash::<TokioRuntime>(10, state) });
-        assert!(hashes.inner().is_busy, "the hash is in progress");
+        assert!(hashes.lock().is_busy, "the hash is in progress");
         drop(caller);
         assert!(hashes.try_claim(20));
     }

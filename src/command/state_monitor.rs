@@ -33,8 +33,8 @@ pub(crate) struct StateMonitor<R: Runtime> {
 struct CheckSchedule<R: Runtime> {
     /// When the next check may start, or `None` while one is running.
     next_at: Option<R::Instant>,
-    /// If cloning the state turned out to copy all of it, checks pause until the state has grown to
-    /// this size, in case it has become cheap to clone.
+    /// Checks of a large state pause if cloning it turns out to copy all of it. They resume once
+    /// the state has grown to this size, because it may have become cheap to clone by then.
     resume_at_bytes: u64,
 }
 
@@ -118,8 +118,8 @@ impl<R: Runtime> StateMonitor<R> {
 /// A canary would then double the memory use, so the caller releases it. Each clone is instead
 /// hashed when it is taken, which only lengthens the pause that cloning already causes.
 ///
-/// The clone time is compared with the state's size, not with the time that hashing took, because
-/// hashing runs at low priority.
+/// The clone time is compared with the state's size. The time that hashing took is no measure of
+/// that size, because hashing runs at low priority and may be delayed.
 fn is_full_copy(clone_time: Duration, state_bytes: u64) -> bool {
     clone_time > Duration::from_millis(1)
         && clone_time > Duration::from_nanos(state_bytes / COPY_BYTES_PER_NS_MAX)

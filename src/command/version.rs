@@ -2,8 +2,8 @@
 //!
 //! The version is replicated state, so it changes at the same log position on every member. It is
 //! proposed only once all members support it, which each mode determines in its own way. A new
-//! cluster logs its version first. A cluster bootstrapped by a build that predates cluster versions
-//! (`bff0375`) has none, and uses bincode.
+//! cluster logs its version first. Builds up to commit `bff0375` logged no version, so a cluster
+//! that one of them bootstrapped has none, and uses bincode.
 //!
 //! The *application version* is `StateMachine::RELEASE`, whereas a *build* is a version of sixbells
 //! itself.
@@ -28,7 +28,8 @@ impl ClusterVersion {
         ClusterVersion { encoding: Encoding::Bincode, app_version: 0 };
 
     /// Creates a version for eventual mode, which stores `app_version + 1`. Zero means "not
-    /// agreed", because builds without version negotiation wrote that.
+    /// agreed", because older builds did not negotiate the application version in that mode, and
+    /// always stored 0.
     pub(crate) fn with_agreed_app_version(encoding: Encoding, app_version: u32) -> Self {
         Self { encoding, app_version: app_version.saturating_add(1) }
     }

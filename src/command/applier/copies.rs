@@ -57,9 +57,9 @@ impl Applier {
 
     /// Copies the state machine for [`capture`](Self::capture), normally by cloning it.
     ///
-    /// Eventual mode may roll back to the copy, so it needs a deep copy if the state is *isolated*:
-    /// clones were already known to share data when the state was created. If the deep copy fails,
-    /// this returns a clone with a guard that prevents it from being saved or hashed.
+    /// Eventual mode may roll back to the copy, so it needs a deep copy if clones were already
+    /// known to share data when this state was created or loaded. If the deep copy fails, this
+    /// returns a clone with a guard that prevents it from being saved or hashed.
     pub(super) fn copy_for_capture(&self) -> (Box<dyn DynStateMachine>, Option<CloneGuard>) {
         if !(self.clones.uses_deep_copies() && self.is_eventual()) {
             return (self.machine.capture(), None);

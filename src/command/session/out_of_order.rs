@@ -5,8 +5,8 @@
 //! proper order. This module checks that. The applier separately asks the state machine whether the
 //! commands commute.
 //!
-//! A session's *floor* is the lowest sequence number that its client may still retry. A write is
-//! *tentative* while it can still be reordered, and *final* once its position is fixed.
+//! A session's *floor* is the lowest sequence number that its client may still retry. A command is
+//! *tentative* while it can still be reordered.
 
 use super::{DedupResult, SEQUENCE_WINDOW, Session, SessionTable};
 use crate::command::{
@@ -27,8 +27,9 @@ impl SessionTable {
     /// that precedes `order`, and `tentative_count` is the number of commands that can still be
     /// reordered.
     ///
-    /// A full key table needs extra care: a retry's key may be the next one to be evicted, in which
-    /// case the order decides whether the retry is applied again.
+    /// A full key table needs extra care, because each new idempotency key evicts the oldest one. A
+    /// retry that uses the oldest key is deduplicated if it comes before the new key, and is
+    /// applied again if it comes after.
     pub(crate) fn is_independent(
         &self,
         order: &[(&Proposal, IsLate)],
