@@ -76,9 +76,10 @@ impl StartupSchemaCheck {
         self.comparison.needs_log_scan()
     }
 
-    /// Fails if this version cannot replay `command` faithfully. Pass `None` for the commands that
-    /// a MessagePack snapshot has replaced, to run only the checks that need no command bytes.
-    /// Bincode commands have no field names, and are not checked.
+    /// Fails if this version cannot replay `command` faithfully. Commands that a MessagePack
+    /// snapshot covers may no longer be in the log. Pass `None` for them, which runs only the
+    /// checks that need no command bytes. Bincode commands have no field names, and are not
+    /// checked.
     pub(crate) fn check(&self, disk: &dyn Disk, command: Option<&[u8]>) -> Result<(), StartError> {
         let needs_check = self.needs_log_scan()
             && command.is_none_or(|command| payload::strip_msgpack_prefix(command).is_some());
@@ -91,8 +92,8 @@ impl StartupSchemaCheck {
     }
 
     /// Fails if this application version is older than `agreed_version`, which the members have
-    /// agreed on in the log. Unlike a command that cannot be replayed, this cannot be resolved by
-    /// taking a snapshot, because the snapshot records the version too.
+    /// agreed on in the log. A snapshot can remove a command that cannot be replayed, but it does
+    /// not help here, because it records the agreed version too.
     pub(crate) fn check_app_version(
         &self,
         disk: &dyn Disk,
@@ -149,8 +150,9 @@ pub(crate) struct SchemaRegistry {
     fetched: Mutex<BTreeMap<u64, (u32, SchemaFingerprints)>>,
     /// Whether any member's command schema differs from this node's.
     schemas_differ: AtomicBool,
-    /// Members whose build predates schema exchange, plus `None` once such a client has connected.
-    /// They may send fields whose removal was never recorded.
+    /// The node IDs of the members whose build predates schema exchange. Clients have no node ID,
+    /// so `None` stands for all such clients, and is never removed. These callers may send fields
+    /// whose removal was never recorded.
     older_builds: Mutex<BTreeSet<Option<u64>>>,
     /// Wakes the task that persists the history.
     changed: Notify,
@@ -227,8 +229,8 @@ impl SchemaRegistry {
         let before = history.member_fingerprints().get(&member_id).copied();
         let command_fingerprint = reported.map(|(_, fingerprints)| fingerprints.command);
         let is_schema_known = history.record_member_schema(member_id, command_fingerprint);
-        // If the schema is still missing after a fetch, only a newer sixbells build can decode it.
-        // Treat the member as if it had reported no schema.
+        // If the schema was fetched but is still unknown, it is in a format that only a newer
+        // sixbells build can decode. Treat the member as if it had reported no schema.
         if !is_schema_known && already_fetched {
             let unknown_fingerprint = None;
             history.record_member_schema(member_id, unknown_fingerprint);
@@ -375,7 +377,7 @@ impl SchemaRegistry {
     }
 
     /// Rejects a payload if `schema` would drop a non-empty field that was not deliberately
-    /// removed.
+    /// removed. Accepts the payload anyway while `older_builds` is not empty.
     fn check_unknown_fields(
         &self,
         payload_kind: &str,

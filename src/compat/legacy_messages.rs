@@ -1,7 +1,7 @@
 //! Infers error codes from the messages of older builds.
 //!
-//! Builds of sixbells that predate error codes (up to commit `43e5b3a`) send no [`ErrorCode`], and
-//! a custom `Transport` may omit it. This is the only module that classifies errors by their text,
+//! Builds of sixbells that predate error codes send only a message, with no [`ErrorCode`], and a
+//! custom `Transport` may omit it. This is the only module that classifies errors by their text,
 //! and it is used only when no code is present.
 //!
 //! Those builds also search our messages for these phrases. Senders therefore build their messages

@@ -28,6 +28,7 @@ pub(crate) const fn request_header_with_cluster(cluster_id: u64) -> u128 {
 }
 
 /// Whether a request may come from `cluster_id`. Older builds send no cluster ID, and always match.
+/// So does an unset ID (0) on either side.
 pub(crate) fn may_be_from_cluster(header: u128, cluster_id: u64) -> bool {
     let sender_tag = header >> 32 & u128::from(u32::MAX);
     let has_magic = header >> 64 == u128::from(MAGIC);
@@ -37,7 +38,7 @@ pub(crate) fn may_be_from_cluster(header: u128, cluster_id: u64) -> bool {
         || sender_tag == u128::from(cluster_tag(cluster_id))
 }
 
-/// Returns the upper half of a cluster ID, reserving 0 for an unset ID.
+/// Returns the *cluster tag*: the upper half of a cluster ID. 0 is reserved for an unset ID.
 const fn cluster_tag(cluster_id: u64) -> u32 {
     let upper_half = (cluster_id >> 32) as u32;
     if upper_half == 0 && cluster_id != 0 { 1 } else { upper_half }

@@ -27,7 +27,7 @@ const HINT_HALVING_STACK_BYTES: usize = 1 << 12;
 thread_local! {
     /// Whether the decoder has skipped a value, such as an unknown field. See
     /// [`take_unknown_field_flag`].
-    static HAS_IGNORED: Cell<bool> = const { Cell::new(false) };
+    static SKIPPED_UNKNOWN_FIELD: Cell<bool> = const { Cell::new(false) };
     /// The number of nested values that have failed to decode. See [`take_failed_levels`].
     static FAILED_LEVELS: Cell<usize> = const { Cell::new(0) };
 }
@@ -57,7 +57,7 @@ macro_rules! counting_failure {
 /// Returns whether this thread has skipped an unknown value since the last call, and resets the
 /// flag.
 pub(crate) fn take_unknown_field_flag() -> bool {
-    HAS_IGNORED.replace(false)
+    SKIPPED_UNKNOWN_FIELD.replace(false)
 }
 
 /// Wraps a deserializer, visitor, seed or accessor to enforce the limits at every nesting level.
@@ -188,7 +188,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for BoundedDeserializer<D> {
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         self.stack.check()?;
-        HAS_IGNORED.set(true);
+        SKIPPED_UNKNOWN_FIELD.set(true);
         let visitor = self.wrap(visitor);
         self.inner.deserialize_ignored_any(visitor)
     }

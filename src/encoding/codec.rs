@@ -205,7 +205,8 @@ fn parse_utf8(bytes: &[u8]) -> bincode::Result<&str> {
 mod tests {
     use super::*;
 
-    /// Logs and snapshots outlive releases: these bytes may change only together with `FORMAT_VERSION`.
+    /// Logs and snapshots outlive releases: these bytes may change only together with
+    /// `FORMAT_VERSION`.
     #[test]
     fn golden_bytes() {
         assert_eq!(

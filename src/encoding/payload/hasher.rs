@@ -194,7 +194,8 @@ pub(crate) fn observe_schema<T: Serialize + ?Sized>(
         order: ListOrder::IgnoredInSets,
         ..HashingSerializer::with_collector(collector, usize::MAX)
     };
-    // Treat the root as an unnamed field, so that its kind is recorded too.
+    // Treat the root as a field whose type, variant and field names are all empty, so that its kind
+    // is recorded too.
     hasher.visit_child(Some([""; 3]), value)?;
     match hasher.collector {
         HashCollector::Schema(schema) => Ok(schema),
@@ -293,7 +294,8 @@ impl HashingSerializer {
         Self { collector, ..Self::new(ListOrder::Ignored, depth_max) }
     }
 
-    /// Visits a value, and notes its type in case it turns out to be a sequence.
+    /// Visits a value, and notes its type name. If the value turns out to be a sequence, that name
+    /// tells whether it is a hash set.
     #[inline]
     fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
         if self.order == ListOrder::IgnoredInSets {

@@ -213,7 +213,8 @@ pub(crate) fn check_row<T: Serialize + DeserializeOwned>(
     }
 }
 
-/// Hashes a value. Equal values have equal hashes, unless they contain a `HashSet`.
+/// Hashes a value. Equal values have equal hashes, unless they contain a `HashSet`. `encoding` only
+/// selects the nesting limit, and does not affect the hash.
 pub(crate) fn hash_value<T: Serialize>(value: &T, encoding: Encoding) -> Result<u64, EncodeError> {
     let to_error = |reason| EncodeError { name: std::any::type_name::<T>(), encoding, reason };
     digest(value, ListOrder::Significant, NestingLimit::Message.depth_max(encoding))
