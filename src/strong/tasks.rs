@@ -110,10 +110,13 @@ impl<R: Runtime> Strong<R> {
     ///
     /// Each tick samples the peers' wall clocks and asks the leader whether it still has a quorum.
     /// During the first minute, and whenever there is no leader, it also checks whether this node
-    /// was removed.
+    /// was removed. It also expires idle transfers, prunes schemas and watches, and updates the
+    /// warnings about leadership. On the leader, it ends with `leader_tick`.
+    ///
+    /// The loop ends if a table read has failed, which stops the node.
     async fn tick_loop(&self) {
         let startup_end = R::Instant::now() + STARTUP_REMOVAL_CHECK;
-        let mut leader_since = None;
+        let mut leading_since = None;
         let mut one_way_link = OneWayLink::default();
         let mut skew_trend = SkewTrend::default();
         let mut preference = LeaderPreference::default();
@@ -140,11 +143,11 @@ impl<R: Runtime> Strong<R> {
             self.health.check_leader_link(appends_before, &mut one_way_link).await;
             match self.ctx.live_leader() {
                 None => {
-                    leader_since = None;
+                    leading_since = None;
                     self.health.diagnose_no_leader().await;
                 }
                 Some(leader) if leader != self.ctx.identity.node => {
-                    leader_since = None;
+                    leading_since = None;
                     let is_leader = false;
                     self.health.on_leader_alive(is_leader);
                     self.ctx.warnings.clear_leader_warnings();
@@ -152,7 +155,7 @@ impl<R: Runtime> Strong<R> {
                 Some(_) => {
                     let is_leader = true;
                     self.health.on_leader_alive(is_leader);
-                    let since = *leader_since.get_or_insert_with(R::Instant::now);
+                    let since = *leading_since.get_or_insert_with(R::Instant::now);
                     self.leadership
                         .leader_tick(R::Instant::now() - since, all_support_time, &mut preference)
                         .await;

@@ -66,7 +66,8 @@ struct Series {
     labels: Vec<(&'static str, String)>,
     key_v24: metrics::Key,
     key_v25: metrics_next::Key,
-    /// A counter's value, a histogram's sum, or a gauge's `f64` bits plus one (0 means never set).
+    /// A counter's value, a histogram's sum, or a gauge's `f64` bits plus one. The bits of 0.0 are
+    /// all zero, so adding one leaves 0 free to mean "never set".
     value: AtomicU64,
     /// Non-cumulative histogram counts. The last bucket is `+Inf`.
     buckets: [AtomicU64; BUCKETS + 1],
@@ -125,10 +126,10 @@ impl Series {
     }
 
     fn adjust(&self, delta: f64) {
-        let shifted =
+        let add_delta =
             |value| Some((decode_gauge(value).unwrap_or(0.0) + delta).to_bits().wrapping_add(1));
         // Cannot fail, because the closure always returns `Some`.
-        let _ = self.value.fetch_update(Relaxed, Relaxed, shifted);
+        let _ = self.value.fetch_update(Relaxed, Relaxed, add_delta);
         metrics::with_recorder(|r| r.register_gauge(&self.key_v24, &METADATA_V24).increment(delta));
         metrics_next::with_recorder(|r| {
             r.register_gauge(&self.key_v25, &METADATA_V25).increment(delta);
@@ -141,9 +142,9 @@ impl Series {
         reason = "float-to-integer casts saturate"
     )]
     fn record(&self, kind: MetricKind, value: f64) {
-        let (bounds, unit) = histogram_scale(kind);
+        let (bounds, sum_scale) = histogram_scale(kind);
         self.buckets[bounds.partition_point(|bound| *bound < value)].fetch_add(1, Relaxed);
-        self.value.fetch_add((value * unit) as u64, Relaxed);
+        self.value.fetch_add((value * sum_scale) as u64, Relaxed);
         metrics::with_recorder(|r| {
             r.register_histogram(&self.key_v24, &METADATA_V24).record(value);
         });
@@ -162,7 +163,7 @@ impl Series {
                 None => Ok(()),
             },
             MetricKind::Seconds | MetricKind::Numbers => {
-                let (bounds, unit) = histogram_scale(kind);
+                let (bounds, sum_scale) = histogram_scale(kind);
                 let mut count = 0;
                 for (bucket, bound) in
                     self.buckets.iter().zip(bounds.into_iter().chain([f64::INFINITY]))
@@ -171,7 +172,12 @@ impl Series {
                     let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".into() };
                     writeln!(out, "{name}_bucket{} {count}", self.format_labels(Some(&bound)))?;
                 }
-                writeln!(out, "{name}_sum{} {}", self.format_labels(None), value as f64 / unit)?;
+                writeln!(
+                    out,
+                    "{name}_sum{} {}",
+                    self.format_labels(None),
+                    value as f64 / sum_scale
+                )?;
                 writeln!(out, "{name}_count{} {count}", self.format_labels(None))
             }
         }

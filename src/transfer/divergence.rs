@@ -34,7 +34,7 @@ use crate::{
 /// requests until the wait ends.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A comparison of state hashes that this node has lost.
+/// A comparison of state hashes in which this node was outvoted.
 pub(crate) struct Divergence<'a> {
     /// The log index, or in eventual mode the number of final operations.
     pub(crate) index: u64,
@@ -55,7 +55,7 @@ impl Divergence<'_> {
         disk: &Weak<dyn Disk>,
     ) -> CodedError {
         let Self { index, position, local, winner: (winner, expected_hash), peers } = self;
-        let hashes = fetch_all(transport, &peers, index).await;
+        let hashes = fetch_peer_hashes(transport, &peers, index).await;
         // Compare with the winner, or else with any peer that responded. If every member has a
         // different state, the winner may have stopped as well.
         let (node, field) = match hashes.get_key_value(&winner).or(hashes.first_key_value()) {
@@ -100,7 +100,7 @@ pub(crate) async fn fetch_state_hash(
 }
 
 /// Returns the hashes at `index` of those peers that provide one, by node ID.
-async fn fetch_all(
+async fn fetch_peer_hashes(
     transport: &dyn Transport,
     peers: &BTreeMap<u64, String>,
     index: u64,
@@ -133,9 +133,10 @@ pub(crate) async fn ensure_resolved<R: Runtime>(
     let Some(hash) = replayed.map_err(|error| StartError::io("replay the log", error))? else {
         return Err(still_diverged("The node can no longer recompute that state from its log"));
     };
-    // A fix to `apply` may have changed the peers' hashes too.
+    // A fix to `apply` may have changed the peers' hashes too, which makes `expected_hash` out of
+    // date. It is then enough to match one peer's current hash.
     if hash != expected_hash {
-        let current = fetch_all(transport, &peers, index).await;
+        let current = fetch_peer_hashes(transport, &peers, index).await;
         if current.values().all(|peer| peer.value != hash) {
             return Err(still_diverged("Replaying the log still produces a different state"));
         }

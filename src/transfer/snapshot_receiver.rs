@@ -22,7 +22,8 @@ use crate::{
     transport::rpc::SnapshotChunk,
 };
 
-/// Maximum number of open transfers. Any excess is assumed to be abandoned.
+/// Maximum number of open transfers. A further transfer evicts the one from the sender with the
+/// lowest node ID, which is assumed to be abandoned.
 const TRANSFERS_MAX: usize = 4;
 
 /// The receiving end of snapshot transfers.
@@ -97,8 +98,11 @@ impl SnapshotReceiver {
         *self.state.lock().await = None;
     }
 
-    /// Stores a chunk. The inner result is `Ok` with the verified snapshot if this was the last
-    /// chunk. An inner `Err` is not a failure: it holds the next expected offset.
+    /// Stores a chunk.
+    ///
+    /// Only the outer result reports failures. The inner one says whether the transfer is complete:
+    /// it is `Ok(file)` with the verified snapshot after the last chunk, and `Err(offset)` with the
+    /// next expected offset after any other chunk.
     pub(crate) async fn receive_chunk<R: Runtime>(
         &self,
         chunk: SnapshotChunk,

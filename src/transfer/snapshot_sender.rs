@@ -145,8 +145,9 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         Ok(this)
     }
 
-    /// Skips the up-front verification if the previous transfer was rejected, because this one may
-    /// well be rejected at its first chunk.
+    /// Skips the up-front verification if the peer rejected the previous transfer. This one may
+    /// well be rejected at its first chunk too, and reading the whole file would then be wasted.
+    /// The file is still verified while it is sent.
     pub(crate) fn skip_verification_if(self, was_rejected: bool) -> Self {
         Self { verify_first: !was_rejected, ..self }
     }

@@ -1,5 +1,5 @@
-//! Negotiates a new cluster's initial [`ClusterVersion`], and downgrades commands to it: the member
-//! with the oldest application version decodes and re-encodes them.
+//! Negotiates a new cluster's initial [`ClusterVersion`], and downgrades commands from a newer
+//! application version: the member with the oldest version decodes and re-encodes them.
 //!
 //! The version fixes the command encoding and the application version. The leader proposes it on
 //! demand, just before the first command.
@@ -34,8 +34,8 @@ use crate::{
 };
 
 impl<R: Runtime> VersionGate<R> {
-    /// Has the oldest member re-encode a command from a newer application version, and retries
-    /// until `deadline` while that is not possible.
+    /// Has the member with the oldest application version re-encode `command`. Retries until
+    /// `deadline` while that is not possible, and fails if the re-encoding loses information.
     pub(in crate::strong) async fn downgrade_with_retry(
         &self,
         command: &dyn Payload,
@@ -70,6 +70,9 @@ impl<R: Runtime> VersionGate<R> {
     }
 
     /// Proposes the initial version unless one exists. Runs on the leader.
+    ///
+    /// If a member's build does not support versions, proposes nothing and returns
+    /// `ClusterVersion::LEGACY`.
     pub(in crate::strong) async fn negotiate_version(
         &self,
         deadline: R::Instant,
@@ -81,8 +84,8 @@ impl<R: Runtime> VersionGate<R> {
             return Ok(version);
         }
         let app_version = self.lowest_app_version().await;
-        // The probes above may have revealed that this cluster was bootstrapped by accident while
-        // the real one exists, which raises the fence.
+        // `lowest_app_version` has probed the members, which may have revealed that this cluster
+        // was bootstrapped by accident while the real one exists, which raises the fence.
         self.fence.check_write()?;
         let Some(app_version) = app_version else { return Ok(ClusterVersion::LEGACY) };
         let version = ClusterVersion { encoding: self.ctx.machine.encoding, app_version };
@@ -115,9 +118,10 @@ impl<R: Runtime> VersionGate<R> {
     async fn lowest_app_version(&self) -> Option<u32> {
         let polled = self.poll_app_versions().await;
         let cached = self.schema_checker.reported_app_versions();
-        // A member has reported nothing if this node has restarted since the bootstrap and
-        // has not reached the member again. Only recent builds assign a cluster ID, so if there is
-        // one, assume that the member supports versions, and count its application version as 0.
+        // For a member that did not respond, use the version that it last reported. That is missing
+        // if this node has restarted since the bootstrap and has not reached the member again. Only
+        // recent builds assign a cluster ID, so if the cluster has one, assume that the member
+        // supports versions, and count its application version as 0.
         let fallback = (self.ctx.cluster_meta.cluster_id() != 0).then_some(0);
         let app_versions = polled.into_iter().map(|(node, app_version)| {
             app_version.or_else(|| cached.get(&node).copied().unwrap_or(fallback))

@@ -2,8 +2,8 @@
 //!
 //! Each member reports its application version (`RELEASE`). Once all run a newer one, the leader
 //! commits it as the cluster's version, and from that entry on `apply_at` may use the new
-//! behaviour. Until then, a command from a newer version is *downgraded*: the oldest member decodes
-//! and re-encodes it.
+//! behaviour. Until then, a command from a newer version is *downgraded*: the member with the
+//! oldest version decodes and re-encodes it.
 //!
 //! # Invariants
 //!
@@ -45,8 +45,8 @@ use crate::{
 };
 
 impl<R: Runtime> VersionGate<R> {
-    /// Advances the cluster's application version if every member runs a newer one. Runs on the
-    /// leader.
+    /// Advances the cluster's application version if every member runs a newer one and cluster time
+    /// is enabled. Runs on the leader.
     pub(in crate::strong) async fn advance_cluster_app_version(&self) {
         let Some(version) = self.ctx.state.version() else { return };
         if self.ctx.machine.app_version <= version.app_version {
@@ -101,7 +101,12 @@ impl<R: Runtime> VersionGate<R> {
             .collect()
     }
 
-    /// Returns `command` as decoded and re-encoded by the member with the oldest version.
+    /// Returns `command` as decoded and re-encoded by a member that runs the cluster's application
+    /// version, which is the oldest one allowed.
+    ///
+    /// If no such member is reachable, this node re-encodes the command, provided that the recorded
+    /// schemas show that every member can decode it. If the command needs the next version, the
+    /// leader first tries to advance the cluster to that version.
     pub(in crate::strong) async fn downgrade_command(
         &self,
         command: Bytes,
@@ -117,9 +122,9 @@ impl<R: Runtime> VersionGate<R> {
         if self.ctx.machine.app_version == cluster_release || bug_injected(Bug::CommandUnread) {
             return self.reencode_locally(&command);
         }
-        // Try the member that was last known to be the oldest before polling them all.
-        let cached_oldest = self.schema_checker.find_peer_on_app_version(cluster_release);
-        if let Some(node) = cached_oldest {
+        // Try a member that last reported the cluster's version before polling them all.
+        let peer_on_cluster_version = self.schema_checker.find_peer_on_app_version(cluster_release);
+        if let Some(node) = peer_on_cluster_version {
             match self.schema_checker.reencode_on_peer(node, command.clone(), deadline).await {
                 Ok(reencoded) if reencoded.app_version == cluster_release => return Ok(reencoded),
                 Err(error @ Error::Refused(_)) => return Err(error),

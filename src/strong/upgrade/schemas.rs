@@ -17,7 +17,7 @@
 //! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
 //!   is a hash of a schema.
 //! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//!   sixbells *build*, the version of this library.
+//!   version of this library.
 //! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
 //!   reader.
 
@@ -77,8 +77,8 @@ impl<R: Runtime> SchemaChecker<R> {
         })
     }
 
-    /// Records the schema fingerprints from a member's probe response, and fetches the schema if it
-    /// is new.
+    /// Records the schema fingerprints from a member's probe response, and fetches the member's
+    /// schema history if that may hold a schema which this node lacks.
     pub(in crate::strong) async fn update_peer_schema(
         &self,
         node: u64,
@@ -126,7 +126,8 @@ impl<R: Runtime> SchemaChecker<R> {
         }
     }
 
-    /// Rejects a new node whose schema would drop data from the log or a snapshot.
+    /// Rejects a new node whose schema would drop data from the log or a snapshot. The check is
+    /// skipped if the node reports no schema, or if the cluster uses bincode.
     pub(in crate::strong) async fn check_joiner_schema(
         &self,
         node: u64,
@@ -173,11 +174,13 @@ impl<R: Runtime> SchemaChecker<R> {
                     && self.ctx.schemas.predates_app_version(*fingerprint, cluster_app_version)
             };
             let fingerprint = fingerprint.filter(|fingerprint| !is_obsolete(fingerprint));
-            let newer = app_version.flatten().filter(|app_version| {
+            let newer_version = app_version.flatten().filter(|app_version| {
                 *app_version > cluster_app_version && *app_version != self.ctx.machine.app_version
             });
             // Group by schema if that differs, or else by application version.
-            if let Some(app) = fingerprint.map(PeerApp::Schema).or(newer.map(PeerApp::AppVersion)) {
+            if let Some(app) =
+                fingerprint.map(PeerApp::Schema).or(newer_version.map(PeerApp::AppVersion))
+            {
                 // A peer without an entry has not been probed yet, and counts as responsive.
                 let is_responsive = app_version != Some(None);
                 groups.entry(app).or_default().push((*node, is_responsive));
@@ -209,14 +212,14 @@ impl<R: Runtime> SchemaChecker<R> {
             // If the recorded schema predicts that the command decodes, one member's response
             // stands for the group. Otherwise ask every member: one that decodes it anyway may just
             // have been upgraded, which says nothing about the others.
-            let group_size = if self.ctx.schemas.predict_decoding(fingerprint, command)
+            let members_per_request = if self.ctx.schemas.predict_decoding(fingerprint, command)
                 == Readability::Readable
             {
                 nodes.len()
             } else {
                 1
             };
-            for nodes in nodes.chunks(group_size) {
+            for nodes in nodes.chunks(members_per_request) {
                 let reencoded = self.reencode_on_any(nodes, command, deadline).await?;
                 self.check_decoded_equally(fingerprint, nodes[0].0, command, reencoded)?;
             }
@@ -258,7 +261,8 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// Has the first responsive member decode and re-encode `command`. `nodes` pairs each node ID
-    /// with whether it recently responded. Returns `None` if none responds.
+    /// with whether it recently responded. Returns `None` if none responds, and `Refused` if the
+    /// member cannot decode the command.
     async fn reencode_on_any(
         &self,
         nodes: &[(u64, bool)],
