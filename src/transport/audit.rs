@@ -120,7 +120,7 @@ impl Principal {
             return;
         }
         // Each reply to a proposal begins with its outcome. `Opened` means that the proposal only
-        // opened a session, which is not logged as a write.
+        // opened a session or started a leader task, which is not logged as a write.
         let failure = match codec::read::<Result<Outcome, Error>>(&mut &reply.body[..]) {
             Ok(Ok(Outcome::Opened(_))) | Err(_) => return,
             Ok(result) => result.and_then(Outcome::into_response).err(),
@@ -170,7 +170,8 @@ pub(crate) struct RejectionCounter {
 }
 
 impl RejectionCounter {
-    /// Counts a rejection, and returns its kind if it should be logged now.
+    /// Counts a rejection, and returns its kind if it should be logged now. Once `KINDS_MAX` kinds
+    /// are tracked, any further kind is counted as "others".
     pub(crate) fn record(&mut self, kind: String) -> Option<String> {
         let has_capacity = self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&kind);
         let kind = if has_capacity { kind } else { "others".to_owned() };

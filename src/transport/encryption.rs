@@ -28,7 +28,7 @@ use crate::{
 pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
     /// Loads keys and certificates. A node passes the name that its certificate must contain, and a
     /// client passes `None`.
-    fn load_credentials(&self, member: Option<String>) -> Result<(), StartError>;
+    fn load_credentials(&self, member_name: Option<String>) -> Result<(), StartError>;
 
     /// Sets this node's advertised address. Warns, now and after each renewal, if the certificate
     /// does not cover its host.

@@ -11,9 +11,8 @@
 //! protocol version that the sender supports. The public API also calls this metadata a `passport`.
 //! A *disk ID* identifies a node's data directory, and is recorded in the membership.
 //!
-//! A build that predates this metadata (commit `bff0375`) sends zeros and ignores the field, so
-//! all-zero metadata must be accepted. The metadata is not authenticated: any peer that can connect
-//! can claim any value.
+//! Builds that predate this metadata send zeros and ignore the field, so all-zero metadata must be
+//! accepted. The metadata is not authenticated: any peer that can connect can claim any value.
 
 use crate::{
     compat::protocol_version::PROTOCOL_VERSION,

@@ -19,7 +19,7 @@ use crate::{compat::protocol_version::Versions, error_code::ErrorCode, types::id
 
 /// The flag for [`Message::reports_apply_backlog`]. It must not overlap the bits of [`RaftHeader`],
 /// because a rejection may echo the request's header, which would then read as this flag.
-const FULL_LOG_FLAG: u128 = 1 << 127;
+const APPLY_BACKLOG_FLAG: u128 = 1 << 127;
 
 impl Message {
     /// Returns the ID of the client request that this message belongs to.
@@ -52,12 +52,13 @@ impl Message {
     /// Whether the follower that sent this reply has too many unapplied entries. Older builds
     /// neither set nor read the flag.
     pub(crate) fn reports_apply_backlog(&self) -> bool {
-        self.request & FULL_LOG_FLAG != 0
+        self.request & APPLY_BACKLOG_FLAG != 0
     }
 
-    /// Sets the header of a reply to `AppendEntries`.
-    pub(crate) fn with_apply_backlog(self, is_full: bool) -> Self {
-        Self { request: if is_full { FULL_LOG_FLAG } else { 0 }, ..self }
+    /// Sets the header of a reply to `AppendEntries`, to report whether this follower has too many
+    /// unapplied entries.
+    pub(crate) fn with_apply_backlog(self, has_backlog: bool) -> Self {
+        Self { request: if has_backlog { APPLY_BACKLOG_FLAG } else { 0 }, ..self }
     }
 
     /// Returns the metadata of a Raft RPC.

@@ -93,7 +93,7 @@ pub(crate) struct NodeInfo {
     pub(crate) protocol_version: u16,
     /// The node's preferred leader.
     pub(crate) preferred_leader: Option<u64>,
-    /// Whether it can serve requests.
+    /// Whether the node can serve requests.
     pub(crate) is_ready: bool,
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct NodeInfo {
 pub(crate) struct SchemaFingerprints {
     pub(crate) command: u64,
     pub(crate) state: u64,
-    /// The hash of the retired schemas that the node knows about.
+    /// The hash of the schemas that earlier upgrades have retired, as far as this node knows.
     pub(crate) history: u64,
 }
 
@@ -127,7 +127,7 @@ pub(crate) struct ProbeRequest {
 pub(crate) struct SnapshotChunk {
     /// The sender's node ID.
     pub(crate) from: u64,
-    /// The sender's vote, encoded by the consensus adapter.
+    /// The sender's encoded Raft vote. Empty if it has none.
     pub(crate) vote: Bytes,
     pub(crate) offset: u64,
     /// The size of the whole file.

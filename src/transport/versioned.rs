@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// A reply that has gained fields since version 0, the format of builds that predate protocol
-/// versions (commit `bff0375`).
+/// versions.
 pub(crate) trait Versioned: Serialize + DeserializeOwned {
-    /// Encodes the fields added after version `format`, taken from `value` or else their defaults.
-    fn encode_fields_after(format: u16, value: Option<&Self>) -> Vec<u8>;
+    /// Encodes the fields added after version `version`, taken from `value` or else their defaults.
+    fn encode_fields_after(version: u16, value: Option<&Self>) -> Vec<u8>;
 }
 
 /// Implements [`Versioned`]. List the added fields in declaration order as
@@ -31,9 +31,9 @@ pub(crate) trait Versioned: Serialize + DeserializeOwned {
 macro_rules! added_fields {
     ($($type:ty { $($since:literal $field:ident = $default:expr;)* })*) => {$(
         impl $crate::transport::versioned::Versioned for $type {
-            fn encode_fields_after(format: u16, value: Option<&Self>) -> Vec<u8> {
+            fn encode_fields_after(version: u16, value: Option<&Self>) -> Vec<u8> {
                 let mut bytes = Vec::new();
-                $(if format < $since {
+                $(if version < $since {
                     $crate::encoding::codec::encode_into(value.map_or(&$default, |value| &value.$field), &mut bytes);
                 })*
                 bytes

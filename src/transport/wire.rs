@@ -12,7 +12,8 @@
 //! - `call`: matches a reply to its request on one connection.
 //! - `remaining`: the time left until the deadline. It is relative, because clocks differ.
 //! - `request`: the request ID, which is stable across retries and nodes. In a handshake, it
-//!   carries the sender's [`HandshakeInfo`](super::HandshakeInfo).
+//!   carries the sender's [`HandshakeInfo`](super::HandshakeInfo). The `header` module lists its
+//!   other uses.
 //!
 //! A frame with an invalid version, kind, length or checksum closes the connection, because the
 //! rest of the stream cannot be trusted. Lengths are checked against a limit. Message bodies are
@@ -66,7 +67,8 @@ pub enum Kind {
     ReadIndex = 15,
     /// A request for a node's identity and whether it has ever joined a cluster.
     Probe = 16,
-    /// An admin operation, such as a membership change.
+    /// An admin operation, such as a membership change. Forwarded and batched commands also use
+    /// this kind.
     Admin = 17,
     /// Replication between nodes in eventual mode.
     Sync = 18,
@@ -174,7 +176,7 @@ pub(crate) enum FrameError {
 /// Appends a frame to `out`.
 pub(crate) fn write_frame(frame: &Frame, out: &mut Vec<u8>) {
     let start = out.len();
-    write_unsealed_header(frame, out);
+    write_header_with_zero_crc(frame, out);
     out.extend_from_slice(&frame.message.body);
     let (crc, covered) = out[start + LENGTH_BYTES..].split_at_mut(CRC_BYTES);
     crc.copy_from_slice(&crc32fast::hash(covered).to_le_bytes());
@@ -183,7 +185,7 @@ pub(crate) fn write_frame(frame: &Frame, out: &mut Vec<u8>) {
 /// Appends a frame without its body to `out`. The caller must send the body right after it.
 pub(crate) fn write_header(frame: &Frame, out: &mut Vec<u8>) {
     let start = out.len();
-    write_unsealed_header(frame, out);
+    write_header_with_zero_crc(frame, out);
     let (crc, covered) = out[start + LENGTH_BYTES..].split_at_mut(CRC_BYTES);
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(covered);
@@ -192,7 +194,7 @@ pub(crate) fn write_header(frame: &Frame, out: &mut Vec<u8>) {
 }
 
 /// Appends a frame's length and header, with zeros in place of the checksum.
-fn write_unsealed_header(Frame { call_id, remaining, message }: &Frame, out: &mut Vec<u8>) {
+fn write_header_with_zero_crc(Frame { call_id, remaining, message }: &Frame, out: &mut Vec<u8>) {
     let length = u32::try_from(HEADER_BYTES + message.body.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&[0; CRC_BYTES]);

@@ -21,6 +21,7 @@ pub(super) struct FrameBatch {
     buffer: Vec<u8>,
     /// Each large body, with the offset in `buffer` at which it belongs.
     shared_bodies: Vec<(usize, Bytes)>,
+    /// The total size of `shared_bodies`.
     shared_bytes: usize,
 }
 

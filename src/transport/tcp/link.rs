@@ -349,7 +349,7 @@ where
 {
     let mut batch = FrameBatch::default();
     loop {
-        if pending.is_busy() {
+        if pending.is_worth_batching() {
             // Let concurrent callers enqueue their requests, so that one write covers them all.
             yield_now().await;
         }

@@ -1,9 +1,10 @@
 //! Keeps abandoned long polls from occupying all flow-control slots of a connection.
 //!
-//! A client does not tell the node when it drops a watch or change feed, so the poll holds its slot
-//! until it expires. A client waits for at most `LONG_POLLS_MAX` polls, so any excess is abandoned.
-//! If the slots run out and there is such an excess, all polls on the connection end early. The
-//! client renews only those that it still needs. Polls also end when their connection closes.
+//! Each request holds at least one of its connection's *slots* until its reply is written. A client
+//! does not tell the node when it drops a watch or change feed, so that poll holds its slot until
+//! it expires. A client waits for at most `LONG_POLLS_MAX` polls, so any excess is abandoned. If
+//! the slots run out and there is such an excess, all polls on the connection end early. The client
+//! renews only those that it still needs. Polls also end when their connection closes.
 
 use std::{mem, sync::Arc};
 
@@ -44,6 +45,7 @@ impl LongPolls {
     /// Interrupts all polls if their number shows that some are abandoned.
     pub(super) fn on_slots_exhausted(&self) {
         let mut signal = self.signal.lock();
+        // Every reference to the semaphore, except our own, belongs to a pending poll.
         let pending = Arc::strong_count(&signal) - 1;
         if pending > LONG_POLLS_MAX {
             mem::replace(&mut *signal, Arc::new(Semaphore::new(0))).close();

@@ -71,7 +71,7 @@ use crate::{
     telemetry::metric,
 };
 
-/// How often to try queueing a request. An attempt fails if the link retires just before it.
+/// How many times to try queueing a request. An attempt fails if the link retires just before it.
 const ENQUEUE_ATTEMPTS_MAX: usize = 4;
 
 /// The listen backlog. The OS may cap it.
@@ -178,7 +178,8 @@ impl TcpTransport {
         self.local_addr.get().copied()
     }
 
-    /// Returns the link to a peer, creating it if needed, or `None` if the transport is closed.
+    /// Returns the request queue of the link to a peer, starting the link if needed, or `None` if
+    /// the transport is closed.
     fn link(&self, to: &Peer, lane: Lane) -> Option<Arc<PendingRequests>> {
         let mut links = self.links.lock();
         if self.tasks.is_stopping() {

@@ -197,7 +197,7 @@ impl PendingRequests {
 
     /// Whether a request is queued and at least one other is pending. More are then likely to
     /// follow, so batching is worthwhile.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(super) fn is_worth_batching(&self) -> bool {
         let state = self.lock();
         !state.queued.is_empty() && state.queued.len() + state.sent.len() > 1
     }
@@ -414,6 +414,8 @@ impl PendingRequestsState {
 pub(super) struct ReplyHandle {
     pending: Arc<PendingRequests>,
     call_id: u64,
+    /// The request's timeout. A cancelled request marks the connection as dead only if the peer has
+    /// been silent for at least this long.
     timeout: Duration,
     reply_rx: oneshot::Receiver<Result<Message, CallFailure>>,
     /// Whether the request has ended, so that dropping the handle has nothing to cancel.

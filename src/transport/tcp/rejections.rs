@@ -90,6 +90,7 @@ fn warning(
             "rejecting connections from members, because the limit on open files is too low".into(),
         ),
         ConnectionLimit::Handshakes => (
+            // `Strangers` is the code for a flood of unauthenticated peers.
             ErrorCode::Strangers,
             "rejecting new connections, because too many unauthenticated peers are connecting"
                 .into(),

@@ -5,9 +5,12 @@
 //! Serving both connections could process an old batch of entries after a newer one.
 //!
 //! Each node and lane therefore has one *turn*, which a request holds while it is served. Only the
-//! newest connection can acquire it. State is kept only for live connections and requests, so
-//! claiming many node IDs does not leak memory. Clients have no ID and are not sequenced across
+//! newest connection can acquire it. Clients have no node ID and are not sequenced across
 //! connections.
+//!
+//! A caller states its own node ID in the handshake, and without TLS it can state any ID. State is
+//! therefore kept only for live connections and requests, so that a caller that connects under many
+//! IDs cannot leak memory.
 
 use std::{
     collections::BTreeMap,

@@ -121,7 +121,8 @@ struct AcceptedPeer {
 
 /// A client's rights and authenticated name.
 struct ClientAuth {
-    /// The client's rights. `None` means unrestricted.
+    /// The client's rights. `None` means unrestricted, unlike in `PeerIdentity::rights`, where it
+    /// means no access.
     rights: Option<Rights>,
     /// The name in the client's certificate.
     name: Option<String>,
@@ -562,7 +563,8 @@ impl TcpServer {
         }
     }
 
-    /// Spawns a task to serve the batch, leaving `batch` empty.
+    /// Spawns a task to serve the batch, leaving `batch` empty. Does nothing if it is already
+    /// empty.
     fn dispatch(self: &Arc<Self>, connection: &InboundConnection, batch: &mut RequestBatch) {
         let mut requests = mem::take(&mut batch.requests);
         batch.bytes = 0;

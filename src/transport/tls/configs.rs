@@ -58,7 +58,8 @@ pub(super) struct TlsConfigs {
     /// `None` with a client credential, which cannot accept connections.
     pub(super) server: Option<Arc<ServerConfig>>,
     /// The name in all certificates derived from a secret. `None` with operator-supplied
-    /// certificates, which are verified against the host name.
+    /// certificates, which are verified against the host name. This field therefore also tells
+    /// which of the two trust models is in use.
     pub(super) server_name: Option<&'static str>,
     /// One verifier per CA role. The one that accepts an inbound certificate determines its role.
     client_verifiers: Vec<(CaRole, Arc<dyn ClientCertVerifier>)>,

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 
-use super::{Secret, files, secret as text};
+use super::{Secret, files, secret};
 use crate::transport::Rights;
 
 /// Parses the contents of a secret or credential file.
 pub(crate) fn fuzz_secret(bytes: &[u8]) -> bool {
-    let is_valid = text::build_configs(&[bytes.to_vec()]).is_ok();
+    let is_valid = secret::build_configs(&[bytes.to_vec()]).is_ok();
     let Ok(secret) = String::from_utf8_lossy(bytes).parse::<Secret>() else { return false };
     if let Ok(credential) = secret.credential(Rights::Read) {
         let client: Secret = credential.parse().expect("a derived credential is valid");

@@ -33,7 +33,8 @@ use crate::{error::StartError, transport::Rights};
 /// The minimum length of a secret, in bytes.
 const BYTES_MIN: usize = 32;
 
-/// The names of rights in a credential.
+/// The names of rights in a credential. The table is indexed by `Rights as usize`, so it must keep
+/// the order of the variants.
 const RIGHTS_NAMES: [(&str, Rights); 3] =
     [("read", Rights::Read), ("write", Rights::Write), ("administer", Rights::Administer)];
 
@@ -130,7 +131,8 @@ impl Secret {
         Ok(credentials.collect::<Result<Vec<_>, _>>().map_err(config_error)?.join("\n"))
     }
 
-    /// Returns the current contents as a single element, rereading the file if there is one.
+    /// Returns the current contents, rereading the file if there is one. The result is a list of
+    /// one element, to match the three files that `Tls::files` reads.
     pub(super) fn read(&self) -> Result<Vec<Vec<u8>>, String> {
         Ok(vec![match &self.file {
             Some(file) => super::files::read(file)?,
