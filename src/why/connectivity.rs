@@ -144,6 +144,8 @@ pub(super) fn address_changed(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Detects quorum loss, or a bootstrap that is waiting for initial members.
 pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
+    // `address_changed` and `outbound_blocked` report these cases, in which the unreachable voters
+    // may well be running.
     if !view.moved.is_empty() || follows_unreachable_leader(view) {
         return Vec::new();
     }
@@ -208,7 +210,8 @@ fn recovery_instructions(view: &ClusterView<'_>) -> Option<String> {
 }
 
 /// Returns the error code if messages from `from` do not arrive at `to`, and no other rule explains
-/// why. It takes both reports to tell a lost request from a lost response.
+/// why. A failed ping could mean a lost request or a lost response, so this also checks that `to`
+/// did not receive the ping.
 fn link_failure(view: &ClusterView<'_>, from: &Report, to: &Report) -> Option<ErrorCode> {
     let (from_id, to_id) = (from.status.id, to.status.id);
     let (_, reason) = from.unreachable_peers().find(|(node, _)| *node == to_id)?;
@@ -242,7 +245,8 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
     };
     let ids: Vec<u64> = view.reports.iter().map(|report| report.status.id).collect();
     let mut findings = Vec::new();
-    // Report an isolated node once, instead of each of its links.
+    // A node is isolated if each of its links is broken in at least one direction. Report such a
+    // node once, instead of each of its links.
     let others = |node: u64| ids.iter().copied().filter(move |other| *other != node);
     let isolated: Vec<u64> = ids
         .iter()
@@ -304,7 +308,8 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Reports unreachable members individually, unless the quorum is lost.
+/// Reports each unreachable member whose absence no other rule explains, unless the quorum is lost.
+/// If another member can reach it, the finding is a broken link instead.
 pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
     let tls_failing = view
         .voters

@@ -74,6 +74,7 @@ pub(super) fn writes_are_waiting(view: &ClusterView<'_>) -> bool {
 
 /// Returns the advice for a slow link, which is urgent if the leader cannot commit its entries.
 pub(super) fn advice_for_slow_replication(view: &ClusterView<'_>) -> &'static str {
+    // If the leader's own `apply` is slow, that explains the waiting writes, and the link does not.
     let waits_for_apply = view.leader.is_some_and(|leader| leader.apply_delay_us >= SLOW_WRITE_US);
     if waits_for_apply || !writes_are_waiting(view) {
         return advice::for_cause(Cause::SlowReplication);

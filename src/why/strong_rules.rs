@@ -224,7 +224,8 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     })
 }
 
-/// Finds members that restarted with an empty or different data directory.
+/// Finds members that restarted with an empty or different data directory. If only learners from an
+/// earlier cluster see such a mismatch, reports those learners instead.
 fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     if let Some(leftover) = leftover_learners(view) {
         return vec![leftover];
@@ -279,7 +280,8 @@ fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Finds members with a stuck log write, or with slow fsyncs in at least three recent samples.
+/// Finds members with a current or recent log write that took at least `STUCK_FSYNC_US`, or with
+/// slow fsyncs in at least three recent samples.
 fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     let slow = |report: &&Report| {
         let count_at_least = |threshold: u64| {
@@ -299,7 +301,8 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     let has_healthy_disk = |voter: &u64| {
         view.report(*voter).is_some() && slow.iter().all(|report| report.status.id != *voter)
     };
-    // An election needs several fsyncs, so a transfer between slow disks only stalls writes.
+    // Suggest a leadership transfer only if some voter has a healthy disk. An election needs
+    // several fsyncs, so a transfer between slow disks only stalls writes.
     let transfer_helps = view.voters.iter().any(has_healthy_disk);
     // List stalled disks first.
     slow.sort_by_key(|report| report.log_waits_us < STUCK_FSYNC_US);
@@ -383,6 +386,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Detects frequent elections, not counting leadership transfers.
 fn election_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     let samples = view.reports.iter().flat_map(|report| &report.seconds);
+    // `is_handed_over` marks a term that began with a leadership transfer.
     let transfer_terms: BTreeSet<u64> =
         samples.filter(|s| s.is_handed_over).map(|s| s.term).collect();
     let elections = view.reports.iter().map(|report| {
@@ -473,6 +477,7 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Detects a membership change that has been incomplete for [`STALLED_MEMBERSHIP_CHANGE_MS`].
 fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
+    // `changing_ms` is how long a membership change has been incomplete.
     let waiting = view.reports.iter().filter_map(|report| report.changing_ms);
     let Some(ms) = waiting.max().filter(|ms| *ms >= STALLED_MEMBERSHIP_CHANGE_MS) else {
         return Vec::new();

@@ -17,7 +17,8 @@ use crate::{
     why,
 };
 
-/// Lifetime of a warning about slow watches or a peer's report, unless it is raised again.
+/// Lifetime of a warning about slow watches, a bootstrap mismatch or a copied disk, unless it is
+/// raised again.
 const SHORT_TTL: Duration = Duration::from_secs(10);
 
 /// Lifetime of a warning about slow application code or repaired corruption, unless it is raised
@@ -151,9 +152,9 @@ impl<R: Runtime> Warnings<R> {
     }
 
     /// Like [`raise`](Self::raise), but overrides the cause that `why` reports.
-    pub(crate) fn raise_with_cause(&self, kind: WarningKind, diagnosis: why::Cause, text: String) {
+    pub(crate) fn raise_with_cause(&self, kind: WarningKind, cause: why::Cause, text: String) {
         let no_advice = None;
-        self.upsert(kind, diagnosis, text, no_advice);
+        self.upsert(kind, cause, text, no_advice);
     }
 
     /// Like [`raise`](Self::raise), with advice that only operators see.
@@ -178,7 +179,7 @@ impl<R: Runtime> Warnings<R> {
     fn upsert(
         &self,
         kind: WarningKind,
-        diagnosis: why::Cause,
+        cause: why::Cause,
         mut text: String,
         mut advice: Option<String>,
     ) {
@@ -194,7 +195,7 @@ impl<R: Runtime> Warnings<R> {
         let logged_at = last.map(|last| last.logged_at).filter(|_| is_advised == was_advised);
         let logged_at = logged_at.filter(|logged_at| now - *logged_at < WARNING_REPEAT_INTERVAL);
         let warning = ActiveWarning {
-            cause: diagnosis,
+            cause,
             text,
             advice,
             had_advice: is_advised,
@@ -218,8 +219,9 @@ impl<R: Runtime> Warnings<R> {
         }
     }
 
-    /// Clears warnings about removed members. Also clears a "not a member" warning about a peer
-    /// once both the peer and the local node (`node_id`) are members.
+    /// Clears the `LostEntries` and `Unresponsive` warnings about removed members. Also clears a
+    /// "not a member" warning about a peer once both the peer and the local node (`node_id`) are
+    /// members.
     pub(crate) fn retain_members(&self, node_id: u64, is_member: impl Fn(u64) -> bool) {
         let is_resolved = |(kind, warning): &(&WarningKind, &ActiveWarning<R>)| match **kind {
             WarningKind::LostEntries(member) | WarningKind::Unresponsive(member) => {
