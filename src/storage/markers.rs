@@ -3,7 +3,7 @@
 //! - "machine" holds the state machine's *data name* (`StateMachine::data_name`, by default its
 //!   type name), which snapshots and backups also carry. A directory with a different name is
 //!   rejected before its state is read or written. Directories from builds that did not record the
-//!   name (up to `e7ddf01`) get the file once their state has loaded successfully.
+//!   name get the file once their state has loaded successfully.
 //! - "types" holds the history of the application's schemas, which is used to reject an upgrade or
 //!   rollback that would lose data.
 //! - "restoring" exists while a restore is in progress. After an interrupted restore, the directory
@@ -80,7 +80,7 @@ pub(crate) fn set_skip_in_progress(
 }
 
 /// Reads the schema history. It is empty if it cannot be decoded, or if the file is missing, as in
-/// directories from builds that did not record schemas (up to `30cfe30`).
+/// directories from builds that did not record schemas.
 pub(crate) fn read_schema_history(disk: &dyn Disk) -> Result<SchemaHistory, StartError> {
     Ok(atomic_file::read::<Vec<u8>>(disk, SCHEMA_FILE)?
         .and_then(|bytes| from_bytes(&bytes))

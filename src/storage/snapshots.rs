@@ -285,8 +285,8 @@ impl SnapshotStore {
         self.publish(file)
     }
 
-    /// Writes a state that is ahead of the local log, as if a peer had sent it. The caller must
-    /// [`publish`](Self::publish) the result.
+    /// Writes a state that is ahead of the local log, such as a restored one, and marks it as
+    /// received. The caller must [`publish`](Self::publish) or discard the result.
     pub(crate) fn build_unpublished(
         &self,
         meta: SnapshotMeta,
@@ -501,7 +501,7 @@ fn name_prefix(file: &SnapshotFile) -> String {
 }
 
 impl SnapshotFile {
-    /// Returns whether a snapshot file exists, as opposed to only a table checkpoint.
+    /// Returns whether a snapshot file exists. A placeholder or a table checkpoint has none.
     pub(crate) fn has_file(&self) -> bool {
         !self.name.is_empty()
     }
@@ -535,14 +535,14 @@ impl SnapshotFile {
     /// prefer the received file, whose name sorts last.
     pub(crate) fn remove_if_superseded(&self, built: &SnapshotFile) -> io::Result<()> {
         let SnapshotStore { disk, open_files, .. } = &self.snapshots;
-        let are_files = self.has_file() && built.has_file();
-        match are_files && self.meta.last == built.meta.last && self.name != built.name {
+        let both_have_files = self.has_file() && built.has_file();
+        match both_have_files && self.meta.last == built.meta.last && self.name != built.name {
             true => ignore_not_found(open_files.retire(&**disk, &self.name)),
             false => Ok(()),
         }
     }
 
-    /// Removes the file, if it was received and not published.
+    /// Removes the file if it still has its temporary name. A published snapshot is left in place.
     pub(crate) fn discard(&self) -> io::Result<()> {
         match self.name.starts_with(TEMP_PREFIX) {
             true => ignore_not_found(self.snapshots.disk.remove(&self.name)),

@@ -70,7 +70,7 @@ pub trait RandomAccessFile: Send + Sync + fmt::Debug {
 /// The mode in which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Read an existing file once, from start to end.
+    /// Read-only, sequential access to an existing file, for reading it in full.
     Whole,
     /// Read and write an existing file at arbitrary offsets.
     Existing,

@@ -107,10 +107,11 @@ impl WalIndex {
             if bytes > bytes_max && !spans.is_empty() {
                 break;
             }
-            let segments_before = self
+            // The entry is in the last segment that starts at or before its position.
+            let next_segment_index = self
                 .segments
                 .partition_point(|segment| segment.start_position <= location.position);
-            let segment = &self.segments[segments_before - 1];
+            let segment = &self.segments[next_segment_index - 1];
             match spans.last_mut() {
                 Some(span) if span.segment.start_position == segment.start_position => {
                     span.locations.push(*location);

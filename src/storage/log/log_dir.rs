@@ -40,7 +40,7 @@ const ENGINE_DIR: &str = "log";
 /// An open log directory, with its lock and durable watermark.
 #[derive(Debug)]
 pub(in crate::storage) struct LogDir {
-    pub(in crate::storage) files: Arc<dyn FileSystem>,
+    pub(in crate::storage) fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     engine: LogEngine,
     watermark_file: Arc<dyn RandomAccessFile>,
@@ -56,7 +56,7 @@ impl LogDir {
         if !dir.join(lock::LOCK_FILE).exists() {
             // No node has used the directory, so it may belong to another program. Check that
             // before creating anything in it.
-            Self::check_format(&OsFiles, dir, engine)?;
+            Self::check_existing_log(&OsFiles, dir, engine)?;
         }
         let context = |e| StartError::io(format!("open log directory {}", dir.display()), e);
         create_private_dir(dir).map_err(context)?;
@@ -67,7 +67,7 @@ impl LogDir {
     /// Like [`open`](Self::open), but the directory must exist and the caller must ensure exclusive
     /// access.
     pub(in crate::storage) fn open_in(
-        files: Arc<dyn FileSystem>,
+        fs: Arc<dyn FileSystem>,
         dir: &Path,
         engine: LogEngine,
         _lock: Option<lock::DirLock>,
@@ -76,15 +76,15 @@ impl LogDir {
         // Evict the files from the page cache, which may hold data that a failed fsync never wrote.
         // Injected bug: skip the eviction.
         if !bug_injected(Bug::CacheBelieved) {
-            files.forget(dir).map_err(context)?;
+            fs.forget(dir).map_err(context)?;
         }
-        let is_new = !Self::check_format(&*files, dir, engine)?;
+        let is_new = !Self::check_existing_log(&*fs, dir, engine)?;
         if is_new {
-            Self::start_creation(&*files, dir).map_err(context)?;
+            Self::start_creation(&*fs, dir).map_err(context)?;
         }
         let (watermark_file, watermark) =
-            Self::open_watermark(&*files, &dir.join(WATERMARK_FILE), is_new)?;
-        Ok(Self { files, dir: dir.to_owned(), engine, watermark_file, watermark, is_new, _lock })
+            Self::open_watermark(&*fs, &dir.join(WATERMARK_FILE), is_new)?;
+        Ok(Self { fs, dir: dir.to_owned(), engine, watermark_file, watermark, is_new, _lock })
     }
 
     /// Fails if `dir`, the directory of an engine other than `configured`, contains a log.
@@ -123,17 +123,18 @@ impl LogDir {
     pub(in crate::storage) fn finish_creation(&mut self, watermark: u64) -> Result<(), StartError> {
         let context = |e| StartError::io(format!("create log directory {}", self.dir.display()), e);
         self.set_watermark(watermark).map_err(context)?;
-        let files = &*self.files;
+        let fs = &*self.fs;
         self.watermark_file.sync().map_err(context)?;
-        files.sync_names(&self.engine_dir()).map_err(context)?;
-        files.sync_names(&self.dir).map_err(context)?;
+        // Fsync both directories, so that all files exist before the format file does.
+        fs.sync_names(&self.engine_dir()).map_err(context)?;
+        fs.sync_names(&self.dir).map_err(context)?;
         let write = || {
             // The rename is atomic, so a crash cannot leave a partial format file.
             let creating = self.dir.join(CREATING_FILE);
-            write_and_sync(files, &creating, format_line(self.engine).as_bytes())?;
-            files.rename(&creating, &self.dir.join(FORMAT_FILE))?;
-            files.sync_names(&self.dir)?;
-            self.dir.parent().map_or(Ok(()), |parent| files.sync_names(parent))
+            write_and_sync(fs, &creating, format_line(self.engine).as_bytes())?;
+            fs.rename(&creating, &self.dir.join(FORMAT_FILE))?;
+            fs.sync_names(&self.dir)?;
+            self.dir.parent().map_or(Ok(()), |parent| fs.sync_names(parent))
         };
         write().map_err(context)?;
         self.is_new = false;
@@ -145,17 +146,18 @@ impl LogDir {
         self.watermark_file.write_all_at(&encode_watermark(watermark), 0)
     }
 
-    /// Returns `true` if `dir` contains a compatible log, and `false` if one must be created.
-    fn check_format(
-        files: &dyn FileSystem,
+    /// Returns `true` if `dir` contains a compatible log, and `false` if one must be created. Fails
+    /// if it contains an incompatible log or unrelated files.
+    fn check_existing_log(
+        fs: &dyn FileSystem,
         dir: &Path,
         engine: LogEngine,
     ) -> Result<bool, StartError> {
         let file = dir.join(FORMAT_FILE);
-        let found = match read_file(files, &file) {
+        let found = match read_file(fs, &file) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return Self::check_no_foreign_files(files, dir).map(|()| false);
+                return Self::check_no_foreign_files(fs, dir).map(|()| false);
             }
             Err(e) => return Err(StartError::io(format!("read {}", file.display()), e)),
         };
@@ -182,13 +184,13 @@ impl LogDir {
     }
 
     /// Fails if `dir` contains anything but the leftovers of an interrupted creation.
-    fn check_no_foreign_files(files: &dyn FileSystem, dir: &Path) -> Result<(), StartError> {
+    fn check_no_foreign_files(fs: &dyn FileSystem, dir: &Path) -> Result<(), StartError> {
         let context = |e| StartError::io(format!("list {}", dir.display()), e);
-        let found = match files.list(dir) {
+        let found = match fs.list(dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             found => found.map_err(context)?,
         };
-        let is_creating = exists(files, &dir.join(CREATING_FILE)).map_err(context)?;
+        let is_creating = exists(fs, &dir.join(CREATING_FILE)).map_err(context)?;
         let leftover_names: &[&str] =
             if is_creating { &[CREATING_FILE, WATERMARK_FILE, ENGINE_DIR] } else { &[] };
         let is_expected = |file: &Path| {
@@ -208,20 +210,20 @@ impl LogDir {
     }
 
     /// Marks the directory as being created and removes what an interrupted creation left.
-    fn start_creation(files: &dyn FileSystem, dir: &Path) -> io::Result<()> {
-        write_and_sync(files, &dir.join(CREATING_FILE), &[])?;
-        files.sync_names(dir)?;
-        match files.remove_dir(&dir.join(ENGINE_DIR)) {
+    fn start_creation(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
+        write_and_sync(fs, &dir.join(CREATING_FILE), &[])?;
+        fs.sync_names(dir)?;
+        match fs.remove_dir(&dir.join(ENGINE_DIR)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        files.create_dir(&dir.join(ENGINE_DIR))
+        fs.create_dir(&dir.join(ENGINE_DIR))
     }
 
     /// Opens the watermark file, and returns it with the verified watermark, which is 0 for a new
     /// log.
     fn open_watermark(
-        files: &dyn FileSystem,
+        fs: &dyn FileSystem,
         path: &Path,
         is_new: bool,
     ) -> Result<(Arc<dyn RandomAccessFile>, u64), StartError> {
@@ -229,7 +231,7 @@ impl LogDir {
             StartError::from(Corruption { file: path.to_owned(), offset: 0, reason: reason.into() })
         };
         let mode = if is_new { OpenMode::Created } else { OpenMode::Existing };
-        let file = match files.open(path, mode) {
+        let file = match fs.open(path, mode) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 return Err(corrupt(
@@ -286,8 +288,8 @@ fn encode_watermark(watermark: u64) -> [u8; 12] {
 }
 
 /// Overwrites a small file and fsyncs it.
-fn write_and_sync(files: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let file = files.open(path, OpenMode::Created)?;
+fn write_and_sync(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = fs.open(path, OpenMode::Created)?;
     file.set_length(0)?;
     file.write_all_at(bytes, 0)?;
     file.sync()

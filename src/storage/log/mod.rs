@@ -110,8 +110,8 @@ pub trait LogStore: Send + Sync + fmt::Debug + 'static {
     /// Returns the log's state, including writes that are not yet durable.
     fn state(&self) -> LogState;
 
-    /// Returns the existing entries of `range`, oldest first. Stops once the payloads exceed
-    /// `bytes_max`, but returns at least one entry if there is any. May read the disk.
+    /// Returns the existing entries of `range`, oldest first. Stops before the payloads would
+    /// exceed `bytes_max`, but returns at least one entry if there is any. May read the disk.
     ///
     /// # Errors
     /// Returns `InvalidData`, with the file and offset, if an entry is corrupt, or the underlying

@@ -233,9 +233,10 @@ pub(in crate::storage) fn declared_len(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-/// Checks cheaply whether `bytes` could start a record that was written when the log was durable
-/// beyond `durable_position`. If so, returns how many bytes [`decode`] must checksum to confirm it.
-pub(in crate::storage) fn candidate_len(
+/// Returns the length of the record at the start of `bytes` if its header claims that it was
+/// written when the log was durable beyond `durable_position`. This is a cheap filter: only
+/// [`decode`], which checksums that many bytes, can confirm the record.
+pub(in crate::storage) fn plausible_record_len(
     bytes: &[u8],
     position: u64,
     durable_position: u64,

@@ -33,7 +33,7 @@ use super::{
     log_dir::LogDir,
     records::{
         self, DecodedRecord, LogChange, NON_ENTRY_BYTES_MAX, RecordLocation, WalRecord,
-        candidate_len, checkpoint_position, decode,
+        checkpoint_position, decode, plausible_record_len,
     },
     scan::{InvalidRecord, SEARCH_BUDGET_BYTES, used_len},
     segments::{self, SegmentDir},
@@ -135,7 +135,8 @@ impl WalRepair {
         }
     }
 
-    /// Reads entries from the start of `range`, stopping at corruption or at `bytes_max`.
+    /// Reads entries from the start of `range`, stopping at corruption or before the payloads would
+    /// exceed `bytes_max`. Returns nothing if the first entry alone exceeds it.
     pub(crate) fn entries(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>> {
         let RepairScan { entries, state, .. } = &self.scan;
         if range.start < state.first_index() {
@@ -150,10 +151,7 @@ impl WalRepair {
             }
             let (file, offset) = self.locate(intact.location.position)?;
             let mut buffer = vec![0; intact.location.length as usize];
-            self.log_dir
-                .files
-                .open(file, OpenMode::Existing)?
-                .read_exact_at(&mut buffer, offset)?;
+            self.log_dir.fs.open(file, OpenMode::Existing)?.read_exact_at(&mut buffer, offset)?;
             let entry = records::decode_entry(&Bytes::from(buffer), intact.location.position);
             records.push(entry.map_err(|reason| Corruption {
                 file: file.into(),
@@ -167,7 +165,7 @@ impl WalRepair {
     /// Scans all segments, and writes back the single-bit corrections.
     fn rescan(&mut self, on_entry: &mut dyn FnMut(LogId, &[u8])) -> io::Result<()> {
         let segment_dir =
-            SegmentDir { files: self.log_dir.files.clone(), dir: self.log_dir.engine_dir() };
+            SegmentDir { files: self.log_dir.fs.clone(), dir: self.log_dir.engine_dir() };
         let mut scan = RepairScan::default();
         for path in segments::list(&segment_dir)? {
             let mut bytes = read_file(&*segment_dir.files, &path)?;
@@ -185,7 +183,7 @@ impl WalRepair {
 
     fn overwrite(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let (path, offset) = self.locate(position)?;
-        let file = self.log_dir.files.open(path, OpenMode::Existing)?;
+        let file = self.log_dir.fs.open(path, OpenMode::Existing)?;
         file.write_all_at(bytes, offset)?;
         file.sync()?;
         tracing::warn!(
@@ -292,8 +290,8 @@ impl RepairScan {
             // A checkpoint counts too, because it contains the vote.
             range.has_later_vote |=
                 matches!(record, WalRecord::Checkpoint(_) | WalRecord::Change(LogChange::Vote(_)));
-            // If there is only one corrupt range, it must have held any commit or purge that this
-            // checkpoint reflects but the scan has not seen.
+            // If there is only one corrupt range, it must have held any commit or purge record (a
+            // marker) that this checkpoint reflects but the scan has not seen.
             if let (WalRecord::Checkpoint(checkpoint), 1) = (record, self.corrupt_range_count) {
                 let committed =
                     checkpoint.committed.filter(|_| checkpoint.committed != self.state.committed);
@@ -379,16 +377,17 @@ fn correct_bit_flip(bytes: &[u8], position: u64) -> Option<Vec<u8>> {
     Some(record)
 }
 
-/// Returns the offset of the next intact record after `corrupt_offset`, or the end of the segment.
+/// Returns the offset of the next intact record after `corrupt_offset`. Returns the end of the
+/// segment if there is none, or if the search exhausts its budget.
 fn next_intact_offset(file: &[u8], corrupt_offset: usize, start_position: u64) -> usize {
     let mut budget_bytes = SEARCH_BUDGET_BYTES;
     for offset in corrupt_offset + 1..file.len() {
         let (bytes, position) = (&file[offset..], start_position + offset as u64);
-        let Some(cost) = candidate_len(bytes, position, 0) else { continue };
+        let Some(record_len) = plausible_record_len(bytes, position, 0) else { continue };
         if decode(bytes, position).is_ok() {
             return offset;
         }
-        let Some(left) = budget_bytes.checked_sub(cost) else { break };
+        let Some(left) = budget_bytes.checked_sub(record_len) else { break };
         budget_bytes = left;
     }
     file.len()

@@ -12,7 +12,7 @@
 //! - No later record states that they were already durable. Other intact records may follow,
 //!   because a disk may persist the sectors of one group in any order.
 //! - Part of the record was never written: its end marker is zero, or all of its bytes within one
-//!   sector are.
+//!   sector are zero.
 //!
 //! The sector rule comes from etcd's WAL (`wal/decoder.go`, `isTornEntry`), which also preallocates
 //! its segments. Anything else is reported as [`Corruption`], with the record's file and offset.
@@ -25,8 +25,8 @@ use std::path::{Path, PathBuf};
 use super::{
     file_system::{self, FileSystem, OpenMode},
     records::{
-        DecodedRecord, HEADER_BYTES, RecordLocation, WalRecord, candidate_len, checkpoint_position,
-        declared_len, decode,
+        DecodedRecord, HEADER_BYTES, RecordLocation, WalRecord, checkpoint_position, declared_len,
+        decode, plausible_record_len,
     },
     segments::SegmentDir,
 };
@@ -62,7 +62,7 @@ pub(in crate::storage) struct TornTail {
 /// Scans the segments at `paths` in order, and passes every record to `on_record`. An error from
 /// `on_record` is reported as corruption. The result omits empty segments at the end.
 pub(in crate::storage) fn scan(
-    SegmentDir { files, dir }: &SegmentDir,
+    SegmentDir { files: fs, dir }: &SegmentDir,
     paths: &[PathBuf],
     watermark: u64,
     mut on_record: impl FnMut(&WalRecord, RecordLocation) -> Result<(), String>,
@@ -70,7 +70,7 @@ pub(in crate::storage) fn scan(
     let mut scanned: Vec<ScannedSegment> = Vec::new();
     let mut first_empty: Option<&Path> = None;
     for path in paths {
-        let bytes = sync_and_read(&**files, path)?;
+        let bytes = sync_and_read(&**fs, path)?;
         let used_bytes = used_len(&bytes);
         let previous = scanned.last();
         if used_bytes == 0 {
@@ -215,12 +215,18 @@ impl InvalidRecord<'_> {
         }
         let mut budget_bytes = SEARCH_BUDGET_BYTES;
         // Search for a later record that was written after this one had been fsynced.
-        // Injected bug: count any later record, so that a torn write is reported as corruption.
-        let durable_threshold = if !bug_injected(Bug::TearIsDamage) { position } else { 0 };
+        let durable_threshold = if bug_injected(Bug::TearIsDamage) {
+            // Injected bug: count any later record, so that a torn write is reported as corruption.
+            0
+        } else {
+            position
+        };
         for offset in self.offset + 1..self.used_bytes {
             let (bytes, candidate_position) =
                 (&self.segment_bytes[offset..], self.start_position + offset as u64);
-            let Some(cost) = candidate_len(bytes, candidate_position, durable_threshold) else {
+            let Some(record_len) =
+                plausible_record_len(bytes, candidate_position, durable_threshold)
+            else {
                 continue;
             };
             if decode(bytes, candidate_position)
@@ -231,7 +237,7 @@ impl InvalidRecord<'_> {
                      that the damaged data had already been fsynced"
                 ));
             }
-            budget_bytes = budget_bytes.saturating_sub(cost);
+            budget_bytes = budget_bytes.saturating_sub(record_len);
             if budget_bytes == 0 {
                 return Some(
                     "this is not a torn write, because too much data follows the damaged record"
@@ -256,9 +262,10 @@ impl InvalidRecord<'_> {
 
 /// Fsyncs and reads a segment. After a process crash, its entries may be only in the page cache,
 /// and they must be durable before the node acknowledges them.
-fn sync_and_read(files: &dyn FileSystem, path: &Path) -> Result<Vec<u8>, StartError> {
+fn sync_and_read(fs: &dyn FileSystem, path: &Path) -> Result<Vec<u8>, StartError> {
     let read = || {
-        let file = files.open(path, OpenMode::Whole)?;
+        // `Whole` opens the file read-only, for one sequential read.
+        let file = fs.open(path, OpenMode::Whole)?;
         file.sync()?;
         file_system::read_all(&*file)
     };

@@ -71,6 +71,7 @@ pub(in crate::storage) struct AllocatedSegment {
 /// The directory that contains the segments.
 #[derive(Clone, Debug)]
 pub(in crate::storage) struct SegmentDir {
+    /// The file system that contains `dir`.
     pub(in crate::storage) files: Arc<dyn FileSystem>,
     pub(in crate::storage) dir: PathBuf,
 }
@@ -320,14 +321,18 @@ struct PendingSegment {
 
 impl PendingSegment {
     /// Creates the file or recycles the spare. Rounds the length up to whole blocks.
-    fn create(SegmentDir { files, dir }: &SegmentDir, number: u64, bytes: u64) -> io::Result<Self> {
+    fn create(
+        SegmentDir { files: fs, dir }: &SegmentDir,
+        number: u64,
+        bytes: u64,
+    ) -> io::Result<Self> {
         let (spare, pending) = (dir.join(SPARE_FILE), dir.join(PENDING_FILE));
-        if exists(&**files, &spare)? {
+        if exists(&**fs, &spare)? {
             // Replace any partly filled file: the spare already has its blocks, so it is usable
             // even on a full disk.
-            files.rename(&spare, &pending)?;
+            fs.rename(&spare, &pending)?;
         }
-        let file = files.open(&pending, OpenMode::Blocks)?;
+        let file = fs.open(&pending, OpenMode::Blocks)?;
         let bytes = bytes.next_multiple_of(BLOCK_BYTES as u64);
         file.set_length(bytes)?;
         let path = dir.join(format!("{number:020}.{EXTENSION}"));
@@ -379,16 +384,16 @@ impl PendingSegment {
     }
 
     /// Fsyncs the segment and durably gives it its final name.
-    fn finish(self, SegmentDir { files, dir }: &SegmentDir) -> io::Result<AllocatedSegment> {
+    fn finish(self, SegmentDir { files: fs, dir }: &SegmentDir) -> io::Result<AllocatedSegment> {
         let Self { path, file, bytes, unfilled_from, .. } = self;
         // Injected bug: skip the file's fsync.
         if !bug_injected(Bug::LogFileUnsynced) {
             file.sync()?;
         }
-        files.rename(&dir.join(PENDING_FILE), &path)?;
+        fs.rename(&dir.join(PENDING_FILE), &path)?;
         // Injected bug: skip the directory's fsync.
         if !bug_injected(Bug::LogNameUnsynced) {
-            files.sync_names(dir)?;
+            fs.sync_names(dir)?;
         }
         Ok(AllocatedSegment { path, file, bytes, unfilled_from })
     }
@@ -444,18 +449,19 @@ impl RemovalQueue {
 /// A file with other hard links is always deleted, because recycling would overwrite the linked
 /// copy. After an error, the file may still exist or may reappear after a crash.
 pub(in crate::storage) fn recycle_or_remove(
-    SegmentDir { files, dir }: &SegmentDir,
+    SegmentDir { files: fs, dir }: &SegmentDir,
     path: &Path,
 ) -> io::Result<()> {
     let spare = dir.join(SPARE_FILE);
-    let removed = match files.is_shared(path) || exists(&**files, &spare)? {
-        true => files.remove(path),
-        false => files.rename(path, &spare),
+    let removed = match fs.is_shared(path) || exists(&**fs, &spare)? {
+        true => fs.remove(path),
+        false => fs.rename(path, &spare),
     };
     match removed {
         // An operator may have removed the file already.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => files.sync_names(dir),
+        // Fsync the directory, so that the removal is durable before the next one starts.
+        _ => fs.sync_names(dir),
     }
 }
 

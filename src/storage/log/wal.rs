@@ -77,7 +77,7 @@ struct WalWriter {
     /// The position up to which the log has been fsynced.
     durable_position: u64,
     state: LogState,
-    files: Arc<dyn FileSystem>,
+    fs: Arc<dyn FileSystem>,
     /// The active segment, opened for block-aligned writes.
     file: Arc<dyn RandomAccessFile>,
     /// The partial last block on disk, followed by the records that have not been written yet.
@@ -91,8 +91,8 @@ pub(in crate::storage) fn open(
     mode: AllocatorMode,
 ) -> Result<OpenedEngine<Wal>, StartError> {
     let segment_bytes = segment_bytes.clamp(1, SEGMENT_BYTES_MAX);
-    let segment_dir = SegmentDir { files: log_dir.files.clone(), dir: log_dir.engine_dir() };
-    let SegmentDir { files, dir } = &segment_dir;
+    let segment_dir = SegmentDir { files: log_dir.fs.clone(), dir: log_dir.engine_dir() };
+    let SegmentDir { files: fs, dir } = &segment_dir;
     let context = |e| StartError::io(format!("open log {}", dir.display()), e);
     let paths = segments::list(&segment_dir).map_err(context)?;
     let (mut replay, mut index) = (WalReplay::default(), WalIndex::default());
@@ -105,13 +105,13 @@ pub(in crate::storage) fn open(
         let file = scanned.first().map_or(dir.clone(), |file| file.path.clone());
         return Err(Corruption { file, offset: 0, reason: missing }.into());
     }
-    truncate_torn_tail(&**files, &mut scanned)?;
+    truncate_torn_tail(&**fs, &mut scanned)?;
     for empty in &paths[scanned.len()..] {
         segments::recycle_or_remove(&segment_dir, empty).map_err(context)?;
     }
-    // Make removals from before a crash durable. A recycled segment may be zeroed from now on, and
-    // must not reappear under its old name.
-    files.sync_names(dir).map_err(context)?;
+    // Fsync the directory, so that removals from before a crash are durable. A recycled segment may
+    // be zeroed from now on, and must not reappear under its old name.
+    fs.sync_names(dir).map_err(context)?;
     let writer = match scanned.last() {
         Some(last) => WalWriter::resume(last, replay.state, &segment_dir, segment_bytes, mode),
         None if log_dir.is_new() => WalWriter::new(&segment_dir, segment_bytes, mode),
@@ -123,7 +123,7 @@ pub(in crate::storage) fn open(
     let writer = writer.map_err(context)?;
     let older = &scanned[..scanned.len().saturating_sub(1)];
     for ScannedSegment { path, start, .. } in older {
-        let file = files.open(path, OpenMode::Existing).map_err(context)?;
+        let file = fs.open(path, OpenMode::Existing).map_err(context)?;
         index.add_segment(Segment { path: path.clone(), file, start_position: *start });
     }
     index.add_segment(writer.active_segment.clone());
@@ -138,7 +138,7 @@ pub(in crate::storage) fn open(
 
 /// Zeroes the torn tail, if there is one. Drops its segment from `scanned` if that empties it.
 fn truncate_torn_tail(
-    files: &dyn FileSystem,
+    fs: &dyn FileSystem,
     scanned: &mut Vec<ScannedSegment>,
 ) -> Result<(), StartError> {
     let Some(ScannedSegment { path, start, end, torn_tail: Some(tail) }) = scanned.last() else {
@@ -154,7 +154,7 @@ fn truncate_torn_tail(
     );
     metric::LOG_CUT_TAILS.add(1);
     let zero_tail = || {
-        let file = files.open(path, OpenMode::Existing)?;
+        let file = fs.open(path, OpenMode::Existing)?;
         file.write_all_at(&vec![0; usize::try_from(tail.bytes).unwrap_or(usize::MAX)], offset)?;
         file.sync()
     };
@@ -189,7 +189,7 @@ impl WalWriter {
             active_segment: Segment { path: path.clone(), file: active, start_position: *start },
             next_segment_bytes,
             allocator: SegmentAllocator::start(segment_dir.clone(), mode)?,
-            files: segment_dir.files.clone(),
+            fs: segment_dir.files.clone(),
             requested_parts: 0,
             fill_policy: FillPolicy::default(),
             end_position: *end,
@@ -266,7 +266,7 @@ impl WalWriter {
 
     /// Makes room for a record of size `bytes`: rotates the segment or flushes the buffer if the
     /// record does not fit, and starts a new segment with its checkpoint. A record larger than a
-    /// whole segment extends the file.
+    /// whole segment extends the file. Also advances the preallocation of the next segment.
     fn reserve(&mut self, bytes: u64, index: &Mutex<WalIndex>) -> io::Result<()> {
         if self.used_bytes() + bytes > self.segment_bytes && self.used_bytes() > 0 {
             self.flush()?;
@@ -349,7 +349,7 @@ impl WalWriter {
             self.allocator.wait_for_segment()
         });
         let AllocatedSegment { path, file, bytes, unfilled_from } = next?;
-        let readable = self.files.open(&path, OpenMode::Existing)?;
+        let readable = self.fs.open(&path, OpenMode::Existing)?;
         self.active_segment = Segment { path, file: readable, start_position: self.end_position };
         (self.segment_number, self.segment_bytes, self.requested_parts) =
             (self.segment_number + 1, bytes, 0);

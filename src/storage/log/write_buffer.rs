@@ -57,7 +57,8 @@ pub(in crate::storage) struct WriteBuffer {
     cache_bytes_max: usize,
     queue: Vec<QueuedWrite>,
     queue_bytes: usize,
-    /// The sequence number of the last queued write.
+    /// The sequence number of the last queued write. Writes are numbered in the order of their
+    /// calls, independently of log indexes.
     queued_seq: u64,
     /// The sequence number of the last write that the engine has completed.
     written_seq: u64,
