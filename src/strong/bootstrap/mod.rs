@@ -64,7 +64,7 @@ const UNREACHABLE_WARN_AFTER: Duration = Duration::from_secs(2);
 struct BootstrapProgress<R: Runtime> {
     /// When this node started waiting for them.
     waiting_since: R::Instant,
-    /// The members whose `peers` list matches.
+    /// The other members whose `peers` list matches the local one.
     matching_members: BTreeMap<u64, Member>,
     /// The members that have a backup to restore.
     members_with_backup: BTreeSet<u64>,
@@ -269,13 +269,14 @@ impl<R: Runtime> Bootstrap<R> {
                 Ok(probe) if probe.has_backup && !self.is_restoring() => {
                     "is restoring from a backup".into()
                 }
-                // A build that predates cluster IDs (`bff0375`) reports ID 0 and no peers.
+                // A build that predates cluster IDs cannot commit, and reports ID 0 and no peers.
                 Ok(probe)
                     if probe.cluster_id == cluster_id
                         || (probe.cluster_id == 0 && probe.peers.is_empty()) =>
                 {
                     members.insert(*node, Member { addr: addr.clone(), disk: probe.disk_id });
-                    // A build that reports `moved_peers` also supports fencing tokens.
+                    // Fencing tokens shipped together with the probe field `moved_peers`, so a
+                    // build that reports that field supports them.
                     progress.all_support_fencing &= probe.moved_peers.is_some();
                     continue;
                 }
@@ -298,8 +299,9 @@ impl<R: Runtime> Bootstrap<R> {
         );
     }
 
-    /// Handles a bootstrap request or address announcement. An uninitialized node that is asked to
-    /// commit to a cluster returns `Ok` only once it has.
+    /// Handles a probe in which the caller identifies itself. On an initialized node, that may
+    /// announce the caller's new address. Otherwise it is a step of the bootstrap, and a node that
+    /// is asked to commit to a cluster returns `Ok` only once it has.
     pub(super) async fn handle_announcement(&self, request: ProbeRequest) -> Result<(), Error> {
         let ProbeRequest { node_id: node, disk_id: disk, cluster_id: cluster, peers, addr } =
             request;

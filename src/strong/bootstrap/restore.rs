@@ -75,7 +75,7 @@ impl LoadedBackup {
                 .check_backup(&opened.info.cluster)
                 .map_err(|reason| StartError::Config(format!("restore: {reason}")))?;
         }
-        let (last, mut bytes) = (opened.info.last, 0);
+        let (last, mut state_bytes) = (opened.info.last, 0);
         tracing::info!(path = %path.display(), backup = %opened.info, "restoring");
         let mut applier = Applier::new((machine.create)());
         let mut load = |opened: backup::VerifiedBackup, applier: &mut Applier| {
@@ -85,13 +85,12 @@ impl LoadedBackup {
                 let mut counted =
                     ProgressCounting { inner: input, progress: RestoreProgress::new(0) };
                 let loaded = applier.load(&mut counted);
-                bytes = counted.progress.processed_bytes.load(Ordering::Relaxed);
+                state_bytes = counted.progress.processed_bytes.load(Ordering::Relaxed);
                 loaded
             })
         };
-        // Validate the tables without keeping their rows in memory. `skipped_rows` is whether the
-        // state has any table.
-        let (loaded, skipped_rows) = table::with_tables_hashed(|| load(opened, &mut applier));
+        // Validate the tables without keeping their rows in memory.
+        let (loaded, has_tables) = table::with_tables_hashed(|| load(opened, &mut applier));
         let context = || {
             format!(
                 "decode the state in backup {}, which was written by a different application or \
@@ -107,13 +106,13 @@ impl LoadedBackup {
         let copy_verbatim = applier.version().is_some_and(|version| version.encoding == encoding);
         if copy_verbatim {
             applier = applier.without_machine();
-        } else if skipped_rows {
+        } else if has_tables {
             // Re-encoding needs the table rows, so load the backup again with them.
             load(backup::open(path)?, &mut applier).map_err(|e| StartError::io(context(), e))?;
         }
         let version = ClusterVersion { encoding, app_version };
         applier.adopt_version(version).map_err(|e| StartError::io(context(), e.into()))?;
-        Ok(Self { applier, last_log_id: last, copy_verbatim, state_bytes: bytes })
+        Ok(Self { applier, last_log_id: last, copy_verbatim, state_bytes })
     }
 }
 

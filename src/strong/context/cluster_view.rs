@@ -94,7 +94,7 @@ impl<R: Runtime> NodeContext<R> {
     /// The IDs of the current read replicas.
     pub(in crate::strong) fn read_replica_ids(&self) -> BTreeSet<u64> {
         let replica_ids =
-            self.state.with_summary(|state| state.read_replicas.clone()).unwrap_or_default();
+            self.state.with_summary(|summary| summary.read_replicas.clone()).unwrap_or_default();
         if replica_ids.is_empty() {
             return BTreeSet::new();
         }
@@ -105,7 +105,7 @@ impl<R: Runtime> NodeContext<R> {
 
     /// Whether a member with this ID was ever removed. Such IDs cannot be reused.
     pub(in crate::strong) fn was_removed(&self, node_id: u64) -> Result<bool, Error> {
-        self.state.with_summary(|state| state.is_removed(node_id))
+        self.state.with_summary(|summary| summary.is_removed(node_id))
     }
 
     /// Whether this node has neither a membership nor `peers` to bootstrap with.
@@ -121,7 +121,8 @@ impl<R: Runtime> NodeContext<R> {
         (recorded != *actual && (is_loopback(&recorded) || !is_loopback(actual))).then_some(actual)
     }
 
-    /// Whether every peer supports this protocol version, or `None` if that is not known yet.
+    /// Whether every peer other than a read replica supports this protocol version, or `None` if
+    /// that is not known yet.
     pub(in crate::strong) fn peers_support(&self, protocol_version: u16) -> Option<bool> {
         let node_id = self.identity.node;
         let membership = self.membership();
@@ -146,7 +147,8 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// On the leader, lists the responsive, caught-up learners that are meant to become voters.
-    /// They stay in this state only if their membership change was interrupted.
+    /// Promotion normally follows at once, so a learner stays on this list only if its membership
+    /// change was interrupted.
     pub(in crate::strong) fn unpromoted_learners(&self) -> Vec<u64> {
         let read_replicas = self.read_replica_ids();
         let metrics = self.raft.metrics();

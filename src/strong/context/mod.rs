@@ -112,8 +112,8 @@ impl<R: Runtime> NodeContext<R> {
         })
     }
 
-    /// The encoding for queries from this process: the one that the cluster has agreed on or,
-    /// until then, the application's own.
+    /// The encoding for queries from this process: the one that the cluster has agreed on or, if it
+    /// has not agreed on one yet, the application's own.
     pub(super) fn encoding(&self) -> Encoding {
         self.state.version().map_or(self.machine.encoding, |version| version.encoding)
     }
@@ -125,7 +125,7 @@ impl<R: Runtime> NodeContext<R> {
 
     /// This node's log indexes, or zeros if its state has failed. Never waits for user code.
     pub(super) fn log_indexes(&self) -> LogIndexes {
-        let Ok(applied) = self.state.with_summary(|state| state.applied()) else {
+        let Ok(applied) = self.state.with_summary(|summary| summary.applied()) else {
             return LogIndexes::default();
         };
         let metrics = self.raft.metrics();

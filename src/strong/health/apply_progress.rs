@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use super::timeline::IndexTimeline;
+use super::index_ages::IndexAges;
 use crate::runtime::sync::Mutex;
 
 /// How long a peer's applied index counts as current, in microseconds.
@@ -75,7 +75,8 @@ pub(in crate::strong) struct PeerLag {
     pub(in crate::strong) entries: u64,
     /// How long the oldest of those entries had been committed.
     pub(in crate::strong) delay: Duration,
-    /// How long ago the peer applied the entry that this node must apply next.
+    /// How long ago the peer applied the entry that this node must apply next. Zero if it has not
+    /// applied that entry either.
     pub(in crate::strong) ahead_for: Duration,
     /// How long the peer needed for that entry, if that was more than half of `LIVENESS_TIMEOUT`,
     /// and otherwise zero.
@@ -111,8 +112,8 @@ pub(in crate::strong) struct ApplyProgress(Mutex<History>);
 
 #[derive(Debug, Default)]
 struct History {
-    proposed: IndexTimeline,
-    committed: IndexTimeline,
+    proposed: IndexAges,
+    committed: IndexAges,
     /// The position of the running call, and when it was first seen.
     running: Option<(u64, u64)>,
     peers: BTreeMap<u64, PeerHistory>,
@@ -123,9 +124,9 @@ struct PeerHistory {
     lag: PeerLag,
     responded_us: u64,
     /// The entries that the peer has applied, but this node has not.
-    ahead: IndexTimeline,
+    ahead: IndexAges,
     /// The committed entries that the peer has not applied.
-    behind: IndexTimeline,
+    behind: IndexAges,
     /// When the peer was last seen to make progress, or to have nothing to apply.
     progressed_us: Option<u64>,
     /// Each advance of the peer's applied index (`old..new`) that took more than half of
@@ -172,7 +173,7 @@ impl ApplyProgress {
         }
         peer.lag.applied = applied;
         peer.lag.entries = committed.saturating_sub(applied);
-        peer.lag.delay = peer.behind.advance(applied, now_us);
+        peer.lag.delay = peer.behind.prune_and_oldest_age(applied, now_us);
     }
 
     /// Forgets the peers that are no longer members.
@@ -187,7 +188,7 @@ impl ApplyProgress {
         match proposed {
             Some(index) => history.proposed.record(index, now_us),
             // A former leader's entries may be truncated.
-            None => history.proposed = IndexTimeline::default(),
+            None => history.proposed = IndexAges::default(),
         }
         history.committed.record(committed, now_us);
         if history.running.map(|(position, _)| position) != running_position {
@@ -195,16 +196,16 @@ impl ApplyProgress {
         }
         let running_us = history.running.map_or(0, |(_, since_us)| now_us.saturating_sub(since_us));
         let peers = history.peers.iter_mut().map(|(node, peer)| {
-            peer.lag.ahead_for = peer.ahead.advance(applied, now_us);
+            peer.lag.ahead_for = peer.ahead.prune_and_oldest_age(applied, now_us);
             peer.lag.next_entry_took = peer.slow_step_after(applied).unwrap_or_default();
             peer.lag.is_current = now_us.saturating_sub(peer.responded_us) < PEER_TTL_US;
             (*node, peer.lag)
         });
         ApplyLag {
             entries: committed.saturating_sub(applied),
-            delay: history.committed.advance(applied, now_us),
+            delay: history.committed.prune_and_oldest_age(applied, now_us),
             running_for: Duration::from_micros(running_us),
-            write_delay: history.proposed.advance(applied, now_us),
+            write_delay: history.proposed.prune_and_oldest_age(applied, now_us),
             peers: peers.collect(),
         }
     }

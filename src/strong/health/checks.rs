@@ -43,7 +43,7 @@ impl<R: Runtime> HealthMonitor<R> {
         });
     }
 
-    /// The liveness check. The failure of another node never makes it fail.
+    /// The liveness check. It fails only for a problem on this node, never because a peer is down.
     pub(crate) fn alive(&self) -> Health {
         self.node_health(DISK_LIVENESS_TIMEOUT)
     }

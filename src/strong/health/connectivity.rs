@@ -215,7 +215,8 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// Asks a remote leader whether it still has a quorum, and updates the failure detector.
-    /// Returns the result of the RPC, or `None` if no leader is known.
+    /// Returns the result of the RPC, `Ok` if this node is the leader, or `None` if no leader is
+    /// known.
     async fn poll_leader_quorum(&self) -> Option<Result<(), RpcError>> {
         let (leader, member) = match self.ctx.leader() {
             Leader::Remote(leader, member) => (leader, member),
@@ -243,8 +244,8 @@ fn quorum_rtt(voters: &BTreeSet<u64>, rtts: &BTreeMap<u64, RttResult>) -> Option
     reachable.get(voters.len() / 2).copied()
 }
 
-/// Returns the unreachable members, unless one may be alive. A member that responds but rejects
-/// the handshake is alive. If this node has moved, the others may just have moved too.
+/// Returns the unreachable members, or `None` if one may be alive. A member that responds but
+/// rejects the handshake is alive. If this node has moved, the others may just have moved too.
 fn presumed_lost(rtts: &BTreeMap<u64, RttResult>, has_moved: bool) -> Option<Vec<u64>> {
     // Each unreachable member with its error code.
     let missing = || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.fact)));

@@ -112,7 +112,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
             if let Some(node) =
                 outvoted_by(local_hash, &peer_hashes, matches!(self.ctx.leader(), Leader::Local))
             {
-                // It is only a tie if this node would not be outvoted when it wins ties.
+                // Recount with ties going to this node. If it is no longer outvoted, it was a tie.
                 let wins_ties = true;
                 let is_tie = outvoted_by(local_hash, &peer_hashes, wins_ties).is_none();
                 if is_tie && !is_decided && deferred_ties < DEFERRED_TIES_MAX {
@@ -184,7 +184,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 let hash = local.comparable_peer_hash(index, &probe.state_hashes)?;
                 // A build that reports no application version counts as version 0.
                 let app_version = probe.app_version.unwrap_or(0);
-                let process = (app_version, probe.incarnation);
+                let version_and_incarnation = (app_version, probe.incarnation);
                 let local_schema = self.ctx.schemas.fingerprints().state;
                 // Comparable hashes need the same application version and state schema. If they
                 // differ although the fingerprints match, also compare the schemas in detail.
@@ -192,20 +192,28 @@ impl<R: Runtime> ConsistencyChecker<R> {
                     && probe.schemas.is_none_or(|fingerprints| fingerprints.state == local_schema)
                     && (hash == local_hash
                         || self
-                            .compare_state_schema(*node, addr, process, expected_mismatches)
+                            .has_same_state_schema(
+                                *node,
+                                addr,
+                                version_and_incarnation,
+                                expected_mismatches,
+                            )
                             .await?);
-                Some((*node, hash, process, is_comparable))
+                Some((*node, hash, version_and_incarnation, is_comparable))
             });
-            for (node, hash, process, is_comparable) in join_all(probes).await.into_iter().flatten()
+            for (node, hash, version_and_incarnation, is_comparable) in
+                join_all(probes).await.into_iter().flatten()
             {
                 if is_comparable {
                     hashes.insert(node, hash);
                     continue;
                 }
                 excluded.insert(node);
-                if hash != local_hash && expected_mismatches.insert(node, process) != Some(process)
+                if hash != local_hash
+                    && expected_mismatches.insert(node, version_and_incarnation)
+                        != Some(version_and_incarnation)
                 {
-                    let (release, _) = process;
+                    let (release, _) = version_and_incarnation;
                     tracing::info!(
                         index,
                         node,
@@ -230,14 +238,14 @@ impl<R: Runtime> ConsistencyChecker<R> {
 
     /// Whether a peer's state schema matches this node's, or `None` if the peer does not respond. A
     /// peer that rejects the request runs an older build, and counts as different.
-    async fn compare_state_schema(
+    async fn has_same_state_schema(
         &self,
         node_id: u64,
         addr: &str,
-        process: VersionAndIncarnation,
+        version_and_incarnation: VersionAndIncarnation,
         expected_mismatches: &ExpectedMismatches,
     ) -> Option<bool> {
-        if expected_mismatches.get(&node_id) == Some(&process) {
+        if expected_mismatches.get(&node_id) == Some(&version_and_incarnation) {
             return Some(false);
         }
         let body = codec::encode(&StatusRequest::SchemaSummary).into();

@@ -86,8 +86,8 @@ impl<R: Runtime> Lifecycle<R> {
         }
     }
 
-    /// Stops this node if a table read has failed, and returns whether it did. This catches
-    /// failures in queries and state hashing, which do not go through Raft.
+    /// Stops this node if the tables have had a fatal error, and returns whether they have. This
+    /// catches failed reads in queries and state hashing, which do not go through Raft.
     pub(in crate::strong) fn stop_if_tables_failed(self: &Arc<Self>) -> bool {
         self.ctx
             .state

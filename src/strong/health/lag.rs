@@ -9,7 +9,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use super::timeline::IndexTimeline;
+use super::index_ages::IndexAges;
 use crate::runtime::sync::Mutex;
 
 /// The largest lag, in entries, at which a node is still ready.
@@ -28,7 +28,7 @@ pub(in crate::strong) struct LagTracker {
     /// The number of `AppendEntries` requests accepted.
     appends: AtomicU64,
     /// When this node learned that each unapplied entry was committed.
-    unapplied: Mutex<IndexTimeline>,
+    unapplied: Mutex<IndexAges>,
 }
 
 /// Why a member has not caught up.
@@ -75,8 +75,8 @@ impl LagTracker {
         let lag = commit_index.saturating_sub(applied_index);
         let mut unapplied = self.unapplied.lock();
         unapplied.record(commit_index, now_us);
-        let is_stuck =
-            unapplied.advance(applied_index, now_us).as_micros() >= STUCK_TIMEOUT_US.into();
+        let is_stuck = unapplied.prune_and_oldest_age(applied_index, now_us).as_micros()
+            >= STUCK_TIMEOUT_US.into();
         (lag > READY_LAG_MAX || applied_index < *first_commit_index || is_stuck)
             .then_some(NotCaughtUp::Lagging(lag))
     }

@@ -9,8 +9,10 @@ pub(super) mod connectivity;
 pub(super) mod consistency_check;
 pub(super) mod fail_stop;
 pub(super) mod flight_recorder;
+mod index_ages;
 mod lag;
 pub(crate) mod metrics;
+// Announces the log replay at startup to the peers. openraft performs the replay itself.
 pub(super) mod replay;
 pub(super) mod replication;
 pub(crate) mod report;
@@ -18,7 +20,6 @@ pub(super) mod report_cache;
 pub(super) mod slow_code;
 pub(super) mod stats;
 mod status;
-mod timeline;
 mod trace;
 
 use std::sync::Arc;

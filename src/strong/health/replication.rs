@@ -43,7 +43,7 @@ struct MemberProgress {
 #[derive(Default)]
 pub(in crate::strong) struct ReplicationMonitor {
     /// Samples of the leader's last log index, oldest first.
-    log_ends: VecDeque<(Duration, Option<u64>)>,
+    last_index_samples: VecDeque<(Duration, Option<u64>)>,
     /// Since when each member has been responsive and not in need of a snapshot.
     receiving_since: BTreeMap<u64, Duration>,
     /// The warnings that the last sample raised.
@@ -55,7 +55,7 @@ impl ReplicationMonitor {
     pub(in crate::strong) fn sample<R: Runtime>(&mut self, ctx: &NodeContext<R>) {
         let now = Duration::from_micros(ctx.stats.now_us());
         let (last_index, mut members) = read_progress(ctx);
-        self.record_log_end(now, last_index);
+        self.record_last_index(now, last_index);
         let mut warnings = self.update_backpressure(ctx, now, &members);
         members.retain(|member| {
             member.node_id != ctx.identity.node
@@ -129,16 +129,16 @@ impl ReplicationMonitor {
         warnings.collect()
     }
 
-    fn record_log_end(&mut self, now: Duration, last_index: Option<u64>) {
-        self.log_ends.push_back((now, last_index));
-        while self.log_ends.get(1).is_some_and(|(at, _)| *at + SLOW_AFTER <= now) {
-            self.log_ends.pop_front();
+    fn record_last_index(&mut self, now: Duration, last_index: Option<u64>) {
+        self.last_index_samples.push_back((now, last_index));
+        while self.last_index_samples.get(1).is_some_and(|(at, _)| *at + SLOW_AFTER <= now) {
+            self.last_index_samples.pop_front();
         }
     }
 
     /// The last entry that is known to be at least `age` old.
     fn last_index_older_than(&self, now: Duration, age: Duration) -> Option<u64> {
-        self.log_ends.iter().rfind(|(at, _)| *at + age <= now)?.1
+        self.last_index_samples.iter().rfind(|(at, _)| *at + age <= now)?.1
     }
 
     /// Returns the members that are missing an entry that they have had [`SLOW_AFTER`] to receive.
@@ -195,7 +195,7 @@ mod tests {
                 silence: Duration::from_secs(silence),
                 needs_snapshot: false,
             };
-            monitor.record_log_end(now, Some(*second));
+            monitor.record_last_index(now, Some(*second));
             !monitor.find_slow(now, vec![member]).is_empty()
         })
     }

@@ -49,7 +49,7 @@ const CACHE_TTL: Duration = Duration::from_millis(500);
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> HealthMonitor<R> {
-    /// Returns this node's report, including its connectivity to each peer.
+    /// Returns this node's report, including its connectivity to each peer. It may be cached.
     pub(in crate::strong) async fn report(&self) -> Report {
         let mut cached = self.report_cache.report.lock().await;
         if let Some((cached_at, report)) = cached.as_ref()
@@ -107,6 +107,7 @@ impl<R: Runtime> HealthMonitor<R> {
             up_ms: self.ctx.stats.now_us() / 1_000,
             peers: self.ctx.cluster_meta.peers.clone(),
             moved_to: self.ctx.changed_address().cloned(),
+            // The leader, if its messages arrive but this node cannot reach it.
             follows: one_way_leader,
             is_misplaced: has_stale_address,
             recovery: self.report_cache.suggested_recovery().filter(|_| is_leaderless),

@@ -75,9 +75,9 @@ pub(crate) struct NodeStats<R: Runtime> {
     peer_stop_reasons: Mutex<BTreeMap<u64, CodedError>>,
     /// When each peer last pinged this node, in microseconds of uptime.
     last_ping_us: Mutex<BTreeMap<u64, u64>>,
-    /// The term that follows the last leadership transfer, or 0 if there has been none. This tells
-    /// a planned leader change from a failover.
-    transfer_term: AtomicU64,
+    /// The term that follows the last leadership transfer, or 0 if there has been none. This
+    /// distinguishes a planned leader change from a failover.
+    term_after_transfer: AtomicU64,
     /// When the incomplete membership change was first noticed, or 0 if none is in progress.
     membership_change_started_us: AtomicU64,
     /// The free disk space in bytes, or [`DISK_FREE_UNKNOWN`].
@@ -139,7 +139,7 @@ impl<R: Runtime> NodeStats<R> {
             snapshot_failures: Mutex::default(),
             peer_stop_reasons: Mutex::default(),
             last_ping_us: Mutex::default(),
-            transfer_term: AtomicU64::new(0),
+            term_after_transfer: AtomicU64::new(0),
             membership_change_started_us: AtomicU64::new(0),
             disk_free_bytes: AtomicU64::new(DISK_FREE_UNKNOWN),
             flight_recorder: FlightRecorder::default(),
@@ -229,7 +229,7 @@ impl<R: Runtime> NodeStats<R> {
 
     /// Records that the leader of `term` is transferring leadership.
     pub(in crate::strong) fn record_leader_transfer(&self, term: u64) {
-        self.transfer_term.store(term + 1, Relaxed);
+        self.term_after_transfer.store(term + 1, Relaxed);
     }
 
     /// Counts a command whose outcome is unknown.
@@ -364,7 +364,7 @@ impl<R: Runtime> NodeStats<R> {
             term,
             leader,
             // Whether this term began with a leadership transfer.
-            is_handed_over: term > 0 && term == self.transfer_term.load(Relaxed),
+            is_handed_over: term > 0 && term == self.term_after_transfer.load(Relaxed),
             commands: self.applied_commands.swap(0, Relaxed),
             repeated: duplicates.saturating_sub(window.duplicates),
             refused: rejected.saturating_sub(window.rejected),

@@ -39,8 +39,8 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// Returns this node's status.
     pub(crate) fn status(&self) -> Status {
-        let summary = self.ctx.state.with_summary(|state| {
-            (state.applied(), state.session_count, state.idempotency_key_count)
+        let summary = self.ctx.state.with_summary(|summary| {
+            (summary.applied(), summary.session_count, summary.idempotency_key_count)
         });
         let warnings =
             self.ctx.warnings.messages().into_iter().chain(self.ctx.transport.warnings());

@@ -65,7 +65,8 @@ impl<R: Runtime> ClockSync<R> {
         Arc::new(Self { ctx: ctx.clone(), prober: prober.clone(), proposals: proposals.clone() })
     }
 
-    /// Assigns the next entry's timestamp if that is possible without polling the members.
+    /// Assigns the next entry's timestamp if cluster time is enabled and the members need not be
+    /// polled first.
     pub(in crate::strong) fn try_next_timestamp(&self) -> Option<Time> {
         let is_synced = self.ctx.state.cluster_time().is_some() && self.ctx.clock.is_synced();
         is_synced.then(|| self.ctx.clock.next_timestamp(self.ctx.stats.now_us()))
@@ -135,7 +136,8 @@ impl<R: Runtime> ClockSync<R> {
         self.ctx.warnings.set(WarningKind::TimeAhead, text);
     }
 
-    /// Commits the first timestamp once every member supports cluster time. Runs on the leader.
+    /// Commits the first timestamp once every member supports cluster time and the members have
+    /// agreed on a cluster version. Runs on the leader.
     pub(super) async fn enable_cluster_time(&self, all_support_time: bool) {
         if !all_support_time
             || self.ctx.state.cluster_time().is_some()

@@ -42,9 +42,9 @@ impl<R: Runtime> LeaderService<R> {
     /// Waits until this node is the leader, and starts a leader task. Returns `None` once the node
     /// has stopped.
     pub(in crate::strong) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
-        self.task_gate.has_leader_tasks.store(true, Ordering::Relaxed);
+        self.task_gate.ever_used_leader_tasks.store(true, Ordering::Relaxed);
         let mut metrics = self.ctx.raft.server_metrics();
-        // When this node became the leader, or `None` while it has no valid lease.
+        // Since when this node has been allowed to run a leader task, or `None` while it is not.
         let mut leader_since = None;
         while self.ctx.ensure_running().is_ok() {
             let now = R::Instant::now();
@@ -82,11 +82,13 @@ impl<R: Runtime> LeaderService<R> {
         deadline: R::Instant,
     ) -> Result<LeaderTaskRun, Error> {
         let mut run = LeaderTaskRun::new(term);
+        // Fail if writes are fenced because of a split brain. Otherwise make sure that the cluster
+        // version is committed, because it must precede all other proposals.
         self.version_gate.prepare_to_propose(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
         // A committed start entry proves that all members can decode one.
-        let tokens_enabled = self.ctx.state.with_summary(|state| state.fencing_token)? > 0;
+        let tokens_enabled = self.ctx.state.with_summary(|summary| summary.fencing_token)? > 0;
         let all_support = self.ctx.peers_support(FENCING_TOKEN_PROTOCOL);
         if !tokens_enabled && all_support.is_none() && wait_for_peers {
             return Err(Error::Unavailable(
@@ -110,8 +112,8 @@ impl<R: Runtime> LeaderService<R> {
             self.ctx.stats.now_us(),
         );
         let (_log_id, mut outcomes) = self.ctx.result_or_stopped(result.await)?;
-        // The start entry has one outcome. It reuses `Opened`, which normally carries a new session
-        // ID, for the fencing token.
+        // The start entry has one outcome. `Opened` carries the number that an entry was assigned:
+        // the ID of a new session or, as here, the fencing token of a new leader task.
         match outcomes.pop() {
             Some(Outcome::Opened(token)) => {
                 run.fencing_token = token;
@@ -131,19 +133,21 @@ impl<R: Runtime> LeaderService<R> {
         let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
         // Only a leader has tasks to block. Passing term 0 blocks none.
         let transfer = self.task_gate.block_leader_tasks(if is_leader { term } else { 0 });
-        if self.task_gate.has_leader_tasks.load(Ordering::Relaxed) {
+        if self.task_gate.ever_used_leader_tasks.load(Ordering::Relaxed) {
             // Tasks poll every half heartbeat, so each gets two chances to notice.
             R::sleep(self.ctx.config.heartbeat).await;
         }
         transfer
     }
 
-    /// The current term, if this node is the leader and its lease is valid.
+    /// The current term, if a leader task may run in it: this node is the leader, its lease is
+    /// valid, and no leadership transfer is pending or has started in this term.
     pub(in crate::strong) fn term_with_valid_lease(&self) -> Option<u64> {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
-        // Followers wait at least the maximum election timeout before electing a new leader.
-        // Subtract half a heartbeat, the interval at which a running task checks the lease.
+        // openraft uses the maximum election timeout as the leader's lease: a follower votes for no
+        // other node until that long after the leader's last message. Subtract half a heartbeat,
+        // the interval at which a running task checks the lease, so that the task ends in time.
         let lease = self.ctx.config.election_timeout.end - self.ctx.config.heartbeat / 2;
         let cutoff = R::Instant::now() - lease;
         let has_lease = metrics.current_leader == Some(self.ctx.identity.node)

@@ -2,7 +2,7 @@
 //!
 //! The leader responds to a write only after applying it, but keeps sending heartbeats meanwhile,
 //! so no election would end the outage. Elections themselves ignore the backlog, because a member
-//! with a backlog may be the only one that can win.
+//! with a backlog may be the only one whose log is up to date enough to win.
 //!
 //! A voter must be well ahead to take over, so a command that is slow on every member causes no
 //! transfer.

@@ -11,8 +11,9 @@ use crate::runtime::sync::Mutex;
 /// Blocks leader tasks during a leadership transfer.
 #[derive(Debug, Default)]
 pub(super) struct LeaderTaskGate {
-    /// Whether the application uses leader tasks.
-    pub(super) has_leader_tasks: AtomicBool,
+    /// Whether the application has ever asked to run a leader task on this node. If not, a transfer
+    /// need not wait for tasks to end.
+    pub(super) ever_used_leader_tasks: AtomicBool,
     /// The term of each transfer that has not reached Raft yet. Transfers can overlap.
     pending_terms: Mutex<Vec<u64>>,
     /// The last term in which a transfer reached Raft, or 0.

@@ -118,8 +118,9 @@ impl<R: Runtime> LeaderService<R> {
                     );
                     self.ctx.warnings.raise(WarningKind::Unresponsive(node), text);
                 }
-                // Only the leader can see that a learner never became a voter. This reuses the
-                // member's `Unresponsive` warning, although the learner does respond.
+                // Only the leader can see that a learner never became a voter. The learner does
+                // respond, but the warning is stored under its `Unresponsive` key, so that each
+                // member has at most one of the two warnings and the arm below clears either.
                 Some(member) if unpromoted.contains(&node) => {
                     let text = format!(
                         "node {node} at {} is still a learner because the membership change that \

@@ -41,8 +41,9 @@ impl<R: Runtime> LeaderService<R> {
                 // Only the leader fires timers. Wait for its entry, or recheck after a heartbeat.
                 drop(R::timeout(self.ctx.config.heartbeat, changed).await);
             } else if self.ctx.state.cluster_time().is_none() {
-                // Cluster time is not enabled yet. Commit the cluster version, after which the
-                // leader's tick enables it if all members support it.
+                // Cluster time is not enabled yet. It requires a cluster version (the agreed
+                // command encoding and application version), so commit one. The leader's tick then
+                // enables cluster time if all members support it.
                 let deadline = R::Instant::now() + self.ctx.config.request_timeout;
                 drop(self.version_gate.prepare_to_propose(deadline).await);
                 R::sleep(self.ctx.config.heartbeat).await;

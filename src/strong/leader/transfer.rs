@@ -1,7 +1,8 @@
 //! Leadership transfers, on request and before a shutdown.
 //!
 //! No node accepts writes during a transfer, so the leader first checks that the target can take
-//! over. It also ends its leader tasks, because the new leader does not wait for its lease.
+//! over. It also ends its leader tasks (`Node::while_leading`), because the new leader does not
+//! wait for the old leader's lease to expire.
 
 use std::{cmp::Reverse, pin::pin, time::Duration};
 

@@ -31,8 +31,8 @@ pub(super) enum JoinRole {
 }
 
 impl<R: Runtime> MembershipService<R> {
-    /// Adds a node as a learner and waits until it has caught up. Returns `false` if it is already
-    /// a voter.
+    /// Adds a node as a learner and waits until it has caught up. Returns `true` once it has, or
+    /// `false` without waiting if the node is already a voter.
     pub(super) async fn add_learner(
         &self,
         (node, addr): (u64, &str),
@@ -86,7 +86,8 @@ impl<R: Runtime> MembershipService<R> {
                 let learner = ChangeMembers::AddNodes([(node, member)].into());
                 let retain_as_learner = true;
                 self.change_membership(learner, retain_as_learner, precondition, deadline).await?;
-                // The cluster may have enabled a new feature or version since the first check.
+                // The cluster may have enabled a new feature or version since the first check. If
+                // the node no longer qualifies, remove it again.
                 if let Err(error) = self.check_joiner_version(node, role, &probe) {
                     let remove = ChangeMembers::RemoveNodes([node].into());
                     self.change_membership(
@@ -110,13 +111,13 @@ impl<R: Runtime> MembershipService<R> {
         role: JoinRole,
         probe: &NodeInfo,
     ) -> Result<(), Error> {
-        let has_version = self.ctx.state.with_summary(|state| state.has_cluster_version)?;
+        let has_version = self.ctx.state.with_summary(|summary| summary.has_cluster_version)?;
         let has_tokens_or_key_retention = self
             .ctx
             .state
-            .with_summary(|state| state.fencing_token > 0 || state.has_key_retention)?;
+            .with_summary(|summary| summary.fencing_token > 0 || summary.has_key_retention)?;
         let has_read_replicas = role == JoinRole::ReadReplica
-            || self.ctx.state.with_summary(|state| !state.read_replicas.is_empty())?;
+            || self.ctx.state.with_summary(|summary| !summary.read_replicas.is_empty())?;
         let cluster_release = self.ctx.state.version().map_or(0, |version| version.app_version);
         // Reject a build that cannot decode something that is already in the log. Older builds omit
         // newer probe fields, so each field shows support for the features that shipped with it:
@@ -155,7 +156,7 @@ impl<R: Runtime> MembershipService<R> {
         addr: &str,
         deadline: R::Instant,
     ) -> Result<(), Error> {
-        let applied = || self.ctx.state.with_summary(|state| state.applied());
+        let applied = || self.ctx.state.with_summary(|summary| summary.applied());
         let is_sending_snapshot = || {
             self.ctx
                 .compaction

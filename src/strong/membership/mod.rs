@@ -1,4 +1,4 @@
-//! Membership changes, learners (non-voting read replicas) and address changes.
+//! Membership changes, learners, read replicas and address changes.
 
 pub(super) mod address_change;
 pub(crate) mod admin;

@@ -30,11 +30,12 @@ impl<R: Runtime> MembershipService<R> {
     ) -> Result<(), Error> {
         let deadline = self.ctx.request_deadline(deadline);
         // The log's first proposal must set the cluster version (the agreed command encoding and
-        // application version), so commit that first if necessary.
+        // application version), so commit that first if necessary. This also fails if writes are
+        // fenced because of a split brain.
         self.version_gate.prepare_to_propose(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
-        let replica_ids = self.ctx.state.with_summary(|state| state.read_replicas.clone())?;
+        let replica_ids = self.ctx.state.with_summary(|summary| summary.read_replicas.clone())?;
         // Injected bug `ReaderUnnoted`: do not log that the member is a read replica.
         if replica_ids.contains(&node_id) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());

@@ -10,9 +10,9 @@ const SAMPLES_MAX: usize = 256;
 
 /// Increasing log indexes, each with the uptime in microseconds at which it was first seen.
 #[derive(Debug, Default)]
-pub(super) struct IndexTimeline(VecDeque<(u64, u64)>);
+pub(super) struct IndexAges(VecDeque<(u64, u64)>);
 
-impl IndexTimeline {
+impl IndexAges {
     /// Records that the index has reached `index`.
     pub(super) fn record(&mut self, index: u64, now_us: u64) {
         if self.0.back().is_some_and(|(last, _)| *last >= index) {
@@ -26,7 +26,7 @@ impl IndexTimeline {
 
     /// Forgets the entries up to `done_index`. Returns the age of the oldest remaining entry, or
     /// zero if there is none.
-    pub(super) fn advance(&mut self, done_index: u64, now_us: u64) -> Duration {
+    pub(super) fn prune_and_oldest_age(&mut self, done_index: u64, now_us: u64) -> Duration {
         while self.0.front().is_some_and(|(index, _)| *index <= done_index) {
             self.0.pop_front();
         }
@@ -39,11 +39,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_timeline_keeps_the_oldest_sample() {
-        let mut timeline = IndexTimeline::default();
-        (1..=10_000).for_each(|index| timeline.record(index, index));
-        assert!(timeline.0.len() <= SAMPLES_MAX);
-        assert_eq!(timeline.advance(0, 10_001), Duration::from_millis(10));
-        assert_eq!(timeline.advance(10_000, 10_001), Duration::ZERO);
+    fn full_buffer_keeps_the_oldest_sample() {
+        let mut ages = IndexAges::default();
+        (1..=10_000).for_each(|index| ages.record(index, index));
+        assert!(ages.0.len() <= SAMPLES_MAX);
+        assert_eq!(ages.prune_and_oldest_age(0, 10_001), Duration::from_millis(10));
+        assert_eq!(ages.prune_and_oldest_age(10_000, 10_001), Duration::ZERO);
     }
 }
