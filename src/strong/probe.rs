@@ -1,7 +1,8 @@
 //! The sending side of the probe RPC, which asks a node for its identity, versions and progress.
 //!
 //! Every response also updates the estimate of the peer's wall clock, the split-brain evidence, and
-//! the peer's applied index and schema, whatever the purpose of the probe.
+//! the peer's applied index and schema, whatever the purpose of the probe. Any probe can therefore
+//! make this node reject requests because of a split brain.
 
 use std::sync::Arc;
 

@@ -112,6 +112,7 @@ enum PeerRepairError {
 /// How to repair the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SnapshotRepair {
+    /// Nothing is missing, or the table checkpoint is unreadable, which cannot be repaired.
     NotNeeded,
     /// Delete the corrupt snapshot, because the state can be rebuilt from the log.
     Replay,

@@ -6,7 +6,8 @@
 //! - openraft gets the longest heartbeat interval that it accepts, because it also uses the
 //!   interval as the response timeout. Our own heartbeat loop sets the actual rate.
 //! - Leader restore is off. It lets a restarted leader resume its old term, and so reuse the log ID
-//!   of an entry that it had not fsynced. `tests/leader_restore.rs` demonstrates this.
+//!   of an entry that it had not fsynced. `src/strong/raft/tests/leader_restore.rs` demonstrates
+//!   this.
 
 use std::time::Duration;
 

@@ -7,8 +7,8 @@
 //! leader, so both the vote and the entry are durable. The caller must still check that the node
 //! follows that leader.
 //!
-//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
-//! won the election, and then identifies the leader.
+//! In openraft, a *vote* is a term with the node voted for. A leader sends its own vote with each
+//! request, so that vote identifies the leader and its term.
 
 use crate::{
     runtime::sync::{Mutex, MutexGuard},

@@ -81,8 +81,9 @@ impl<R: Runtime> RaftPeerClient<R> {
         self.shared.compaction.backpressure.is_paused(self.target_id)
     }
 
-    /// Holds back a request while the follower is paused. openraft cannot purge the follower's
-    /// entries meanwhile, so once it is too far behind, this fails to force a snapshot instead.
+    /// Holds back a request while the follower is paused. openraft cannot purge the entries that it
+    /// is still replicating, so once the follower is too far behind, this returns an error. That
+    /// ends the replication stream, and the follower gets a snapshot instead.
     pub(super) async fn wait_while_paused(
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,
@@ -209,7 +210,8 @@ impl<R: Runtime> RaftPeerClient<R> {
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => {
-                // The reply tells whether the follower has too many unapplied entries.
+                // The reply tells whether the follower is full, which means that it has too many
+                // unapplied entries and may have to be paused.
                 if kind == Kind::Append {
                     self.shared
                         .compaction

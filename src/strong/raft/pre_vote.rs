@@ -158,8 +158,8 @@ impl<R: Runtime> PreVoteGuard<R> {
         self.candidacy().is_some()
     }
 
-    /// Withdraws this node's candidacy unless it outranks the requester. Returns whether the
-    /// requester may have the pre-vote.
+    /// Withdraws this node's candidacy, unless it outranks the requester and its round of pre-vote
+    /// requests has not timed out. Returns whether the requester may have the pre-vote.
     pub(in crate::strong) fn try_yield_to(&self, request: &VoteRequest<TypeConfig<R>>) -> bool {
         let mut candidacy = self.candidacy();
         let outranks = candidacy.as_ref().is_some_and(|candidacy| {

@@ -100,6 +100,7 @@ impl<R: Runtime> SlowDiskElection<R> {
         fsync_time: Duration,
     ) {
         let RaftNetworkContext { node_id: id, config, pre_vote_guard, .. } = &*self.shared;
+        // A committed vote means that there is a leader, so this call then also clears the flag.
         let vote_timed_out = pre_vote_guard.check_vote_timeout(vote.committed);
         let plan =
             SlowVotePlan::new(*id, vote_from_raft::<R>(vote), fsync_time, vote_timed_out, config);

@@ -182,8 +182,9 @@ pub(crate) struct SharedState<R: Runtime> {
     next_timer_ms: AtomicU64,
     next_timer_changed: Notify,
     /// The last index of a peer's snapshot that is ahead of openraft's applied index. Entries up to
-    /// it are already in the state, and are not applied again. It is normally 0, and [`UNSET`]
-    /// while such a snapshot is being fetched.
+    /// it are already in the state, and are not applied again. It is normally 0. After an
+    /// undecodable entry, it is [`UNSET`] until a peer's snapshot has replaced the state. That
+    /// keeps the partly applied state from being snapshotted.
     skip_through_index: AtomicU64,
     /// The decoded state of a received snapshot that openraft has yet to install.
     staged_state: Mutex<Option<ReplicatedState<R>>>,
@@ -548,7 +549,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Captures the state for a snapshot. Returns `None` while the state is ahead of openraft's
-    /// applied index.
+    /// applied index, or is waiting to be replaced after an undecodable entry.
     pub(super) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
         // `guarded` makes saving fail if later commands leak into the clone through shared data.
         let captured = self.capture_with(Applier::guarded)?;
@@ -588,13 +589,15 @@ impl<R: Runtime> SharedState<R> {
                 if !is_undecodable {
                     return Err(error);
                 }
+                // The entry may be partly applied, so take no snapshot until the state is replaced.
                 self.skip_through_index.store(UNSET, Ordering::Relaxed);
                 Ok(Err(UndecodableEntry(error)))
             }
         })
     }
 
-    /// Makes the command at `position` fail instead of reaching the state machine.
+    /// Makes the command at `position` fail instead of reaching the state machine, because an
+    /// operator has had it skipped. This is unrelated to `skip_through_index`.
     pub(in crate::strong) fn skip_command(&self, position: u64) -> io::Result<()> {
         self.mutate(|state| {
             state.applier.skip_command(position);
@@ -641,7 +644,8 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Decodes a received snapshot into `staged_state` before openraft sees it, because openraft
-    /// treats a decode error as fatal.
+    /// treats a decode error as fatal. Does nothing if this node has already applied the snapshot's
+    /// last entry.
     pub(in crate::strong) fn stage_snapshot(&self, file: &SnapshotFile) -> io::Result<()> {
         if self.with_summary(StateSummary::applied).map_err(io::Error::other)? < file.meta.last {
             *self.lock_staged_state() = Some(self.decode_snapshot(file)?);
@@ -686,9 +690,11 @@ impl<R: Runtime> SharedState<R> {
         })
     }
 
-    /// Converts a panic in the state machine into an error that omits the panic's message.
+    /// Converts a panic in the state machine into an error. The panic's message is stored in
+    /// `self.panic`, and omitted from the error.
     ///
-    /// openraft would not notice that its apply task has died, so the node would hang.
+    /// An uncaught panic would end openraft's apply task without openraft noticing, and the node
+    /// would hang.
     fn catch_panic<T>(&self, run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| {
             self.panic.record(&*payload);
@@ -761,7 +767,8 @@ impl<R: Runtime> ReplicatedState<R> {
     }
 
     /// Turns this into the initial state of a force-recovered cluster. The `others` are marked as
-    /// removed, so they can never rejoin.
+    /// removed, so they can never rejoin. The fencing token is raised to `last.index`, so that new
+    /// tokens exceed those of the old cluster.
     pub(in crate::strong) fn into_recovered(
         mut self,
         last: LogId,

@@ -102,7 +102,8 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     rebuild_throttle: Arc<RebuildThrottle<R>>,
 }
 
-/// A snapshot fetched from a peer that is ahead of openraft's applied index.
+/// A peer's snapshot that has replaced the state and is ahead of openraft's applied index. It was
+/// loaded to get past an undecodable entry or a long apply backlog.
 ///
 /// Until openraft catches up, the store skips the covered entries and does not expose the snapshot,
 /// so openraft never sees a state ahead of its own.
@@ -608,7 +609,7 @@ impl<R: Runtime> StateMachineStore<R> {
                 let kind = if is_disk_full(&error) {
                     WarningKind::DiskFull
                 } else {
-                    // Used for every other failure too, not only a state that cannot be read back.
+                    // Any other failure, such as a state that cannot be read back.
                     WarningKind::SnapshotFailed
                 };
                 return Ok(self.defer_snapshot(kind, &error));
@@ -650,8 +651,9 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         Entries:
             Stream<Item = Result<EntryResponder<TypeConfig<R>>, io::Error>> + Unpin + OptionalSend,
     {
-        // Let the tasks that were just woken on this thread run first, because other workers cannot
-        // steal them.
+        // Let the tasks that were just woken on this thread run first, because other tokio workers
+        // cannot steal the task that a worker woke last. It would wait until the entries are
+        // applied.
         yield_now().await;
         let start_us = self.stats.now_us();
         // The first and the last index that this call has applied.

@@ -3,8 +3,7 @@
 //! This is the entry point for requests from this process. It assigns each request its ID and
 //! tracing span.
 //!
-//! A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//! *fencing token* is higher than those of earlier tasks, so other systems can reject a stale task.
+//! A *leader task* is application work that runs only on the leader (`Node::while_leading`).
 
 use std::{io, time::Duration};
 
@@ -53,6 +52,8 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
         Box::pin(self.leadership.wait_for_leadership())
     }
 
+    /// Returns whether the leader task may continue. Ends `term_guard` for good if this node has
+    /// stopped, or cannot confirm that it still leads in the task's term.
     fn check_leadership(&self, term_guard: &TermGuard) -> bool {
         // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
         let is_leader = self.leadership.term_with_valid_lease() == Some(term_guard.term)

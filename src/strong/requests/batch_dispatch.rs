@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - Each request is admitted, rejected or timed out individually.
-//! - The shared barrier starts after the last read has arrived, so every read is linearizable.
+//! - The shared read barrier starts after the last read has arrived, so every read is linearizable.
 //! - A query is not started after its deadline. While user code is slow, queries run in separate
 //!   tasks so that they do not wait for each other.
 //!

@@ -203,7 +203,8 @@ impl<R: Runtime> ChangeFeedService<R> {
         }
     }
 
-    /// Fetches as many earlier changes as possible from each peer. Returns whether all responded.
+    /// Fetches as many earlier changes as possible from each peer. Returns `false` if a peer did
+    /// not respond, so that another attempt may fetch more.
     async fn backfill_changes(&self) -> bool {
         let Ok(members) = self.ctx.state.with_summary(|state| state.membership().clone()) else {
             return true;

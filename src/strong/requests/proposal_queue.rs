@@ -18,9 +18,7 @@
 //!
 //! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
 //!   otherwise. `Error::Unknown` is indefinite.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
-//!   task.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`).
 //! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::{collections::VecDeque, mem, sync::Arc};

@@ -6,10 +6,11 @@
 //! `VersionGate::prepare_to_propose` rejects the proposal if writes are fenced because of a split
 //! brain.
 //!
-//! That task waits at most [`BATCH_DELAY_MAX`] for the previous batch, so batches are pipelined
-//! when an fsync and a round trip take longer than that. It also means that a leader without a
-//! quorum keeps submitting batches, which openraft rejects with a definite error. If tables change
-//! faster than they can be checkpointed, the task pauses after each batch to apply backpressure.
+//! The background task waits at most [`BATCH_DELAY_MAX`] for the previous batch, so batches are
+//! pipelined when an fsync and a round trip take longer than that. It also means that a leader
+//! without a quorum keeps submitting batches, which openraft rejects with a definite error. If
+//! tables change faster than they can be checkpointed, the task pauses after each batch to apply
+//! backpressure.
 //!
 //! # Invariants
 //!
@@ -25,9 +26,7 @@
 //!   completes.
 //! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
 //!   otherwise. `Error::Unknown` is indefinite.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
-//!   task.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`).
 //! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
 //!   their changes, and serves as an incremental snapshot.
 
@@ -334,8 +333,8 @@ impl<R: Runtime> Proposer<R> {
         Ok((self.with_key_retention(proposal)?, permit))
     }
 
-    /// Attaches the retention limits to a proposal with an idempotency key, once every member
-    /// supports them.
+    /// Attaches the retention limits to a proposal with an idempotency key, once cluster time is
+    /// enabled and every member supports them.
     ///
     /// # Errors
     /// `Overloaded` if the key is new and the key table is full.
@@ -418,7 +417,7 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Handles independent proposals that arrived together. They share a log entry, but each has
-    /// its own deadline and response.
+    /// its own deadline and response. For several commands from one caller, see `propose_many`.
     pub(super) async fn handle_propose_batch(&self, requests: Vec<Request>) {
         let started = R::Instant::now();
         let running = self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader);
@@ -454,7 +453,8 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Proposes one caller's commands in a single log entry, so that all or none are logged.
-    /// Returns the first outcome and the remaining ones.
+    /// Returns the first outcome and the remaining ones. For proposals from independent callers,
+    /// see `handle_propose_batch`.
     pub(super) async fn propose_many(
         &self,
         encoded: Vec<Bytes>,

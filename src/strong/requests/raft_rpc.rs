@@ -1,15 +1,17 @@
 //! Handlers for the Raft RPCs: `AppendEntries`, votes, leadership transfer and snapshots.
 //!
-//! Requests are passed to openraft, with two adjustments:
+//! Requests are passed to openraft, with these adjustments:
 //!
-//! - A node grants no vote while a lease from before its restart may still be live. See
+//! - A node grants no vote while a lease from before its restart may still be live, and has further
+//!   rules for denying a pre-vote. See
 //!   [`PreVoteGuard`](crate::strong::raft::pre_vote::PreVoteGuard).
 //! - A heartbeat is acknowledged without waiting for a slow fsync. See
 //!   [`heartbeat_fast_path`](crate::strong::raft::heartbeat_fast_path). If the disk has stalled,
 //!   the heartbeat does wait, so that the leader stops counting this member.
+//! - The node stops if an append shows that it has lost an entry that it had acknowledged.
 //!
-//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
-//! won the election, and then identifies the leader.
+//! In openraft, a *vote* is a term with the node voted for. A leader sends its own vote with each
+//! request, so that vote identifies the leader and its term.
 
 use std::{pin::pin, sync::Arc};
 

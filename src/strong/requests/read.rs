@@ -10,8 +10,7 @@
 //! acknowledged before the read started. This guarantee does not depend on clocks.
 //!
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
-//! A local read always skips it. No read writes anything, so a failed
-//! read is safe to retry.
+//! A local read always skips it. No read writes anything, so a failed read is safe to retry.
 //!
 //! *Admission* limits the requests in flight. An admitted request holds a permit until it
 //! completes. The *split-brain fence* rejects linearizable and bounded-staleness reads if this

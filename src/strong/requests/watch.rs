@@ -198,9 +198,9 @@ impl<R: Runtime> WatchService<R> {
         request_id: RequestId,
         poll_time: Duration,
     ) -> Result<(), Error> {
-        // A busy machine wakes watchers late and all at once. So measure the remaining time from
-        // now. The lock lets one watcher run the barrier, after which the others find the state
-        // fresh.
+        // A busy machine wakes watchers late and all at once, when the poll's own deadline may have
+        // passed. So measure the time for this check from now. The lock lets one watcher run the
+        // read barrier, after which the others find the state fresh.
         let deadline = R::Instant::now() + poll_time / 5;
         let _guard = self.watches.barrier_lock.lock().await;
         self.reads.ensure_fresh(request_id, poll_time * 4 / 5, deadline).await

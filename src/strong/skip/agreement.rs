@@ -43,7 +43,8 @@ const LINGER: Duration = Duration::from_secs(3);
 /// This node's part in the agreement on one command.
 pub(super) struct Agreement<'a> {
     pub(super) command: CommandId,
-    /// `StateMachine::data_name`. The skip-in-progress marker is a suffix on its stored copy.
+    /// `StateMachine::data_name`, which is also stored in the data directory. During a skip, the
+    /// stored name gets a suffix, the *skip-in-progress marker*, which locks out older builds.
     pub(super) data_name: &'static str,
     pub(super) identity: &'a Identity,
     pub(super) cluster_meta: &'a ClusterMeta,

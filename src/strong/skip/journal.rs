@@ -52,8 +52,9 @@ pub(crate) struct PanicJournal {
 }
 
 impl PanicJournal {
-    /// Loads the record, and raises its `boot_count_max` to cover this boot. A build that does not
-    /// maintain the record leaves that limit unchanged, so running such a build voids the record.
+    /// Loads the record, and raises its `boot_count_max` to cover this boot. The record is valid
+    /// only while the boot count is within that limit. An older build counts its boot without
+    /// raising the limit, which voids the record, because that build may have applied the entries.
     ///
     /// `boot_count` does not include this boot yet.
     pub(super) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {

@@ -28,7 +28,8 @@
 //! - **A member lacks the entry.** It pledges like the others, and later receives a snapshot.
 //! - **A new member** receives a snapshot too, because no running member has the entry in its log.
 //! - **An older build** cannot pledge. From the pledge until the purge, it rejects the data
-//!   directory. After that, it finds an ordinary snapshot. Running it voids a panic record.
+//!   directory. After that, it finds an ordinary snapshot. Running it voids a panic record, because
+//!   it may apply entries without updating the record.
 //! - **A second command panics.** It needs its own agreement. The first decision is durable, and
 //!   the panic record advances with the replay, so it also covers the second command.
 //! - **The state that the panic left half-changed** is never read or saved. This includes on-disk
@@ -91,7 +92,8 @@ pub(crate) fn requested_command(setting: Option<String>) -> Result<Option<Comman
 /// The steps that a skip adds to a node's startup. Normally, none of them has anything to do.
 pub(crate) struct SkipStartup {
     pub(crate) journal: Arc<PanicJournal>,
-    /// `StateMachine::data_name`. The skip-in-progress marker is a suffix on its stored copy.
+    /// `StateMachine::data_name`, which is also stored in the data directory. During a skip, the
+    /// stored name gets a suffix, the *skip-in-progress marker*, which locks out older builds.
     data_name: &'static str,
     /// All commands that this node has decided to skip.
     skipped: Vec<CommandId>,
@@ -226,7 +228,7 @@ async fn compact_through<R: Runtime>(
     let snapshot = store.get_current_snapshot().await?;
     let mut is_covered = snapshot.is_some_and(|current| current.snapshot.meta.last >= Some(entry));
     // Try twice, because a snapshot is discarded if it reveals that the application's `Clone`
-    // shares mutable data.
+    // shares mutable data. The second attempt then uses a deep copy.
     for _ in 0..2 {
         is_covered = is_covered || store.build_snapshot().await?.snapshot.meta.last >= Some(entry);
     }

@@ -39,6 +39,7 @@ pub(in crate::strong) struct Evidence {
     pub(super) saw_panic: bool,
     /// Whether a trial replay applied the command without a panic.
     pub(super) replays_without_panic: bool,
+    /// Whether this member has durably promised not to apply the command.
     pub(super) is_pledged: bool,
 }
 

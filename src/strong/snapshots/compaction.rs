@@ -106,7 +106,8 @@ impl Compaction {
         }
     }
 
-    /// Records the time that user code spent on an entry.
+    /// Records the time that user code spent on an entry, and makes a snapshot due if a restart
+    /// would take too long to replay the log.
     pub(in crate::strong) fn add_replay_time(&self, time: Duration) {
         let mut counters = self.lock();
         counters.replay_time += time;

@@ -245,7 +245,7 @@ fn apply_remaining_log<R: Runtime>(
 }
 
 /// Recomputes the state hash at `index` on a copy of `state`. Returns `None` if the state is
-/// already past that index, or the log ends before it.
+/// already past that index, if the log ends before it, or if no deep copy can be made.
 pub(crate) fn replay_state_hash<R: Runtime>(
     state: &SharedState<R>,
     log: &dyn LogStore,

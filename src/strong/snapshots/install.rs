@@ -86,7 +86,8 @@ impl<R: Runtime> SnapshotService<R> {
             )
         };
         match received.map_err(reject)? {
-            // The snapshot is incomplete, so tell the sender where to continue.
+            // This `Err` is not a failure. The snapshot is incomplete, so tell the sender where to
+            // continue.
             Err(next_offset) => Ok(SnapshotReply::Next(next_offset)),
             Ok(file) => {
                 let file = self.prepare_install(from, file).await.map_err(reject)?;

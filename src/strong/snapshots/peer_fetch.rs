@@ -9,8 +9,8 @@
 //!
 //! - The snapshot covers the entry, and only committed entries, because the peer has applied them.
 //! - No leader is needed, since two upgraded members of three may both depend on the third. The
-//!   exception is a peer whose build predates `AdminRequest::FetchSnapshot`, such as commit
-//!   `e7ddf01`: it can only send a backup, which requires a leader.
+//!   exception is a peer whose build predates `AdminRequest::FetchSnapshot`: it can only send a
+//!   backup, which requires a leader.
 //!
 //! # Terms
 //!

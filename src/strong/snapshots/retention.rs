@@ -205,7 +205,8 @@ impl LogRetention {
     }
 
     /// Advances the purge index, at most to `snapshot_index`, the last entry of the latest
-    /// snapshot. Also returns whether further entries are waiting for a snapshot or a pin.
+    /// snapshot, after releasing the pins that have expired. Returns the purge index, and whether
+    /// further entries could be purged once a snapshot covers them or a pin is released.
     pub(super) fn advance_purge_index(
         &self,
         snapshot_index: u64,

@@ -1,4 +1,4 @@
-//! The fence that makes a node reject requests during a split brain.
+//! The state that requests check to see whether they must be rejected because of a split brain.
 //!
 //! [`SplitBrainFence`] has two levels:
 //!
@@ -12,9 +12,10 @@
 //! Local (stale) reads are never fenced, because they promise nothing about freshness. Nor are
 //! status requests and Raft's own RPCs.
 //!
-//! The fence also stores the evidence on which `SplitBrainDetector` and `SplitBrainGuard` raise it.
-//! Evidence expires, so the fence lifts once the other cluster is gone. All times are in
-//! microseconds of uptime.
+//! The fence also stores the evidence on which it is raised. The decision to raise it is made by
+//! `SplitBrainGuard`, from incoming messages, and by `SplitBrainDetector`, from polls. Evidence
+//! expires, so the fence lifts once the other cluster is gone. All times are in microseconds of
+//! uptime.
 //!
 //! # Terms
 //!
@@ -36,7 +37,9 @@ use crate::{
     status::strong::Member,
 };
 
-/// How long a `ForeignContact` counts as evidence. A live member reconnects within seconds.
+/// How long a `ForeignContact` counts as evidence. A live member reconnects within seconds. A node
+/// reports a contact to its peers for half of this time, and they keep the report for another half,
+/// so no report outlasts the contact.
 const CONTACT_TTL_US: u64 = 30_000_000;
 
 /// The time allowed for another member to restart. It is used in several ways:
@@ -52,7 +55,8 @@ const RESTART_GRACE_US: u64 = 15_000_000;
 /// accident, a running member of the real cluster connects to it within this time.
 const NEW_CLUSTER_PERIOD_US: u64 = 10_000_000;
 
-/// A connection from a member of another cluster that expected a different disk ID.
+/// A connection from a member of another cluster that expected a different disk ID. It suggests
+/// that the other cluster is older, and that this one was bootstrapped by accident on empty disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ForeignContact {
     /// The node that made the connection.
@@ -112,7 +116,8 @@ pub(crate) struct SplitBrainFence {
     forked_members: Mutex<BTreeSet<u64>>,
     /// When a fork first claimed that this node was removed.
     removal_claimed_us: Mutex<Option<u64>>,
-    /// Whether this node has had a leader since startup, which shows that its cluster is alive.
+    /// Whether this node has had a leader at least `RESTART_GRACE_US` after startup, which shows
+    /// that its cluster is alive.
     had_leader: AtomicBool,
     evidence: Mutex<SplitBrainEvidence>,
 }
@@ -133,7 +138,7 @@ impl SplitBrainFence {
         self.forked_members.lock()
     }
 
-    /// Whether this node has had a leader since startup.
+    /// Whether this node has had a leader at least `RESTART_GRACE_US` after startup.
     pub(super) fn had_leader(&self) -> bool {
         self.had_leader.load(Ordering::Relaxed)
     }
@@ -152,7 +157,8 @@ impl SplitBrainFence {
             .map_or(Ok(()), |reason| Err(Error::Unavailable(reason)))
     }
 
-    /// Like [`check_read`](Self::check_read), but also fails if only writes are fenced.
+    /// Like [`check_read`](Self::check_read), but also fails if only writes are fenced. On a
+    /// recovered node, it returns `NotLeader` until the first split-brain check has run.
     pub(in crate::strong) fn check_write(&self) -> Result<(), Error> {
         if !self.is_active.load(Ordering::Relaxed) {
             return Ok(());
@@ -285,8 +291,8 @@ impl SplitBrainFence {
 
     /// Records a fork's claim that this node was removed, and returns whether to believe it.
     ///
-    /// The claim is believed once it is [`RESTART_GRACE_US`] old, unless this node has had a leader
-    /// since startup.
+    /// The claim is believed once it is [`RESTART_GRACE_US`] old, unless `had_leader` shows that
+    /// this node's own cluster is alive.
     pub(in crate::strong) fn accept_removal_claim(&self, now_us: u64) -> bool {
         let since = *self.removal_claimed_us.lock().get_or_insert(now_us);
         !self.had_leader.load(Ordering::Relaxed) && now_us - since >= RESTART_GRACE_US
@@ -299,7 +305,7 @@ impl SplitBrainFence {
         *read_write_fence = reason;
     }
 
-    /// Raises or renews the write fence.
+    /// Raises or renews the write fence. This also counts as the first check after startup.
     pub(super) fn fence_writes(&self, reason: String, now_us: u64) {
         *self.write_fence.lock() = Some((reason, now_us));
         self.first_check_pending.store(false, Ordering::Relaxed);
@@ -307,7 +313,8 @@ impl SplitBrainFence {
     }
 
     /// Lifts the write fence unless it was recently confirmed, and returns whether it is down. The
-    /// delay covers the case where the other cluster is only between leaders.
+    /// delay covers the case where the other cluster is only between leaders. This also counts as
+    /// the first check after startup.
     pub(super) fn try_unfence_writes(&self, now_us: u64) -> bool {
         let read_write_fence = self.read_write_fence.lock();
         let mut write_fence = self.write_fence.lock();

@@ -1,7 +1,8 @@
-//! Evaluates the evidence of a split brain in connections, probe responses and notices.
+//! Looks for a split brain in incoming messages, and raises the fence if it finds one.
 //!
-//! The guard is the passive half of split-brain detection, and sends no RPCs. Polling the other
-//! cluster is the job of [`SplitBrainDetector`](super::SplitBrainDetector).
+//! The guard is the passive half of split-brain detection, and sends no RPCs. It inspects
+//! handshakes, probe responses and notices from the original cluster. Polling the other cluster is
+//! the job of [`SplitBrainDetector`](super::SplitBrainDetector).
 //!
 //! # Terms
 //!
@@ -165,7 +166,9 @@ impl<R: Runtime> SplitBrainGuard<R> {
         self.fence.fence_writes(text, self.ctx.stats.now_us());
     }
 
-    /// Extracts split-brain evidence from a probe response.
+    /// Records the split-brain evidence in a probe response, and raises a fence if that evidence
+    /// calls for one. Also persists the original cluster's ID and members, if this node learns of
+    /// them here.
     pub(in crate::strong) async fn update_split_brain_evidence(&self, node: u64, probe: &NodeInfo) {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         // Members that joined after the recovery learn about the original cluster here.

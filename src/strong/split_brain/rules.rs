@@ -111,7 +111,8 @@ pub(crate) struct AccidentalBootstrap {
     /// Whether it is a single node whose `peers` list only itself. Such a node bootstraps before
     /// any peer can warn it.
     pub(crate) is_single_node: bool,
-    /// Whether it has been serving for a while.
+    /// Whether it has been written to and is no longer new. A node that joined after the bootstrap
+    /// always assumes so.
     pub(crate) is_in_use: bool,
 }
 

@@ -20,9 +20,7 @@
 //!   agreed on through the log.
 //! - *Admission* limits the requests in flight. An admitted request holds a permit until it
 //!   completes.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
-//!   task.
+//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`).
 
 mod many;
 
@@ -68,6 +66,7 @@ pub(in crate::strong) struct WriteService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     version_gate: Arc<VersionGate<R>>,
     proposer: Arc<Proposer<R>>,
+    /// The node-wide limit on the proposals and queries that this node executes.
     admission: Arc<Admission>,
     fence: Arc<SplitBrainFence>,
     /// Lets a method spawn a task that outlives its caller.
@@ -275,6 +274,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Encodes a command for the cluster version. A command from a newer application version is
     /// downgraded, which means that the member with the oldest version decodes and re-encodes it.
+    /// Commands in the `Bincode` encoding are never downgraded.
     async fn encode_command(
         &self,
         command: &dyn Payload,
