@@ -218,7 +218,7 @@ fn message_seeds() -> Vec<Vec<u8>> {
         }),
         ProposalKind::StartLeaderTask { term: 4 },
     ]
-    .map(|origin| Proposal::new(77, origin, b"command"));
+    .map(|kind| Proposal::new(77, kind, b"command"));
     let several = proposals.iter().collect::<Vec<_>>();
     let batches = [None, Some(Time::from_millis(5))].map(|time| ProposalBatch::new(&several, time));
     let hello =
@@ -446,10 +446,10 @@ pub(crate) fn sample_appliers() -> [Applier; 2] {
     [Encoding::MessagePack, Encoding::Bincode].map(|encoding| {
         let mut applier = Applier::new(TypedMachine::<Keeper>::boxed());
         let version = ClusterVersion { encoding, app_version: 0 };
-        let command = |origin| {
+        let command = |kind| {
             let value = Rich::Text("text".into(), 'c');
             let bytes = payload::write(&value, encoding).expect("the value is encodable");
-            Proposal::new(1, origin, &bytes)
+            Proposal::new(1, kind, &bytes)
         };
         let set_version = Proposal::new(1, ProposalKind::SetVersion(version), &[]);
         let open_session = Proposal::new(2, ProposalKind::OpenSession { sessions_max: 9 }, &[]);

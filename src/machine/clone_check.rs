@@ -40,7 +40,7 @@ const SMALL_STATE_BYTES: u64 = 64 << 10;
 const ANY_SIZE: Option<u64> = Some(u64::MAX);
 
 /// [`CloneCheck::check_sampled`] checks on this many calls before it starts to skip some.
-const UNSAMPLED_CALLS: u64 = 128;
+const ALWAYS_CHECKED_CALLS: u64 = 128;
 
 /// After that, it hashes about this many bytes of state per call on average.
 const SAMPLED_BYTES_PER_CALL: u64 = 256;
@@ -133,7 +133,7 @@ impl CloneCheck {
     pub(crate) fn check_sampled(&self, live: &dyn DynStateMachine) {
         let calls = self.sampled_calls.fetch_add(1, Relaxed);
         let period = (self.state_bytes() / SAMPLED_BYTES_PER_CALL).next_power_of_two();
-        if calls < UNSAMPLED_CALLS || calls.is_multiple_of(period) {
+        if calls < ALWAYS_CHECKED_CALLS || calls.is_multiple_of(period) {
             self.check_if_small(live);
         }
     }
@@ -171,12 +171,12 @@ impl CloneCheck {
 
     fn verify_canary(&self) {
         if let Some(canary) = self.canary() {
-            self.compare(&*canary.machine, &canary.hashes);
+            self.record_if_changed(&*canary.machine, &canary.hashes);
         }
     }
 
     /// Records the shared field if `clone` no longer has the `expected` hashes.
-    fn compare(&self, clone: &dyn DynStateMachine, expected: &FieldHashes) {
+    fn record_if_changed(&self, clone: &dyn DynStateMachine, expected: &FieldHashes) {
         let no_size_limit = None;
         let actual = fingerprint(clone, ListOrder::IgnoredInSets, no_size_limit);
         if let Some(field) = actual.and_then(|actual| actual.difference(expected)) {
@@ -233,8 +233,8 @@ impl CloneCheck {
     /// Fails if `clone` may have changed since it was taken.
     pub(crate) fn verify(&self, clone: &dyn DynStateMachine, guard: &CloneGuard) -> io::Result<()> {
         match guard {
-            CloneGuard::Canary(canary) => self.compare(&*canary.machine, &canary.hashes),
-            CloneGuard::Hashes(hashes) => self.compare(clone, hashes),
+            CloneGuard::Canary(canary) => self.record_if_changed(&*canary.machine, &canary.hashes),
+            CloneGuard::Hashes(hashes) => self.record_if_changed(clone, hashes),
             CloneGuard::Shared => {}
         }
         self.describe().map_or(Ok(()), |problem| {

@@ -546,9 +546,9 @@ impl OperationLog {
         shrink_if_sparse(&mut state.purge_points);
         let incarnation = self.author.incarnation;
         let since_incarnation = state.responses_complete_since.unwrap_or(incarnation);
-        let revoked = state.feed.iter().cloned().map(OperationLogEntry::Notice);
-        let revoked =
-            revoked.chain(state.outbox.iter().cloned().map(OperationLogEntry::Revocation));
+        let notices = state.feed.iter().cloned().map(OperationLogEntry::Notice);
+        let revocations =
+            notices.chain(state.outbox.iter().cloned().map(OperationLogEntry::Revocation));
         let outbox_state = OperationLogEntry::Outbox(state.outbox.state.clone());
         let header = [
             OperationLogEntry::Start { incarnation },
@@ -557,7 +557,7 @@ impl OperationLog {
         ];
         // Append the metadata and revocations again first, because the prefix may contain them.
         let rewritten: Vec<OperationLogEntry> =
-            header.into_iter().chain(state.metadata.to_entries()).chain(revoked).collect();
+            header.into_iter().chain(state.metadata.to_entries()).chain(revocations).collect();
         drop(state);
         self.append_entries(&rewritten, ignore_flush_result());
         self.store.purge(up_to, ignore_flush_result());

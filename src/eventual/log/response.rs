@@ -49,22 +49,22 @@ impl TentativeResponse {
     }
 
     /// Returns whether `outcome` equals the recorded response.
-    pub(crate) fn matches(&self, outcome: &Outcome) -> bool {
+    pub(crate) fn equals_exactly(&self, outcome: &Outcome) -> bool {
         match self {
             Self::Full(recorded) => recorded == outcome,
             Self::Hash(hash) => outcome.digest() == *hash,
-            Self::KeyChecked(response) => response.matches(outcome),
+            Self::KeyChecked(response) => response.equals_exactly(outcome),
         }
     }
 
-    /// Like [`matches`](Self::matches), but allows `outcome` to have additional fields, as it may
-    /// in another application version.
+    /// Like [`equals_exactly`](Self::equals_exactly), but allows `outcome` to have additional
+    /// fields, as it may in another application version.
     pub(crate) fn is_extended_by(&self, outcome: &Outcome) -> bool {
         match (self.inner(), outcome) {
             (Self::Full(Outcome::Response(recorded)), Outcome::Response(current)) => {
                 payload::only_adds_fields(current, recorded)
             }
-            _ => self.matches(outcome),
+            _ => self.equals_exactly(outcome),
         }
     }
 }
@@ -88,7 +88,7 @@ impl LoggedResponse {
                 self.response.is_extended_by(outcome)
                     || TentativeResponse::Full(outcome.clone()).is_extended_by(recorded)
             }
-            response => response.matches(outcome),
+            response => response.equals_exactly(outcome),
         }
     }
 }

@@ -86,15 +86,15 @@ impl RevocationFeed {
     }
 
     /// Assigns numbers to new notices, and drops those that are already in the feed.
-    pub(crate) fn assign_numbers(&self, revoked: Vec<RevocationNotice>) -> Vec<RevocationNotice> {
-        let new_notices = revoked
+    pub(crate) fn assign_numbers(&self, notices: Vec<RevocationNotice>) -> Vec<RevocationNotice> {
+        let new_notices = notices
             .into_iter()
             .filter(|r| !self.by_operation.contains_key(&(r.author, r.sequence)));
         let first_number =
             self.by_number.last_key_value().map_or(self.min_next_number, |(last, _)| last + 1);
         (first_number.max(self.min_next_number)..)
             .zip(new_notices)
-            .map(|(number, revoked)| RevocationNotice { number, ..revoked })
+            .map(|(number, notice)| RevocationNotice { number, ..notice })
             .collect()
     }
 
@@ -238,8 +238,7 @@ mod tests {
             feed.read_after(NOTICES_MAX as u64 + 6, usize::MAX).is_err(),
             "that number was never issued"
         );
-        let number_of =
-            |sequence| feed.get(notice(1).author, sequence).map(|revoked| revoked.number);
+        let number_of = |sequence| feed.get(notice(1).author, sequence).map(|notice| notice.number);
         assert_eq!((number_of(5), number_of(6)), (None, Some(6)));
         assert_eq!(
             (feed.may_have_evicted(1, HlcTimestamp(5)), feed.may_have_evicted(1, HlcTimestamp(7))),

@@ -143,10 +143,10 @@ impl<R: Runtime> HandshakeService<R> {
         if !protocol_version::may_be_from_cluster(header, log.cluster_id()) {
             return Err(other_cluster_error(&format!("the calling node {node}")));
         }
-        let is_duplicate = self
+        let is_second_process = self
             .store
             .with_replica(|r| Ok(!r.is_retired(disk_id) && r.runs_on_other_disk(node, disk_id)))?;
-        if is_duplicate {
+        if is_second_process {
             let addr =
                 self.context.membership().members.nodes.get(&node).cloned().unwrap_or_default();
             return Err(Error::Unavailable(format!(

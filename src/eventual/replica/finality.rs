@@ -29,7 +29,7 @@ impl Replica {
     }
 
     /// Returns the timestamp up to which the order is complete and durable.
-    fn frontier(&self) -> HlcTimestamp {
+    fn finality_frontier(&self) -> HlcTimestamp {
         let closed_timestamps = self.peers.values().map(|peer| peer.closed_timestamp);
         // Exclude operations awaiting fsync: a read of the final state must not show what a crash
         // could undo.
@@ -47,7 +47,7 @@ impl Replica {
 
     /// Returns the record to persist if more operations can become final.
     pub(crate) fn next_finality(&self) -> Option<FinalityRecord> {
-        let up_to = self.tentative.last_finalizable(self.frontier())?;
+        let up_to = self.tentative.last_finalizable(self.finality_frontier())?;
         let peer_disks = self.peers.iter().map(|(node, peer)| (*node, peer.disk_id));
         let mut disks = self.finality.disk_ids.clone();
         let mut retired = self.finality.retired_disk_ids.clone();

@@ -32,7 +32,7 @@ pub(in crate::eventual) fn tag_state_hash(count: u64, hash: &StateHash) -> (u64,
 }
 
 /// The number of operation counts for which hashes are retained.
-const HASH_POINTS_MAX: usize = 16;
+const RETAINED_COUNTS_MAX: usize = 16;
 
 /// The state hashes that peers have recently reported.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl PeerStateHashes {
         }
         let count = count & !flags;
         self.by_count.entry(count).or_default().insert(node, hash);
-        while self.by_count.len() > HASH_POINTS_MAX {
+        while self.by_count.len() > RETAINED_COUNTS_MAX {
             self.by_count.pop_first();
         }
     }

@@ -108,12 +108,12 @@ struct TentativeEntry {
     /// The result of the latest application, or `None` if it has not been applied yet.
     outcome: Option<Outcome>,
     /// Whether the command was deduplicated, so that the outcome is that of an earlier attempt.
-    is_retry: bool,
+    was_deduplicated: bool,
 }
 
 impl TentativeEntry {
     fn new(sequence: u64, proposal: Proposal) -> Self {
-        Self { sequence, proposal, outcome: None, is_retry: false }
+        Self { sequence, proposal, outcome: None, was_deduplicated: false }
     }
 }
 
@@ -216,8 +216,8 @@ pub(crate) struct TentativeLog {
     base_state: ReplicaState,
     /// The operations in the base state.
     base_prefix: FinalPrefix,
-    /// The sort key of the last final operation.
-    frontier: Option<OrderKey>,
+    /// The frontier: the sort key of the last final operation.
+    last_final_key: Option<OrderKey>,
     /// The number of final operations.
     final_count: u64,
     /// The operations after the base state.
@@ -247,12 +247,13 @@ impl TentativeLog {
         let current = base_state.capture();
         let (entries, checkpoints) = (BTreeMap::new(), BTreeMap::new());
         let (state_to_hash, stats) = (None, ReplayStats::default());
-        let (frontier, final_count) = (base_prefix.frontier, base_state.op_count);
+        let last_final_key = base_prefix.frontier;
+        let final_count = base_state.op_count;
         let (undecodable, commute_misses) = (None, 0);
         Self {
             base_state,
             base_prefix,
-            frontier,
+            last_final_key,
             final_count,
             entries,
             checkpoints,
@@ -362,7 +363,7 @@ impl TentativeLog {
                 return false;
             };
             entry.outcome = Some(outcome);
-            entry.is_retry = self.current.applier.duplicate_count() > duplicates_before;
+            entry.was_deduplicated = self.current.applier.duplicate_count() > duplicates_before;
             self.stats.applies += 1;
             // Later checkpoints must include the operation too.
             for (_, checkpoint) in self.checkpoints.range_mut((Excluded(*key), Unbounded)) {
@@ -447,7 +448,7 @@ impl TentativeLog {
                 self.stats.revised += 1;
             }
             entry.outcome = Some(outcome);
-            entry.is_retry = self.current.applier.duplicate_count() > duplicates_before;
+            entry.was_deduplicated = self.current.applier.duplicate_count() > duplicates_before;
             let since_checkpoint = self.current.op_count - last_checkpoint_count;
             let needs_deep_copy = self.current.applier.clone_check().uses_deep_copies();
             if since_checkpoint >= checkpoint_spacing(end_count - self.current.op_count)
@@ -491,7 +492,7 @@ impl TentativeLog {
 
     /// Returns whether the sort key `(timestamp, author)` is at or below the frontier.
     pub(crate) fn is_final(&self, timestamp: HlcTimestamp, author: ReplicaId) -> bool {
-        Some((timestamp, author)) <= self.frontier
+        Some((timestamp, author)) <= self.last_final_key
     }
 
     /// Returns the timestamp of the last operation that finalizing up to `up_to` would make final,
@@ -500,11 +501,11 @@ impl TentativeLog {
         // The greatest possible author makes the range include every operation at `up_to`.
         let max_author = ReplicaId { node: u64::MAX, incarnation: u64::MAX };
         let end = (up_to, max_author);
-        if self.frontier >= Some(end) {
+        if self.last_final_key >= Some(end) {
             return None;
         }
         let candidates =
-            self.entries.range((self.frontier.map_or(Unbounded, Excluded), Included(end)));
+            self.entries.range((self.last_final_key.map_or(Unbounded, Excluded), Included(end)));
         let mut candidates = candidates.map(|(key, _)| *key);
         match &self.undecodable {
             None => candidates.next_back(),
@@ -516,7 +517,7 @@ impl TentativeLog {
     /// Finalizes the operations with timestamps up to `up_to`.
     pub(crate) fn finalize_up_to(&mut self, up_to: HlcTimestamp) -> Result<(), TentativeLogError> {
         let (mut scanned_count, from) =
-            (self.final_count, self.frontier.map_or(Unbounded, Excluded));
+            (self.final_count, self.last_final_key.map_or(Unbounded, Excluded));
         let undecodable = self.undecodable.as_ref().map(|(undecodable, _)| *undecodable);
         let tentative = self.entries.range((from, Unbounded)).map(|(key, _)| *key);
         let is_final = |key: &OrderKey| {
@@ -524,7 +525,7 @@ impl TentativeLog {
             timestamp <= up_to && undecodable.is_none_or(|undecodable| *key < undecodable)
         };
         for key in tentative.take_while(is_final) {
-            (self.frontier, self.final_count) = (Some(key), self.final_count + 1);
+            (self.last_final_key, self.final_count) = (Some(key), self.final_count + 1);
         }
         // Capture the state at each newly final count at which members compare hashes.
         while let Some(count) =
@@ -623,7 +624,7 @@ impl TentativeLog {
         base_state: ReplicaState,
         final_prefix: FinalPrefix,
     ) -> Result<bool, TentativeLogError> {
-        if final_prefix.frontier <= self.frontier {
+        if final_prefix.frontier <= self.last_final_key {
             return Ok(false);
         }
         let is_covered = |key: &OrderKey, entry: &TentativeEntry| {
@@ -637,7 +638,7 @@ impl TentativeLog {
         }
         self.checkpoints.clear();
         self.current = base_state.capture();
-        (self.frontier, self.final_count) = (final_prefix.frontier, base_state.op_count);
+        (self.last_final_key, self.final_count) = (final_prefix.frontier, base_state.op_count);
         (self.base_state, self.base_prefix) = (base_state, final_prefix);
         self.replay(self.base_prefix.frontier)?;
         Ok(true)

@@ -122,7 +122,7 @@ impl<R: Runtime> ReceiptService<R> {
         let ReceiptId { author, sequence, stamp: timestamp } = id;
         log.with_revocations(|feed, outbox| {
             match feed.get(author, sequence).or(outbox.get(author, sequence)) {
-                Some(revoked) => Ok(Some(Some(revoked.outcome.clone()))),
+                Some(notice) => Ok(Some(Some(notice.outcome.clone()))),
                 None if !is_local && outbox.is_unknown(author, sequence) => {
                     // Return a retryable error, because another member may have the response.
                     Err(Error::Unavailable(format!(

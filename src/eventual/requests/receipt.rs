@@ -237,9 +237,9 @@ impl<S: StateMachine> RevokedAnswers<S> {
     /// unavailable, because a node retains only the latest 100,000, and numbering changes with a
     /// new data directory. The message includes the number to resume from.
     pub async fn next(&mut self) -> Result<RevokedAnswer<S>, Error> {
-        let revoked = loop {
+        let notice = loop {
             match self.buffered.next() {
-                Some(revoked) => break revoked,
+                Some(notice) => break notice,
                 None => {
                     let more =
                         self.backend.next_notices(self.addr.as_deref(), self.last_number).await?;
@@ -247,7 +247,7 @@ impl<S: StateMachine> RevokedAnswers<S> {
                 }
             }
         };
-        let RevocationNotice { number, author, sequence, timestamp, command, outcome } = revoked;
+        let RevocationNotice { number, author, sequence, timestamp, command, outcome } = notice;
         self.last_number = number;
         let command = payload::read(&command).map_err(|e| {
             Error::Unknown(format!(

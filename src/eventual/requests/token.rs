@@ -48,11 +48,12 @@ impl Token {
     }
 
     /// Returns the reason why `replica` cannot serve this token yet: it is missing an operation, or
-    /// the token's timestamp is too far ahead.
+    /// the token's timestamp is more than `ahead_max_ms` ahead of `physical_ms`, the physical time
+    /// of the replica's HLC. A timestamp that the HLC has already reached is never too far ahead.
     pub(in crate::eventual) fn not_ready_reason(
         &self,
         replica: &Replica,
-        wall_ms: u64,
+        physical_ms: u64,
         ahead_max_ms: u64,
     ) -> Option<String> {
         if bug_injected(Bug::TokenIgnored) {
@@ -68,7 +69,7 @@ impl Token {
                  session has already seen"
             ));
         }
-        let ahead_ms = self.stamp.wall_ms().saturating_sub(wall_ms);
+        let ahead_ms = self.stamp.wall_ms().saturating_sub(physical_ms);
         (self.stamp > replica.last_timestamp() && ahead_ms > ahead_max_ms)
             .then(|| format!("the session's timestamp is {ahead_ms} ms ahead of this node's clock"))
     }

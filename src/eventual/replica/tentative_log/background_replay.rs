@@ -106,7 +106,7 @@ impl TentativeLog {
         {
             rolled_back |= ours.outcome.is_some() && *key > first;
             self.stats.revised += u64::from(ours.outcome.is_some() && ours.outcome != new.outcome);
-            (ours.outcome, ours.is_retry) = (new.outcome.take(), new.is_retry);
+            (ours.outcome, ours.was_deduplicated) = (new.outcome.take(), new.was_deduplicated);
         }
         self.checkpoints.retain(|key, _| Some(*key) <= from);
         self.checkpoints

@@ -35,14 +35,15 @@ impl TentativeLog {
     /// Finds `node`'s first operation, up to `up_to`, whose response changed on replay. Returns its
     /// author and sequence number.
     ///
-    /// The earlier response is looked up in `revoked`, and then in `responses`. A response that
-    /// only gained fields counts as unchanged. Skips expired-session outcomes, which do not come
-    /// from `apply`.
+    /// The earlier response is looked up first in `corrected_outcomes`, which holds the final
+    /// outcome of each operation whose response was revoked, and then in `responses`. A response
+    /// that only gained fields counts as unchanged. Skips expired-session outcomes, which do not
+    /// come from `apply`.
     pub(in crate::eventual::replica) fn find_changed_response(
         &self,
         (node, up_to): (u64, HlcTimestamp),
         responses: &LoggedResponses,
-        revoked: &BTreeMap<(ReplicaId, u64), Outcome>,
+        corrected_outcomes: &BTreeMap<(ReplicaId, u64), Outcome>,
     ) -> Option<(ReplicaId, u64)> {
         let entries = self.entries.iter().take_while(|((timestamp, _), _)| *timestamp <= up_to);
         let mut entries = entries.filter(|((_, author), _)| author.node == node);
@@ -50,7 +51,7 @@ impl TentativeLog {
             let Some(replayed @ Outcome::Response(_)) = &entry.outcome else { return false };
             let recorded =
                 responses.get(&(*author, entry.sequence)).map(|recorded| recorded.response.inner());
-            match (revoked.get(&(*author, entry.sequence)), recorded) {
+            match (corrected_outcomes.get(&(*author, entry.sequence)), recorded) {
                 (Some(before @ Outcome::Response(_)), _) => {
                     !TentativeResponse::Full(before.clone()).is_extended_by(replayed)
                 }
@@ -74,11 +75,13 @@ impl TentativeLog {
         responses: &LoggedResponses,
     ) -> RevocationBatch {
         let (applier, mut batch) = (&self.current.applier, RevocationBatch::default());
-        let entries = self.entries.range((self.frontier.map_or(Unbounded, Excluded), Unbounded));
+        let entries =
+            self.entries.range((self.last_final_key.map_or(Unbounded, Excluded), Unbounded));
         for (&(timestamp, author), entry) in
             entries.take_while(|((timestamp, _), _)| *timestamp <= up_to)
         {
-            let TentativeEntry { sequence, proposal, outcome: Some(outcome), is_retry } = entry
+            let TentativeEntry { sequence, proposal, outcome: Some(outcome), was_deduplicated } =
+                entry
             else {
                 continue;
             };
@@ -89,10 +92,10 @@ impl TentativeLog {
             };
             // A checked write is discarded if a different command ends up owning its key. There
             // is no separate outcome for that, so it is reported as `Expired`.
-            let lost_key = *is_retry
+            let is_key_taken = *was_deduplicated
                 && matches!(recorded.response, TentativeResponse::KeyChecked(_))
                 && applier.sessions().is_key_reused(proposal);
-            let outcome = if lost_key { &Outcome::Expired } else { outcome };
+            let outcome = if is_key_taken { &Outcome::Expired } else { outcome };
             if recorded.agrees_with(outcome, applier.binary_app_version()) {
                 continue;
             }
@@ -110,7 +113,7 @@ impl TentativeLog {
                 ProposalKind::Session { session_id: session, sequence, .. } => {
                     codec::encode(&Ok::<_, ()>((session, sequence)))
                 }
-                ProposalKind::Keyed { key, .. } if lost_key => {
+                ProposalKind::Keyed { key, .. } if is_key_taken => {
                     codec::encode(&Err::<(), _>((key, command_fingerprint(proposal.command()))))
                 }
                 ProposalKind::Keyed { key, .. } => codec::encode(&Err::<(), _>(key)),
@@ -136,7 +139,7 @@ impl TentativeLog {
             batch.revoked.push(RevokedResponse {
                 notice,
                 command_id: command_id.into(),
-                is_duplicate: *is_retry,
+                is_duplicate: *was_deduplicated,
             });
         }
         batch
