@@ -74,9 +74,9 @@ impl<R: Runtime> RaftLog<R> {
     /// openraft owns this log. Also returns a handle for giving it the Raft metrics later.
     pub(crate) fn with_slow_disk_election(
         self,
-        networks: &RaftClientFactory<R>,
+        client_factory: &RaftClientFactory<R>,
     ) -> (Self, Weak<SlowDiskElection<R>>) {
-        let election = networks.slow_disk_election();
+        let election = client_factory.slow_disk_election();
         let weak = Arc::downgrade(&election);
         (Self { slow_election: Some(election), ..self }, weak)
     }

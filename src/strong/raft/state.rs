@@ -190,7 +190,7 @@ pub(crate) struct SharedState<R: Runtime> {
     staged_state: Mutex<Option<ReplicatedState<R>>>,
     pub(crate) checkpointer: Arc<Checkpointer>,
     /// Whether any command has written to a table, even if there is no checkpoint yet.
-    uses_tables: AtomicBool,
+    has_written_to_tables: AtomicBool,
     /// How long the last clone of the state took.
     clone_duration_us: AtomicU64,
     /// The call into the state machine that holds the write lock, if any.
@@ -297,7 +297,7 @@ impl<R: Runtime> SharedState<R> {
             skip_through_index: AtomicU64::new(0),
             staged_state: Mutex::default(),
             checkpointer,
-            uses_tables: AtomicBool::new(false),
+            has_written_to_tables: AtomicBool::new(false),
             clone_duration_us: AtomicU64::new(0),
             running_call: RunningCall::default(),
         })
@@ -421,7 +421,8 @@ impl<R: Runtime> SharedState<R> {
     /// Table reads may wait for the disk, so they use a clone and do not hold the lock. The
     /// exception is a state that is slow to clone, since cloning would itself block commands.
     fn with_applier<T>(&self, f: impl FnOnce(Option<LogId>, &Applier) -> T) -> Result<T, Error> {
-        let has_tables = self.checkpointer.has_tables() || self.uses_tables.load(Ordering::Relaxed);
+        let has_tables =
+            self.checkpointer.has_tables() || self.has_written_to_tables.load(Ordering::Relaxed);
         let use_clone =
             has_tables && self.clone_duration_us.load(Ordering::Relaxed) <= CLONE_US_MAX;
         if !use_clone {
@@ -513,7 +514,7 @@ impl<R: Runtime> SharedState<R> {
                 .store(u64::try_from(elapsed_us).unwrap_or(u64::MAX), Ordering::Relaxed);
             ReplicatedState { applier: prepare(captured.applier), ..captured }
         };
-        self.catch_panic(|| self.with_state(timed).map_err(io::Error::other))
+        self.catch_and_record_panic(|| self.with_state(timed).map_err(io::Error::other))
     }
 
     /// Runs a closure on the applier and its last applied index, unless the state is unusable or an
@@ -531,7 +532,7 @@ impl<R: Runtime> SharedState<R> {
     /// Records that a command has written to a table. The first call times a clone, to decide
     /// whether queries should run on clones.
     pub(super) fn on_table_write(&self) {
-        if self.uses_tables.load(Ordering::Relaxed) {
+        if self.has_written_to_tables.load(Ordering::Relaxed) {
             return;
         }
         // The first clone runs with cold caches. If it exceeds the limit by less than a factor of
@@ -545,7 +546,7 @@ impl<R: Runtime> SharedState<R> {
                 break;
             }
         }
-        self.uses_tables.store(true, Ordering::Relaxed);
+        self.has_written_to_tables.store(true, Ordering::Relaxed);
     }
 
     /// Captures the state for a snapshot. Returns `None` while the state is ahead of openraft's
@@ -664,7 +665,7 @@ impl<R: Runtime> SharedState<R> {
     /// Mutates the state and refreshes the cached values. After an error or a panic, the state may
     /// be inconsistent, so every later read fails.
     fn mutate<T>(&self, f: impl FnOnce(&mut ReplicatedState<R>) -> io::Result<T>) -> io::Result<T> {
-        self.catch_panic(|| {
+        self.catch_and_record_panic(|| {
             run_user_code(|| {
                 if let Some(reason) = self.fault() {
                     return Err(io::Error::other(reason));
@@ -695,7 +696,7 @@ impl<R: Runtime> SharedState<R> {
     ///
     /// An uncaught panic would end openraft's apply task without openraft noticing, and the node
     /// would hang.
-    fn catch_panic<T>(&self, run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn catch_and_record_panic<T>(&self, run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| {
             self.panic.record(&*payload);
             // A table also panics if its file is unreadable. Operators need to see that cause.

@@ -380,7 +380,7 @@ impl<R: Runtime> StateMachineStore<R> {
 
     /// Records an entry that was not applied because a peer's snapshot covers it, and exposes the
     /// peer's snapshot once openraft has reached its end.
-    fn on_entry_skipped(&self, id: LogId, payload: &EntryPayload<ProposalBatch, u64, Member>) {
+    fn on_covered_entry(&self, id: LogId, payload: &EntryPayload<ProposalBatch, u64, Member>) {
         let mut pending = self.pending_peer_snapshot();
         if let Some(pending) = &mut *pending {
             pending.last_delivered = id;
@@ -510,7 +510,7 @@ impl<R: Runtime> StateMachineStore<R> {
     }
 
     /// Verifies the current snapshot, and rebuilds it if it is corrupt.
-    pub(in crate::strong) async fn repair_snapshot(self) -> io::Result<()> {
+    pub(in crate::strong) async fn verify_or_rebuild_snapshot(self) -> io::Result<()> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         // Use a separate task, because the caller may be cancelled.
         spawn::<R>(async move {
@@ -667,7 +667,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 _ => None,
             };
             if self.state.skip_if_covered(id) {
-                self.on_entry_skipped(id, &entry.payload);
+                self.on_covered_entry(id, &entry.payload);
                 respond_unknown(responder, batch.as_ref());
                 continue;
             }
@@ -806,11 +806,11 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
 /// Counts the duplicates that were the library's own retries. Duplicates with an idempotency key
 /// are excluded, because callers are expected to resend those.
 fn count_session_retries(id: LogId, batch: &ProposalBatch, duplicates: &[u64]) -> u64 {
-    let is_retry = |(nth, proposal): &(usize, Proposal)| {
+    let is_session_duplicate = |(nth, proposal): &(usize, Proposal)| {
         matches!(proposal.kind(), ProposalKind::Session { .. })
             && duplicates.binary_search(&position(id.index, *nth)).is_ok()
     };
-    batch.proposals().enumerate().filter(is_retry).count() as u64
+    batch.proposals().enumerate().filter(is_session_duplicate).count() as u64
 }
 
 /// Completes a local proposal whose entry was not applied here, because a peer's snapshot covers

@@ -189,7 +189,7 @@ impl<R: Runtime> Strong<R> {
             WriteRpc::Forward { proposal } => {
                 rpc::reply(id, &self.writes.handle_forward_proposal(proposal, deadline).await)
             }
-            WriteRpc::ProposeBatch { proposals, forwarded } => rpc::reply(
+            WriteRpc::ProposeMany { proposals, forwarded } => rpc::reply(
                 id,
                 &self.writes.handle_propose_many(proposals, forwarded, deadline).await,
             ),
@@ -257,10 +257,10 @@ impl<R: Runtime> Strong<R> {
     ) -> Message {
         match request {
             OperatorRpc::Backup { download_id, offset } => {
-                let no_required_index = None;
+                let no_entry_to_cover = None;
                 rpc::reply(
                     id,
-                    &self.snapshots.backup_chunk(download_id, offset, no_required_index).await,
+                    &self.snapshots.backup_chunk(download_id, offset, no_entry_to_cover).await,
                 )
             }
             OperatorRpc::Snapshot => {
@@ -316,12 +316,12 @@ impl<R: Runtime> Strong<R> {
     /// Describes this node, after handling the bootstrap request or address announcement in the
     /// body, if any.
     async fn handle_probe(&self, request: &[u8]) -> Result<NodeInfo, Error> {
-        let mut removed = false;
+        let mut caller_was_removed = false;
         if !request.is_empty() {
             let request: ProbeRequest = decode(request)?;
             self.ctx.stats.record_peer_started(request.node_id);
-            removed = self.ctx.was_removed(request.node_id)?;
-            if !removed {
+            caller_was_removed = self.ctx.was_removed(request.node_id)?;
+            if !caller_was_removed {
                 self.bootstrap.handle_announcement(request).await?;
             }
         }
@@ -334,7 +334,7 @@ impl<R: Runtime> Strong<R> {
             cluster_id: self.ctx.cluster_meta.cluster_id(),
             peers: self.ctx.cluster_meta.peers.clone(),
             incarnation: self.ctx.cluster_meta.incarnation(),
-            removed,
+            removed: caller_was_removed,
             app_version: Some(self.ctx.machine.app_version),
             has_backup: self.bootstrap.is_restoring(),
             wall_time_ms: Some(wall_clock_ms::<R>()),

@@ -47,8 +47,9 @@ pub(super) enum StrongRequest {
 pub(super) enum WriteRpc {
     /// A proposal to pass on to the leader, from a client that cannot reach it.
     Forward { proposal: Bytes },
-    /// Proposals to append as one entry. `forwarded` is set if a follower has passed them on.
-    ProposeBatch { proposals: Vec<Bytes>, forwarded: bool },
+    /// One caller's proposals, to append as one entry. `forwarded` is set if a follower has passed
+    /// them on.
+    ProposeMany { proposals: Vec<Bytes>, forwarded: bool },
     /// Downgrades a command by re-encoding it on the member with the oldest application version,
     /// or on the receiver if `local` is set.
     Reencode { command: Bytes, local: bool },
@@ -147,7 +148,7 @@ impl StrongRequest {
         match request {
             Wire::Forward { proposal } => Self::Write(WriteRpc::Forward { proposal }),
             Wire::ProposeBatch { proposals, forwarded } => {
-                Self::Write(WriteRpc::ProposeBatch { proposals, forwarded })
+                Self::Write(WriteRpc::ProposeMany { proposals, forwarded })
             }
             Wire::Reencode { command, local } => Self::Write(WriteRpc::Reencode { command, local }),
             Wire::FetchSnapshot { id, offset, entry } => {
@@ -253,7 +254,7 @@ pub(super) fn attach_client_name(mut message: Message, client: Option<&str>) -> 
                 message.body = codec::encode(&AdminRequest::Forward { proposal }).into();
             }
         }
-        Ok(StrongRequest::Write(WriteRpc::ProposeBatch { proposals, forwarded })) => {
+        Ok(StrongRequest::Write(WriteRpc::ProposeMany { proposals, forwarded })) => {
             let proposals = proposals
                 .into_iter()
                 .map(|proposal| with_client(&proposal, client).unwrap_or(proposal))

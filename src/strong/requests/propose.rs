@@ -2,9 +2,8 @@
 //!
 //! [`Proposer::propose`] admits a proposal, and [`Proposer::submit_and_wait`] queues it and waits
 //! for its [`Outcome`]. A background task drains the queue in batches and hands each batch to
-//! openraft as one log entry. Retrying is up to the caller. Before admission,
-//! `VersionGate::prepare_to_propose` rejects the proposal if writes are fenced because of a split
-//! brain.
+//! openraft as one log entry. Retrying is up to the caller. Before admission, the proposal is
+//! rejected if writes are fenced because of a split brain.
 //!
 //! The background task waits at most [`BATCH_DELAY_MAX`] for the previous batch, so batches are
 //! pipelined when an fsync and a round trip take longer than that. It also means that a leader

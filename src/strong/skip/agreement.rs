@@ -100,7 +100,7 @@ impl Agreement<'_> {
                     }
                     R::sleep(POLL_INTERVAL).await;
                 }
-                Step::Wait(reason) | Step::Reject(reason) => return Ok(Err(reason)),
+                Step::Wait(reason) | Step::FailToStart(reason) => return Ok(Err(reason)),
                 Step::Abort(reason) => {
                     // The skip-in-progress marker keeps older builds from opening the data
                     // directory. An earlier skip may still need it, in which case startup removes

@@ -51,7 +51,7 @@ pub(super) type Stances = BTreeMap<u64, Result<Stance, CodedError>>;
 pub(super) enum Step {
     Wait(String),
     /// Fail to start, but keep any pledge, because the skip may still be decided.
-    Reject(String),
+    FailToStart(String),
     /// Fail to start, and withdraw any pledge, because the skip can never be decided.
     Abort(String),
     Pledge,
@@ -77,7 +77,7 @@ pub(super) fn next_step(local: u64, stances: &Stances) -> Step {
         Err(step) => return step,
     };
     if evidence.get(&local).is_none_or(|local| !local.is_pledged) {
-        return objection(&evidence).map_or(Step::Pledge, Step::Reject);
+        return objection(&evidence).map_or(Step::Pledge, Step::FailToStart);
     }
     match evidence.iter().find(|(_, evidence)| !evidence.is_pledged) {
         Some((node, _)) => Step::Wait(format!(
@@ -106,7 +106,7 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
     required.insert(local);
     let evidence = required.into_iter().map(|node| match stances.get(&node) {
         Some(Ok(Stance::Undecided(evidence))) => Ok((node, evidence)),
-        Some(Err(error)) if error.fact == ErrorCode::OlderBuild => Err(Step::Reject(format!(
+        Some(Err(error)) if error.fact == ErrorCode::OlderBuild => Err(Step::FailToStart(format!(
             "node {node} runs an older sixbells build, which would not skip the command. Upgrade \
              that node"
         ))),
@@ -177,14 +177,14 @@ mod tests {
     #[test]
     fn only_an_applied_command_releases_a_pledge() {
         assert!(matches!(step(true, Ok(Stance::Applied)), Step::Abort(_)));
-        assert!(matches!(step(true, Err(ErrorCode::OlderBuild.because(""))), Step::Reject(_)));
+        assert!(matches!(step(true, Err(ErrorCode::OlderBuild.because(""))), Step::FailToStart(_)));
     }
 
     #[test]
     fn a_later_leader_may_have_acknowledged_a_retry() {
         let retried = Evidence { command_terms: [5, 6].into(), ..follower() };
         let panicked = Evidence { led_terms: [6].into(), ..retried.clone() };
-        assert!(matches!(step(false, Ok(Stance::Undecided(retried))), Step::Reject(_)));
+        assert!(matches!(step(false, Ok(Stance::Undecided(retried))), Step::FailToStart(_)));
         assert_eq!(step(false, Ok(Stance::Undecided(panicked))), Step::Pledge);
     }
 

@@ -19,8 +19,8 @@ use crate::runtime::sync::Mutex;
 /// The members that are full, and what is needed to decide whether to pause them.
 #[derive(Debug, Default)]
 pub(in crate::strong) struct Backpressure {
-    /// Whether any member is full. Saves the lock in a healthy cluster.
-    is_active: AtomicBool,
+    /// Whether any member may be full. Saves the lock in a healthy cluster.
+    any_may_be_full: AtomicBool,
     members: Mutex<MemberSets>,
 }
 
@@ -54,7 +54,7 @@ impl MemberSets {
 impl Backpressure {
     /// Records whether a member's latest response reported that it is full.
     pub(in crate::strong) fn set_full(&self, node_id: u64, is_full: bool) {
-        if !is_full && !self.is_active.load(Relaxed) {
+        if !is_full && !self.any_may_be_full.load(Relaxed) {
             return;
         }
         let mut members = self.members.lock();
@@ -63,7 +63,7 @@ impl Backpressure {
         } else {
             members.full.remove(&node_id);
         }
-        self.is_active.store(!members.full.is_empty(), Relaxed);
+        self.any_may_be_full.store(!members.full.is_empty(), Relaxed);
     }
 
     /// Updates the quorum, and forgets unresponsive members. Returns the members that are full.
@@ -81,7 +81,8 @@ impl Backpressure {
     }
 
     pub(in crate::strong) fn is_paused(&self, node_id: u64) -> bool {
-        self.is_active.load(Relaxed) && self.members.lock().paused().any(|node| node == node_id)
+        self.any_may_be_full.load(Relaxed)
+            && self.members.lock().paused().any(|node| node == node_id)
     }
 }
 

@@ -31,9 +31,9 @@ impl<R: Runtime> SnapshotService<R> {
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
         let download_id = random_request_id::<R>();
-        let no_required_index = None;
+        let no_entry_to_cover = None;
         let read_chunk = |offset| -> BoxFuture<'_, _> {
-            Box::pin(self.backup_chunk(download_id, offset, no_required_index))
+            Box::pin(self.backup_chunk(download_id, offset, no_entry_to_cover))
         };
         let info = save::<R>(&path, progress, &read_chunk).await?;
         tracing::info!(path = %path.display(), backup = %info, "backup written");

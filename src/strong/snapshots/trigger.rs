@@ -59,7 +59,7 @@ impl<R: Runtime> SnapshotService<R> {
         self.update_nesting_limit();
         drop(self.ctx.compaction.take_failure());
         if metrics.borrow_watched().snapshot.as_ref().map(types::log_id_from_raft::<R>) >= target {
-            let repaired = self.state_machine_store().await?.repair_snapshot().await;
+            let repaired = self.state_machine_store().await?.verify_or_rebuild_snapshot().await;
             repaired
                 .map_err(|error| overloaded("disk", format!("cannot take a snapshot: {error}")))?;
         }

@@ -105,7 +105,7 @@ struct SplitBrainEvidence {
 #[derive(Debug, Default)]
 pub(crate) struct SplitBrainFence {
     /// Whether any fence may be up. This lets nearly every request skip the locks.
-    is_active: AtomicBool,
+    may_be_up: AtomicBool,
     /// Set on a recovered node until its first split-brain check after startup.
     first_check_pending: AtomicBool,
     /// Why writes are fenced, and when that was last confirmed.
@@ -127,7 +127,7 @@ impl SplitBrainFence {
     /// fenced, because the original cluster may still exist.
     pub(in crate::strong) fn new(is_recovered: bool) -> Self {
         Self {
-            is_active: AtomicBool::new(is_recovered),
+            may_be_up: AtomicBool::new(is_recovered),
             first_check_pending: AtomicBool::new(is_recovered),
             ..Self::default()
         }
@@ -148,7 +148,7 @@ impl SplitBrainFence {
     /// # Errors
     /// `Unavailable`, which is definite, if the read-write fence is up.
     pub(in crate::strong) fn check_read(&self) -> Result<(), Error> {
-        if !self.is_active.load(Ordering::Relaxed) {
+        if !self.may_be_up.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.read_write_fence
@@ -160,7 +160,7 @@ impl SplitBrainFence {
     /// Like [`check_read`](Self::check_read), but also fails if only writes are fenced. On a
     /// recovered node, it returns `NotLeader` until the first split-brain check has run.
     pub(in crate::strong) fn check_write(&self) -> Result<(), Error> {
-        if !self.is_active.load(Ordering::Relaxed) {
+        if !self.may_be_up.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.check_read()?;
@@ -208,12 +208,11 @@ impl SplitBrainFence {
         self.evidence.lock().fork_fenced_us.insert(member_id, now_us);
     }
 
-    /// Summarizes the evidence about the fork that was recovered from `member_id`. `has_grown` is
-    /// whether the fork has a leader and more than one voter.
+    /// Summarizes the evidence about the fork that was recovered from `member_id`.
     pub(super) fn assess_fork(
         &self,
         member_id: u64,
-        has_grown: bool,
+        has_leader_and_added_voters: bool,
         now_us: u64,
     ) -> ForkedCluster {
         let evidence = self.evidence.lock();
@@ -225,7 +224,7 @@ impl SplitBrainFence {
             .is_some_and(|at_us| now_us.saturating_sub(*at_us) < RESTART_GRACE_US / 2);
         let original_kept_leader = evidence.members_seen.contains(&member_id)
             && now_us.saturating_sub(evidence.leader_seen_us) < RESTART_GRACE_US;
-        ForkedCluster { has_grown, is_fenced, original_kept_leader }
+        ForkedCluster { has_leader_and_added_voters, is_fenced, original_kept_leader }
     }
 
     /// Records first-hand evidence that the original cluster is serving.
@@ -301,7 +300,7 @@ impl SplitBrainFence {
     /// Raises the read-write fence with the given reason, or lifts it if `reason` is `None`.
     pub(super) fn set_read_write_fence(&self, reason: Option<String>) {
         let mut read_write_fence = self.read_write_fence.lock();
-        self.is_active.fetch_or(reason.is_some(), Ordering::Relaxed);
+        self.may_be_up.fetch_or(reason.is_some(), Ordering::Relaxed);
         *read_write_fence = reason;
     }
 
@@ -309,7 +308,7 @@ impl SplitBrainFence {
     pub(super) fn fence_writes(&self, reason: String, now_us: u64) {
         *self.write_fence.lock() = Some((reason, now_us));
         self.first_check_pending.store(false, Ordering::Relaxed);
-        self.is_active.store(true, Ordering::Relaxed);
+        self.may_be_up.store(true, Ordering::Relaxed);
     }
 
     /// Lifts the write fence unless it was recently confirmed, and returns whether it is down. The
@@ -321,7 +320,7 @@ impl SplitBrainFence {
         write_fence
             .take_if(|(_, confirmed_us)| now_us.saturating_sub(*confirmed_us) >= RESTART_GRACE_US);
         self.first_check_pending.store(false, Ordering::Relaxed);
-        self.is_active
+        self.may_be_up
             .store(read_write_fence.is_some() || write_fence.is_some(), Ordering::Relaxed);
         write_fence.is_none()
     }

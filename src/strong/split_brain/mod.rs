@@ -225,7 +225,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
             "node {node} was force-recovered and is now in a separate cluster of {voters} voters"
         );
         match (fork.original_may_write(), self.fence.had_leader()) {
-            (true, _) if fork.has_grown => {
+            (true, _) if fork.has_leader_and_added_voters => {
                 let text = format!(
                     "split brain: {evidence}. Stop the nodes of that recovered cluster, which is \
                      rejecting writes. The original cluster never lost its leader and remains \

@@ -86,7 +86,7 @@ impl PreviousCluster {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ForkedCluster {
     /// Whether the fork has a leader and more than one voter.
-    pub(crate) has_grown: bool,
+    pub(crate) has_leader_and_added_voters: bool,
     /// Whether the fork's leader recently confirmed that it rejects writes.
     pub(crate) is_fenced: bool,
     /// Whether the original has had a leader continuously since the node that started the fork was
@@ -98,7 +98,7 @@ impl ForkedCluster {
     /// Whether the original may accept writes. A quorum alone is not enough: decommissioned
     /// machines that were restarted can form one, with data that is far out of date.
     pub(crate) fn original_may_write(self) -> bool {
-        !self.has_grown || self.original_kept_leader && self.is_fenced
+        !self.has_leader_and_added_voters || self.original_kept_leader && self.is_fenced
     }
 }
 
@@ -313,8 +313,9 @@ mod tests {
     /// grown.
     #[test]
     fn original_writes_if_it_kept_its_leader_and_fork_is_fenced() {
-        let may_write = |has_grown, is_fenced, original_kept_leader| {
-            ForkedCluster { has_grown, is_fenced, original_kept_leader }.original_may_write()
+        let may_write = |has_leader_and_added_voters, is_fenced, original_kept_leader| {
+            ForkedCluster { has_leader_and_added_voters, is_fenced, original_kept_leader }
+                .original_may_write()
         };
         assert!(may_write(true, true, true) && may_write(false, false, false));
         assert!(!may_write(true, false, true), "both would accept writes");
