@@ -148,7 +148,8 @@ impl ErrorCode {
         CodedError { fact: self, text: text.into() }
     }
 
-    /// Returns the code's number on the wire. 0 is reserved for older builds, which send no code.
+    /// Returns the code's number on the wire, where it occupies the frame header's 128-bit request
+    /// field. 0 is reserved for older builds, which send no code.
     pub(crate) fn number(self) -> u128 {
         self as u128
     }
@@ -177,7 +178,8 @@ impl ErrorCode {
         )
     }
 
-    /// Whether the connection failed because of mismatched TLS settings.
+    /// Whether the connection failed because of mismatched TLS settings, an unusable certificate or
+    /// denied access.
     pub(crate) fn is_tls_error(self) -> bool {
         matches!(
             self,

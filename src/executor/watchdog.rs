@@ -131,7 +131,8 @@ impl BlockingWatchdog {
             );
             self.recently_blocked.store(true, Ordering::Relaxed);
             self.saw_slow_call.store(true, Ordering::Relaxed);
-            // The call that caused the stall may still occupy its worker.
+            // Extend the cooldown while calls are slow, or while the call that caused the stall
+            // still occupies its worker.
             while self.saw_slow_call.swap(false, Ordering::Relaxed) || self.has_inline_call() {
                 TokioRuntime::sleep(COOLDOWN).await;
             }

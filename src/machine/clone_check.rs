@@ -95,11 +95,13 @@ impl CloneCheck {
         self.shared_field.get().is_some()
     }
 
+    /// Whether this lineage has used deep copies instead of clones from its start.
     pub(crate) fn uses_deep_copies(&self) -> bool {
         self.uses_deep_copies
     }
 
-    /// Whether existing clones may contain commands that were applied to another clone.
+    /// Whether existing clones may contain commands that were applied to another clone: sharing was
+    /// found, but only after this lineage had begun with ordinary clones.
     pub(crate) fn is_tainted(&self) -> bool {
         self.is_shared() && !self.uses_deep_copies
     }
@@ -184,6 +186,8 @@ impl CloneCheck {
         }
     }
 
+    /// Hashes `machine` if it is small. Otherwise records that the state is large, so that later
+    /// calls return at once.
     fn hash_if_small(&self, machine: &dyn DynStateMachine) -> Option<FieldHashes> {
         if !self.is_small() {
             return None;

@@ -8,9 +8,10 @@
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
 //! position is fixed. A response is *revoked* if the final order gives a different one, and a
-//! *notice* reports that to the application. The *ceiling* is a durable upper bound on the
-//! timestamps that the node's hybrid logical clock (HLC) may issue. A *disk ID* is a random number
-//! that identifies a data directory.
+//! *notice* reports that to the application. The *outbox* holds the revoked responses of all nodes,
+//! and the *feed* holds the notices that this node delivers. The *ceiling* is a durable upper bound
+//! on the timestamps that the node's hybrid logical clock (HLC) may issue. A *disk ID* is a random
+//! number that identifies a data directory.
 //!
 //! # Invariants
 //!
@@ -100,8 +101,8 @@ pub(super) enum OperationLogEntry {
     Ceiling(HlcTimestamp),
     /// An operation of this node, or a peer's operation whose response is unknown.
     Operation(Operation),
-    /// More operations have become final.
-    /// Builds that do not log finality (up to `7b4ae0e`) cannot decode this or any later variant.
+    /// More operations have become final. Builds up to commit `7b4ae0e` do not log finality, and
+    /// cannot decode this or any later variant.
     Finality(FinalityRecord),
     /// The incarnation since which this log has recorded all local responses.
     ResponsesComplete {
@@ -118,8 +119,8 @@ pub(super) enum OperationLogEntry {
     /// A new membership.
     Members(EventualMembership),
     /// This node's responses to consecutive operations, starting at `first_sequence`, and the
-    /// application version that computed them. Builds that do not log the application version (up
-    /// to `3820a58`) cannot decode this or any later variant.
+    /// application version that computed them. Builds up to commit `3820a58` do not log the
+    /// application version, and cannot decode this or any later variant.
     Responses {
         app_version: u32,
         first_sequence: u64,
@@ -139,8 +140,8 @@ pub(super) enum OperationLogEntry {
     },
     /// A lower bound for future notice numbers.
     MinNoticeNumber(u64),
-    /// A peer's operation with its response. Builds that do not replicate responses (up to
-    /// `0d115aa`) cannot decode this or any later variant.
+    /// A peer's operation with its response. Builds up to commit `0d115aa` do not replicate
+    /// responses, and cannot decode this or any later variant.
     RemoteOperation(Operation, LoggedResponse),
     /// A revoked response of any node.
     Revocation(RevokedResponse),
@@ -156,6 +157,8 @@ pub(crate) struct FinalStateHash {
     pub(crate) op_count: u64,
     pub(crate) hash: u64,
     /// The fingerprint of the state's schema, with all bits inverted if the state contains sets.
+    /// Older builds hash sets differently, and the inversion makes them ignore the hash as that of
+    /// another schema.
     pub(crate) schema_fingerprint: u64,
 }
 
@@ -336,7 +339,8 @@ const OPERATION_OVERHEAD_BYTES: u64 = 256;
 const PURGE_ENTRIES_MIN: usize = 256;
 
 impl RecoveredLog {
-    /// Returns whether the log has never held an operation or a timestamp ceiling.
+    /// Returns whether the log holds no operations, and no metadata other than the initial
+    /// application version and the cluster ID.
     pub(crate) fn is_new(&self) -> bool {
         // These two fields may be set on a new node. All others must have their defaults.
         let LogMetadata { initial_app_version, cluster_id, .. } = self.metadata;
@@ -411,7 +415,7 @@ impl OperationLog {
 
     /// Reads the entire log from disk. This blocks.
     pub(crate) fn read_all(&self) -> io::Result<RecoveredLog> {
-        // The random seed (0) is irrelevant, because no new incarnation starts.
+        // The 0 would seed the next incarnation. It is irrelevant here, because none starts.
         recovery::recover(&*self.store, self.author.node, 0).map(|(_, recovered)| recovered)
     }
 
@@ -528,8 +532,9 @@ impl OperationLog {
         else {
             return;
         };
-        // A purge rewrites all retained revocations. It pays off only if it removes at least four
-        // entries per revocation, or one operation per two revocations.
+        // A purge must append all retained revocations again, because the removed prefix may hold
+        // their only copy. It pays off only if it removes at least four entries per revocation, or
+        // one operation per two revocations.
         let retained_revocations = state.feed.len() + state.outbox.iter().len();
         let purged_entries =
             usize::try_from(up_to.index + 1 - state.first_index).unwrap_or(usize::MAX);

@@ -5,9 +5,10 @@
 //! application version with additional response fields can still compare them. Long ones are
 //! hashed.
 //!
-//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
-//! the application. A write with a *checked* idempotency key (`write_once_checked`) fails if a
-//! different command has used the key.
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. A response is *revoked* if the final order gives a different one. A write with
+//! a *checked* idempotency key (`write_once_checked`) fails if a different command has used the
+//! key.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +23,8 @@ const FULL_RESPONSE_BYTES_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TentativeResponse {
     Full(Outcome),
-    /// The hash of a long response. Builds that do not log full responses (up to `3820a58`) store
-    /// every response this way.
+    /// The hash of a long response. Builds up to commit `3820a58` do not log full responses, so
+    /// they store every response this way.
     Hash(u64),
     /// A response to a write with a checked idempotency key. It is also revoked if the key belongs
     /// to a different command in the final order.
@@ -43,7 +44,7 @@ impl TentativeResponse {
         if let Self::KeyChecked(response) = self { response } else { self }
     }
 
-    /// Returns the number of response bytes stored.
+    /// Returns the number of response bytes stored, which is 0 for a hash.
     pub(crate) fn len(&self) -> usize {
         if let Self::Full(outcome) = self.inner() { outcome.response_len() } else { 0 }
     }
@@ -58,7 +59,8 @@ impl TentativeResponse {
     }
 
     /// Like [`equals_exactly`](Self::equals_exactly), but allows `outcome` to have additional
-    /// fields, as it may in another application version.
+    /// fields, as it may in another application version. A response that is stored as a hash must
+    /// still be equal, because its fields are unknown.
     pub(crate) fn is_extended_by(&self, outcome: &Outcome) -> bool {
         match (self.inner(), outcome) {
             (Self::Full(Outcome::Response(recorded)), Outcome::Response(current)) => {
@@ -80,8 +82,9 @@ pub(crate) struct LoggedResponse {
 pub(crate) type LoggedResponses = BTreeMap<(ReplicaId, u64), LoggedResponse>;
 
 impl LoggedResponse {
-    /// Returns whether the response agrees with `outcome`, as computed by application version
-    /// `app_version`. If the versions differ, either side may have additional fields.
+    /// Returns whether the response equals `outcome`, which application version `app_version`
+    /// computed. If another or an unknown version computed the response, and it is stored in full,
+    /// either side may have additional fields.
     pub(crate) fn agrees_with(&self, outcome: &Outcome, app_version: u32) -> bool {
         match self.response.inner() {
             TentativeResponse::Full(recorded) if self.app_version != Some(app_version) => {

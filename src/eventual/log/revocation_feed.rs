@@ -121,8 +121,9 @@ impl RevocationFeed {
         self.by_number.values()
     }
 
-    /// Returns up to `max` notices after `number`, where 0 means from the beginning. Fails if the
-    /// next notice was evicted or `number` comes from another disk.
+    /// Returns up to `max` notices after `number`, where 0 means from the beginning. Returns fewer
+    /// if they would exceed `BATCH_BYTES_MAX`. Fails if the next notice may have been evicted, or
+    /// if `number` comes from another disk.
     pub(crate) fn read_after(
         &self,
         number: u64,
@@ -161,7 +162,8 @@ impl RevocationFeed {
     }
 
     /// Acknowledges the notices up to `number`. Returns the operations of the newly acknowledged
-    /// ones.
+    /// ones. Does nothing if `number` is not in the feed, for example because it comes from another
+    /// disk.
     pub(super) fn ack(&mut self, number: u64) -> Vec<(ReplicaId, u64)> {
         if number <= self.acked_number || !self.by_number.contains_key(&number) {
             return Vec::new();

@@ -3,11 +3,12 @@
 //! A revocation is always logged before the entry that makes its operation final. The replica never
 //! compares a final response again, so a crash between the two would otherwise lose the revocation.
 //!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
-//! the application. The *outbox* holds the revoked responses of all nodes, and the *feed* holds the
-//! notices that this node delivers. A removed node's *successor* is the member that delivers its
-//! remaining revocation notices.
+//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
+//! that accepted it. It is *final* once its position in the order is fixed. A response is *revoked*
+//! if the final order gives a different one, and a *notice* reports that to the application. The
+//! *outbox* holds the revoked responses of all nodes, and the *feed* holds the notices that this
+//! node delivers. A removed node's *successor* is the member that delivers its remaining revocation
+//! notices.
 
 use std::collections::BTreeSet;
 
@@ -145,9 +146,8 @@ impl OperationLog {
 
     /// Adds the unacknowledged notices that this node has taken over as a successor to its feed.
     ///
-    /// First makes this node the successor of `orphans`, the incarnations (runs of a node) whose
-    /// disks were lost. `on_durable` creates the fsync callback, and is called only if there is
-    /// something to log.
+    /// First makes this node the successor of `orphans`, the incarnations whose disks were lost.
+    /// `on_durable` creates the fsync callback, and is called only if there is something to log.
     pub(crate) fn publish_adopted_notices(
         &self,
         orphans: Vec<ReplicaId>,

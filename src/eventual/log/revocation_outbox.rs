@@ -140,7 +140,9 @@ impl RevocationOutbox {
             if self.by_command.get(&old.command_id) == Some(&oldest) {
                 self.by_command.remove(&old.command_id);
             }
-            // The evicted outcome becomes unknown, unless it is also in this node's own feed.
+            // The evicted outcome becomes unknown, unless its notice is also in this node's feed.
+            // It is there only if this node gave the response and the notice was not dropped as a
+            // duplicate.
             let (evicted_author, _) = oldest;
             if evicted_author.node != self.node_id || old.is_duplicate {
                 merge_into(&mut self.state.unknown_up_to, [oldest]);

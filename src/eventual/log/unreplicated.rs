@@ -160,14 +160,16 @@ pub fn unreplicated_writes(
 
 /// Returns the commands in the log of `node` that its peers are not known to have.
 fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<UnreplicatedWrite>> {
-    // The random seed (0) is irrelevant, because no new incarnation starts.
+    // The 0 would seed the node's next incarnation (run). It is irrelevant here, because the node
+    // does not start.
     let (_, RecoveredLog { metadata, operations, mut responses, .. }) =
         recovery::recover(log, node, 0)?;
     let is_replicated = |operation: &Operation| match &metadata.replicated_at_exclusion {
         Some(replicated) => {
             replicated.get(&operation.author).is_some_and(|up_to| operation.sequence <= *up_to)
         }
-        // Without the peers' version vector, assume that final and remote operations are safe.
+        // Without the peers' version vector, assume that the peers have the operations whose
+        // position is final, and those that other nodes accepted.
         None => {
             operation.timestamp <= metadata.finality.final_up_to || operation.author.node != node
         }

@@ -237,8 +237,9 @@ impl<R: Runtime> MembershipService<R> {
         &self,
         next: EventualMembership,
     ) -> Result<(), Error> {
-        // Check before locking too, to avoid a deadlock with a peer that holds its own lock while
-        // it waits for our response.
+        // Check before locking too. Two nodes that each run a change hold their own lock while they
+        // wait for the other's Paxos response. The request handler calls this method, so it would
+        // deadlock if it always took the lock.
         if !next.supersedes(&self.context.membership().members) {
             return Ok(());
         }

@@ -9,8 +9,8 @@
 //!   `peers`. If another process responds under its node ID, this node is the clone, and it fails
 //!   to start or stops. The check cannot detect a clone that cannot reach that address.
 //! - **A data directory was rolled back.** Before its first write, a node asks every reachable peer
-//!   for the last timestamp that it closed, and resumes above it. It also logs how many writes the
-//!   rollback lost.
+//!   for the highest closed timestamp that the peer has seen from this node, and resumes above it.
+//!   It also logs how many writes the rollback lost.
 //! - **Two clusters share a name.** Nodes with different cluster IDs never exchange operations.
 //!
 //! Older builds reject the handshake, and are trusted without these checks.

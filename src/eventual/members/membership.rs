@@ -126,7 +126,8 @@ impl EventualMembership {
     }
 
     /// Returns the age of each forced recovery that is in this membership's history but not in that
-    /// of `other`.
+    /// of `other`. Skips a recovery that appears to be more than a day in the future, because its
+    /// ID is then a random one from an older build, and holds no time.
     pub(super) fn recovery_ages_ms<'a>(
         &'a self,
         other: &'a Self,
@@ -179,7 +180,7 @@ pub(in crate::eventual) struct Replicator {
 }
 
 impl Replicator {
-    /// Returns the last error if one of the two nodes has denied the other's identity.
+    /// Returns the last error if it means that this node or the peer denies the other access.
     pub(in crate::eventual) fn access_denied_error(&self) -> Option<CodedError> {
         let last_error = self.last_error.lock();
         last_error.as_ref().map(Error::to_coded).filter(|reason| reason.fact == ErrorCode::ShutOut)

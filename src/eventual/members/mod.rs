@@ -4,9 +4,9 @@
 //! choose each membership with Paxos and spread it through peer handshakes. These modules also
 //! cover draining, split brain after a forced recovery, and agreement on the application version.
 //!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A *draining* node rejects writes, and replicates its remaining ones before it leaves. A *forced
-//! recovery* is an operator's removal of members without a vote, after quorum loss.
+//! *Finality* means that a write's position in the order can no longer change. A *draining* node
+//! rejects writes, and replicates its remaining ones before it leaves. A *forced recovery* is an
+//! operator's removal of members without a vote, after quorum loss.
 
 pub(crate) mod change;
 pub(super) mod drain;

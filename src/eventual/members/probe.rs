@@ -39,7 +39,8 @@ impl<R: Runtime> PeerProber<R> {
         Self { context, store }
     }
 
-    /// Sends a handshake request. Returns `None` if the peer's build does not support handshakes.
+    /// Sends a handshake request. Returns `None` if the peer responds with `Error::Refused`, which
+    /// is taken to mean that its build does not support handshakes.
     pub(in crate::eventual) async fn send_handshake(
         &self,
         peer: &Peer,

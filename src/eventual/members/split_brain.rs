@@ -91,7 +91,8 @@ fn contest_outcome(
     uptimes_ms: &BTreeMap<u64, Option<u64>>,
     recovery_age_ms: u64,
 ) -> ContestOutcome {
-    // Returns the members that have been running since before the recovery.
+    // Returns the members that have been running since before the recovery. `count_unreachable` is
+    // what to assume for a member whose uptime is unknown.
     let eligible = |count_unreachable: bool| -> BTreeSet<u64> {
         let predating = uptimes_ms.iter().filter(|(_, uptime)| {
             uptime.map_or(count_unreachable, |uptime| uptime > recovery_age_ms)

@@ -13,9 +13,10 @@
 //!
 //! # Invariants
 //!
-//! - An application version is proposed only after every member has reported running it, and the
-//!   initial version only if every member's build can decode it. A member that has not connected in
-//!   time is assumed to run this build.
+//! - An application version is proposed only after every member has reported running it or a later
+//!   one. A cluster's first version operation is proposed only if every member's build can decode
+//!   version operations. A member that has not connected within `CONNECT_TIMEOUT` is assumed to run
+//!   this build.
 //! - Writes never wait for an RPC. They rely on what each member last reported.
 //! - A cluster whose first command preceded any version operation stays unversioned.
 //! - In clusters created by older builds, operations before the first agreed version keep the
@@ -111,7 +112,7 @@ impl<R: Runtime> VersionNegotiator<R> {
             return Ok(ClusterVersion::LEGACY);
         }
         // Members that have not reported a version may run an older one. In that case, leave the
-        // application version unset for the maintenance loop to raise.
+        // application version unset. `propose_app_version_upgrade` raises it later.
         let app_version = self.store.with_replica(|replica| {
             Ok(replica.min_app_version(self.context.machine.app_version))
         })?;

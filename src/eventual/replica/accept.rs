@@ -69,6 +69,7 @@ impl Replica {
     /// Returns the reason why writes must wait, if it is a condition that should clear soon.
     pub(crate) fn write_blocker(&self, wall_ms: u64) -> Option<Error> {
         if self.is_draining {
+            // Waiting would not help: `check_writable` rejects every write of a draining node.
             return None;
         }
         let unsynced = self.peer_pending_initial_sync().map(|node| {
@@ -145,7 +146,8 @@ impl Replica {
     /// Returns an error if a proposal must be rejected instead of delayed.
     pub(crate) fn rejection_for(&self, proposal: &Proposal) -> Option<Error> {
         match proposal.kind() {
-            // Another member's proposal may have arrived first.
+            // Reject a redundant version change. Every member proposes it, so another member's
+            // proposal may have arrived first.
             ProposalKind::SetVersion(version) => {
                 let agreed = version
                     .agreed_app_version()

@@ -234,6 +234,7 @@ impl Replica {
     }
 
     /// Returns whether `author` differs from the incarnation in the last handshake with `node`.
+    /// Returns `false` if there has been no handshake, as with a build that does not support one.
     pub(crate) fn needs_handshake(&self, node: u64, author: ReplicaId) -> bool {
         self.peers
             .get(&node)
@@ -287,6 +288,7 @@ impl Replica {
     }
 
     /// Sets the membership, and discards the closed timestamps announced under the previous one.
+    /// Also lifts a `FenceReason::Contested` fence.
     pub(crate) fn set_members(&mut self, members: &BTreeSet<u64>) {
         self.peers.retain(|node, _| members.contains(node));
         self.peers.values_mut().for_each(PeerReplica::reset_closed_timestamp);
@@ -402,8 +404,8 @@ impl Replica {
         self.peers.get(&node).is_some_and(|peer| peer.protocol_version >= version)
     }
 
-    /// Rejects a digest with a different membership. Otherwise one of the two nodes could finalize
-    /// operations without the consent of the other's members.
+    /// Rejects a digest with a different membership, or from a node that is not a peer. Otherwise
+    /// one of the two nodes could finalize operations without the consent of the other's members.
     pub(crate) fn check_same_members(&self, digest: &SyncDigest) -> Result<(), Error> {
         let (node, theirs, ours) = (digest.node_id, &digest.members, self.members());
         if *theirs == ours && self.peers.contains_key(&node) {

@@ -18,7 +18,7 @@ use crate::{
     status::eventual::ReplicaId,
 };
 
-/// A flag in the transmitted operation count. Older builds (up to `3820a58`) hash sessions
+/// A flag in the transmitted operation count. Older builds, which do not set it, hash sessions
 /// differently. The flag keeps their counts from matching ours, so the incompatible hashes are
 /// never compared.
 const HASH_FORMAT_FLAG: u64 = 1 << 63;
@@ -68,7 +68,7 @@ impl PeerStateHashes {
         self.by_count.get(&count).cloned().unwrap_or_default()
     }
 
-    /// Ignores a peer's hashes for the lifetime of the incarnation `author`.
+    /// Ignores a peer's hashes for the lifetime of `author`, its current incarnation (run).
     pub(in crate::eventual) fn ignore_peer(&mut self, node: u64, author: ReplicaId) {
         self.ignored.insert(node, author);
         for others in self.by_count.values_mut() {

@@ -150,7 +150,8 @@ impl ReplicaState {
     /// the position is unaffected by late arrivals. Operations with equal timestamps may share a
     /// position, and are then never applied out of order.
     fn position_and_time(&self, (timestamp, author): OrderKey) -> (u64, Time) {
-        // The low six bits hold part of the node ID, to break most ties between equal timestamps.
+        // The position is the timestamp shifted left by six bits. Those bits hold the node ID
+        // modulo 64, to break most ties between equal timestamps.
         const NODES: u64 = 64;
         let hlc_offset_ms = self.applier.hlc_offset_ms();
         let position = match timestamp.0.min(u64::MAX / NODES) * NODES + author.node % NODES {
@@ -386,7 +387,7 @@ impl TentativeLog {
     }
 
     /// Recomputes the state after `count` operations, if the last of them is in this log and has a
-    /// timestamp at or below `up_to`.
+    /// timestamp at or below `up_to`, and every operation in the log can be decoded.
     pub(crate) fn state_at(
         &self,
         count: u64,
@@ -514,7 +515,8 @@ impl TentativeLog {
         .map(|(timestamp, _)| timestamp)
     }
 
-    /// Finalizes the operations with timestamps up to `up_to`.
+    /// Finalizes the operations with timestamps up to `up_to`, stopping before the first one that
+    /// cannot be decoded.
     pub(crate) fn finalize_up_to(&mut self, up_to: HlcTimestamp) -> Result<(), TentativeLogError> {
         let (mut scanned_count, from) =
             (self.final_count, self.last_final_key.map_or(Unbounded, Excluded));
@@ -582,7 +584,8 @@ impl TentativeLog {
         Ok(())
     }
 
-    /// Returns an operation's current outcome, or `None` once it is part of the base state.
+    /// Returns an operation's current outcome, or `None` if it has not been applied yet or is
+    /// already part of the base state.
     pub(crate) fn outcome(&self, timestamp: HlcTimestamp, author: ReplicaId) -> Option<&Outcome> {
         self.entries.get(&(timestamp, author)).and_then(|entry| entry.outcome.as_ref())
     }

@@ -3,8 +3,7 @@
 //!
 //! A *token* records the writes that a client has seen, which a node must have before it serves
 //! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
-//! later. A response is *revoked* if the final order gives a different one, and a *notice* reports
-//! that to the application.
+//! later. A *notice* tells the application that the final order changed a write's response.
 
 use std::time::Duration;
 

@@ -3,8 +3,9 @@
 //! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
 //! A *receipt* identifies a write, so that the client can ask for its final outcome later. A
 //! response is *revoked* if the final order gives a different one, and a *notice* reports that to
-//! the application. A removed node's *successor* is the member that delivers its remaining
-//! revocation notices.
+//! the application. The *outbox* holds the revoked responses of all nodes, and the *feed* holds the
+//! notices that this node delivers. A removed node's *successor* is the member that delivers its
+//! remaining revocation notices.
 
 use std::sync::Arc;
 

@@ -3,11 +3,11 @@
 //! [`Proposer::apply_and_log`] works on batches, and a single proposal is a batch of one. Assigning
 //! session sequence numbers and retrying are up to the caller.
 //!
-//! To *accept* a proposal is to timestamp and apply it, which makes it an *operation*. A write is
-//! *tentative* while it can still be reordered, and *final* once its position is fixed. A *token*
-//! records the writes that a client has seen, which a node must have before it serves that client.
-//! The *ceiling* is a durable upper bound on the timestamps that the node's hybrid logical clock
-//! (HLC) may issue. An error is *definite* if the command is known not to have been applied.
+//! To *accept* a proposal is to timestamp and apply it, which makes it an *operation*. Its response
+//! is *tentative*, because the operation can still be reordered. A *token* records the writes that
+//! a client has seen, which a node must have before it serves that client. The *ceiling* is a
+//! durable upper bound on the timestamps that the node's hybrid logical clock (HLC) may issue. An
+//! error is *definite* if the command is known not to have been applied.
 //!
 //! # Invariants
 //!
@@ -147,8 +147,10 @@ impl<R: Runtime> Proposer<R> {
                     .map(AcceptResult::Rejected);
                 let result = rejection.or_else(|| node_blocker.clone().map(AcceptResult::Blocked));
                 if result.is_none() {
-                    // The key check of `write_once_checked` has passed. Clear its flag in the
-                    // operation, and keep it for the recorded response instead.
+                    // For `write_once_checked`, `rejection_for` has just checked the key. The flag
+                    // that requests this check is never logged, so clear it. Remember it for the
+                    // recorded response, which must be revoked if a different command ends up
+                    // owning the key.
                     rejects_reuse_flags.push(proposal.rejects_reuse());
                     ready.push(proposal.with_reject_reuse(false));
                 }

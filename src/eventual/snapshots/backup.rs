@@ -165,8 +165,9 @@ pub(crate) fn restore(
         restore_error(applier.with_field_path(e, |inspect| backup::reload(path, inspect)))
     })?;
     let applier = applier.into_eventual(machine.encoding).map_err(|e| restore_error(e.into()))?;
-    // Represent the backup as one synthetic operation that precedes all others. Its author derives
-    // from the backup's header, so members that restore the same file agree on it.
+    // Represent the backup as one synthetic operation that precedes all others. An operation's
+    // author is normally the node and run that accepted it. This one derives from the backup's
+    // header, so members that restore the same file agree on it.
     let checksum = crc32fast::hash(&codec::encode(&info));
     let author = ReplicaId { node: 0, incarnation: 1 + u64::from(checksum) };
     let final_prefix =

@@ -124,7 +124,8 @@ impl<R: Runtime> SnapshotService<R> {
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         let may_be_overruled =
             self.context.membership().members.may_be_overruled(self.context.wall_clock.now_ms());
-        // In this mode, the `membership` field describes which operations the snapshot includes.
+        // The snapshot format comes from strong mode. Eventual mode reuses its `membership` field
+        // to describe which operations the snapshot includes; see `snapshot_meta`.
         let final_prefix: FinalPrefix = codec::decode(&file.meta.membership)
             .map_err(|e| Error::Stopped(format!("failed to decode the local snapshot: {e}")))?;
         let compact_batch = || {
@@ -238,7 +239,7 @@ impl<R: Runtime> SnapshotService<R> {
             )
         };
         let file = match received.map_err(to_rejection)? {
-            // The snapshot is incomplete, so ask for the next offset.
+            // This `Err` is not a failure. The snapshot is incomplete, so ask for the next offset.
             Err(next_offset) => return Ok(SnapshotReply::Next(next_offset)),
             Ok(file) => file,
         };

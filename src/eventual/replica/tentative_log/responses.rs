@@ -5,9 +5,11 @@
 //!
 //! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
 //! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
-//! the application. A write with a *checked* idempotency key (`write_once_checked`) fails if a
-//! different command has used the key. Entries are keyed by `(timestamp, author)`, where the author
-//! is the node incarnation that accepted the write.
+//! the application. The caller stores revoked responses in the *outbox* (`RevocationOutbox`), and
+//! adds the notices that this node delivers to its *feed* (`RevocationFeed`). A write with a
+//! *checked* idempotency key (`write_once_checked`) fails if a different command has used the key.
+//! Entries are keyed by `(timestamp, author)`, where the author is the node incarnation that
+//! accepted the write.
 
 use std::{
     collections::BTreeMap,
@@ -90,8 +92,10 @@ impl TentativeLog {
                 batch.unknown_up_to.insert(author, *sequence);
                 continue;
             };
-            // A checked write is discarded if a different command ends up owning its key. There
-            // is no separate outcome for that, so it is reported as `Expired`.
+            // A checked write is discarded if a different command ends up owning its key. The
+            // tentative log then holds that other command's response, because only strong mode
+            // produces `Outcome::KeyReused`. Report `Expired` instead, which tells the application
+            // that the write was discarded.
             let is_key_taken = *was_deduplicated
                 && matches!(recorded.response, TentativeResponse::KeyChecked(_))
                 && applier.sessions().is_key_reused(proposal);
@@ -100,10 +104,14 @@ impl TentativeLog {
                 continue;
             }
             // All attempts of a command share this ID, so the outbox can deduplicate their notices.
-            // `Result` is only a tag here: `Ok` for a session's command, `Err` for a keyed one.
+            // The ID is either a session and sequence number, or an idempotency key. Encoding the
+            // first as `Ok` and the second as `Err` keeps the two kinds from colliding; `Err` does
+            // not mean a failure. The ID is stored in the log, so its encoding must not change.
             let command_id = match proposal.kind() {
-                // The session exists, so this is a delayed attempt of a command that the client has
-                // stopped retrying. The client got its response elsewhere.
+                // `Expired` means either that the session is gone, or that the sequence number is
+                // below the session's retry floor. The session exists, so it is the latter: this is
+                // a delayed attempt of a command that the client has stopped retrying. The client
+                // got its response elsewhere, so there is nothing to revoke.
                 ProposalKind::Session { session_id: session, .. }
                     if *outcome == Outcome::Expired
                         && applier.sessions().contains_session(session) =>
