@@ -50,6 +50,7 @@ pub(crate) struct Checkpointer {
     /// The next sequence number for a checkpoint or temporary file.
     next_sequence: AtomicU64,
     current: Mutex<Option<CurrentStore>>,
+    /// Set while there is a table file, and from the start of the checkpoint that creates one.
     has_tables: AtomicBool,
     /// See [`allow_deep_state`](Self::allow_deep_state).
     allows_deep_state: AtomicBool,
@@ -129,7 +130,8 @@ impl Checkpointer {
     }
 
     /// Sets whether a saved state and its rows may use the higher nesting limit for states, instead
-    /// of the limit for commands.
+    /// of the limit for commands. Older builds cannot install such a deep state, so the caller
+    /// allows it only while every member supports it.
     pub(crate) fn allow_deep_state(&self, allowed: bool) {
         self.allows_deep_state.store(allowed, Ordering::Relaxed);
     }
@@ -222,12 +224,12 @@ impl Checkpointer {
         read: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<(T, Option<Arc<TableStore>>)> {
         let import = TableImport { checkpointer: self.clone(), store: None };
-        let (read, mode) = with_mode(SerdeMode::Importing(import), read);
+        let (result, mode) = with_mode(SerdeMode::Importing(import), read);
         let store = match mode {
             SerdeMode::Importing(import) => import.store,
             _ => None,
         };
-        Ok((read?, store))
+        Ok((result?, store))
     }
 
     /// Clones a state for a checkpoint, which freezes the memtables of its tables.
@@ -280,7 +282,8 @@ impl Checkpointer {
         Ok(true)
     }
 
-    /// Writes a durable checkpoint.
+    /// Writes a durable checkpoint of `state`. Both `state` and `frozen` must come from one call to
+    /// `freeze`.
     ///
     /// # Errors
     /// Fails if a value does not survive a round trip or the disk is too full. The tables remain
@@ -295,8 +298,8 @@ impl Checkpointer {
             return Ok(CheckpointOutcome::NeedsFullSnapshot(state));
         }
         // Set `has_tables` before reading `shutting_down`. Shutdown sets `shutting_down` before
-        // reading `has_tables`, so either this checkpoint stops or shutdown sees that there are
-        // tables.
+        // reading `has_tables`, so either this checkpoint stops, or shutdown sees that there is a
+        // table file to close.
         let had_tables = self.has_tables.swap(true, Ordering::SeqCst);
         let last_log_id = header.meta.last;
         let current = self.current().clone();

@@ -1,9 +1,9 @@
 //! Detects key types that do not round-trip, or whose `Ord` differs from their encoded order.
 //!
 //! A [`Table`](super::Table) sorts its rows by encoded key, so with such a type it would silently
-//! behave differently from a `BTreeMap`. [`check`] compares each new key with its neighbours. A
-//! debug build panics on a mismatch. A release build only warns, once per type, because existing
-//! tables may already have such keys.
+//! behave differently from a `BTreeMap`. [`check`] compares each new key with a nearby key on each
+//! side. A debug build panics on a mismatch. A release build only warns, once per type, because
+//! existing tables may already have such keys.
 
 use std::{any::type_name, collections::BTreeSet};
 
@@ -21,7 +21,7 @@ pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &T
     if is_known_safe {
         return;
     }
-    let Some(problem) = find_problem(key, bytes, &layers.neighbours(bytes)) else { return };
+    let Some(problem) = find_problem(key, bytes, &layers.nearby_keys(bytes)) else { return };
     let name = type_name::<K>();
     debug_assert!(false, "`{name}` cannot be the key of a table, because {problem}");
     static WARNED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
@@ -33,7 +33,7 @@ pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &T
     }
 }
 
-/// Describes the problem with a key, if any, given its neighbours in encoded order.
+/// Describes the problem with a key, if any, given a lower and a higher key in encoded order.
 fn find_problem<K: Ord + DeserializeOwned>(
     key: &K,
     bytes: &[u8],
@@ -43,10 +43,10 @@ fn find_problem<K: Ord + DeserializeOwned>(
         Ok(decoded) => decoded,
         Err(error) => return Some(format!("it cannot be read back ({error}), so iterators panic")),
     };
-    let read = |bytes: &Option<EncodedKey>| key::decode::<K>(bytes.as_ref()?).ok();
+    let decode = |bytes: &Option<EncodedKey>| key::decode::<K>(bytes.as_ref()?).ok();
     let is_ordered = decoded == *key
-        && read(below).is_none_or(|below| below < *key)
-        && read(above).is_none_or(|above| above > *key);
+        && decode(below).is_none_or(|below| below < *key)
+        && decode(above).is_none_or(|above| above > *key);
     (!is_ordered).then(|| {
         "its `Ord` order differs from its serialized order, so ranges and iterators will not \
          match those of a `BTreeMap`"

@@ -134,7 +134,8 @@ impl TableLayers {
         }
     }
 
-    /// Removes a key. Merges its tombstone with neighbouring ones if no older row lies in between.
+    /// Removes a key, and adds a tombstone if an older level has the key. Merges that tombstone
+    /// with neighbouring ones if no older row lies in between.
     fn remove(&mut self, key: &EncodedKey) {
         self.active.values.remove(key);
         let has_older_rows = self.disk_rows.is_some() || !self.frozen.values.is_empty();
@@ -179,8 +180,8 @@ impl TableLayers {
                 ScanDirection::Reverse => rows.neighbours(&tombstone.from).prev,
                 ScanDirection::Forward => {
                     let to = tombstone.to?;
-                    let nearby = rows.neighbours(&to);
-                    if nearby.exists { Some(to) } else { nearby.next }
+                    let at_end = rows.neighbours(&to);
+                    if at_end.exists { Some(to) } else { at_end.next }
                 }
             };
         }
@@ -212,7 +213,8 @@ impl TableLayers {
             (smaller_digest.count, TableHash::from_sum(smaller_digest.sum));
         (larger.len, larger.hash.delta) =
             (larger.len - smaller_digest.count, larger.hash.delta.wrapping_sub(smaller_digest.sum));
-        // A split uses little memory, but should trigger a checkpoint as single removals would.
+        // A split uses little memory. Count it as if its rows had been removed one by one, so that
+        // it triggers a checkpoint just as soon.
         DIRTY_BYTES.set(
             DIRTY_BYTES.get() + ENTRY_OVERHEAD_BYTES * smaller_digest.count.min(SPLIT_ROWS_MAX),
         );
@@ -221,9 +223,10 @@ impl TableLayers {
 
     /// Returns a key below and a key above `key`, for checking the key order. They are not always
     /// the nearest ones, and their rows may have been deleted.
-    pub(super) fn neighbours(&self, key: &[u8]) -> [Option<EncodedKey>; 2] {
+    pub(super) fn nearby_keys(&self, key: &[u8]) -> [Option<EncodedKey>; 2] {
         let [below, above] = neighbours(&self.active, key);
-        // Most inserts append, so avoid a disk read that would only find no higher key.
+        // Skip the older levels once there is a lower key. Most inserts append, so reading the disk
+        // for a higher key would usually find none.
         if below.is_some() {
             return [below, above];
         }

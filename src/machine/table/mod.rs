@@ -487,8 +487,9 @@ where
             });
             entries.fold(0, u64::wrapping_add)
         };
-        // The cached sum uses `IgnoredInSets`, so `Ignored` takes a scan. The exception is a
-        // placeholder, which has no rows and holds only the sum computed while it was decoded.
+        // The cached sum ignores the order of elements only in sets (`IgnoredInSets`), so a hash
+        // that ignores it in every list (`Ignored`) takes a scan. The exception is a placeholder,
+        // which has no rows and holds only the sum computed while it was decoded.
         let sum = match order {
             ListOrder::Ignored if !is_placeholder => scan(),
             _ => {
@@ -524,12 +525,12 @@ impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
         // If the state is being cloned for a checkpoint, register this table and freeze its
         // memtable. This is how a checkpoint discovers the tables in the application's state.
-        let frozen =
+        let mode_specific_clone =
             serde_mode::access_mode(|mode| {
                 let frozen = match mode {
                     SerdeMode::Freezing(frozen) => frozen,
                     // The caller wants a clone of the state with empty tables.
-                    SerdeMode::Detaching => return Some(TableLayers::new()),
+                    SerdeMode::CloningEmpty => return Some(TableLayers::new()),
                     _ => return None,
                 };
                 let mut layers = write_lock(&self.layers);
@@ -542,7 +543,7 @@ impl<K, V> Clone for Table<K, V> {
                     Arc::downgrade(&self.layers),
                 ))
             });
-        Self::from_layers(frozen.unwrap_or_else(|| read_lock(&self.layers).clone()))
+        Self::from_layers(mode_specific_clone.unwrap_or_else(|| read_lock(&self.layers).clone()))
     }
 }
 

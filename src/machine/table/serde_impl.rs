@@ -186,14 +186,14 @@ where
             // Hash the rows as they are decoded, and return a table that holds only the result.
             SerdeMode::Hashing(order, _) => {
                 let (mut sum, mut len) = (0_u64, 0);
-                let read = deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
+                let result = deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
                     sum = sum.wrapping_add(hash_and_size(&key, &value, order).0);
                     len += 1;
                     Ok(())
                 }));
                 // `true` tells `with_tables_hashed` that the state contains a table.
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Hashing(order, true));
-                read?;
+                result?;
                 Ok(Self::from_layers(TableLayers::from_digest(MapDigest { sum, count: len })))
             }
             SerdeMode::Copying(tables) => {

@@ -30,7 +30,8 @@ pub(super) enum SerdeMode {
     Freezing(FrozenTables),
     /// A table serializes as its ID, because the checkpoint stores its rows separately.
     Checkpointing(CheckpointWriter),
-    /// A table deserializes from an ID in this store. The set holds the IDs seen so far.
+    /// A checkpoint is being loaded: a table deserializes from an ID in this store. The set holds
+    /// the IDs seen so far.
     Opening(Arc<TableStore>, BTreeSet<u64>),
     /// A table deserializes from a map, streaming its rows to disk.
     Importing(TableImport),
@@ -47,8 +48,9 @@ pub(super) enum SerdeMode {
     /// hash, it never requires reading a row, but is comparable only between clones of one table.
     Fingerprinting,
     /// Cloning a table yields an empty one, so that a long-lived clone does not pin the rows.
-    Detaching,
-    /// A table serializes as an index into this list, and deserializes as a clone of that entry.
+    CloningEmpty,
+    /// A table serializes as an index into this list, and deserializes as a clone of that entry. A
+    /// state can then be deep-copied by a serde round trip without encoding any rows.
     Copying(Vec<TableLayers>),
 }
 
@@ -145,7 +147,7 @@ pub(crate) fn with_fingerprints<T>(work: impl FnOnce() -> T) -> T {
 /// Runs `work`, which clones a state, with tables left empty, so that the clone does not pin their
 /// rows.
 pub(crate) fn with_empty_clones<T>(work: impl FnOnce() -> T) -> T {
-    with_mode(SerdeMode::Detaching, work).0
+    with_mode(SerdeMode::CloningEmpty, work).0
 }
 
 /// Runs a serialization round trip that clones tables instead of encoding their rows.

@@ -168,8 +168,8 @@ impl RecentReads {
     /// Records a read of `region`, a file offset divided by [`READ_AHEAD_BYTES`]. Remembers the
     /// last 16 regions, and returns `true` on the third read of one, which suggests a scan.
     fn record_read(&mut self, region: u64) -> bool {
-        let known = self.0.iter().rposition(|(known, _)| *known == region);
-        let reads = known.map_or(0, |at| self.0.remove(at).1).saturating_add(1);
+        let position = self.0.iter().rposition(|(known, _)| *known == region);
+        let reads = position.map_or(0, |at| self.0.remove(at).1).saturating_add(1);
         if self.0.len() >= 16 {
             self.0.remove(0);
         }
@@ -184,8 +184,8 @@ pub(super) struct RedbBackend {
     file: Arc<dyn RandomAccessFile>,
     /// The number of bytes written since the last fsync.
     unsynced_bytes: AtomicUsize,
-    /// The first fsync error. Kept here because redb discards errors from writes that a reader's
-    /// cache eviction caused.
+    /// The first fsync error. A read can evict a dirty page from redb's cache, and writing that
+    /// page can trigger an fsync. redb discards errors from such writes, so the error is kept here.
     sync_error: OnceLock<(io::ErrorKind, String)>,
     /// Serializes fsyncs, because the kernel may report a failure to only one concurrent caller.
     sync_lock: Mutex<()>,

@@ -129,7 +129,7 @@ fn catch_redb_panic<T, E: Into<redb::Error>>(
     operation: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, redb::Error> {
     match panic::catch_unwind(AssertUnwindSafe(operation)) {
-        Ok(operation) => operation.map_err(Into::into),
+        Ok(result) => result.map_err(Into::into),
         Err(_panic) => Err(redb::Error::Corrupted("a page is corrupt; replace this member".into())),
     }
 }
@@ -158,15 +158,15 @@ impl TableStore {
             shutting_down: shutting_down.clone(),
             file,
         };
-        let checkpoint =
-            catch_redb_panic(|| store.read_state()).map_err(|e| store.to_io_error(e))?;
+        let checkpoint = catch_redb_panic(|| store.load_table_ids_and_checkpoint())
+            .map_err(|e| store.to_io_error(e))?;
         let checkpoint = checkpoint.map(|bytes| store.decode_checkpoint(&bytes)).transpose()?;
         Ok((Arc::new(store), checkpoint))
     }
 
     /// Loads the IDs of the stored tables into `table_versions`, and returns the raw checkpoint, if
     /// any.
-    fn read_state(&self) -> Result<Option<Vec<u8>>, redb::Error> {
+    fn load_table_ids_and_checkpoint(&self) -> Result<Option<Vec<u8>>, redb::Error> {
         let transaction = self.database().begin_read()?;
         for table in transaction.list_tables()? {
             if let Ok(table_id) = table.name().parse() {
@@ -248,10 +248,10 @@ impl TableStore {
         let table_id = *self.table_versions().range(start_id..).next()?.0;
         let start_key = if table_id == start_id { start_key } else { EncodedKey::default() };
         // Reading a corrupt row records a fatal error and then panics, so catch the panic.
-        let last_key = self.open_table(table_id, NO_CHECKPOINT).map(|rows| {
+        let result = self.open_table(table_id, NO_CHECKPOINT).map(|rows| {
             panic::catch_unwind(AssertUnwindSafe(|| rows.scrub(start_key, budget_bytes)))
         });
-        match last_key {
+        match result {
             Ok(Ok(Some(last_key))) => Some(ScrubCursor(table_id, successor(&last_key))),
             _ if self.fatal_error.get().is_some() => None,
             // The table has been read to its end, or a checkpoint has deleted it in the meantime.

@@ -159,7 +159,8 @@ impl DiskTable {
         span: &KeyRange,
         direction: ScanDirection,
     ) -> DiskCursor {
-        // Leave the far end unbounded, so that the row that terminates the scan is verified too.
+        // Leave the far end unbounded, so that the first row outside the range is verified too.
+        // Otherwise a corrupt key that appears to be outside it would silently end the scan early.
         let (from, to) = span.bounds();
         let (bounds, start) = match direction {
             ScanDirection::Forward => {
@@ -172,14 +173,14 @@ impl DiskTable {
             self.neighbours(start);
         }
         let range = read_or_panic(&self.store, || self.table.range_owned(bounds));
-        let remaining = start.is_none().then(|| self.len());
+        let remaining_rows = start.is_none().then(|| self.len());
         DiskCursor {
             range,
             store: self.store.clone(),
             key_range: span.clone(),
             direction,
             last_key: None,
-            remaining_rows: remaining,
+            remaining_rows,
         }
     }
 

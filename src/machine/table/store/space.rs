@@ -24,8 +24,8 @@ use crate::machine::table::{
 /// The disk space that must remain free after a checkpoint.
 const RESERVE_BYTES: u64 = 16 << 20;
 
-/// The size of a leaf page plus its share of the branch pages.
-const PAGE_BYTES: u64 = 6 << 10;
+/// The space that rewriting a leaf page takes: the page plus its share of the branch pages.
+const BYTES_PER_DIRTY_PAGE: u64 = 6 << 10;
 
 /// The overhead of a row, excluding its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 16;
@@ -71,7 +71,9 @@ impl SpaceEstimate {
     /// Returns the total size of the pages to write. Rewritten pages cannot exceed `used_bytes`,
     /// the size of the pages in use. New data counts twice, because pages may be only half full.
     fn page_bytes(self, used_bytes: u64) -> u64 {
-        used_bytes.min(self.dirty_pages * PAGE_BYTES) + 2 * self.new_bytes + self.copied_bytes
+        used_bytes.min(self.dirty_pages * BYTES_PER_DIRTY_PAGE)
+            + 2 * self.new_bytes
+            + self.copied_bytes
     }
 
     /// Returns the free disk space required, given `reusable_bytes` bytes of free pages within the
@@ -120,14 +122,15 @@ impl FreePages {
     /// Updates the estimate after a checkpoint.
     pub(super) fn on_checkpoint(&mut self, estimate: SpaceEstimate) {
         self.bytes = self.bytes.saturating_sub(2 * estimate.new_bytes + estimate.copied_bytes);
-        self.pending_bytes = estimate.dirty_pages * PAGE_BYTES;
-        // The estimate ignores removed rows, so bring the next recount forward.
+        self.pending_bytes = estimate.dirty_pages * BYTES_PER_DIRTY_PAGE;
+        // `bytes` does not include the pages that removed rows have freed, so it may now be too
+        // low. Bring the next recount forward.
         self.checks_until_recount = self.checks_until_recount.saturating_sub(RECOUNT_INTERVAL / 2);
     }
 }
 
 impl TableStore {
-    /// Rejects a checkpoint that may not fit on the disk.
+    /// Rejects a checkpoint that may not fit on the disk. Otherwise returns the estimate that fit.
     pub(super) fn check_disk_space(
         &self,
         estimate: impl Fn(Precision) -> SpaceEstimate,

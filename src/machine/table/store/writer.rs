@@ -113,7 +113,9 @@ impl CheckpointWriter {
         table_id
     }
 
-    /// Commits the checkpoint, then switches the live tables to the new rows.
+    /// Commits the checkpoint, then switches the live tables (the application's, which the clone
+    /// was frozen from) to the new rows. Also fails if the disk is too full, or if the file has
+    /// been removed or replaced.
     pub(super) fn commit(self, checkpoint_seq: u64, state: &[u8]) -> Result<(), CheckpointError> {
         let estimate =
             self.store.check_disk_space(|precision| self.estimate_space(state.len(), precision));
@@ -236,7 +238,7 @@ fn write_table(
     let mut table = catch_redb_panic(|| transaction.open_table(definition))?;
     // Encode outside `catch_redb_panic`, so that a panic in user code is not reported as
     // corruption.
-    let encoded = |key: &[u8], value: &dyn ErasedValue| {
+    let encode = |key: &[u8], value: &dyn ErasedValue| {
         value
             .encode_value(encoding, pending.nesting)
             .map(|value| encode_row(key, &value))
@@ -245,7 +247,7 @@ fn write_table(
     if pending.needs_full_rewrite {
         for (row_index, (key, row_value)) in pending.layers.entries(KeyRange::all()).enumerate() {
             let row = match row_value {
-                RowValue::InMemory(value) => encoded(&key, &*value)?,
+                RowValue::InMemory(value) => encode(&key, &*value)?,
                 RowValue::OnDisk(row) => row.bytes().to_vec(),
             };
             catch_redb_panic(|| table.insert(&key[..], &row[..]).map(drop))?;
@@ -268,7 +270,7 @@ fn write_table(
         status?;
     }
     for (row_index, (key, entry)) in changes.values.iter().enumerate() {
-        let row = encoded(key, &*entry.value)?;
+        let row = encode(key, &*entry.value)?;
         catch_redb_panic(|| table.insert(&key[..], &row[..]).map(drop))?;
         yield_and_check_shutdown(store, row_index)?;
     }
