@@ -108,10 +108,11 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Checks for conflicting options, and returns the settings and the type-erased state machine.
+    /// For a shard, it also appends the shard's suffix to the cluster name.
     pub(super) fn into_parts(self, mode: Mode) -> Result<(NodeSetup, MachineVtable), StartError> {
-        let Self { mut setup, duplicate_peer_error: duplicate_peer, shard, .. } = self;
-        if let Some(duplicate_peer) = duplicate_peer {
-            return Err(StartError::Config(duplicate_peer));
+        let Self { mut setup, duplicate_peer_error, shard, .. } = self;
+        if let Some(message) = duplicate_peer_error {
+            return Err(StartError::Config(message));
         }
         if mode == Mode::Eventual && (shard.is_some() || setup.preferred_leader.is_some()) {
             return Err(StartError::Config(

@@ -108,6 +108,7 @@ impl<R: Runtime> NodeControl for Eventual<R> {
     }
 
     fn close(&self) {
+        // Calls the inherent method of `Eventual`, so this does not recurse.
         self.close();
     }
 }

@@ -56,7 +56,7 @@ impl NodeSetup {
 
 /// A node's request to become a voter.
 pub(super) struct Join {
-    cluster: AdminClient,
+    client: AdminClient,
     seeds: Vec<String>,
     node_id: u64,
     addr: String,
@@ -66,9 +66,9 @@ impl Join {
     /// Prepares the request, if the node has seeds. This performs no I/O.
     pub(super) fn from_setup(setup: &NodeSetup) -> Result<Option<Self>, StartError> {
         let Some(mut seeds) = setup.seeds.clone() else { return Ok(None) };
-        let is_reachable =
+        let is_connectable =
             |addr: &String| !address::is_wildcard(addr) && address::port(addr) != Some(0);
-        let Some(addr) = setup.advertised_addr().filter(is_reachable) else {
+        let Some(addr) = setup.advertised_addr().filter(is_connectable) else {
             let problem = "join: the members cannot connect to a wildcard address or to port 0. \
                            Pass this node's real address to `advertise`";
             return Err(StartError::Config(problem.into()));
@@ -79,20 +79,20 @@ impl Join {
             let problem = "join: no other node is listed. To bootstrap a cluster, use `peers`";
             return Err(StartError::Config(problem.into()));
         }
-        let cluster = AdminClient::new(&seeds, setup.cluster.clone(), setup.encryption.clone())?;
-        Ok(Some(Self { cluster, seeds, node_id: setup.id, addr }))
+        let client = AdminClient::new(&seeds, setup.cluster.clone(), setup.encryption.clone())?;
+        Ok(Some(Self { client, seeds, node_id: setup.id, addr }))
     }
 
     /// Asks the leader to add this node, and waits until the node is a voter.
     pub(super) async fn run(self) -> Result<(), Error> {
         let mut deadline = Instant::now() + JOIN_TIMEOUT;
         loop {
-            let Err(error) = self.cluster.add(self.node_id, self.addr.clone()).await else {
+            let Err(error) = self.client.add(self.node_id, self.addr.clone()).await else {
                 return Ok(());
             };
             if !error.is_definite() {
                 // The outcome is unknown: the node may still be catching up, or the leader may have
-                // changed.
+                // changed. Catching up can take arbitrarily long, so restart the timeout.
                 deadline = Instant::now() + JOIN_TIMEOUT;
             } else if !error.is_retryable() {
                 return Err(error);
@@ -116,12 +116,12 @@ impl Join {
     pub(super) async fn resume(node: Arc<dyn StrongControl>) {
         loop {
             // After a linearizable read, the status shows the node's current role.
-            let is_current = node.read_with(&|_| {}).await.is_ok();
+            let is_status_current = node.read_with(&|_| {}).await.is_ok();
             let status = node.status();
             if status.fault.is_some() {
                 return;
             }
-            if is_current {
+            if is_status_current {
                 let Some(member) = status.learners.get(&status.id) else { return };
                 // `readers` are the permanent learners, which must not be promoted.
                 if status.readers.contains(&status.id) {

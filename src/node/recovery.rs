@@ -97,7 +97,7 @@ pub(crate) fn recover<R: Runtime>(
             .map_err(|e| StartError::io("load the snapshot", e)),
     }?;
     if schema_check.needs_log_scan() {
-        check_commands(
+        check_log_is_replayable(
             &schema_check,
             &**disk,
             log,
@@ -108,22 +108,24 @@ pub(crate) fn recover<R: Runtime>(
     Ok(Recovered { identity, is_new, snapshots, snapshot, state: Arc::new(state), schema_check })
 }
 
-/// Rejects an application version that would decode the commands after the snapshot differently
-/// from the previous version.
-fn check_commands<R: Runtime>(
+/// Scans the log after the snapshot. Rejects an application version that would decode those
+/// commands differently from the previous version, or that is older than a version that the members
+/// agreed on in those entries.
+fn check_log_is_replayable<R: Runtime>(
     schema_check: &StartupSchemaCheck,
     disk: &dyn Disk,
     log: &dyn LogStore,
     state: &SharedState<R>,
-    snapshot: Option<LogId>,
+    snapshot_last: Option<LogId>,
 ) -> Result<(), StartError> {
     if state.version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
-        // `None` stands for the commands that the snapshot already covers.
+        // The snapshot shows that the cluster uses MessagePack, so compare the command schemas even
+        // if no command follows it. Passing `None` checks only the schemas.
         schema_check.check(disk, None)?;
     }
     let read_error = |error| StartError::io("read the log", error);
     let index_after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    let (mut next_index, end_index) = (index_after(snapshot), index_after(log.state().last));
+    let (mut next_index, end_index) = (index_after(snapshot_last), index_after(log.state().last));
     while next_index < end_index {
         let records = log.read(next_index..end_index, READ_BATCH_BYTES).map_err(read_error)?;
         next_index = records.last().map_or(end_index, |record| record.id.index + 1);
@@ -237,8 +239,8 @@ pub(crate) async fn truncate_conflicting_entries<R: Runtime>(
 ) -> io::Result<()> {
     let log_id_at = async |index: u64| {
         let log = log.clone();
-        let mut read = R::blocking(move || log.read(index..index + 1, u64::MAX)).await??;
-        io::Result::Ok(read.pop().map(|read| read.id))
+        let mut records = R::blocking(move || log.read(index..index + 1, u64::MAX)).await??;
+        io::Result::Ok(records.pop().map(|record| record.id))
     };
     if log_id_at(snapshot_last.index).await?.is_none_or(|local| local == snapshot_last) {
         return Ok(());
@@ -252,10 +254,10 @@ pub(crate) async fn truncate_conflicting_entries<R: Runtime>(
     strong::wait_durable(|done| log.truncate_after(before, done)).await
 }
 
-/// Purges a log that ends before the snapshot, but in a later term.
+/// Purges a log whose last entry has a lower index than the snapshot's, but a later term.
 ///
-/// openraft purges a log that is behind the snapshot at startup, but it compares terms first. It
-/// would keep this log, and the next append would leave a gap.
+/// At startup, openraft purges a log that is behind the snapshot. It compares terms first, so it
+/// would consider this log to be ahead and keep it. The next append would then leave a gap.
 pub(crate) async fn purge_superseded_log(
     log: &dyn LogStore,
     snapshot_last: LogId,
@@ -268,15 +270,15 @@ pub(crate) async fn purge_superseded_log(
     Ok(())
 }
 
-/// Checks that an initialized directory still has its log. The log's format file is durable before
-/// the identity is written, so if it is missing, the log and vote were deleted.
-pub(crate) fn require_log(dir: &Path) -> Result<(), StartError> {
-    if dir.join(LOG_FORMAT_FILE).is_file() {
+/// Checks that an initialized data directory still has its log in `log_dir`. The log's format file
+/// is durable before the identity is written, so if it is missing, the log and vote were deleted.
+pub(crate) fn require_log(log_dir: &Path) -> Result<(), StartError> {
+    if log_dir.join(LOG_FORMAT_FILE).is_file() {
         return Ok(());
     }
     let reason =
         "this node was started before, but its log is missing from the data directory".to_owned();
-    Err(StartError::Damaged(Corruption { file: dir.to_owned(), offset: 0, reason }))
+    Err(StartError::Damaged(Corruption { file: log_dir.to_owned(), offset: 0, reason }))
 }
 
 #[cfg(test)]

@@ -29,8 +29,8 @@ use crate::{
     transport::{audit, rpc::AdminRequest},
 };
 
-/// How long shutdown waits for its last log message to be written.
-const LOG_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a timed-out shutdown waits for the `tracing` subscriber to write its warning.
+const WARNING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often shutdown checks for a stalled disk.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,7 +54,7 @@ impl StorageHandles {
         Self(Mutex::new(Some((log, disk))))
     }
 
-    /// Waits until no other task holds the log and the disk, and closes them.
+    /// Waits up to 5 s until no other task holds the log and the disk, and closes them.
     pub(crate) async fn release<R: Runtime>(&self) {
         let Some((log, disk)) = self.0.lock().take() else {
             return;
@@ -133,7 +133,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
 
     /// Takes ownership of the node's threads, and starts the admin server if one is configured. The
     /// threads exit when the node is dropped.
-    pub(crate) async fn with_threads(
+    pub(crate) async fn with_threads_and_admin_server(
         mut self,
         threads: NodeRuntime,
         admin_server: Option<(AdminListener, Weak<dyn AdminSource>)>,
@@ -145,7 +145,8 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
         Ok(self)
     }
 
-    /// Waits for `signal` or for the node to stop, then runs `shutdown`.
+    /// Waits for `signal` or for the node to stop, briefly lets requests in flight finish, and then
+    /// runs `shutdown`. Returns the fault that preceded the shutdown, if any.
     pub(super) async fn run_until(
         &self,
         signal: impl Future,
@@ -187,7 +188,8 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
         let timeout = SHUTDOWN_POLL_INTERVAL * SHUTDOWN_POLLS_MAX;
         for _ in 0..SHUTDOWN_POLLS_MAX {
             let tick = match &self.threads {
-                // On a busy machine, each poll takes longer than its interval.
+                // On a busy machine, each poll takes longer than its interval, so counting polls is
+                // not enough to bound the time.
                 Some(_) if started.elapsed_secs() >= timeout.as_secs_f64() => break,
                 Some(_) => real_sleep(SHUTDOWN_POLL_INTERVAL),
                 None => self.control.sleep(SHUTDOWN_POLL_INTERVAL),
@@ -203,7 +205,8 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
         match &self.threads {
             // Warn from another thread, because the `tracing` subscriber may be what is blocked.
             Some(threads) => drop(
-                select(threads.spawn_log(warn_shutdown_timed_out), real_sleep(LOG_TIMEOUT)).await,
+                select(threads.spawn_log(warn_shutdown_timed_out), real_sleep(WARNING_TIMEOUT))
+                    .await,
             ),
             None => warn_shutdown_timed_out(),
         }

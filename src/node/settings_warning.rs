@@ -60,8 +60,8 @@ impl NodeSetup {
     }
 }
 
-/// Logs a warning if panics cannot be caught. It is not in the status, because some applications
-/// abort by policy, and their alerts would fire forever.
+/// Logs a warning if panics cannot be caught. The warning is left out of `Status::warnings`,
+/// because some applications abort by policy, and their alerts would fire forever.
 pub(super) fn warn_if_panics_abort() {
     if cfg!(panic = "abort") {
         tracing::warn!(

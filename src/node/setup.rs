@@ -156,8 +156,8 @@ pub(crate) struct ForceRecovery {
 
 impl ForceRecovery {
     /// Parses a value of [`RECOVER_ENV`] such as `2,3@5.160`: the lost node IDs, then the term and
-    /// index of this node's last log entry. Including that entry makes it harmless to leave the
-    /// variable set.
+    /// index of this node's last log entry. The request applies only while the log ends at that
+    /// entry, so it is harmless to leave the variable set after the recovery.
     fn parse(text: &str) -> Result<Self, StartError> {
         let parsed = || {
             let (nodes, last_log_id) = text.trim().split_once('@')?;
@@ -190,14 +190,14 @@ const RECOVER_ENV: &str = "SIXBELLS_RECOVER";
 
 impl NodeSetup {
     /// Starts a strong-mode node on its own threads, with the real disk and TCP. If the data is
-    /// corrupt, repairs it and retries once.
+    /// corrupt, repairs it and retries once. If the node has seeds, also joins their cluster.
     pub(crate) fn spawn_strong(mut self, machine: MachineVtable) -> StartFuture<RunningStrong> {
         Box::pin(async move {
             metric::on_node_start();
-            if let Some(lost) =
-                std::env::var(RECOVER_ENV).ok().filter(|lost| !lost.trim().is_empty())
+            if let Some(value) =
+                std::env::var(RECOVER_ENV).ok().filter(|value| !value.trim().is_empty())
             {
-                self.force_recovery = ForceRecovery::parse(&lost)?;
+                self.force_recovery = ForceRecovery::parse(&value)?;
             }
             self.config.check()?;
             let join = Join::from_setup(&self)?;
@@ -226,8 +226,9 @@ impl NodeSetup {
             if join.is_some() && has_log {
                 drop(threads.spawn(Box::pin(Join::resume(running.control.clone()))));
             }
-            let running =
-                running.with_threads(threads, admin.map(|listener| (listener, node as _))).await?;
+            let running = running
+                .with_threads_and_admin_server(threads, admin.map(|listener| (listener, node as _)))
+                .await?;
             if let Some(join) = join
                 && !has_log
                 && let Err(error) = join.run().await
@@ -265,8 +266,8 @@ impl NodeSetup {
             transport,
             config,
         };
-        let wal = (engine == LogEngine::Wal).then_some(dir);
-        Repair { corruption, cluster_meta, fetcher, disk, wal_dir: wal }.run::<TokioRuntime>().await
+        let wal_dir = (engine == LogEngine::Wal).then_some(dir);
+        Repair { corruption, cluster_meta, fetcher, disk, wal_dir }.run::<TokioRuntime>().await
     }
 
     /// Starts a strong-mode node in `environment`, on the caller's tokio runtime.
@@ -383,9 +384,9 @@ impl NodeSetup {
             divergence::ensure_resolved::<R>(marker, replay, &*transport, disk.clone()).await?;
         }
         // Claim the listen address and the data directory.
-        let restore_from = restore_from.map(|path| path.display().to_string());
+        let backup_name = restore_from.map(|path| path.display().to_string());
         let name = (machine.data_name)();
-        recovery::bind_and_init_dir::<R>(&identity, is_new, name, restore_from, &disk, &*transport)
+        recovery::bind_and_init_dir::<R>(&identity, is_new, name, backup_name, &disk, &*transport)
             .await?;
         let (empty_applier, schema_disk) =
             (schema_check.configure_applier(Applier::new((machine.create)())), disk.clone());
@@ -437,9 +438,9 @@ impl NodeSetup {
             if let Some(recovery_snapshot) =
                 force_new_cluster::<R>(survivor, &lost, &address_reused).await?
             {
-                let checkpoints = state.checkpointer.clone();
+                let checkpointer = state.checkpointer.clone();
                 let opened = SharedState::from_snapshot(
-                    checkpoints,
+                    checkpointer,
                     empty_applier,
                     Some(&recovery_snapshot),
                 );
@@ -452,7 +453,8 @@ impl NodeSetup {
         // Start Raft on the recovered state.
         let store = StateMachineStore::new(state, snapshots, snapshot, log.clone(), &config);
         let (node, fetch_transport) = (identity.node, transport.clone());
-        // Honour any lease that this node granted to a leader before the restart.
+        // Before the restart, this node may have promised its leader not to vote for another node
+        // for a while (the leader lease). openraft forgets that promise, so restore it.
         store.pre_vote_guard.on_startup(node, log.state().vote, config.election_timeout.end);
         let store = store.with_peer_fetcher(SnapshotFetcher {
             node_id: node,
@@ -485,7 +487,7 @@ impl NodeSetup {
             &store,
         );
         let raft_log = RaftLog::new(log.clone(), config.append_bytes_max, store.stats.clone());
-        let (raft_log, election) = raft_log.with_slow_disk_election(&client_factory);
+        let (raft_log, slow_disk_election) = raft_log.with_slow_disk_election(&client_factory);
         let raft = Raft::<R>::new(
             node,
             Arc::new(raft_config(&identity, &config)?),
@@ -508,7 +510,7 @@ impl NodeSetup {
         };
         drop(replay_notices);
         // The slow-disk election handler needs Raft's metrics, which did not exist until now.
-        election.upgrade().inspect(|election| election.set_metrics(raft.metrics()));
+        slow_disk_election.upgrade().inspect(|election| election.set_metrics(raft.metrics()));
         // Assemble the node, and start serving.
         let strong = Strong::new(
             identity,
@@ -551,7 +553,9 @@ impl NodeSetup {
             });
             let (running, threads) = started.await?;
             let node = Arc::downgrade(&running.control);
-            running.with_threads(threads, admin.map(|listener| (listener, node as _))).await
+            running
+                .with_threads_and_admin_server(threads, admin.map(|listener| (listener, node as _)))
+                .await
         })
     }
 
@@ -570,7 +574,8 @@ impl NodeSetup {
         self.restore_from = self.restore_from.take().or(staged.filter(|staged| staged.exists()));
     }
 
-    /// Checks before bootstrap that a snapshot of the initial state could be read back.
+    /// Checks that a snapshot of the initial state could be read back. Does nothing unless the node
+    /// may bootstrap a cluster, that is, it is new and has `peers`.
     fn check_initial_state(&self, machine: MachineVtable, is_new: bool) -> Result<(), StartError> {
         if !is_new || self.peers.is_empty() {
             return Ok(());
@@ -676,7 +681,8 @@ impl NodeSetup {
         self.log_engine.unwrap_or_default()
     }
 
-    /// Returns the log engine for eventual mode. Directories created by early builds keep sled.
+    /// Returns the log engine for eventual mode. Unless one is configured, that is sled if the
+    /// directory already has a sled log, and the WAL otherwise.
     fn eventual_engine(&self) -> LogEngine {
         let log = self.data_dir.as_ref().map(|dir| dir.join(LogEngine::Sled.to_string()));
         let has_sled_log = log.is_some_and(|log| log.exists());
@@ -772,7 +778,7 @@ async fn open_disk(
         let disk = Arc::new(OsDisk::open(&path)?);
         let (_, is_new) = Identity::load_or_new(&*disk, expected)?;
         if !is_new {
-            // The identity is written last, so a log must exist.
+            // The identity is written only after the log has been created, so a log must exist.
             recovery::require_log(&path.join(engine.to_string()))?;
         }
         let log = open_log(engine, &path)?;

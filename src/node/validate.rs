@@ -16,13 +16,13 @@ impl NodeSetup {
     /// [`StartError::Config`] names the setting and its value, and says what to change.
     pub(crate) fn validated(mut self) -> Result<Self, StartError> {
         self.config.check()?;
-        self.check_names()?;
-        self.check_addresses().map_err(StartError::Config)?;
+        self.check_data_dir_and_cluster_name()?;
+        self.normalize_and_check_addresses().map_err(StartError::Config)?;
         Ok(self)
     }
 
-    /// Checks that the peers include this node. Eventual mode requires this, because every member
-    /// has a fixed rank in the operation order.
+    /// Checks that the peers include this node. Eventual mode requires this even of a joining node,
+    /// because a new node starts with `peers` as its membership.
     pub(crate) fn check_self_in_peers(&self) -> Result<(), StartError> {
         if self.peers.contains_key(&self.id) {
             return Ok(());
@@ -32,7 +32,7 @@ impl NodeSetup {
     }
 
     /// Rejects an empty data directory path and an overlong cluster name.
-    fn check_names(&self) -> Result<(), StartError> {
+    fn check_data_dir_and_cluster_name(&self) -> Result<(), StartError> {
         if self.data_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
             let message =
                 "data_dir is empty; give this node a directory of its own, such as data/1";
@@ -47,7 +47,7 @@ impl NodeSetup {
     }
 
     /// Normalizes every address in place, and rejects those that peers could not connect to.
-    fn check_addresses(&mut self) -> Result<(), String> {
+    fn normalize_and_check_addresses(&mut self) -> Result<(), String> {
         // Normalizes `addr` in place, and returns its port.
         let normalize = |setting: &str, addr: &mut String| -> Result<u16, String> {
             let address = address::normalize(addr);

@@ -6,7 +6,8 @@
 //!
 //! All other modules, including the TCP transport and the log engines, read clocks, sleep, spawn
 //! tasks and draw random numbers through this one. Clippy's `disallowed-methods` lint enforces
-//! that. The only exception is a thread that waits on its queue with a timeout.
+//! that. The only exception is a thread that blocks with a timeout, for example to wait for its
+//! queue or for a directory lock.
 
 pub(crate) mod clock_skew;
 pub(crate) mod sync;
