@@ -75,13 +75,13 @@ impl AppSchema {
         }
     }
 
-    /// Returns a hash of all three schemas.
+    /// Returns a hash of the command, query and state schemas. It excludes the version number.
     pub(super) fn id(&self) -> u64 {
         fingerprint(&(self.fingerprints, &self.query))
     }
 
     /// Returns why this version must not replay the log and snapshots of `writer`, or `None` if it
-    /// may. Fields that were removed deliberately are exempt.
+    /// may. Fields in `removed_fields` or in either version's `may_lose` are exempt.
     pub(crate) fn rejection_reason(
         &self,
         writer: &AppSchema,
@@ -157,8 +157,9 @@ impl WriterSchema {
             [&reader.may_lose, &may_lose, removed_fields].iter().any(|set| set.contains(path))
         };
         let mut differences = reader.state.differences(&state);
-        let earlier = row_schemas.iter().flat_map(|earlier| reader.state.differences(earlier));
-        differences.extend(earlier.filter(|diff| diff.is_in_row));
+        let earlier_differences =
+            row_schemas.iter().flat_map(|earlier| reader.state.differences(earlier));
+        differences.extend(earlier_differences.filter(|diff| diff.is_in_row));
         // A changed key encoding matters only if the rows stay on disk under their old keys.
         let key_rejection =
             differences.iter().find_map(Difference::refusal_of_keys).filter(|_| keeps_rows);

@@ -97,9 +97,10 @@ impl SchemaComparison<'_> {
         let (reader_schema, writer_schema) = (self.reader, self.writer);
         let (reader, writer) =
             (reader_schema.resolve(reader.0, reader.1), writer_schema.resolve(writer.0, writer.1));
-        let has_names = |side: NamedType<'_>| matches!(side.0, Type::Fields(_) | Type::Variants(_));
-        if has_names(reader)
-            && has_names(writer)
+        let is_struct_or_enum =
+            |side: NamedType<'_>| matches!(side.0, Type::Fields(_) | Type::Variants(_));
+        if is_struct_or_enum(reader)
+            && is_struct_or_enum(writer)
             && !self.visited.insert((reader.1.to_owned(), writer.1.to_owned(), self.is_in_row))
         {
             return;
@@ -127,7 +128,8 @@ impl SchemaComparison<'_> {
         let is_precise = !self.reader.is_coarse && !self.writer.is_coarse;
         match (reader, writer) {
             (Type::Any, _) | (_, Type::Any) => self.record(path, Incompatibility::Unseen),
-            // A map with opaque keys may be a struct with `#[serde(flatten)]`.
+            // A map with opaque keys may be a struct with `#[serde(flatten)]`, so the two types may
+            // be compatible even if they look different.
             (Type::Map(key, _), _) | (_, Type::Map(key, _)) if **key == Type::Any => {}
             (Type::Maybe(reader), Type::Maybe(writer)) => {
                 self.compare_unnamed(path, reader, writer);
@@ -229,11 +231,13 @@ impl SchemaComparison<'_> {
                 // The tracer cannot see the contents of a tagged enum's variants.
                 self.record(path, Incompatibility::Unseen);
             }
-            // The struct may have the tag as an ordinary field.
+            // A struct that has the tag as an ordinary field is encoded like a tagged enum, so the
+            // two may be compatible.
             (Type::Tagged(..), Type::Fields(_)) | (Type::Fields(_), Type::Tagged(..)) => {
                 self.record(path, Incompatibility::Unseen);
             }
             (Type::Plain(reader), Type::Plain(writer)) => {
+                // A coarse schema does not record `NonZero`, so ignore it on both sides.
                 let primitive = |name: &'_ str| {
                     if is_precise { name.to_owned() } else { name.replace("nonzero ", "") }
                 };
@@ -353,10 +357,11 @@ impl SchemaComparison<'_> {
     /// depends on positions and widths, not on names.
     fn has_same_key_encoding(&self, reader: &Type, writer: &Type, depth: usize) -> bool {
         let (reader, writer) = (self.reader.resolve(reader, ""), self.writer.resolve(writer, ""));
-        self.has_same_key_layout(reader, writer, depth)
+        self.has_same_key_encoding_resolved(reader, writer, depth)
     }
 
-    fn has_same_key_layout(
+    /// Like `has_same_key_encoding`, for types whose references have been resolved.
+    fn has_same_key_encoding_resolved(
         &self,
         reader: NamedType<'_>,
         writer: NamedType<'_>,
@@ -365,12 +370,13 @@ impl SchemaComparison<'_> {
         let same =
             |reader: &Type, writer: &Type| self.has_same_key_encoding(reader, writer, depth + 1);
         match (reader.0, writer.0) {
-            // A recursive key type has been compared in full by this depth.
+            // Stop here, so that a recursive key type terminates. Deeper parts are assumed equal.
             _ if depth > 8 => true,
             (Type::Any, _) | (_, Type::Any) => true,
             (Type::Plain(reader), Type::Plain(writer)) => {
-                let width = |name: &str| name.replace("nonzero ", "");
-                width(reader) == width(writer)
+                // A `NonZero` integer is encoded like the plain one.
+                let without_nonzero = |name: &str| name.replace("nonzero ", "");
+                without_nonzero(reader) == without_nonzero(writer)
             }
             (Type::Maybe(reader), Type::Maybe(writer))
             | (Type::List(reader) | Type::Set(reader), Type::List(writer) | Type::Set(writer)) => {
@@ -405,7 +411,7 @@ impl SchemaComparison<'_> {
                                 format!("{}::{writer_name}", writer.1),
                             );
                             !has_moved
-                                && self.has_same_key_layout(
+                                && self.has_same_key_encoding_resolved(
                                     self.reader.resolve(reader_type, &reader_path),
                                     self.writer.resolve(writer_type, &writer_path),
                                     depth + 1,

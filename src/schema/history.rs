@@ -101,7 +101,8 @@ impl StoredSchemaComparison {
 }
 
 impl SchemaHistory {
-    /// Records the application version that is starting, and returns the checks it must pass.
+    /// Records the application version that is starting, and returns the checks it must pass. For
+    /// an upgrade, it also retires the previous schemas and the fields that the upgrade removes.
     pub(crate) fn record_start(&mut self, current: &AppSchema) -> StoredSchemaComparison {
         let previous =
             self.last_started.replace(current.clone()).filter(|previous| previous != current);
@@ -124,7 +125,7 @@ impl SchemaHistory {
             // This is the first start, or the version and its schemas are unchanged.
             return StoredSchemaComparison::default();
         };
-        let mut check = StoredSchemaComparison::default();
+        let mut comparison = StoredSchemaComparison::default();
         // A schema can change without a new version number, so also recognize a superseded schema.
         let is_rollback = current.app_version < previous.app_version
             || current.app_version == previous.app_version
@@ -136,7 +137,7 @@ impl SchemaHistory {
                 superseded_ids.insert(previous.id());
             }
             let may_lose = |path: &str| current.may_lose.contains(path);
-            check.rejection = current.command.rejection_reason(&previous.command, &may_lose);
+            comparison.rejection = current.command.rejection_reason(&previous.command, &may_lose);
             let schema_pairs = [
                 (&current.command, &previous.command),
                 (&current.query, &previous.query),
@@ -148,13 +149,15 @@ impl SchemaHistory {
             let removed = differences.filter(|diff| {
                 matches!(diff.harm, Incompatibility::Gone(_)) && diff.refusal(&may_lose).is_none()
             });
-            check.removed_fields.extend(removed.map(|diff| diff.place));
+            comparison.removed_fields.extend(removed.map(|diff| diff.place));
         }
-        removed_fields.extend(check.removed_fields.iter().cloned());
-        check.unsupported_fields.extend(previous.command.fields_missing_from(&current.command));
-        check.unsupported_fields.retain(|path| !removed_fields.contains(path));
+        removed_fields.extend(comparison.removed_fields.iter().cloned());
+        comparison
+            .unsupported_fields
+            .extend(previous.command.fields_missing_from(&current.command));
+        comparison.unsupported_fields.retain(|path| !removed_fields.contains(path));
         if is_rollback {
-            check.lost_fields.extend(
+            comparison.lost_fields.extend(
                 previous
                     .state
                     .fields_missing_from(&current.state)
@@ -162,7 +165,7 @@ impl SchemaHistory {
                     .filter(|path| !removed_fields.contains(path)),
             );
         }
-        check
+        comparison
     }
 
     fn record_app_version(&mut self, app_version: u32, fingerprint: u64, command: &Schema) {
@@ -223,7 +226,8 @@ impl SchemaHistory {
         fingerprint.is_none_or(|fingerprint| self.command_schemas.contains_key(&fingerprint))
     }
 
-    /// Drops former members and unreferenced command schemas. Returns whether there were any.
+    /// Drops former members, all but the newest application versions, and the command schemas that
+    /// are then unreferenced. Returns whether a member or a schema was dropped.
     pub(crate) fn prune(&mut self, is_member: impl Fn(u64) -> bool) -> bool {
         let before = (self.member_fingerprints.len(), self.command_schemas.len());
         self.member_fingerprints.retain(|node_id, _| is_member(*node_id));

@@ -12,6 +12,7 @@
 //! | `compare` | Lists the differences between two schemas |
 //! | `rules` | Decides which differences make stored data unsafe to open |
 //! | `value` | Finds the parts of one command or query that a schema would ignore |
+//! | `variant` | Names the enum variant of an encoded value |
 //! | `app_schema`, `history` | The schemas of one application version, and their history |
 //!
 //! A type that cannot be traced becomes [`Type::Any`] and never causes a rejection. The checks

@@ -97,6 +97,7 @@ pub(super) enum SerdeKind {
     Enum(Name, &'static [Name]),
 }
 
+/// The answer to a `TypeProbe`.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum TypeProbeResult {
     /// The serde type, and the Rust type names of the visitor and its output.
@@ -146,7 +147,7 @@ impl de::Error for TracerError {
     }
 }
 
-/// Identifies a field or variant by its Rust type, enclosing variant and name.
+/// Identifies a field or variant by its Rust type, enclosing variant (or `""`) and name.
 type FieldOrVariantId = (Name, Name, Name);
 
 /// The current probe, and what earlier probes have revealed about valid samples.
@@ -163,6 +164,7 @@ pub(super) struct TracerState {
     pub(super) should_retry: bool,
     /// The stack of fields and variants whose samples are being built.
     pub(super) sample_stack: Vec<FieldOrVariantId>,
+    /// The current nesting depth, which bounds the recursion into a recursive type.
     pub(super) depth: usize,
     /// Fields and variants for which no sample can be built.
     excluded: BTreeSet<FieldOrVariantId>,

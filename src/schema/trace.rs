@@ -60,24 +60,26 @@ impl Schema {
     }
 
     pub(super) fn trace<T: DeserializeOwned>(panic_aborts: bool) -> Self {
-        let read = |state: &mut TracerState, path: &[PathStep]| drop(read::<T>(state, path));
-        SchemaTracer::new(&read, panic_aborts).trace()
+        let deserialize_root =
+            |state: &mut TracerState, path: &[PathStep]| drop(deserialize_at::<T>(state, path));
+        SchemaTracer::new(&deserialize_root, panic_aborts).trace()
     }
 }
 
-fn read<T: DeserializeOwned>(state: &mut TracerState, path: &[PathStep]) -> Option<T> {
+/// Calls `T::deserialize` to run the current probe at `path`. Returns the value, if one was built.
+fn deserialize_at<T: DeserializeOwned>(state: &mut TracerState, path: &[PathStep]) -> Option<T> {
     T::deserialize(TracingDeserializer::new(state, Some(path), type_name::<T>())).ok()
 }
 
 /// Builds synthetic values of `T`, one per variant for an enum. Their collections are empty.
 pub fn samples<T: DeserializeOwned>() -> Vec<T> {
     let values = RefCell::new(Vec::new());
-    let read = |state: &mut TracerState, path: &[PathStep]| {
-        let value = read::<T>(state, path);
+    let deserialize_root = |state: &mut TracerState, path: &[PathStep]| {
+        let value = deserialize_at::<T>(state, path);
         values.borrow_mut().extend(value);
     };
     let panic_aborts = false;
-    let mut tracer = SchemaTracer::new(&read, panic_aborts);
+    let mut tracer = SchemaTracer::new(&deserialize_root, panic_aborts);
     match tracer.run_probe(TypeProbe::Kind) {
         Some(TypeProbeResult::Kind(SerdeKind::Enum(_, variants), ..)) => {
             variants.iter().for_each(|name| {

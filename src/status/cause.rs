@@ -135,10 +135,12 @@ impl Cause {
     /// Classifies a warning by its error code.
     pub(crate) fn from_warning_code(code: ErrorCode) -> Self {
         match code {
+            // The node is at its connection limit, or has too many unauthenticated connections.
             ErrorCode::Full | ErrorCode::Strangers => Self::Connections,
             ErrorCode::DiskHangs => Self::SlowDisk,
             ErrorCode::DiskFull => Self::FullDisk,
             ErrorCode::Damaged => Self::DamagedDisk,
+            // The node cannot decode what another application version wrote.
             ErrorCode::Unreadable => Self::ReleasesDiffer,
             code if code.is_tls_error() => Self::Certificates,
             _ => Self::Other,

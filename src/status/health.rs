@@ -1,4 +1,5 @@
-//! Liveness and readiness results, and the thresholds for a stalled disk.
+//! Liveness and readiness results, and the thresholds for a stalled or full disk and a slow
+//! `apply`.
 //!
 //! Health checks never contact other nodes. If they did, one node's failure could get healthy nodes
 //! restarted.

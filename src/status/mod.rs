@@ -1,6 +1,7 @@
 //! Plain data types that describe a node: its status, health, diagnostic report and request traces.
 //!
-//! Both modes produce them, and clients, the admin page and the diagnosis rules consume them.
+//! Both modes produce them, and clients, the admin page and the diagnosis rules consume them. The
+//! messages of watches and change feeds are defined here too.
 
 pub(crate) mod cause;
 pub(crate) mod eventual;

@@ -171,7 +171,7 @@ fn aligned_rows(trace: &NodeTrace, leader: Option<&NodeTrace>) -> Vec<Row> {
 fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
     let duration = |row: &Row| row.to_us - row.from_us;
     let find = |node: u64, step: Step| rows.iter().find(|row| row.node == node && row.step == step);
-    let total = find(leader.node, Step::Proposed)?;
+    let proposal = find(leader.node, Step::Proposed)?;
     // The entry commits once a majority has persisted it, so slower members are irrelevant.
     let mut acknowledged: Vec<&Row> = rows
         .iter()
@@ -185,7 +185,7 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
     if let Some(ack) = acknowledged.get(majority.saturating_sub(1)) {
         if let Step::Sent(node) = ack.step {
             // Failed send attempts are not recorded, and appear as a delay before the last one.
-            let send_delay = ack.from_us - total.from_us;
+            let send_delay = ack.from_us - proposal.from_us;
             steps_by_duration
                 .insert(send_delay, format!("waiting to send or resend the entry to node {node}"));
             let disk = find(node, Step::Disk).map_or(0, duration);
@@ -204,8 +204,12 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
         steps_by_duration.insert(duration(applied), format!("apply on node {}", leader.node));
     }
     let (longest, description) = steps_by_duration.pop_last()?;
-    let start = find(leader.node, Step::Waited).map_or(total.from_us, |queued| queued.from_us);
-    Some(format!("{} of {} ms: {description}", format_ms(longest), format_ms(total.to_us - start)))
+    let start = find(leader.node, Step::Waited).map_or(proposal.from_us, |queued| queued.from_us);
+    Some(format!(
+        "{} of {} ms: {description}",
+        format_ms(longest),
+        format_ms(proposal.to_us - start)
+    ))
 }
 
 /// Formats microseconds as milliseconds with one decimal place.
