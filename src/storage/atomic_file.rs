@@ -15,7 +15,8 @@ use crate::{
     error::{Corruption, StartError},
 };
 
-/// The read limit, which is enough for a schema with 100,000 fields.
+/// The read limit. The largest of these files holds the schemas of the application's types, and
+/// this is enough for a schema with 100,000 fields.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Returns the temporary name under which a file is written.
@@ -34,6 +35,7 @@ pub(super) fn write<T: Serialize>(disk: &dyn Disk, name: &str, value: &T) -> io:
     file.sync()?;
     drop(file);
     disk.rename(&temporary, name)?;
+    // Fsync the directory, which makes the rename durable.
     disk.sync_names()
 }
 
@@ -71,6 +73,8 @@ pub(super) fn read<T: DeserializeOwned>(
     }
     match codec::decode_tagged(body) {
         Ok(value) => Ok(Some(value)),
+        // The checksum matches, so the file is not corrupt. `Foreign` means that another version or
+        // application wrote it.
         Err(CodecError::Format { .. }) => Err(StartError::Foreign {
             file: disk.path(name),
             reason: format!(

@@ -34,6 +34,7 @@ use crate::{
 pub(super) const MAGIC: &[u8; 4] = b"6BBK";
 /// The size of the fixed part of the trailer: the info's length and checksum, and [`MAGIC`].
 const TRAILER_BYTES: u64 = 12;
+/// A trailer that claims this much metadata or more is not from a backup.
 const INFO_BYTES_MAX: u64 = 1 << 16;
 
 /// The metadata of a backup file.
@@ -78,6 +79,7 @@ impl Backup {
         {
             let found = found.map_err(write_error)?.path();
             let reason = "the data directory is not empty; choose an empty one".into();
+            // `Foreign` reports a file that another application or version may have written.
             return Err(StartError::Foreign { file: found, reason });
         }
         let staged = dir.join(STAGED_BACKUP);
@@ -225,31 +227,31 @@ pub(crate) fn open(path: &Path) -> Result<VerifiedBackup, StartError> {
 
 /// Verifies a backup's trailer and snapshot. `path` is used only in error messages.
 pub(super) fn verify(file: &mut dyn DiskReader, path: &Path) -> Result<Backup, StartError> {
-    let io = |e| StartError::io(format!("read the backup {}", path.display()), e);
+    let read_error = |e| StartError::io(format!("read the backup {}", path.display()), e);
     let corrupt = |offset: u64, reason: &str| Corruption {
         file: path.to_owned(),
         offset,
         reason: reason.to_owned(),
     };
-    let file_len = file.seek(SeekFrom::End(0)).map_err(io)?;
+    let file_len = file.seek(SeekFrom::End(0)).map_err(read_error)?;
     let not_a_backup = || StartError::Foreign {
         file: path.to_owned(),
         reason: "not a sixbells backup, or the file is truncated".into(),
     };
     let trailer_offset = file_len.checked_sub(TRAILER_BYTES).ok_or_else(not_a_backup)?;
-    file.seek(SeekFrom::Start(trailer_offset)).map_err(io)?;
+    file.seek(SeekFrom::Start(trailer_offset)).map_err(read_error)?;
     let (mut info_len, mut crc, mut magic) = ([0; 4], [0; 4], [0; 4]);
     for part in [&mut info_len, &mut crc, &mut magic] {
-        file.read_exact(part).map_err(io)?;
+        file.read_exact(part).map_err(read_error)?;
     }
     let info_len = u64::from(u32::from_le_bytes(info_len));
     if magic != *MAGIC || info_len >= INFO_BYTES_MAX {
         return Err(not_a_backup());
     }
     let info_offset = trailer_offset.checked_sub(info_len).ok_or_else(not_a_backup)?;
-    file.seek(SeekFrom::Start(info_offset)).map_err(io)?;
+    file.seek(SeekFrom::Start(info_offset)).map_err(read_error)?;
     let mut info = Vec::new();
-    (&mut *file).take(info_len).read_to_end(&mut info).map_err(io)?;
+    (&mut *file).take(info_len).read_to_end(&mut info).map_err(read_error)?;
     if crc32fast::hash(&info) != u32::from_le_bytes(crc) {
         return Err(corrupt(info_offset, "checksum does not match").into());
     }
@@ -259,7 +261,7 @@ pub(super) fn verify(file: &mut dyn DiskReader, path: &Path) -> Result<Backup, S
             corrupt(info_offset, "the length in the trailer does not match the file size").into()
         );
     }
-    snapshots::verify(file, info_offset, ReadPacing::Cooperative, &corrupt).map_err(io)?;
+    snapshots::verify(file, info_offset, ReadPacing::Cooperative, &corrupt).map_err(read_error)?;
     Ok(info)
 }
 

@@ -15,9 +15,9 @@
 //! - If the disk is full, the boot is not counted and the incarnation is 0 (unknown).
 //! - A commitment to bootstrap a cluster is durable before it is acknowledged, and applies to one
 //!   cluster only. Until that cluster forms, the commitment may move to another cluster ID with the
-//!   same peers, which happens when the initiating node loses its disk.
-//! - Directories written by builds that predate cluster IDs (commit `bff0375`) do not have the
-//!   file, and have cluster ID 0.
+//!   same peers, which happens when the node that initiated the bootstrap loses its disk.
+//! - Builds that predate cluster IDs did not write the file, so a directory without it has
+//!   cluster ID 0.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -34,12 +34,13 @@ use crate::{
 };
 
 const CLUSTER_META_FILE: &str = "belonging";
+/// The file that holds the `PreviousCluster`.
 const PREVIOUS_CLUSTER_FILE: &str = "former";
 
 /// The addresses of the initial members, by node ID.
 pub(crate) type Peers = BTreeMap<u64, String>;
 
-/// The contents of the file.
+/// The contents of `CLUSTER_META_FILE`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredClusterMeta {
     /// The cluster ID, or 0 if there is none.
@@ -116,7 +117,7 @@ impl ClusterMeta {
 
     /// Returns whether this node agreed to bootstrap its cluster, as opposed to joining it later.
     pub(crate) fn is_founding_member(&self) -> bool {
-        self.lock().bootstrap_peers.is_some()
+        self.lock_stored().bootstrap_peers.is_some()
     }
 
     /// Returns the incarnation of this process, or 0 if it is unknown.
@@ -126,7 +127,7 @@ impl ClusterMeta {
 
     /// Returns the cluster ID, or 0 if there is none.
     pub(crate) fn cluster_id(&self) -> u64 {
-        self.lock().cluster_id
+        self.lock_stored().cluster_id
     }
 
     /// Durably commits to bootstrapping `cluster_id` with exactly these peers.
@@ -139,7 +140,7 @@ impl ClusterMeta {
         peers: Peers,
     ) -> Result<(), Error> {
         let disk = self.disk.lock().await;
-        let stored = self.lock().clone();
+        let stored = self.lock_stored().clone();
         match &stored.bootstrap_peers {
             _ if stored.cluster_id == cluster_id => return Ok(()),
             // This node has neither committed to a cluster nor joined one.
@@ -162,13 +163,14 @@ impl ClusterMeta {
         .await
     }
 
-    /// Durably adopts the ID of the cluster that this node has joined.
+    /// Durably adopts the ID of the cluster that this node has joined, or has formed by a forced
+    /// recovery. This discards any bootstrap commitment.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) async fn join<R: Runtime>(&self, cluster_id: u64) -> Result<(), Error> {
         let disk = self.disk.lock().await;
-        let stored = self.lock().clone();
+        let stored = self.lock_stored().clone();
         self.persist::<R>(&disk, StoredClusterMeta { cluster_id, bootstrap_peers: None, ..stored })
             .await
     }
@@ -251,11 +253,11 @@ impl ClusterMeta {
                 "failed to write the metadata file `{CLUSTER_META_FILE}`: {e}"
             ))
         })?;
-        *self.lock() = stored;
+        *self.lock_stored() = stored;
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, StoredClusterMeta> {
+    fn lock_stored(&self) -> MutexGuard<'_, StoredClusterMeta> {
         self.stored.lock()
     }
 }

@@ -133,8 +133,8 @@ impl OsDisk {
         Ok(Self { dir: dir.to_owned(), _lock: Some(dir_lock) })
     }
 
-    /// Opens an existing directory for inspection if no node has used it. Creates and locks
-    /// nothing, because the directory may belong to another program.
+    /// Opens an existing directory for inspection if it has no lock file, which means that no node
+    /// has used it. Creates and locks nothing, because the directory may belong to another program.
     pub(crate) fn inspect_if_unused(dir: &Path) -> Option<Self> {
         let unused = dir.is_dir() && !dir.join(lock::LOCK_FILE).exists();
         unused.then(|| Self { dir: dir.to_owned(), _lock: None })

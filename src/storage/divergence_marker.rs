@@ -1,6 +1,7 @@
 //! The "diverged" file, which keeps a node stopped after its state has diverged.
 //!
-//! Without the file, a restarted node would serve the wrong state until the next comparison.
+//! Without the file, a restarted node would serve the wrong state until the members next compare
+//! their state hashes.
 
 use std::{collections::BTreeMap, io};
 

@@ -94,8 +94,8 @@ fn try_scan_segment(bytes: &[u8]) -> bool {
     let Ok(start) = scan::segment_start(path, bytes, None) else { return false };
     let (mut replay, mut index, mut records) =
         (WalReplay::default(), WalIndex::default(), Vec::new());
-    let used = scan::used_len(bytes);
-    let read = scan::scan_segment(path, start, bytes, used, 0, &mut |scanned, location| {
+    let used_bytes = scan::used_len(bytes);
+    let result = scan::scan_segment(path, start, bytes, used_bytes, 0, &mut |scanned, location| {
         replay.apply(scanned)?;
         index.apply(scanned, location, &replay.state);
         records.push((*scanned, location));
@@ -125,7 +125,7 @@ fn try_scan_segment(bytes: &[u8]) -> bool {
         };
         assert_eq!(records::decode(&out, location.position).map(|again| again.record), Ok(scanned));
     }
-    read.is_ok()
+    result.is_ok()
 }
 
 /// Decodes the input as a slot, the sled engine's run of entries, and checks that it round-trips.
@@ -185,7 +185,7 @@ pub(crate) fn log_seeds() -> Vec<Vec<u8>> {
     vec![file, padded, slot]
 }
 
-/// A state machine, saved with the prefix that a real snapshot has.
+/// A state machine, saved with the prefix that a real snapshot has: the IDs of removed members.
 struct FuzzSnapshotState(Applier);
 
 impl SnapshotState for FuzzSnapshotState {
@@ -203,6 +203,7 @@ impl SnapshotState for FuzzSnapshotState {
     }
 }
 
+/// Loads a state that `FuzzSnapshotState` saved. `Keeper` is a test state machine.
 fn load(saved: &mut dyn Read) -> io::Result<Applier> {
     let _: BTreeSet<u64> = codec::read(saved)?;
     let mut applier = Applier::new(TypedMachine::<Keeper>::boxed());

@@ -9,9 +9,10 @@ pub(in crate::storage) const BLOCK_BYTES: usize = 4 << 10;
 
 /// An append-only buffer whose contents start at a block-aligned address.
 pub(in crate::storage) struct AlignedBuf {
-    /// `padding_bytes` bytes that reach up to a block boundary, followed by the contents.
+    /// Unused bytes up to a block boundary, followed by the contents.
     memory: Vec<u8>,
-    padding_bytes: usize,
+    /// The offset in `memory` at which the contents start.
+    start_offset: usize,
     /// The requested capacity, to which `consume` shrinks the buffer after it has grown.
     capacity: usize,
 }
@@ -21,13 +22,13 @@ impl AlignedBuf {
     pub(in crate::storage) fn new(capacity: usize) -> Self {
         // Allow one extra block for aligning the start, and one for padding the end.
         let mut memory = Vec::with_capacity(capacity + 2 * BLOCK_BYTES);
-        let padding_bytes = alignment_offset(&memory);
-        memory.resize(padding_bytes, 0);
-        Self { memory, padding_bytes, capacity }
+        let start_offset = alignment_offset(&memory);
+        memory.resize(start_offset, 0);
+        Self { memory, start_offset, capacity }
     }
 
     pub(in crate::storage) fn len(&self) -> usize {
-        self.memory.len() - self.padding_bytes
+        self.memory.len() - self.start_offset
     }
 
     /// Returns the underlying vector. The caller may only append to it.
@@ -38,32 +39,32 @@ impl AlignedBuf {
     /// Pads the contents with zeros to a block boundary, and returns them.
     pub(in crate::storage) fn pad_to_block(&mut self) -> &[u8] {
         let bytes = self.len().next_multiple_of(BLOCK_BYTES);
-        self.memory.resize(self.padding_bytes + bytes, 0);
-        if alignment_offset(&self.memory[self.padding_bytes..]) != 0 {
+        self.memory.resize(self.start_offset + bytes, 0);
+        if alignment_offset(&self.memory[self.start_offset..]) != 0 {
             // The vector was reallocated and lost its alignment.
             let grown = std::mem::replace(self, Self::new(bytes));
-            self.memory.extend_from_slice(&grown.memory[grown.padding_bytes..]);
+            self.memory.extend_from_slice(&grown.memory[grown.start_offset..]);
             self.capacity = grown.capacity;
         }
-        &self.memory[self.padding_bytes..]
+        &self.memory[self.start_offset..]
     }
 
     pub(in crate::storage) fn clear(&mut self) {
-        self.memory.truncate(self.padding_bytes);
+        self.memory.truncate(self.start_offset);
     }
 
-    /// Discards the contents after a write, except for the partial last block. `unpadded_len` is the
-    /// length before padding. Shrinks the buffer if it has outgrown its capacity.
+    /// Discards the contents after a write, except for the partial last block. `unpadded_len` is
+    /// the length before padding. Shrinks the buffer if it has outgrown its capacity.
     pub(in crate::storage) fn consume(&mut self, unpadded_len: usize) {
-        let partial_block = self.padding_bytes + unpadded_len / BLOCK_BYTES * BLOCK_BYTES
-            ..self.padding_bytes + unpadded_len;
+        let partial_block = self.start_offset + unpadded_len / BLOCK_BYTES * BLOCK_BYTES
+            ..self.start_offset + unpadded_len;
         if self.memory.capacity() > self.capacity + 2 * BLOCK_BYTES {
             let grown = std::mem::replace(self, Self::new(self.capacity));
             self.memory.extend_from_slice(&grown.memory[partial_block]);
         } else {
             let length = partial_block.len();
-            self.memory.copy_within(partial_block, self.padding_bytes);
-            self.memory.truncate(self.padding_bytes + length);
+            self.memory.copy_within(partial_block, self.start_offset);
+            self.memory.truncate(self.start_offset + length);
         }
     }
 }

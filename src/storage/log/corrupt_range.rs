@@ -121,15 +121,15 @@ impl CorruptRange {
             return Err(RepairError::Missing);
         }
         // A single lost entry can be verified against its surviving checksum or contents.
-        let next =
+        let first_lost =
             peer_entries.iter().find(|record| record.id.index == self.state_before.next_index());
-        let match_contents = |entry: &Record| {
+        let encode_if_contents_match = |entry: &Record| {
             let survives = self.parse_unchecked().as_ref() == Some(entry);
             survives
                 .then(|| self.encode_entries(std::slice::from_ref(entry), self.durable_position))
         };
-        if let Some(bytes) = next.and_then(|entry| {
-            self.encode_if_checksum_matches(entry).or_else(|| match_contents(entry))
+        if let Some(bytes) = first_lost.and_then(|entry| {
+            self.encode_if_checksum_matches(entry).or_else(|| encode_if_contents_match(entry))
         }) {
             return Ok(bytes);
         }
@@ -173,8 +173,9 @@ impl CorruptRange {
             self.length().checked_sub(entry_bytes).ok_or(RepairError::Unverified)?;
         // Infer from its length whether the remainder held a vote. A marker is 38 bytes long and a
         // vote 39, so a remainder with votes is a multiple of 38 only if it has at least 38 votes,
-        // which take as much space as 39 markers. Truncated entries can have any length and would
-        // defeat this argument, but there are none if the leader never changed.
+        // which take as much space as 39 markers. The remainder could also hold entries that a new
+        // leader later truncated. Those can have any length and would defeat this argument, but
+        // there are none if the leader never changed.
         let has_no_vote = remainder_bytes <= MARKER_BYTES
             || (self.has_one_leader() && remainder_bytes < MARKER_BYTES * 39);
         if !remainder_bytes.is_multiple_of(MARKER_BYTES) || !(has_no_vote || self.has_later_vote) {
