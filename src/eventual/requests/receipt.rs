@@ -236,6 +236,10 @@ impl<S: StateMachine> RevokedAnswers<S> {
     /// This call is always safe to retry. It returns [`Error::Refused`] if the next notice is
     /// unavailable, because a node retains only the latest 100,000, and numbering changes with a
     /// new data directory. The message includes the number to resume from.
+    ///
+    /// If a notice cannot be decoded as this application's types, the call returns an error, and
+    /// the next call continues after that notice. To read it later, stop consuming, and resume from
+    /// the last notice that you processed with a build that can decode it.
     pub async fn next(&mut self) -> Result<RevokedAnswer<S>, Error> {
         let notice = loop {
             match self.buffered.next() {
