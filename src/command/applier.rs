@@ -492,7 +492,7 @@ impl Applier {
     }
 
     /// Returns the application version of this binary.
-    pub(crate) fn binary_app_version(&self) -> u32 {
+    pub(crate) fn running_app_version(&self) -> u32 {
         self.machine.app_version()
     }
 

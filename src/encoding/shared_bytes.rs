@@ -1,7 +1,7 @@
 //! Decodes large byte strings as slices of the input buffer, instead of copying them.
 //!
-//! serde can lend a visitor a `&[u8]`, but not the reference-counted buffer behind it. [`with_input`]
-//! therefore passes that buffer to [`deserialize`] in a thread-local.
+//! serde can lend a visitor a `&[u8]`, but not the reference-counted buffer behind it.
+//! [`with_input`] therefore passes that buffer to [`deserialize`] in a thread-local.
 
 use std::{cell::RefCell, fmt};
 

@@ -191,7 +191,7 @@ impl Replica {
             revoked,
         } = recovered;
         let has_initial_app_version = metadata.initial_app_version.is_some();
-        let (finality, app_version) = (metadata.finality, initial.applier.binary_app_version());
+        let (finality, app_version) = (metadata.finality, initial.applier.running_app_version());
         let local = ReplicaId { node, incarnation };
         let others = members.iter().filter(|member| **member != local.node);
         let mut replica = Self {
@@ -268,18 +268,19 @@ impl Replica {
                     Some(previous) => previous != app_version,
                     None => has_initial_app_version,
                 };
-                let is_equivalent = |replayed: &&Outcome| match logged.response.inner() {
+                let is_equivalent = |replayed: &&Outcome| match logged.response.without_key_check()
+                {
                     TentativeResponse::KeyChecked(_) => false,
                     TentativeResponse::Hash(_) => is_trusted && timestamp <= finality.final_up_to,
                     TentativeResponse::Full(_) => {
                         logged.app_version.is_some_and(|previous| {
                             match previous.cmp(&app_version) {
                                 std::cmp::Ordering::Less => {
-                                    logged.response.is_extended_by(replayed)
+                                    logged.response.equals_ignoring_added_fields(replayed)
                                 }
                                 // The application was rolled back to an older version.
                                 std::cmp::Ordering::Greater => {
-                                    logged.agrees_with(replayed, app_version)
+                                    logged.equals_across_versions(replayed, app_version)
                                 }
                                 std::cmp::Ordering::Equal => false,
                             }
@@ -681,7 +682,7 @@ impl Replica {
         let outcome =
             self.tentative.outcome(timestamp, author).cloned().unwrap_or(Outcome::NoResult);
         let response = TentativeResponse::from_outcome(&outcome);
-        let app_version = Some(self.tentative.current().applier.binary_app_version());
+        let app_version = Some(self.tentative.current().applier.running_app_version());
         self.record_response(operation, LoggedResponse { response: response.clone(), app_version });
         (outcome, response)
     }
@@ -721,7 +722,7 @@ impl Replica {
         let applier = &self.tentative.current().applier;
         // Until an application version is agreed, use the lowest that the members report. Builds
         // that predate version reporting (up to `3820a58`) count as version 0.
-        let lowest_reported = || self.min_app_version(applier.binary_app_version()).unwrap_or(0);
+        let lowest_reported = || self.min_app_version(applier.running_app_version()).unwrap_or(0);
         applier.version().map(|version| ClusterVersion {
             app_version: version.agreed_app_version().unwrap_or_else(lowest_reported),
             ..version
@@ -753,7 +754,7 @@ impl Replica {
             Error::Unavailable(format!(
                 "this node must be upgraded. It runs application version {}, which cannot decode \
                  an operation from node {}. Cause: {reason}",
-                self.tentative.current().applier.binary_app_version(),
+                self.tentative.current().applier.running_app_version(),
                 author.node
             ))
         })

@@ -1,9 +1,9 @@
 //! The public API for leader tasks and leadership notifications.
 //!
 //! A *leader task* is application code that runs only while its node is the Raft leader
-//! (`Node::while_leading`). A [`LeaderTaskRun`] represents one run of that task, and a term can have
-//! several runs. The task receives a [`Lead`], a leadership guard that becomes permanently invalid
-//! when the run ends. The Raft node detects leadership changes, and exposes them through
+//! (`Node::while_leading`). A [`LeaderTaskRun`] represents one run of that task, and a term can
+//! have several runs. The task receives a [`Lead`], a leadership guard that becomes permanently
+//! invalid when the run ends. The Raft node detects leadership changes, and exposes them through
 //! [`LeadershipBackend`].
 
 use std::{

@@ -121,7 +121,8 @@ impl PeerIdentity {
         }
     }
 
-    /// Whether the peer may act as `node_id`. If `cluster_name` is `None`, any cluster name matches.
+    /// Whether the peer may act as `node_id`. If `cluster_name` is `None`, any cluster name
+    /// matches.
     pub(crate) fn may_act_as(&self, cluster_name: Option<&str>, node_id: u64) -> bool {
         match &self.member_scope {
             MemberScope::All => true,

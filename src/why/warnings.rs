@@ -33,7 +33,7 @@ pub(crate) enum WarningKind {
     DiskFull,
     /// The disk is nearly full. Used in eventual mode, whose status has no field for free space.
     LowDiskSpace,
-    /// The state does not survive a snapshot round trip.
+    /// Taking or verifying a snapshot failed, for a reason other than a full disk.
     SnapshotFailed,
     /// Clones of the state share mutable data.
     SharedState,

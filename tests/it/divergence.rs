@@ -109,7 +109,8 @@ async fn divergent_leader_stops() {
     DivergentCluster::start_with_leader(3).await.assert_only_divergent_node_stops().await;
 }
 
-/// The leader hashes less often, as a busy member does, so the followers' first comparison is a tie.
+/// The leader hashes less often, as a busy member does, so the followers' first comparison is a
+/// tie.
 #[tokio::test(start_paused = true)]
 async fn correct_follower_survives_a_hash_that_the_leader_skips() {
     let network = MemoryNetwork::default();

@@ -57,10 +57,11 @@ fn observations_conflict(ours: &BTreeSet<u32>, theirs: &BTreeSet<u32>) -> bool {
     theirs.difference(ours).any(|their_observation| {
         ours.difference(theirs).any(|our_observation| {
             match (our_observation / KIND_STRIDE, their_observation / KIND_STRIDE) {
-                // Both are indexes, so a field or variant has moved, or the field count has changed.
+                // Both are indexes, so a field or variant has moved, or the field count has
+                // changed.
                 (0, 0) => true,
-                // A dynamically typed field may hold a number on one member and a string on another.
-                // Only the following pairs of kinds imply a different type.
+                // A dynamically typed field may hold a number on one member and a string on
+                // another. Only the following pairs of kinds imply a different type.
                 (our_depth, their_depth) if our_depth == their_depth => {
                     let kinds = [our_observation % KIND_STRIDE, their_observation % KIND_STRIDE];
                     let is_pair = |one: ValueKind, other: ValueKind| {

@@ -40,13 +40,13 @@ impl TentativeResponse {
     }
 
     /// Returns the response without its `KeyChecked` wrapper.
-    pub(crate) fn inner(&self) -> &Self {
+    pub(crate) fn without_key_check(&self) -> &Self {
         if let Self::KeyChecked(response) = self { response } else { self }
     }
 
     /// Returns the number of response bytes stored, which is 0 for a hash.
     pub(crate) fn len(&self) -> usize {
-        if let Self::Full(outcome) = self.inner() { outcome.response_len() } else { 0 }
+        if let Self::Full(outcome) = self.without_key_check() { outcome.response_len() } else { 0 }
     }
 
     /// Returns whether `outcome` equals the recorded response.
@@ -61,8 +61,8 @@ impl TentativeResponse {
     /// Like [`equals_exactly`](Self::equals_exactly), but allows `outcome` to have additional
     /// fields, as it may in another application version. A response that is stored as a hash must
     /// still be equal, because its fields are unknown.
-    pub(crate) fn is_extended_by(&self, outcome: &Outcome) -> bool {
-        match (self.inner(), outcome) {
+    pub(crate) fn equals_ignoring_added_fields(&self, outcome: &Outcome) -> bool {
+        match (self.without_key_check(), outcome) {
             (Self::Full(Outcome::Response(recorded)), Outcome::Response(current)) => {
                 payload::only_adds_fields(current, recorded)
             }
@@ -85,11 +85,12 @@ impl LoggedResponse {
     /// Returns whether the response equals `outcome`, which application version `app_version`
     /// computed. If another or an unknown version computed the response, and it is stored in full,
     /// either side may have additional fields.
-    pub(crate) fn agrees_with(&self, outcome: &Outcome, app_version: u32) -> bool {
-        match self.response.inner() {
+    pub(crate) fn equals_across_versions(&self, outcome: &Outcome, app_version: u32) -> bool {
+        match self.response.without_key_check() {
             TentativeResponse::Full(recorded) if self.app_version != Some(app_version) => {
-                self.response.is_extended_by(outcome)
-                    || TentativeResponse::Full(outcome.clone()).is_extended_by(recorded)
+                self.response.equals_ignoring_added_fields(outcome)
+                    || TentativeResponse::Full(outcome.clone())
+                        .equals_ignoring_added_fields(recorded)
             }
             response => response.equals_exactly(outcome),
         }

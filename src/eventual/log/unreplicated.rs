@@ -182,7 +182,7 @@ fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<Unrep
             matches!(proposal.kind(), ProposalKind::Session { .. } | ProposalKind::Keyed { .. });
         let response = match responses
             .remove(&(author, sequence))
-            .map(|logged| logged.response.inner().clone())
+            .map(|logged| logged.response.without_key_check().clone())
         {
             Some(TentativeResponse::Full(Outcome::Response(response))) => Some(response),
             _ => None,

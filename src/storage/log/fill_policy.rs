@@ -1,9 +1,9 @@
 //! Decides when the write-ahead log writes zeros ahead of its records.
 //!
-//! Overwriting zeros is quicker to sync than writing to fresh blocks, because the file system has no
-//! metadata to commit. That matters for small writes. For large ones, the zeros cost more disk time
-//! than they save, so a bulk load leaves the next segment *unfilled*. If small writes later reach an
-//! unfilled part, the writer fills it one chunk at a time.
+//! Overwriting zeros is quicker to sync than writing to fresh blocks, because the file system has
+//! no metadata to commit. That matters for small writes. For large ones, the zeros cost more disk
+//! time than they save, so a bulk load leaves the next segment *unfilled*. If small writes later
+//! reach an unfilled part, the writer fills it one chunk at a time.
 
 use std::ops::Range;
 

@@ -162,8 +162,8 @@ impl SegmentAllocator {
         self.submit(SegmentJob::Fill(parts));
     }
 
-    /// Requests that the rest of the pending segment be marked as zero. If the file system cannot do
-    /// that, [`Self::fill_to`] continues to fill it.
+    /// Requests that the rest of the pending segment be marked as zero. If the file system cannot
+    /// do that, [`Self::fill_to`] continues to fill it.
     pub(in crate::storage) fn skip_filling(&self) {
         self.submit(SegmentJob::SkipFilling);
     }

@@ -1,8 +1,9 @@
 //! The sled log engine. No other module uses the `sled` crate.
 //!
 //! Consecutive entries are packed into *slots*, one per group commit if they fit. Each slot is
-//! split into *chunks* of at most [`CHUNK_BYTES_MAX`], each stored as one sled value. One more value
-//! holds the [`SledMeta`], and is updated in the same atomic batch as the slots that it describes.
+//! split into *chunks* of at most [`CHUNK_BYTES_MAX`], each stored as one sled value. One more
+//! value holds the [`SledMeta`], and is updated in the same atomic batch as the slots that it
+//! describes.
 //!
 //! sled either treats corruption as the end of its log or panics, and its flush does not reach the
 //! device. This engine compensates:

@@ -93,8 +93,10 @@ impl<R: Runtime> NodeContext<R> {
 
     /// The IDs of the current read replicas.
     pub(in crate::strong) fn read_replica_ids(&self) -> BTreeSet<u64> {
-        let replica_ids =
-            self.state.with_summary(|summary| summary.read_replicas.clone()).unwrap_or_default();
+        let replica_ids = self
+            .state
+            .with_cached_summary(|summary| summary.read_replicas.clone())
+            .unwrap_or_default();
         if replica_ids.is_empty() {
             return BTreeSet::new();
         }
@@ -105,7 +107,7 @@ impl<R: Runtime> NodeContext<R> {
 
     /// Whether a member with this ID was ever removed. Such IDs cannot be reused.
     pub(in crate::strong) fn was_removed(&self, node_id: u64) -> Result<bool, Error> {
-        self.state.with_summary(|summary| summary.is_removed(node_id))
+        self.state.with_cached_summary(|summary| summary.is_removed(node_id))
     }
 
     /// Whether this node has neither a membership nor `peers` to bootstrap with.

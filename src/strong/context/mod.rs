@@ -125,7 +125,7 @@ impl<R: Runtime> NodeContext<R> {
 
     /// This node's log indexes, or zeros if its state has failed. Never waits for user code.
     pub(super) fn log_indexes(&self) -> LogIndexes {
-        let Ok(applied) = self.state.with_summary(|summary| summary.applied()) else {
+        let Ok(applied) = self.state.with_cached_summary(|summary| summary.applied()) else {
             return LogIndexes::default();
         };
         let metrics = self.raft.metrics();

@@ -51,7 +51,7 @@ pub(crate) fn announce_replay<R: Runtime>(
     let state = Arc::downgrade(&store.state);
     let progress = move || {
         let state = state.upgrade()?;
-        state.with_summary(|summary| (summary.applied(), summary.membership().clone())).ok()
+        state.with_cached_summary(|summary| (summary.applied(), summary.membership().clone())).ok()
     };
     spawn_scoped::<R>(async move {
         R::sleep(NOTICE_INTERVAL).await;

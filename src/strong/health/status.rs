@@ -39,7 +39,7 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// Returns this node's status.
     pub(crate) fn status(&self) -> Status {
-        let summary = self.ctx.state.with_summary(|summary| {
+        let summary = self.ctx.state.with_cached_summary(|summary| {
             (summary.applied(), summary.session_count, summary.idempotency_key_count)
         });
         let warnings =

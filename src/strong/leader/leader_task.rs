@@ -49,16 +49,16 @@ impl<R: Runtime> LeaderService<R> {
         while self.ctx.ensure_running().is_ok() {
             let now = R::Instant::now();
             let deadline = now + self.ctx.config.request_timeout;
-            leader_since = self.term_with_valid_lease().map(|_| leader_since.unwrap_or(now));
+            leader_since = self.leader_task_term().map(|_| leader_since.unwrap_or(now));
             let wait_for_peers =
                 leader_since.is_some_and(|leader_since| now < leader_since + PEER_CONNECT_GRACE);
-            if let Some(term) = self.term_with_valid_lease()
+            if let Some(term) = self.leader_task_term()
                 && self.barrier.read_barrier(random_request_id::<R>(), deadline).await.is_ok()
             {
                 let run =
                     R::timeout_at(deadline, self.start_leader_task(term, wait_for_peers, deadline))
                         .await;
-                if self.term_with_valid_lease() == Some(term)
+                if self.leader_task_term() == Some(term)
                     && let Ok(Ok(run)) = run
                 {
                     return Some(run);
@@ -84,11 +84,12 @@ impl<R: Runtime> LeaderService<R> {
         let mut run = LeaderTaskRun::new(term);
         // Fail if writes are fenced because of a split brain. Otherwise make sure that the cluster
         // version is committed, because it must precede all other proposals.
-        self.version_gate.prepare_to_propose(deadline).await?;
+        self.version_gate.check_fence_and_ensure_version(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
         // A committed start entry proves that all members can decode one.
-        let tokens_enabled = self.ctx.state.with_summary(|summary| summary.fencing_token)? > 0;
+        let tokens_enabled =
+            self.ctx.state.with_cached_summary(|summary| summary.fencing_token)? > 0;
         let all_support = self.ctx.peers_support(FENCING_TOKEN_PROTOCOL);
         if !tokens_enabled && all_support.is_none() && wait_for_peers {
             return Err(Error::Unavailable(
@@ -142,7 +143,7 @@ impl<R: Runtime> LeaderService<R> {
 
     /// The current term, if a leader task may run in it: this node is the leader, its lease is
     /// valid, and no leadership transfer is pending or has started in this term.
-    pub(in crate::strong) fn term_with_valid_lease(&self) -> Option<u64> {
+    pub(in crate::strong) fn leader_task_term(&self) -> Option<u64> {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         // openraft uses the maximum election timeout as the leader's lease: a follower votes for no

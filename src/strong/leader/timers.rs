@@ -45,7 +45,7 @@ impl<R: Runtime> LeaderService<R> {
                 // command encoding and application version), so commit one. The leader's tick then
                 // enables cluster time if all members support it.
                 let deadline = R::Instant::now() + self.ctx.config.request_timeout;
-                drop(self.version_gate.prepare_to_propose(deadline).await);
+                drop(self.version_gate.check_fence_and_ensure_version(deadline).await);
                 R::sleep(self.ctx.config.heartbeat).await;
             } else {
                 let result = self.proposals.submit_timestamped(Vec::new(), self.ctx.stats.now_us());

@@ -256,7 +256,7 @@ impl<R: Runtime> MembershipService<R> {
         membership: &openraft::Membership<u64, Member>,
     ) -> Result<(), Error> {
         // The removal may be in the log but not applied yet.
-        let was_member = self.ctx.state.with_summary(|summary| {
+        let was_member = self.ctx.state.with_cached_summary(|summary| {
             summary.is_removed(node) || summary.membership().get_node(&node).is_some()
         })?;
         if was_member {

@@ -111,13 +111,13 @@ impl<R: Runtime> MembershipService<R> {
         role: JoinRole,
         probe: &NodeInfo,
     ) -> Result<(), Error> {
-        let has_version = self.ctx.state.with_summary(|summary| summary.has_cluster_version)?;
-        let has_tokens_or_key_retention = self
-            .ctx
-            .state
-            .with_summary(|summary| summary.fencing_token > 0 || summary.has_key_retention)?;
+        let has_version =
+            self.ctx.state.with_cached_summary(|summary| summary.has_cluster_version)?;
+        let has_tokens_or_key_retention = self.ctx.state.with_cached_summary(|summary| {
+            summary.fencing_token > 0 || summary.has_key_retention
+        })?;
         let has_read_replicas = role == JoinRole::ReadReplica
-            || self.ctx.state.with_summary(|summary| !summary.read_replicas.is_empty())?;
+            || self.ctx.state.with_cached_summary(|summary| !summary.read_replicas.is_empty())?;
         let cluster_release = self.ctx.state.version().map_or(0, |version| version.app_version);
         // Reject a build that cannot decode something that is already in the log. Older builds omit
         // newer probe fields, so each field shows support for the features that shipped with it:
@@ -156,7 +156,7 @@ impl<R: Runtime> MembershipService<R> {
         addr: &str,
         deadline: R::Instant,
     ) -> Result<(), Error> {
-        let applied = || self.ctx.state.with_summary(|summary| summary.applied());
+        let applied = || self.ctx.state.with_cached_summary(|summary| summary.applied());
         let is_sending_snapshot = || {
             self.ctx
                 .compaction

@@ -32,10 +32,11 @@ impl<R: Runtime> MembershipService<R> {
         // The log's first proposal must set the cluster version (the agreed command encoding and
         // application version), so commit that first if necessary. This also fails if writes are
         // fenced because of a split brain.
-        self.version_gate.prepare_to_propose(deadline).await?;
+        self.version_gate.check_fence_and_ensure_version(deadline).await?;
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
-        let replica_ids = self.ctx.state.with_summary(|summary| summary.read_replicas.clone())?;
+        let replica_ids =
+            self.ctx.state.with_cached_summary(|summary| summary.read_replicas.clone())?;
         // Injected bug `ReaderUnnoted`: do not log that the member is a read replica.
         if replica_ids.contains(&node_id) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());

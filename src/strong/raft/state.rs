@@ -367,7 +367,7 @@ impl<R: Runtime> SharedState<R> {
     ///
     /// # Errors
     /// As for [`with_state`](Self::with_state).
-    pub(crate) fn with_summary<T>(
+    pub(crate) fn with_cached_summary<T>(
         &self,
         f: impl FnOnce(&StateSummary<R>) -> T,
     ) -> Result<T, Error> {
@@ -648,7 +648,9 @@ impl<R: Runtime> SharedState<R> {
     /// treats a decode error as fatal. Does nothing if this node has already applied the snapshot's
     /// last entry.
     pub(in crate::strong) fn stage_snapshot(&self, file: &SnapshotFile) -> io::Result<()> {
-        if self.with_summary(StateSummary::applied).map_err(io::Error::other)? < file.meta.last {
+        if self.with_cached_summary(StateSummary::applied).map_err(io::Error::other)?
+            < file.meta.last
+        {
             *self.lock_staged_state() = Some(self.decode_snapshot(file)?);
         }
         Ok(())

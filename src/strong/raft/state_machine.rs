@@ -280,7 +280,7 @@ impl<R: Runtime> StateMachineStore<R> {
         UndecodableEntry(error): UndecodableEntry,
     ) -> io::Result<()> {
         let Some(fetcher) = &self.fetcher else { return Err(error) };
-        let members = self.state.with_summary(|state| state.membership().clone());
+        let members = self.state.with_cached_summary(|state| state.membership().clone());
         let members = members.map_err(io::Error::other)?;
         let cluster_app_version = self.state.version().map_or(0, |version| version.app_version);
         // A guess at which application version wrote the entry, for the operator.
@@ -770,7 +770,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 .filter(|new_state| new_state.applied() == file.meta.last);
             // A snapshot fetched from a peer may already have taken the state further.
             let is_stale = state
-                .with_summary(StateSummary::applied)
+                .with_cached_summary(StateSummary::applied)
                 .is_ok_and(|applied| applied >= file.meta.last);
             let mut new_state = match staged {
                 _ if is_stale => None,

@@ -56,7 +56,7 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
     /// stopped, or cannot confirm that it still leads in the task's term.
     fn check_leadership(&self, term_guard: &TermGuard) -> bool {
         // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
-        let is_leader = self.leadership.term_with_valid_lease() == Some(term_guard.term)
+        let is_leader = self.leadership.leader_task_term() == Some(term_guard.term)
             || bug_injected(Bug::DutyGoesOn);
         if !is_leader || self.ctx.ensure_running().is_err() {
             term_guard.end();

@@ -90,7 +90,7 @@ impl<R: Runtime> ChangeFeedService<R> {
             let retry_until = *retry_deadline.get_or_insert_with(new_deadline);
             // Use the applied membership: right after startup, openraft's metrics may still be
             // empty.
-            let members = self.ctx.state.with_summary(|state| state.membership().clone())?;
+            let members = self.ctx.state.with_cached_summary(|state| state.membership().clone())?;
             match self.fetch_changes_from_peers(&members, request_id, from, new_deadline()).await {
                 Ok(Some(changes)) => return Ok(changes),
                 // A peer covers this position, but had no new changes before its poll ended.
@@ -139,7 +139,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
         let _permit = self.watches.acquire_permit()?;
         let now = R::Instant::now();
-        let members = self.ctx.state.with_summary(|state| state.membership().clone())?;
+        let members = self.ctx.state.with_cached_summary(|state| state.membership().clone())?;
         // Use half of the time, so that the client gets a response even if a peer hangs.
         let deadline = now + deadline.saturating_duration_since(now) / 2;
         let changes = self.fetch_changes_from_peers(&members, request_id, from, deadline).await;
@@ -206,7 +206,8 @@ impl<R: Runtime> ChangeFeedService<R> {
     /// Fetches as many earlier changes as possible from each peer. Returns `false` if a peer did
     /// not respond, so that another attempt may fetch more.
     async fn backfill_changes(&self) -> bool {
-        let Ok(members) = self.ctx.state.with_summary(|state| state.membership().clone()) else {
+        let Ok(members) = self.ctx.state.with_cached_summary(|state| state.membership().clone())
+        else {
             return true;
         };
         let mut all_responded = true;

@@ -329,7 +329,7 @@ impl<R: Runtime> Strong<R> {
         Ok(NodeInfo {
             disk_id: self.ctx.identity.disk,
             initialized: self.bootstrap.is_initialized().await?,
-            applied: self.ctx.state.with_summary(|state| state.applied())?,
+            applied: self.ctx.state.with_cached_summary(|state| state.applied())?,
             state_hashes: self.state_hashes.published(),
             cluster_id: self.ctx.cluster_meta.cluster_id(),
             peers: self.ctx.cluster_meta.peers.clone(),

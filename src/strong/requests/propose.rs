@@ -199,7 +199,7 @@ impl<R: Runtime> Proposer<R> {
         // Whether the caller wants an error if its idempotency key was reused. Read the flag now,
         // because admission clears it.
         let rejects_key_reuse = proposal.rejects_reuse();
-        let version = self.version_gate.prepare_to_propose(deadline).await?;
+        let version = self.version_gate.check_fence_and_ensure_version(deadline).await?;
         let (proposal, _permit) = self.admit_proposal(proposal, version)?;
         let request = proposal.request_id();
         if self.schema_checker.has_mixed_versions() && !proposal.command().is_empty() {
@@ -345,7 +345,7 @@ impl<R: Runtime> Proposer<R> {
         let (retention_enabled, full_until) = self
             .ctx
             .state
-            .with_summary(|state| (state.has_key_retention, state.keys_full_until))?;
+            .with_cached_summary(|state| (state.has_key_retention, state.keys_full_until))?;
         // `full_until` is the cluster time at which keys will expire and make room again.
         let is_full =
             full_until.is_some_and(|until| self.ctx.clock.peek(self.ctx.stats.now_us()) < until);
@@ -422,7 +422,8 @@ impl<R: Runtime> Proposer<R> {
         let running = self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader);
         let longest_timeout =
             requests.iter().map(|request| request.remaining).max().unwrap_or_default();
-        let version = self.version_gate.prepare_to_propose(started + longest_timeout).await;
+        let version =
+            self.version_gate.check_fence_and_ensure_version(started + longest_timeout).await;
         let version = running.and(version.map_err(rpc::stopped_as_not_leader));
         let (mut callers, proposals) = pending::admit_batch::<R, _>(requests, |body, remaining| {
             let version = version.clone()?;
@@ -464,7 +465,7 @@ impl<R: Runtime> Proposer<R> {
                 "a batch must contain 1 to {PROPOSALS_MAX} commands"
             )));
         }
-        let version = self.version_gate.prepare_to_propose(deadline).await?;
+        let version = self.version_gate.check_fence_and_ensure_version(deadline).await?;
         // Each proposal's own permit is released at once. One permit below covers the whole batch.
         let admit = |encoded| {
             let proposal = Proposal::from_bytes(encoded).map_err(|error| decode_error(&error))?;

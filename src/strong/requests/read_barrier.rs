@@ -76,7 +76,7 @@ impl<R: Runtime> ReadBarrier<R> {
             buggify::random_delay::<R>().await;
         }
         let mut applied = self.ctx.raft.watch_apply_progress();
-        while self.ctx.state.with_summary(|state| state.applied() < Some(read_index))? {
+        while self.ctx.state.with_cached_summary(|state| state.applied() < Some(read_index))? {
             match R::timeout_at(deadline, applied.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_closed)) => {

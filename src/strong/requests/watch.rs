@@ -216,10 +216,10 @@ impl<R: Runtime> WatchService<R> {
     ) -> Result<(), Error> {
         let applied_position =
             |state: &StateSummary<R>| state.applied().map_or(0, |last| end_position(last.index));
-        if position > self.ctx.state.with_summary(applied_position)? {
+        if position > self.ctx.state.with_cached_summary(applied_position)? {
             // This node may only be lagging, so catch up before rejecting the position.
             drop(self.reads.wait_until_readable(request_id, deadline).await?);
-            if position > self.ctx.state.with_summary(applied_position)? {
+            if position > self.ctx.state.with_cached_summary(applied_position)? {
                 let message = format!(
                     "position {position} is beyond the log's end, so it must come from another cluster"
                 );

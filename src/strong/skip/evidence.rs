@@ -34,8 +34,9 @@ pub(super) fn gather<R: Runtime>(
 ) -> io::Result<(Stance, Members)> {
     let index = command.entry.index;
     let mut evidence = Evidence { is_pledged, ..Evidence::default() };
-    let mut members =
-        state.with_summary(|state| members_of(state.membership())).map_err(io::Error::other)?;
+    let mut members = state
+        .with_cached_summary(|state| members_of(state.membership()))
+        .map_err(io::Error::other)?;
     let mut has_entry = false;
     for_each_record(log, next_index(state)?, u64::MAX, |record| {
         let id = record.id;

@@ -243,7 +243,7 @@ async fn compact_through<R: Runtime>(
 
 /// Returns the index of the first entry that `state` has not applied.
 fn next_index<R: Runtime>(state: &SharedState<R>) -> io::Result<u64> {
-    let applied = state.with_summary(StateSummary::applied).map_err(io::Error::other)?;
+    let applied = state.with_cached_summary(StateSummary::applied).map_err(io::Error::other)?;
     Ok(applied.map_or(0, |last| last.index + 1))
 }
 

@@ -95,7 +95,8 @@ impl<R: Runtime> SnapshotService<R> {
         must_cover: Option<LogId>,
     ) -> Result<(Backup, SnapshotReader), Error> {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
-        if must_cover.is_some() && self.ctx.state.with_summary(StateSummary::applied)? < must_cover
+        if must_cover.is_some()
+            && self.ctx.state.with_cached_summary(StateSummary::applied)? < must_cover
         {
             return Err(Error::Unavailable(
                 "the node has not yet applied the log entry that the backup must include".into(),

@@ -53,7 +53,7 @@ impl<R: Runtime> SnapshotService<R> {
     /// Takes a snapshot of the applied state and waits until it is durable. If the current snapshot
     /// is up to date, verifies it instead.
     pub(crate) async fn snapshot(&self) -> Result<(), Error> {
-        let target = self.ctx.state.with_summary(StateSummary::applied)?;
+        let target = self.ctx.state.with_cached_summary(StateSummary::applied)?;
         let mut metrics = self.ctx.raft.metrics();
         let mut next_trigger = R::Instant::now();
         self.update_nesting_limit();

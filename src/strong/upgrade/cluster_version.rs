@@ -54,7 +54,7 @@ impl<R: Runtime> VersionGate<R> {
     /// Checks the split-brain fence and returns the cluster version, before proposing on this node.
     ///
     /// If there is no version yet, the leader negotiates one, and other nodes return `NotLeader`.
-    pub(in crate::strong) async fn prepare_to_propose(
+    pub(in crate::strong) async fn check_fence_and_ensure_version(
         &self,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {

@@ -19,7 +19,8 @@ use super::{
 use crate::runtime::Runtime;
 
 /// Negotiates and advances the cluster version, and holds back proposals until it is known.
-/// `prepare_to_propose` is also where the leader checks the split-brain fence for writes.
+/// `check_fence_and_ensure_version` is also where the leader checks the split-brain fence for
+/// writes.
 pub(super) struct VersionGate<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     barrier: Arc<ReadBarrier<R>>,

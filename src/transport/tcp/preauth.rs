@@ -108,8 +108,8 @@ impl PendingHandshakes {
         Arc::new(Self { capacity, state: Mutex::default(), slot_released: Notify::new() })
     }
 
-    /// Acquires a slot for a TLS handshake without waiting. `known_addr` is the peer's address if it
-    /// authenticated recently.
+    /// Acquires a slot for a TLS handshake without waiting. `known_addr` is the peer's address if
+    /// it authenticated recently.
     pub(super) fn try_acquire(
         self: &Arc<Self>,
         known_addr: Option<IpAddr>,

@@ -17,8 +17,8 @@ use crate::{
     transport::{Message, wire::Frame},
 };
 
-/// Flow-control slots per connection. A small request takes one. Clients keep at most half as many
-/// requests in flight, leaving capacity to probe a slow node.
+/// Flow-control slots per connection. A small request takes one. By default, a client keeps fewer
+/// requests in flight, which leaves capacity to probe a slow node.
 pub(super) const SLOTS_PER_CONNECTION: u32 = 2_048;
 
 /// A reply waiting to be written.

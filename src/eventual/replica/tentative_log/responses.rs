@@ -51,11 +51,12 @@ impl TentativeLog {
         let mut entries = entries.filter(|((_, author), _)| author.node == node);
         let differs = |((_, author), entry): &(&OrderKey, &TentativeEntry)| {
             let Some(replayed @ Outcome::Response(_)) = &entry.outcome else { return false };
-            let recorded =
-                responses.get(&(*author, entry.sequence)).map(|recorded| recorded.response.inner());
+            let recorded = responses
+                .get(&(*author, entry.sequence))
+                .map(|recorded| recorded.response.without_key_check());
             match (corrected_outcomes.get(&(*author, entry.sequence)), recorded) {
                 (Some(before @ Outcome::Response(_)), _) => {
-                    !TentativeResponse::Full(before.clone()).is_extended_by(replayed)
+                    !TentativeResponse::Full(before.clone()).equals_ignoring_added_fields(replayed)
                 }
                 (
                     None,
@@ -63,7 +64,7 @@ impl TentativeLog {
                         recorded @ (TentativeResponse::Full(Outcome::Response(_))
                         | TentativeResponse::Hash(_)),
                     ),
-                ) => !recorded.is_extended_by(replayed),
+                ) => !recorded.equals_ignoring_added_fields(replayed),
                 _ => false,
             }
         };
@@ -100,7 +101,7 @@ impl TentativeLog {
                 && matches!(recorded.response, TentativeResponse::KeyChecked(_))
                 && applier.sessions().is_key_reused(proposal);
             let outcome = if is_key_taken { &Outcome::Expired } else { outcome };
-            if recorded.agrees_with(outcome, applier.binary_app_version()) {
+            if recorded.equals_across_versions(outcome, applier.running_app_version()) {
                 continue;
             }
             // All attempts of a command share this ID, so the outbox can deduplicate their notices.
