@@ -193,27 +193,30 @@ pub(crate) struct VerifiedBackup {
 }
 
 impl VerifiedBackup {
-    /// Passes the serialized state to `load`.
-    pub(crate) fn load(self, load: impl FnOnce(&mut dyn Read) -> io::Result<()>) -> io::Result<()> {
-        self::load(Box::new(self.file), &self.info, load)
+    /// Passes the serialized state to `decode`.
+    pub(crate) fn load(
+        self,
+        decode: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+    ) -> io::Result<()> {
+        read_state(Box::new(self.file), &self.info, decode)
     }
 }
 
-/// Reopens and verifies a backup, and passes its serialized state to `load`.
+/// Reopens and verifies a backup, and passes its serialized state to `decode`.
 pub(crate) fn reload(
     path: &Path,
-    load: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+    decode: impl FnOnce(&mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    open(path).map_err(io::Error::other)?.load(load)
+    open(path).map_err(io::Error::other)?.load(decode)
 }
 
-/// Passes the serialized state of a verified backup to `load`.
-pub(super) fn load(
+/// Passes the serialized state of a verified backup to `decode`.
+pub(super) fn read_state(
     file: Box<dyn DiskReader>,
     info: &Backup,
-    load: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+    decode: impl FnOnce(&mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    snapshots::load(file, info.bytes, ReadPacing::FullSpeed, load)
+    snapshots::load(file, info.bytes, ReadPacing::FullSpeed, decode)
 }
 
 /// Opens and verifies a backup.

@@ -260,7 +260,7 @@ fn try_load_backup(bytes: &[u8]) -> bool {
     let Ok(mut file) = disk.open(INPUT_FILE) else { return false };
     let Ok(info) = backup::verify(&mut *file, Path::new(INPUT_FILE)) else { return false };
     assert!(check_round_trip::<Backup>(&codec::encode(&info)));
-    backup::load(file, &info, |input| load(input).map(drop)).is_ok()
+    backup::read_state(file, &info, |input| load(input).map(drop)).is_ok()
 }
 
 /// Fixes up the lengths and checksums in the trailers.

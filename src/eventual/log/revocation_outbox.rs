@@ -14,12 +14,12 @@
 //!
 //! - The node that returned a response delivers its notice. If that node is removed, its
 //!   *successor* takes over: the remaining member with the lowest ID.
-//! - If a member restarts on a new disk, the other member with the lowest ID is the successor for
-//!   its earlier disks.
+//! - If a member restarts on a new disk, the incarnations that ran on the lost disk also get a
+//!   successor: the member with the lowest ID, not counting the one that restarted.
 //! - A successor skips notices that are known to have been acknowledged.
 //! - A retried command produces one notice, even if several nodes accepted it.
-//! - A response that was never received, or whose record was evicted, is reported as unknown and
-//!   never as confirmed.
+//! - If a response was never replicated to this node, or its record was evicted, this node reports
+//!   its outcome as unknown and never as confirmed.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -43,8 +43,12 @@ pub(crate) struct RevokedResponse {
     /// Identifies the command across retries: its idempotency key, or its session and sequence
     /// number.
     pub(crate) command_id: Bytes,
-    /// Whether an earlier attempt of the command already has a notice. In a [`RevocationBatch`],
-    /// this is set for every retry. The outbox clears it if it finds no such notice.
+    /// Whether this attempt needs no notice of its own. The value is decided in two steps:
+    ///
+    /// 1. In a [`RevocationBatch`], it is provisional: it is set for every attempt that the state
+    ///    machine deduplicated.
+    /// 2. `RevocationOutbox::record` keeps it set only if an earlier attempt has a notice with the
+    ///    same outcome. Only this final value is stored.
     pub(crate) is_duplicate: bool,
 }
 
@@ -140,9 +144,8 @@ impl RevocationOutbox {
             if self.by_command.get(&old.command_id) == Some(&oldest) {
                 self.by_command.remove(&old.command_id);
             }
-            // The evicted outcome becomes unknown, unless its notice is also in this node's feed.
-            // It is there only if this node gave the response and the notice was not dropped as a
-            // duplicate.
+            // If another node gave the response, or it was a duplicate, this node's feed was not
+            // given a notice for it when it was recorded. The outcome therefore becomes unknown.
             let (evicted_author, _) = oldest;
             if evicted_author.node != self.node_id || old.is_duplicate {
                 merge_into(&mut self.state.unknown_up_to, [oldest]);
@@ -160,8 +163,8 @@ impl RevocationOutbox {
         );
     }
 
-    /// Marks the outcomes of this node's responses up to `up_to` as unknown, because a snapshot
-    /// covers them.
+    /// Marks the outcomes of this node's responses up to `up_to` as unknown, after this node has
+    /// installed a snapshot that includes their operations. Snapshots record no revocations.
     pub(super) fn mark_local_unknown(&mut self, up_to: VersionVector) {
         merge_into(&mut self.state.unknown_up_to, up_to);
     }
@@ -193,8 +196,10 @@ impl RevocationOutbox {
         // Injected bug: no member takes over a removed member's notices.
         if before.intersection(after).next() == Some(&self.node_id) && !bug_injected(Bug::NoHeir) {
             nodes.extend(before.difference(after));
-            // On a removal, also adopt every other former member. The removed node may have been
-            // their successor, or they may have been on the losing side of a split brain.
+            // On a removal, also adopt every other former member, or its notices might never be
+            // delivered. A former member can be left without a successor in two ways:
+            // - Its successor is the node that is being removed now.
+            // - It was on the losing side of a split brain, so no removal here assigned it one.
             let is_removal = !before.is_subset(after);
             if is_removal {
                 let known_nodes = version_vector.keys().map(|author| author.node);

@@ -30,8 +30,16 @@ use super::{
 };
 use crate::types::ids::LogId;
 
-/// The length of a marker (a commit or purge record). A vote record is one byte longer.
+/// The length of a marker (a commit or purge record).
 const MARKER_BYTES: u64 = 38;
+
+/// The length of a vote record.
+const VOTE_BYTES: u64 = MARKER_BYTES + 1;
+
+/// The shortest length that can be filled both by markers alone and by markers and at least one
+/// vote. Each vote adds one byte to a whole number of markers, so it takes `MARKER_BYTES` votes for
+/// the extra bytes to add up to another marker.
+const AMBIGUOUS_BYTES_MIN: u64 = MARKER_BYTES * VOTE_BYTES;
 
 /// A corrupt byte range in the log, with the context needed to repair it.
 #[derive(Clone, Debug)]
@@ -57,9 +65,10 @@ pub(crate) struct CorruptRange {
 /// The first entry ID mentioned after a corrupt range. It determines which entries were lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Anchor {
-    /// The entry that follows the last lost one.
+    /// The entry that directly follows the lost entries.
     Next(LogId),
-    /// A checkpoint's last entry: the last lost one, or the one before the range if none was lost.
+    /// The entry at which the log ended, according to a checkpoint after the range. It is the
+    /// newest of the lost entries or, if none was lost, the entry before the range.
     Last(LogId),
 }
 
@@ -94,13 +103,17 @@ impl CorruptRange {
         Some(indexes).filter(|indexes| !indexes.is_empty())
     }
 
-    /// Builds replacement records without a peer: the surviving entry with a rebuilt header,
-    /// markers only, or placeholders for purged entries.
+    /// Builds replacement records without a peer. Uses the first of these strategies that applies:
+    ///
+    /// 1. If the range is a single entry whose checksum and contents survive, rebuild its header.
+    /// 2. If the range held no entry, fill it with markers.
+    /// 3. If every lost entry has been purged, fill the range with placeholders.
     pub(crate) fn repair_locally(&self) -> Option<Vec<u8>> {
         let rebuilt =
             self.parse_unchecked().and_then(|entry| self.encode_if_checksum_matches(&entry));
-        // Even if no index is missing, a new leader may have truncated and replaced the preceding
-        // entry within the range. That is ruled out if the term is unchanged, or if the range has
+        // Filling the range with markers is safe only if it held no entry. That no index is missing
+        // does not prove this: the range may have held a truncation, and a new leader's replacement
+        // for the preceding entry. That is ruled out if the term is unchanged, or if the range has
         // room for only one marker.
         let has_no_entry = self.lost_indexes().is_some_and(|(lost, anchor)| {
             lost.is_empty() && (self.is_single_term(anchor) || self.length() == MARKER_BYTES)
@@ -171,13 +184,15 @@ impl CorruptRange {
         let entry_bytes: u64 = entries.iter().map(records::encoded_len).sum();
         let remainder_bytes =
             self.length().checked_sub(entry_bytes).ok_or(RepairError::Unverified)?;
-        // Infer from its length whether the remainder held a vote. A marker is 38 bytes long and a
-        // vote 39, so a remainder with votes is a multiple of 38 only if it has at least 38 votes,
-        // which take as much space as 39 markers. The remainder could also hold entries that a new
-        // leader later truncated. Those can have any length and would defeat this argument, but
-        // there are none if the leader never changed.
+        // The remainder must be a whole number of markers, which is checked below. Given that, its
+        // length can prove that it held no vote:
+        // 1. A vote does not fit in the space of one marker.
+        // 2. A longer remainder may have held entries that a new leader later truncated. Those can
+        //    have any length, so the length proves something only if the leader never changed.
+        // 3. Without such entries, it held only markers and votes. If there was a vote, they add up
+        //    to a whole number of markers only from `AMBIGUOUS_BYTES_MIN` on.
         let has_no_vote = remainder_bytes <= MARKER_BYTES
-            || (self.has_one_leader() && remainder_bytes < MARKER_BYTES * 39);
+            || (self.has_one_leader() && remainder_bytes < AMBIGUOUS_BYTES_MIN);
         if !remainder_bytes.is_multiple_of(MARKER_BYTES) || !(has_no_vote || self.has_later_vote) {
             return Err(RepairError::VoteMayBeLost);
         }

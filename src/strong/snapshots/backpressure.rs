@@ -66,7 +66,8 @@ impl Backpressure {
         self.any_may_be_full.store(!members.full.is_empty(), Relaxed);
     }
 
-    /// Updates the quorum, and forgets unresponsive members. Returns the members that are full.
+    /// Records the current voters and the members that keep up, and stops treating unresponsive
+    /// members as full. Returns the members that are still full.
     pub(in crate::strong) fn update(
         &self,
         voter_sets: Vec<BTreeSet<u64>>,
