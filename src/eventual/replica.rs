@@ -419,14 +419,14 @@ impl Replica {
             }
             let proposal = Proposal::from_bytes(operation.payload.clone())?;
             self.clock.observe(operation.timestamp);
-            self.record_arrival(operation.clone());
+            self.register_and_queue(operation.clone());
             new_operations.push((operation, proposal));
         }
         Ok(self.tentative.insert_with_replay(new_operations, replayed)?)
     }
 
-    /// Adds an operation to the version vector, and queues it for peers.
-    fn record_arrival(&mut self, operation: Operation) {
+    /// Adds a local or received operation to the version vector, and queues it for peers.
+    fn register_and_queue(&mut self, operation: Operation) {
         self.version_vector.insert(operation.author, operation.sequence);
         self.arrivals.push_back(operation);
     }
@@ -488,9 +488,7 @@ impl Replica {
     /// Returns whether a peer is missing operations that have been compacted here.
     pub(crate) fn needs_snapshot(&self, node: u64) -> bool {
         self.peers.get(&node).is_some_and(|peer| {
-            // The default author means that no digest has arrived from this peer yet.
-            !peer.author.eq(&ReplicaId::default())
-                && !covers(&peer.version_vector, &self.compacted_vector)
+            peer.has_sent_digest() && !covers(&peer.version_vector, &self.compacted_vector)
         })
     }
 
@@ -623,10 +621,10 @@ impl Replica {
             self.peer_hashes.record((digest.node_id, digest.author()), state_hash);
         }
         // Only a node that has never joined the cluster has no ceiling.
-        let is_new = self.clock.ceiling() == HlcTimestamp(0);
+        let is_joining = self.clock.ceiling() == HlcTimestamp(0);
         let Some(peer) = self.peers.get_mut(&digest.node_id) else { return Ok(()) };
-        if is_new {
-            // A new node must assign timestamps above everything that is final on the peer, and
+        if is_joining {
+            // A joining node must assign timestamps above everything that is final on the peer, and
             // nothing above the peer's closed timestamp is final there.
             self.clock.observe(digest.closed_timestamp);
         }

@@ -6,7 +6,7 @@
 //! An accepted proposal is an *operation*. A write is *tentative* while it can still be reordered,
 //! and *final* once its position is fixed. The *ceiling* is a durable upper bound on the timestamps
 //! that the node's hybrid logical clock (HLC) may issue. An error is *definite* if the command is
-//! known not to have been applied.
+//! known not to have been applied. A *digest* is a peer's summary of which operations it has.
 
 use super::{Replica, ReplicaError, ceiling_reached_error, hlc::HlcTimestamp, peer::PeerReplica};
 use crate::{
@@ -17,7 +17,6 @@ use crate::{
     error::{Error, overloaded},
     error_code::ErrorCode,
     eventual::log::Operation,
-    status::eventual::ReplicaId,
 };
 
 impl Replica {
@@ -46,7 +45,7 @@ impl Replica {
             let sequence = self.version_vector.get(&self.author).copied().unwrap_or(0) + 1;
             let payload = proposal.bytes().clone();
             let operation = Operation { author: self.author, sequence, timestamp, payload };
-            self.record_arrival(operation.clone());
+            self.register_and_queue(operation.clone());
             accepted.push((operation.clone(), proposal));
             Ok(operation)
         });
@@ -130,11 +129,10 @@ impl Replica {
     /// or because it must be upgraded.
     pub(crate) fn read_blocker(&self) -> Option<Error> {
         // A peer's digest may have arrived while its operations or snapshot are still in flight.
-        let is_behind =
-            |peer: &PeerReplica| !peer.has_synced && peer.author != ReplicaId::default();
+        let is_ahead_of_us = |peer: &PeerReplica| !peer.has_synced && peer.has_sent_digest();
         let any_synced = self.peers.values().any(|peer| peer.has_synced);
         let is_caught_up =
-            self.peers.is_empty() || any_synced && !self.peers.values().any(is_behind);
+            self.peers.is_empty() || any_synced && !self.peers.values().any(is_ahead_of_us);
         let not_caught_up = (self.is_new() && !is_caught_up).then(|| {
             Error::Unavailable(
                 "this node is new and has not caught up with another member yet".into(),
@@ -148,13 +146,15 @@ impl Replica {
         match proposal.kind() {
             // Reject a redundant version change. Every member proposes it, so another member's
             // proposal may have arrived first.
-            ProposalKind::SetVersion(version) => {
-                let agreed = version
+            ProposalKind::SetVersion(proposed) => {
+                // `agreed_app_version` only decodes the application version that would be agreed if
+                // this proposal were applied.
+                let is_redundant = proposed
                     .agreed_app_version()
                     .map_or(self.cluster_version().is_some(), |app_version| {
                         self.has_agreed_app_version(app_version)
                     });
-                agreed.then(|| {
+                is_redundant.then(|| {
                     Error::invalid("the members have already agreed on this application version")
                 })
             }
@@ -169,8 +169,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether a proposal's session, if it has one, is known here. A session that was just
-    /// opened on another node may not have been replicated yet.
+    /// Returns whether a proposal's session, if it has one, is known here. This node cannot tell an
+    /// expired session from one that was just opened on another node and has not been replicated
+    /// yet, so `rejection_for` rejects both with `SessionExpired`.
     pub(crate) fn knows_session(&self, proposal: &Proposal) -> bool {
         match proposal.kind() {
             ProposalKind::Session { session_id: session, .. } => {
@@ -189,17 +190,14 @@ impl Replica {
     /// accepts writes.
     pub(crate) fn peer_pending_initial_sync(&self) -> Option<u64> {
         // A node that has a ceiling has already joined the cluster.
-        let is_new = self.clock.ceiling() == HlcTimestamp(0);
+        let is_joining = self.clock.ceiling() == HlcTimestamp(0);
         let is_awaited =
-            |peer: &PeerReplica| is_new && !(peer.has_synced && peer.clock_offset.is_some());
+            |peer: &PeerReplica| is_joining && !(peer.has_synced && peer.clock_offset.is_some());
         self.peers.iter().find(|(_, peer)| is_awaited(peer)).map(|(node, _)| *node)
     }
 
     /// Returns a peer that this node has not tried to contact since it started.
     pub(crate) fn peer_awaiting_first_attempt(&self) -> Option<u64> {
-        self.peers
-            .iter()
-            .find(|(_, peer)| peer.consecutive_failures.is_none())
-            .map(|(node, _)| *node)
+        self.peers.iter().find(|(_, peer)| !peer.was_attempted()).map(|(node, _)| *node)
     }
 }

@@ -86,6 +86,22 @@ pub(in crate::eventual) struct PeerReplica {
 }
 
 impl PeerReplica {
+    /// Returns whether a digest has arrived from this peer.
+    pub(super) fn has_sent_digest(&self) -> bool {
+        self.author != ReplicaId::default()
+    }
+
+    /// Returns whether this node has tried to contact the peer, successfully or not. A member that
+    /// was added at runtime counts as attempted from the start.
+    pub(super) fn was_attempted(&self) -> bool {
+        self.consecutive_failures.is_some()
+    }
+
+    /// Returns whether the last exchange with the peer succeeded.
+    pub(super) fn is_reachable(&self) -> bool {
+        self.consecutive_failures == Some(0)
+    }
+
     /// Returns a conservative estimate of how far the peer's clock is ahead of ours.
     pub(super) fn ahead_ms(&self, wall_ms: u64) -> Option<i64> {
         Some(self.presumed_offset.or(self.clock_offset)?.proven_skew_ms(wall_ms))

@@ -179,8 +179,7 @@ impl Replica {
     /// Returns whether this node is new and still needs a first handshake, which supplies the
     /// initial application version and the cluster ID.
     pub(crate) fn awaits_first_handshake(&self) -> bool {
-        let is_contacted =
-            |peer: &PeerReplica| peer.disk_id != 0 || peer.consecutive_failures == Some(0);
+        let is_contacted = |peer: &PeerReplica| peer.disk_id != 0 || peer.is_reachable();
         self.is_new() && !self.peers.is_empty() && !self.peers.values().any(is_contacted)
     }
 
@@ -188,7 +187,7 @@ impl Replica {
     /// presented `disk_id` is a second one with that node ID.
     pub(crate) fn runs_on_other_disk(&self, node: u64, disk_id: u64) -> bool {
         let has_other_disk = |peer: &PeerReplica| {
-            peer.consecutive_failures == Some(0) && peer.disk_id != 0 && peer.disk_id != disk_id
+            peer.is_reachable() && peer.disk_id != 0 && peer.disk_id != disk_id
         };
         disk_id != 0 && self.peers.get(&node).is_some_and(has_other_disk)
     }
@@ -267,13 +266,12 @@ impl Replica {
 
     /// Returns whether the last exchange with a peer succeeded.
     pub(crate) fn is_reachable(&self, node: u64) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.consecutive_failures == Some(0))
+        self.peers.get(&node).is_some_and(PeerReplica::is_reachable)
     }
 
     /// Returns a reachable peer that has reported no disk ID, because its build has no handshake.
     pub(crate) fn legacy_peer(&self) -> Option<u64> {
-        let is_legacy =
-            |peer: &PeerReplica| peer.consecutive_failures == Some(0) && peer.disk_id == 0;
+        let is_legacy = |peer: &PeerReplica| peer.is_reachable() && peer.disk_id == 0;
         self.peers.iter().find(|(_, peer)| is_legacy(peer)).map(|(node, _)| *node)
     }
 
@@ -362,7 +360,7 @@ impl Replica {
 
     /// Returns whether every reachable peer is caught up and knows that this node is leaving.
     pub(crate) fn is_leave_acked(&self) -> bool {
-        self.peers.values().all(|peer| peer.acked_our_leave || peer.consecutive_failures != Some(0))
+        self.peers.values().all(|peer| peer.acked_our_leave || !peer.is_reachable())
     }
 
     /// Processes the digest of a sync request after its operations have been applied. `is_draining`
