@@ -39,7 +39,8 @@ use crate::{
     strong::ignore_never_member,
     telemetry::trace_context,
     transport::{
-        CallError, Kind, Lane, Message, Peer, RpcError, Transport, cluster_ids_compatible,
+        ANY_CLUSTER_ID, CallError, Kind, Lane, Message, Peer, RpcError, Transport,
+        cluster_ids_compatible,
         encryption::Encryption,
         rpc::{self, AdminRequest, StatusRequest, read_self_describing_reply},
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
@@ -398,12 +399,13 @@ impl AdminClient {
             }
             _ => op,
         };
-        // An admin operation has no request ID, so `request` is 0. The cluster ID passed to
-        // `call_explained` is 0 too, which matches any cluster. That method sends the RPC, and adds
-        // an error code to any failure.
+        // An admin operation has no request ID, so `request` is 0. `call_explained` sends the RPC,
+        // and adds an error code to any failure.
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         let to = peer_at(addr);
-        self.transport.call_explained(0, &to, Lane::Client, message, ADMIN_OP_TIMEOUT).await
+        self.transport
+            .call_explained(ANY_CLUSTER_ID, &to, Lane::Client, message, ADMIN_OP_TIMEOUT)
+            .await
     }
 
     /// Returns the leader's address. If the members disagree, the status with the highest term
@@ -472,10 +474,16 @@ impl AdminClient {
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
         let (to, started) = (peer_at(addr), Instant::now());
-        // Cluster ID 0 matches any cluster. In place of a request ID, `REQUEST_HEADER` tells the
-        // node this build's protocol version.
-        let call =
-            |timeout| self.transport.call_explained(0, &to, Lane::Client, request.clone(), timeout);
+        // In place of a request ID, `REQUEST_HEADER` tells the node this build's protocol version.
+        let call = |timeout| {
+            self.transport.call_explained(
+                ANY_CLUSTER_ID,
+                &to,
+                Lane::Client,
+                request.clone(),
+                timeout,
+            )
+        };
         let mut reply = call(timeout).await;
         for _ in 0..QUERY_RETRIES {
             let remaining = timeout.saturating_sub(Instant::now() - started + QUERY_RETRY_DELAY);

@@ -39,7 +39,7 @@ use crate::{
     eventual::{CausalSessionBackend, Token},
     runtime::{BoxFuture, Instant, Runtime},
     status::eventual::EventualStatus,
-    transport::{Kind, Message, rpc, versioned},
+    transport::{ANY_CLUSTER_ID, Kind, Message, rpc, versioned},
     types::ids::RequestId,
 };
 
@@ -142,11 +142,10 @@ impl<R: Runtime> ClientCore<R> {
                 // response would make this node the client's preferred node, so use `Nearest`.
                 let request =
                     ClientRequest { target: RouteTarget::Nearest, ..EVENTUAL_STATUS_REQUEST };
-                // Cluster ID 0 matches any cluster.
                 Ok(self
                     .attempt(
                         &any_node_at(normalize_addr(addr)),
-                        0,
+                        ANY_CLUSTER_ID,
                         &request,
                         R::Instant::now(),
                         deadline,

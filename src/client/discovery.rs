@@ -22,7 +22,7 @@ use crate::{
     error::Error,
     runtime::{Instant, Runtime, spawn},
     status::strong::Status,
-    transport::cluster_ids_compatible,
+    transport::{ANY_CLUSTER_ID, cluster_ids_compatible},
 };
 
 /// How long initial discovery waits for a node before it also tries the next one.
@@ -36,9 +36,14 @@ impl<R: Runtime> ClientCore<R> {
         addr: &str,
         deadline: R::Instant,
     ) -> Result<Status, Error> {
-        // Cluster ID 0 matches any cluster.
         let status = self
-            .attempt(&any_node_at(addr), 0, &STATUS_REQUEST, R::Instant::now(), deadline)
+            .attempt(
+                &any_node_at(addr),
+                ANY_CLUSTER_ID,
+                &STATUS_REQUEST,
+                R::Instant::now(),
+                deadline,
+            )
             .await?;
         self.selector().record_node_id(addr, status.id);
         Ok(status)
@@ -61,7 +66,8 @@ impl<R: Runtime> ClientCore<R> {
                     in_flight.push(async {
                         let (to, now) = (any_node_at(addr), R::Instant::now());
                         // The cluster has not been chosen yet, so accept any (ID 0).
-                        let response = self.attempt(&to, 0, request, now, deadline).await;
+                        let response =
+                            self.attempt(&to, ANY_CLUSTER_ID, request, now, deadline).await;
                         (to.addr, response.ok())
                     });
                     deadline.min(R::Instant::now() + HEDGE_DELAY)

@@ -22,7 +22,7 @@ use crate::{
     error::Error,
     runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
     status::strong::{QUORUM_ACK_TIMEOUT, Role, Status},
-    transport::{Kind, Message, Peer, RpcError},
+    transport::{ANY_CLUSTER_ID, Kind, Message, Peer, RpcError},
 };
 
 /// The result of probing a slow node.
@@ -158,18 +158,19 @@ impl<R: Runtime> ClientCore<R> {
         timeout: Duration,
     ) -> Result<T, AttemptFailure> {
         // `reads_from` counts socket reads, so it advances whenever bytes arrive. A probe is
-        // harmless in any cluster, so it uses cluster ID 0.
+        // harmless in any cluster.
         let (started, reads_before) = (R::Instant::now(), self.transport.reads_from(to));
-        let failure = match self.attempt(to, 0, request, started, started + timeout).await {
-            Err(failure @ AttemptFailure::Transport(_)) => failure,
-            result => return result,
-        };
+        let failure =
+            match self.attempt(to, ANY_CLUSTER_ID, request, started, started + timeout).await {
+                Err(failure @ AttemptFailure::Transport(_)) => failure,
+                result => return result,
+            };
         let now = R::Instant::now();
         if now < started + timeout || self.transport.reads_from(to) <= reads_before {
             return Err(failure);
         }
         let request = ClientRequest { timeout_policy: TimeoutPolicy::WhileReceiving, ..*request };
-        self.attempt(to, 0, &request, now, now + self.config.deadline).await
+        self.attempt(to, ANY_CLUSTER_ID, &request, now, now + self.config.deadline).await
     }
 
     /// Waits for `call`, and fails if no bytes arrive from the node for half the attempt timeout.

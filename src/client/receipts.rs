@@ -23,7 +23,7 @@ use crate::{
         ReceiptBackend, ReceiptId, ReceiptOutcome, ReceiptRequest, RevocationNotice, Token,
     },
     runtime::{BoxFuture, Instant, Runtime},
-    transport::{Kind, Message, rpc},
+    transport::{ANY_CLUSTER_ID, Kind, Message, rpc},
     types::ids::RequestId,
 };
 
@@ -129,9 +129,10 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
                         decode: &rpc::read_reply::<Vec<_>>,
                         timeout_policy: TimeoutPolicy::Fixed,
                     };
-                    // Notices are specific to one node, so do not fail over. Cluster ID 0 matches
-                    // any cluster.
-                    Ok(self.attempt(&to, 0, &request, R::Instant::now(), deadline).await?)
+                    // Notices are specific to one node, so do not fail over.
+                    Ok(self
+                        .attempt(&to, ANY_CLUSTER_ID, &request, R::Instant::now(), deadline)
+                        .await?)
                 };
                 let notices = self.run_without_limit("revoked_answers", work).await?;
                 if !notices.is_empty() {

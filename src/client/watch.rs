@@ -28,7 +28,7 @@ use crate::{
     runtime::{Instant, Runtime},
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     transport::{
-        Kind, LONG_POLLS_MAX, Message,
+        ANY_CLUSTER_ID, Kind, LONG_POLLS_MAX, Message,
         rpc::{self, StatusRequest},
     },
     types::ids::random_request_id,
@@ -124,10 +124,9 @@ impl<R: Runtime> ClientCore<R> {
         op: &'static str,
         poll: StatusRequest,
     ) -> Result<T, Error> {
-        // A position is valid only in the cluster that issued it. Without one, any cluster (0) will
-        // do.
+        // A position is valid only in the cluster that issued it. Without one, any cluster will do.
         let has_position = !matches!(poll, StatusRequest::Watch { seen: None, .. });
-        let cluster_id = if has_position { self.current_cluster_id() } else { 0 };
+        let cluster_id = if has_position { self.current_cluster_id() } else { ANY_CLUSTER_ID };
         let poll = Bytes::from(codec::encode(&poll));
         let limit_error = || {
             overloaded(

@@ -31,7 +31,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     storage::Identity,
-    transport::{Lane, Message, Peer, Transport},
+    transport::{ANY_CLUSTER_ID, Lane, Message, Peer, Transport},
 };
 
 /// The configuration, network, membership view and stop state that all components share.
@@ -150,9 +150,10 @@ impl<R: Runtime> EventualContext<R> {
         request: Message,
         timeout: Duration,
     ) -> Result<Message, Error> {
-        // `call_explained` is an RPC whose failure carries an error code. The 0 accepts any cluster
-        // ID, because the peer handshake checks it. `Lane::Log` is the replication connection.
-        let reply = self.transport.call_explained(0, peer, Lane::Log, request, timeout).await;
+        // `call_explained` is an RPC whose failure carries an error code. Any cluster ID will do,
+        // because the peer handshake checks it. `Lane::Log` is the replication connection.
+        let reply =
+            self.transport.call_explained(ANY_CLUSTER_ID, peer, Lane::Log, request, timeout).await;
         reply.map_err(|error| Error::from_coded(Error::Unavailable, error.to_coded_error()))
     }
 

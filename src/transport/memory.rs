@@ -22,7 +22,10 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-use super::{CallError, Caller, HandshakeInfo, Lane, Message, Peer, RpcError, Service, Transport};
+use super::{
+    ANY_CLUSTER_ID, CallError, Caller, HandshakeInfo, Lane, Message, Peer, RpcError, Service,
+    Transport,
+};
 use crate::{
     error::StartError,
     error_code::{CodedError, ErrorCode},
@@ -242,8 +245,7 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
-        // Cluster ID 0 matches any cluster.
-        let call = self.call_explained(0, to, lane, request, timeout);
+        let call = self.call_explained(ANY_CLUSTER_ID, to, lane, request, timeout);
         Box::pin(async { call.await.map_err(|rpc_error| rpc_error.error) })
     }
 

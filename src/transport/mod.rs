@@ -57,6 +57,9 @@ pub(crate) use self::header::RaftHeader;
 pub use self::rights::{RequiredAccess, Rights};
 pub use self::wire::Kind;
 
+/// The cluster ID to pass to an RPC that may go to a node of any cluster.
+pub(crate) const ANY_CLUSTER_ID: u64 = 0;
+
 /// The maximum number of long polls that one client waits for at a time.
 pub(crate) const LONG_POLLS_MAX: usize = 512;
 

@@ -13,7 +13,7 @@ use crate::{
     runtime::Runtime,
     status::eventual::EventualStatus,
     telemetry::metric,
-    transport::{Kind, Lane, Message, RpcError, rpc::StatusRequest, versioned},
+    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, RpcError, rpc::StatusRequest, versioned},
     why::{UnreachableMember, Why},
 };
 
@@ -39,9 +39,8 @@ impl<R: Runtime> HealthReporter<R> {
                 Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
             // Use the control connection, because the replication connection blocks when the peer's
             // disk does. `call_explained` is an RPC whose failure carries an error code.
-            let any_cluster_id = 0;
             let call = self.context.transport.call_explained(
-                any_cluster_id,
+                ANY_CLUSTER_ID,
                 &replicator.peer,
                 Lane::Control,
                 request,

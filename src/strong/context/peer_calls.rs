@@ -17,7 +17,7 @@ use crate::{
     runtime::{BoxFuture, Runtime},
     status::strong::{Member, Status},
     strong::{leader::liveness::round_trip_max, raft::types::to_peer},
-    transport::{Kind, Lane, Message, Peer, RpcError, Transport, rpc, versioned},
+    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport, rpc, versioned},
 };
 
 /// The range of the random delay between attempts.
@@ -82,9 +82,11 @@ impl<R: Runtime> NodeContext<R> {
         };
         let to = to_peer(node_id, member);
         let timeout = self.config.append_timeout;
-        // `call_explained` is `call` with an error code on failure. Cluster ID 0 accepts a peer in
-        // any cluster.
-        let reply = self.transport.call_explained(0, &to, Lane::Control, request, timeout).await?;
+        // `call_explained` is `call` with an error code on failure.
+        let reply = self
+            .transport
+            .call_explained(ANY_CLUSTER_ID, &to, Lane::Control, request, timeout)
+            .await?;
         Ok(versioned::read_reply(&reply).ok())
     }
 
@@ -99,9 +101,13 @@ impl<R: Runtime> NodeContext<R> {
                 // version.
                 let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
                 let timeout = self.config.append_timeout;
-                let any_cluster = 0;
-                let call =
-                    self.transport.call_explained(any_cluster, peer, Lane::Control, probe, timeout);
+                let call = self.transport.call_explained(
+                    ANY_CLUSTER_ID,
+                    peer,
+                    Lane::Control,
+                    probe,
+                    timeout,
+                );
                 call.await.map_err(RpcError::reason)?;
                 rtt = R::Instant::now() - started;
             }

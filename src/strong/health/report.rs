@@ -29,7 +29,7 @@ use crate::{
         raft::types::to_peer,
     },
     transport::{
-        Kind, Lane, Message, Peer, RpcError, Transport,
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport,
         rpc::{StatusRequest, read_self_describing_reply},
         versioned,
     },
@@ -178,7 +178,7 @@ impl<R: Runtime> HealthMonitor<R> {
         Ok(micros(R::Instant::now() - started))
     }
 
-    /// Sends a diagnostic request to a peer, whichever cluster it is in (cluster ID 0).
+    /// Sends a diagnostic request to a peer, whichever cluster it is in.
     pub(super) async fn send_status_request(
         &self,
         to: &Peer,
@@ -189,7 +189,8 @@ impl<R: Runtime> HealthMonitor<R> {
         // A status request has no request ID. `request` carries our protocol version instead.
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
-        let call = self.ctx.transport.call_explained(0, to, Lane::Client, request, timeout);
+        let call =
+            self.ctx.transport.call_explained(ANY_CLUSTER_ID, to, Lane::Client, request, timeout);
         call.await.map_err(RpcError::reason)
     }
 

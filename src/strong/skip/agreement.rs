@@ -26,7 +26,7 @@ use crate::{
         skip_files::{self, CommandId},
     },
     transport::{
-        HandshakeInfo, Kind, Lane, Message, Peer, Transport, audit,
+        ANY_CLUSTER_ID, HandshakeInfo, Kind, Lane, Message, Peer, Transport, audit,
         rpc::{self, Members, StatusRequest},
     },
 };
@@ -174,9 +174,8 @@ impl Agreement<'_> {
             // peer accepts this connection without its usual checks, so Raft must not reuse it.
             // Raft's own connections always specify a disk ID, which keeps the two apart.
             let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
-            // Cluster ID 0 does not require the peer to be in a particular cluster.
             let call = self.transport.call_explained(
-                0,
+                ANY_CLUSTER_ID,
                 &peer,
                 Lane::Client,
                 request.clone(),

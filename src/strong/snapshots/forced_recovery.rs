@@ -44,7 +44,7 @@ use crate::{
         split_brain::rules::{LostMemberProbe, liveness_evidence},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Kind, Lane, Message, Peer, Transport, rpc::NodeInfo, versioned},
+    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport, rpc::NodeInfo, versioned},
     types::{ids::LogId, text::format_list},
 };
 
@@ -205,8 +205,10 @@ async fn probe_lost_member<R: Runtime>(
             request: protocol_version::REQUEST_HEADER,
             body: Bytes::new(),
         };
-        // Cluster ID 0 does not require the peer to be in a particular cluster.
-        match transport.call_explained(0, &peer, Lane::Control, probe, PROBE_TIMEOUT).await {
+        match transport
+            .call_explained(ANY_CLUSTER_ID, &peer, Lane::Control, probe, PROBE_TIMEOUT)
+            .await
+        {
             Ok(reply) => match versioned::read_reply::<NodeInfo>(&reply) {
                 Ok(NodeInfo { disk_id: disk, .. }) => {
                     return LostMemberProbe::Responded { disk_id: disk };

@@ -34,7 +34,7 @@ use crate::{
     strong::raft::types::to_peer,
     transfer::backup::BackupChunk,
     transport::{
-        Kind, Lane, Message, Peer, Transport,
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport,
         rpc::{self, AdminRequest, NodeInfo},
         versioned,
     },
@@ -162,8 +162,10 @@ impl SnapshotFetcher {
         loop {
             let mut reason = String::new();
             for (node, member) in members.nodes().filter(|(node, _)| **node != self.node_id) {
-                // Cluster ID 0 does not require the peer to be in a particular cluster.
-                match self.fetch::<R>(snapshots, (0, &to_peer(*node, member)), must_cover).await {
+                match self
+                    .fetch::<R>(snapshots, (ANY_CLUSTER_ID, &to_peer(*node, member)), must_cover)
+                    .await
+                {
                     Ok(file) => return Ok(file),
                     Err(error) => reason = format!("node {node}: {}", error.nested_message()),
                 }

@@ -55,7 +55,7 @@ use self::{
     tasks::TaskGroup,
 };
 use super::{
-    CallError, Lane, Message, Peer, RpcError, Service, Transport,
+    ANY_CLUSTER_ID, CallError, Lane, Message, Peer, RpcError, Service, Transport,
     encryption::Encryption,
     wire::{FRAME_BYTES_MAX, HEADER_BYTES},
 };
@@ -362,8 +362,7 @@ impl Transport for TcpTransport {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
-        // Cluster ID 0 matches any cluster.
-        self.call_within(0, to, lane, request, timeout)
+        self.call_within(ANY_CLUSTER_ID, to, lane, request, timeout)
     }
 
     fn call_within<'a>(
