@@ -74,7 +74,7 @@ use self::{
         watch::WatchService, watch_registry::WatchRegistry, write::WriteService,
     },
     snapshots::SnapshotService,
-    split_brain::{SplitBrainDetector, fence::SplitBrainFence, guard::SplitBrainGuard},
+    split_brain::{detector::SplitBrainDetector, fence::SplitBrainFence, guard::SplitBrainGuard},
     upgrade::{VersionGate, schemas::SchemaChecker},
 };
 use crate::{

@@ -2,7 +2,7 @@
 //!
 //! The guard is the passive half of split-brain detection, and sends no RPCs. It inspects
 //! handshakes, probe responses and notices from the original cluster. Polling the other cluster is
-//! the job of [`SplitBrainDetector`](super::SplitBrainDetector).
+//! the job of [`SplitBrainDetector`](super::detector::SplitBrainDetector).
 //!
 //! # Terms
 //!

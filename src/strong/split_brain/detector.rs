@@ -1,0 +1,330 @@
+//! Looks for a split brain by polling the other cluster, and raises the fence if it finds one.
+//!
+//! The detector is the active half of split-brain detection. Inspecting messages that arrive anyway
+//! is the job of `SplitBrainGuard`. The parent module defines the terms, and lists what each side
+//! of a split brain does.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::future::join_all;
+use openraft::async_runtime::Instant;
+
+use super::{
+    fence::{KnownFork, SplitBrainFence},
+    guard::SplitBrainGuard,
+    rules::{ClusterReport, SplitBrainAction},
+};
+use crate::{
+    compat::protocol_version,
+    encoding::codec,
+    error_code::ErrorCode,
+    runtime::Runtime,
+    status::strong::{Member, QUORUM_ACK_TIMEOUT, Role, Status},
+    strong::{
+        context::NodeContext, health::fail_stop::Lifecycle, leader::liveness::leader_timeout,
+        membership::address_change::AddressTracker, probe::Prober,
+        requests::read_barrier::ReadBarrier,
+    },
+    test_hooks::injected_bugs::{Bug, bug_injected},
+    transport::{
+        Kind, Lane, Message, Peer, Transport,
+        rpc::{self, NodeInfo, StatusRequest},
+        versioned,
+    },
+    types::text::format_list,
+    why::warnings::WarningKind,
+};
+
+/// The response of a node that may belong to another cluster.
+struct ForeignNode {
+    report: ClusterReport,
+    /// The address at which it responded.
+    addr: String,
+    status: Status,
+}
+
+/// Polls the nodes on the other side of a forced recovery to detect a split brain.
+pub(in crate::strong) struct SplitBrainDetector<R: Runtime> {
+    ctx: Arc<NodeContext<R>>,
+    barrier: Arc<ReadBarrier<R>>,
+    split_brain_guard: Arc<SplitBrainGuard<R>>,
+    prober: Arc<Prober<R>>,
+    lifecycle: Arc<Lifecycle<R>>,
+    addresses: Arc<AddressTracker<R>>,
+    fence: Arc<SplitBrainFence>,
+}
+
+impl<R: Runtime> SplitBrainDetector<R> {
+    pub(in crate::strong) fn new(
+        ctx: &Arc<NodeContext<R>>,
+        barrier: &Arc<ReadBarrier<R>>,
+        split_brain_guard: &Arc<SplitBrainGuard<R>>,
+        prober: &Arc<Prober<R>>,
+        lifecycle: &Arc<Lifecycle<R>>,
+        addresses: &Arc<AddressTracker<R>>,
+        fence: &Arc<SplitBrainFence>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            ctx: ctx.clone(),
+            barrier: barrier.clone(),
+            split_brain_guard: split_brain_guard.clone(),
+            prober: prober.clone(),
+            lifecycle: lifecycle.clone(),
+            addresses: addresses.clone(),
+            fence: fence.clone(),
+        })
+    }
+
+    /// Checks for split brain periodically. This is separate from the maintenance tick, which can
+    /// block waiting for a majority.
+    pub(in crate::strong) async fn split_brain_loop(&self) {
+        loop {
+            // The membership is empty for a moment after startup.
+            if self.ctx.membership().voter_ids().next().is_none() {
+                R::sleep(self.ctx.config.heartbeat).await;
+                continue;
+            }
+            self.detect_split_brain().await;
+            R::sleep(leader_timeout(&self.ctx.config)).await;
+        }
+    }
+
+    /// Runs one split-brain check, and stops the node or updates the fence as needed.
+    async fn detect_split_brain(&self) {
+        let mut keep_warning = self.split_brain_guard.update_bootstrap_fence();
+        // Injected bug `SchismUnnoticed`: skip the checks for a split brain (a schism) between a
+        // fork and its original.
+        if bug_injected(Bug::SchismUnnoticed) {
+            return;
+        }
+        // If this cluster is a fork, find out whether the original is still serving.
+        if let Some(original) = self.ctx.cluster_meta.previous_cluster() {
+            let polled = self.poll_foreign_nodes(&original.members).await;
+            // If this node has moved, the original members need its address to notify it, and to
+            // learn that they were removed.
+            for (node, ForeignNode { addr, status, .. }) in &polled {
+                let known_addr =
+                    status.voters.get(&self.ctx.identity.node).map(|member| &member.addr);
+                if known_addr.is_some() && known_addr != self.ctx.cluster_meta.addr.as_ref() {
+                    self.addresses.announce_address_to(*node, &original.members[node], addr).await;
+                }
+            }
+            let responders = format_list(polled.keys());
+            let voters = self.ctx.membership().voter_ids().count();
+            let reports = polled.into_iter().map(|(node, polled)| (node, polled.report)).collect();
+            match original.split_brain_action(self.ctx.cluster_meta.cluster_id(), &reports, voters)
+            {
+                SplitBrainAction::Continue => {}
+                SplitBrainAction::Stop => {
+                    return self.lifecycle.fail_stop(ErrorCode::OtherCluster.because(format!(
+                        "this node was force-recovered, but the original cluster is still \
+                         serving on nodes {responders}. Writes accepted here since the recovery \
+                         exist only in this data directory. Copy the directory if you need those \
+                         writes. Then start a new node with an empty data directory and a new ID"
+                    )));
+                }
+                SplitBrainAction::FenceWrites => {
+                    self.fence.record_original_serving(self.ctx.stats.now_us());
+                    return self.split_brain_guard.fence_writes_and_warn(&format!(
+                        "the local cluster was force-recovered, but the original cluster is still \
+                         serving on nodes {responders}"
+                    ));
+                }
+            }
+        }
+        // This cluster may also be the original of other forks.
+        for (node, (disk, polled)) in self.poll_forks().await {
+            keep_warning |= self.handle_fork(node, disk, polled).await;
+        }
+        if self.fence.try_unfence_writes(self.ctx.stats.now_us()) && !keep_warning {
+            self.ctx.warnings.clear(WarningKind::SplitBrain);
+        }
+    }
+
+    /// Polls the forks of this cluster. Maps each recovered member to its disk ID and its response
+    /// or, if it is unreachable, the response of another voter in its fork.
+    async fn poll_forks(&self) -> BTreeMap<u64, (u64, ForeignNode)> {
+        let (forked, members) = (self.fence.forked_members().clone(), self.ctx.membership());
+        let members =
+            forked.iter().filter_map(|node| Some((*node, members.get_node(node)?.clone())));
+        let polled = self.poll_foreign_nodes(&members.collect()).await.into_iter();
+        let polled = polled
+            .filter(|(_, polled)| polled.report.cluster_id != self.ctx.cluster_meta.cluster_id());
+        let mut forks: BTreeMap<_, _> =
+            polled.map(|(node, polled)| (node, (polled.report.disk_id, polled))).collect();
+        for (member, fork) in self.fence.recent_forks(self.ctx.stats.now_us()) {
+            if !forks.contains_key(&member) {
+                let mut voters = self.poll_foreign_nodes(&fork.voters).await.into_values();
+                forks.extend(
+                    voters
+                        .find(|polled| polled.report.cluster_id == fork.cluster_id)
+                        .map(|polled| (member, (fork.disk_id, polled))),
+                );
+            }
+        }
+        for (member, (disk, ForeignNode { report, status, .. })) in &forks {
+            let voters = status.voters.clone();
+            let last_seen_us = self.ctx.stats.now_us();
+            self.fence.record_fork(
+                *member,
+                KnownFork { disk_id: *disk, cluster_id: report.cluster_id, voters, last_seen_us },
+            );
+        }
+        forks
+    }
+
+    /// Notifies a fork that this cluster is serving, and fences this node's writes unless
+    /// `ForkedCluster::original_may_write` allows them. Returns whether the split brain is ongoing.
+    async fn handle_fork(&self, node: u64, disk_id: u64, fork_node: ForeignNode) -> bool {
+        let sent_us = self.ctx.stats.now_us();
+        if self.notify_fork(node, disk_id, &fork_node).await {
+            self.fence.record_fork_fenced(node, sent_us);
+        }
+        let voters = fork_node.status.voters.len();
+        let now_us = self.ctx.stats.now_us();
+        let fork = self.fence.assess_fork(node, fork_node.report.has_leader && voters > 1, now_us);
+        let evidence = format!(
+            "node {node} was force-recovered and is now in a separate cluster of {voters} voters"
+        );
+        match (fork.original_may_write(), self.fence.had_leader()) {
+            (true, _) if fork.has_leader_and_added_voters => {
+                let text = format!(
+                    "split brain: {evidence}. Stop the nodes of that recovered cluster, which is \
+                     rejecting writes. The original cluster never lost its leader and remains \
+                     available"
+                );
+                self.ctx.warnings.raise(WarningKind::SplitBrain, text);
+            }
+            // The fork has only one voter or no leader, so this cluster keeps serving.
+            (true, _) => return false,
+            (false, true) => self.split_brain_guard.fence_writes_and_warn(&evidence),
+            // This node has had no leader since startup, so it is probably one that was declared
+            // lost and has come back. It will soon learn that it was removed, so raise no warning.
+            (false, false) => self.fence.fence_writes(
+                format!(
+                    "{evidence}; this node belongs to the original cluster, which has no leader"
+                ),
+                now_us,
+            ),
+        }
+        true
+    }
+
+    /// Confirms that this cluster has a quorum, then notifies each voter of the fork. Returns
+    /// whether the fork's leader fenced its writes.
+    async fn notify_fork(
+        &self,
+        member_id: u64,
+        disk_id: u64,
+        ForeignNode { addr, status, .. }: &ForeignNode,
+    ) -> bool {
+        let timeout = self.ctx.config.append_timeout;
+        // Injected bug `RivalUntold`: do not tell the fork (the rival) that this cluster serves.
+        if bug_injected(Bug::RivalUntold) {
+            return false;
+        }
+        // No client request is involved, so the request ID is 0.
+        if self.barrier.read_barrier(0, R::Instant::now() + timeout).await.is_err() {
+            return false;
+        }
+        let notice = StatusRequest::SplitBrain {
+            cluster: self.ctx.cluster_meta.cluster_id(),
+            member: member_id,
+            disk: disk_id,
+        };
+        let calls = status.voters.iter().map(async |(node, voter)| {
+            let addr = if *node == status.id { addr } else { &voter.addr };
+            let fenced = self
+                .call_foreign_node(*node, addr, &notice)
+                .await
+                .and_then(|reply| rpc::read_reply(&reply).ok());
+            fenced == Some(true) && status.leader == Some(*node)
+        });
+        join_all(calls).await.contains(&true)
+    }
+
+    /// Asks each of `members` which cluster it is in and whether that cluster has a leader.
+    async fn poll_foreign_nodes(
+        &self,
+        members: &BTreeMap<u64, Member>,
+    ) -> BTreeMap<u64, ForeignNode> {
+        let peers = members.iter().filter(|(node, _)| **node != self.ctx.identity.node);
+        let calls = peers.map(async |(node, member)| {
+            let addr = self.ctx.transport.resolve(*node, &member.addr);
+            let configured =
+                self.ctx.cluster_meta.peers.get(node).filter(|configured| **configured != addr);
+            for addr in [Some(&addr), configured].into_iter().flatten() {
+                let Ok(NodeInfo { disk_id: disk, cluster_id: cluster, recovered_from, .. }) =
+                    self.prober.probe_node(*node, addr).await
+                else {
+                    continue;
+                };
+                let recovered_from = recovered_from.map(|recovered_from| recovered_from.cluster);
+                let Some(status) = self.fetch_foreign_status(*node, addr).await else { continue };
+                // A follower may still name a dead leader, so ask that leader whether it has a
+                // quorum.
+                let remote_leader = if status.role == Role::Leader { None } else { status.leader };
+                let has_leader = match remote_leader {
+                    None => status.leads_a_quorum(QUORUM_ACK_TIMEOUT),
+                    Some(leader) => match status.voters.get(&leader) {
+                        Some(Member { addr, .. }) => {
+                            self.verify_foreign_leader(cluster, leader, addr).await
+                        }
+                        None => false,
+                    },
+                };
+                return Some((
+                    *node,
+                    ForeignNode {
+                        report: ClusterReport {
+                            disk_id: disk,
+                            cluster_id: cluster,
+                            recovered_from,
+                            has_leader,
+                        },
+                        addr: addr.clone(),
+                        status,
+                    },
+                ));
+            }
+            None
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// Whether `node_id` leads `cluster_id` with a quorum. The cluster ID is checked because the
+    /// node may have been recovered since, and may even be this node.
+    async fn verify_foreign_leader(&self, cluster_id: u64, node_id: u64, addr: &str) -> bool {
+        let info = self.prober.probe_node(node_id, addr).await;
+        info.is_ok_and(|info| info.cluster_id == cluster_id)
+            && self
+                .fetch_foreign_status(node_id, addr)
+                .await
+                .is_some_and(|s| s.leads_a_quorum(QUORUM_ACK_TIMEOUT))
+    }
+
+    /// Fetches the status of a node in any cluster.
+    async fn fetch_foreign_status(&self, node_id: u64, addr: &str) -> Option<Status> {
+        versioned::read_reply(&self.call_foreign_node(node_id, addr, &StatusRequest::Status).await?)
+            .ok()
+    }
+
+    /// Sends a request without a disk ID, so that a node in another cluster accepts it.
+    async fn call_foreign_node(
+        &self,
+        node_id: u64,
+        addr: &str,
+        status_request: &StatusRequest,
+    ) -> Option<Message> {
+        let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
+        let body = codec::encode(status_request).into();
+        // The `request` field carries this build's protocol version instead of a request ID.
+        let request =
+            Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
+        self.ctx
+            .transport
+            .call(&peer, Lane::Client, request, self.ctx.config.append_timeout)
+            .await
+            .ok()
+    }
+}
