@@ -324,7 +324,7 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
             cli.print(&backup, || format!("{}: {backup}\n", file.display()))?;
         }
         Command::Restore { file, data_dir } => {
-            let backup = Backup::place(file, data_dir)?;
+            let backup = Backup::stage(file, data_dir)?;
             cli.print(&backup, || {
                 format!(
                     "{backup}\nNext, start all members with the same `peers`. Give one member \

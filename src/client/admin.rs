@@ -163,7 +163,7 @@ impl AdminClient {
                         error.to_coded()
                     )
                 }
-                error => format!("{addr}: {}", error.nested_message()),
+                error => format!("{addr}: {}", error.message_without_outcome()),
             })
         }));
         let (mut responses, mut reasons) = (Vec::new(), Vec::new());
@@ -206,7 +206,7 @@ impl AdminClient {
                 let others = status.voters.iter().chain(&status.learners);
                 let others = others.filter(|(node_id, _)| **node_id != status.id).map(
                     |(node_id, member)| {
-                        let reason = ErrorCode::Unknown.because(
+                        let reason = ErrorCode::Unknown.with_message(
                             "the member was not contacted, because the reporting node runs an \
                              older sixbells build",
                         );
@@ -527,7 +527,7 @@ fn op_result(reply: Result<Message, RpcError>) -> Result<(), Error> {
     let text = rpc_error.error.to_string();
     Err(match rpc_error.error {
         CallError::NotSent { .. } => {
-            Error::from_coded(Error::Unavailable, rpc_error.reason().fact.because(text))
+            Error::from_coded(Error::Unavailable, rpc_error.reason().fact.with_message(text))
         }
         CallError::Lost { .. } => Error::Unknown(text),
     })
@@ -538,7 +538,7 @@ mod tests {
     use super::*;
 
     fn not_sent(code: ErrorCode) -> RpcError {
-        RpcError::not_sent(&peer_at("a"), code.because(""))
+        RpcError::not_sent(&peer_at("a"), code.with_message(""))
     }
 
     #[test]

@@ -397,7 +397,7 @@ impl<R: Runtime> ClientCore<R> {
         let reason = format!("{TIMEOUT_PREFIX}{setting}");
         match error.was_sent() {
             true => RpcError::lost(to, reason),
-            false => RpcError::not_sent(to, ErrorCode::Deadline.because(reason)),
+            false => RpcError::not_sent(to, ErrorCode::Deadline.with_message(reason)),
         }
     }
 
@@ -431,7 +431,7 @@ mod tests {
         match kind {
             0 => AttemptFailure::Transport(RpcError::not_sent(
                 &to,
-                ErrorCode::Unknown.because(reason),
+                ErrorCode::Unknown.with_message(reason),
             )),
             1 => AttemptFailure::Response(Error::NotLeader { leader: None }),
             2 => AttemptFailure::Response(Error::Overloaded(reason)),

@@ -663,14 +663,14 @@ mod tests {
     fn not_sent() -> AttemptFailure {
         AttemptFailure::Transport(RpcError::not_sent(
             &any_node_at("a"),
-            ErrorCode::Unknown.because(""),
+            ErrorCode::Unknown.with_message(""),
         ))
     }
 
     fn hung_up() -> AttemptFailure {
         AttemptFailure::Transport(RpcError::not_sent(
             &any_node_at("a"),
-            ErrorCode::HungUp.because(""),
+            ErrorCode::HungUp.with_message(""),
         ))
     }
 

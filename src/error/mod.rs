@@ -153,14 +153,15 @@ impl Error {
     /// Returns the code and the bare message, without the text that `Display` adds.
     pub(crate) fn to_coded(&self) -> CodedError {
         let text = self.raw_message().map_or_else(|| self.to_string(), suffix::text);
-        self.code().because(text)
+        self.code().with_message(text)
     }
 
     /// Describes this error for use in a log line or inside another message.
     ///
     /// Unlike `Display`, this does not say that the request was not executed. The reader did not
-    /// send that request, and could mistake the statement for the outcome of their own.
-    pub(crate) fn nested_message(&self) -> String {
+    /// send that request, and could mistake the statement for the outcome of their own. An
+    /// indefinite error keeps its full `Display` text.
+    pub(crate) fn message_without_outcome(&self) -> String {
         if self.is_definite() { self.to_coded().text } else { self.to_string() }
     }
 
@@ -212,7 +213,7 @@ impl Error {
             _ => return self,
         };
         let CodedError { fact: code, text } = self.to_coded();
-        Error::from_coded(variant, code.because(suffix::join_request_id(&text, request_id)))
+        Error::from_coded(variant, code.with_message(suffix::join_request_id(&text, request_id)))
     }
 
     /// Reports that a command was applied, but that its response cannot be delivered.
@@ -220,7 +221,7 @@ impl Error {
         Error::from_coded(
             Error::Unknown,
             ErrorCode::CarriedOut
-                .because(format!("{}{reason}", legacy_messages::APPLIED_WITHOUT_RESPONSE)),
+                .with_message(format!("{}{reason}", legacy_messages::APPLIED_WITHOUT_RESPONSE)),
         )
     }
 
@@ -378,7 +379,7 @@ pub enum StartError {
 
     /// The node could not [join](crate::Builder::join) the cluster. If the error [is
     /// retryable](Error::is_retryable), start the node again.
-    #[error("cannot join the cluster: {}", .0.nested_message())]
+    #[error("cannot join the cluster: {}", .0.message_without_outcome())]
     Join(Error),
 }
 
@@ -440,7 +441,7 @@ impl ErrorCode {
 impl CodedError {
     /// Converts a storage I/O error into a code and a message.
     pub(crate) fn from_io(error: &io::Error) -> Self {
-        ErrorCode::from_io(error).because(error.to_string())
+        ErrorCode::from_io(error).with_message(error.to_string())
     }
 }
 
@@ -470,26 +471,28 @@ mod tests {
             );
         }
         assert_eq!(Error::Refused("made by a program".into()).refusal(), Some(Refusal::Invalid));
-        let unavailable =
-            |code: ErrorCode| Error::from_coded(Error::Unavailable, code.because("x")).refusal();
+        let unavailable = |code: ErrorCode| {
+            Error::from_coded(Error::Unavailable, code.with_message("x")).refusal()
+        };
         assert_eq!(unavailable(ErrorCode::NotListening), None);
         assert_eq!(unavailable(ErrorCode::ShutOut), Some(Refusal::Forbidden));
         assert_eq!(unavailable(ErrorCode::OtherSecret), Some(Refusal::Misconfigured));
     }
 
     #[test]
-    fn nested_message_omits_the_outcome_of_a_definite_failure() {
-        assert_eq!(Error::invalid("no such node").nested_message(), "no such node");
+    fn message_without_outcome_shortens_only_definite_failures() {
+        assert_eq!(Error::invalid("no such node").message_without_outcome(), "no such node");
         assert_eq!(
-            Error::Unknown("timed out".into()).nested_message(),
+            Error::Unknown("timed out".into()).message_without_outcome(),
             "outcome unknown: timed out"
         );
     }
 
     #[test]
     fn appending_request_id_preserves_code() {
-        let error = Error::from_coded(Error::Unavailable, ErrorCode::OtherSecret.because("no"))
-            .with_request_id(255);
+        let error =
+            Error::from_coded(Error::Unavailable, ErrorCode::OtherSecret.with_message("no"))
+                .with_request_id(255);
         assert_eq!(error.code(), ErrorCode::OtherSecret);
         assert!(error.to_string().ends_with("00ff. The request was not executed"), "{error}");
     }
@@ -525,7 +528,7 @@ mod tests {
             ErrorCode::from_io(&io::Error::other("No space left on device")),
             ErrorCode::Unknown
         );
-        let unread = io::Error::other(ErrorCode::Unreadable.because("a new variant"));
+        let unread = io::Error::other(ErrorCode::Unreadable.with_message("a new variant"));
         assert_eq!(ErrorCode::from_io(&unread), ErrorCode::Unreadable);
     }
 }

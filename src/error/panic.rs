@@ -78,6 +78,6 @@ impl PanicMessage {
             return error;
         }
         let CodedError { fact: code, text } = error.to_coded();
-        Error::from_coded(Error::Stopped, code.because(self.append_to(text)))
+        Error::from_coded(Error::Stopped, code.with_message(self.append_to(text)))
     }
 }

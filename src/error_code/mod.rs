@@ -143,9 +143,14 @@ error_codes! {
 
 impl ErrorCode {
     /// Attaches a human-readable message to this code.
-    #[doc(alias = "with_message")]
-    pub fn because(self, text: impl Into<String>) -> CodedError {
+    pub fn with_message(self, text: impl Into<String>) -> CodedError {
         CodedError { fact: self, text: text.into() }
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `with_message`")]
+    pub fn because(self, text: impl Into<String>) -> CodedError {
+        self.with_message(text)
     }
 
     /// Returns the code's number on the wire, where it occupies the frame header's 128-bit request
@@ -218,7 +223,7 @@ impl<'de> Deserialize<'de> for ErrorCode {
     }
 }
 
-/// An error code with a human-readable message. Created by [`ErrorCode::because`].
+/// An error code with a human-readable message. Created by [`ErrorCode::with_message`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 #[non_exhaustive]
@@ -233,7 +238,7 @@ pub struct CodedError {
 impl CodedError {
     /// Prepends text to the message, keeping the code.
     pub(crate) fn with_prefix(self, prefix: impl fmt::Display) -> Self {
-        self.fact.because(format!("{prefix}{}", self.text))
+        self.fact.with_message(format!("{prefix}{}", self.text))
     }
 }
 

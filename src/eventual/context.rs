@@ -136,7 +136,7 @@ impl<R: Runtime> EventualContext<R> {
         match (error, peer_errors.next()) {
             (Error::Unavailable(reason), Some(peer_error)) => Error::Unavailable(format!(
                 "{reason}. Last replication error: {}",
-                peer_error.nested_message()
+                peer_error.message_without_outcome()
             )),
             (error, _) => error,
         }
@@ -166,7 +166,7 @@ impl<R: Runtime> EventualContext<R> {
     /// the network.
     pub(crate) fn local_stop_reason(&self) -> Option<CodedError> {
         let reason = self.stop_reason.get()?;
-        Some(reason.fact.because(self.panic.append_to(reason.text.clone())))
+        Some(reason.fact.with_message(self.panic.append_to(reason.text.clone())))
     }
 
     /// Keeps the message of a state machine panic for [`stopped`](Self::stopped).

@@ -463,7 +463,7 @@ impl<R: Runtime> Eventual<R> {
             R::sleep(MAINTENANCE_INTERVAL).await;
             self.reporter.check_state(&mut state_monitor);
             if let Err(error) = self.prober.check_duplicate_node(&local_addr).await {
-                self.context.halt(ErrorCode::Replaced.because(error.to_string()));
+                self.context.halt(ErrorCode::Replaced.with_message(error.to_string()));
             }
             self.handshakes.contact_removed_members().await;
             self.handshakes.ensure_cluster_id().await;
@@ -488,7 +488,7 @@ impl<R: Runtime> Eventual<R> {
     /// Stops serving immediately, without draining.
     pub(crate) fn close(&self) {
         // A deliberate shutdown has no error code of its own.
-        self.context.halt(ErrorCode::Unknown.because("it was shut down or dropped"));
+        self.context.halt(ErrorCode::Unknown.with_message("it was shut down or dropped"));
     }
 
     pub(crate) fn context(&self) -> &EventualContext<R> {

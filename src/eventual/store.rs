@@ -105,11 +105,11 @@ impl<R: Runtime> ReplicaStore<R> {
                 }
                 return Ok(value);
             }
-            Ok(Err(fault)) => ErrorCode::Unknown.because(fault.to_string()),
+            Ok(Err(fault)) => ErrorCode::Unknown.with_message(fault.to_string()),
             Err(payload) => {
                 self.context.record_panic(&*payload);
                 let command = payload_command(&*payload).map(|command| format!(" on {command}"));
-                ErrorCode::Panicked.because(format!(
+                ErrorCode::Panicked.with_message(format!(
                     "{PANICKED}{}. See docs/runbook.md#apply-panicked",
                     command.unwrap_or_default()
                 ))

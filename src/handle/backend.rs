@@ -172,7 +172,7 @@ pub(crate) fn decode_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Er
 pub(crate) fn decode_query_result<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     payload::read(bytes).map_err(|e| {
         let text = format!("failed to decode the query result: {e}");
-        Error::from_coded(Error::Unknown, ErrorCode::Unreadable.because(text))
+        Error::from_coded(Error::Unknown, ErrorCode::Unreadable.with_message(text))
     })
 }
 

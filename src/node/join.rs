@@ -97,16 +97,19 @@ impl Join {
             } else if !error.is_retryable() {
                 return Err(error);
             } else if Instant::now() >= deadline {
-                let reason = error.code().because(format!(
+                let reason = error.code().with_message(format!(
                     "no leader accepted this node within {JOIN_TIMEOUT:?} ({}). Check that the \
                      seeds ({}) are running, and that the members can reach this node at {}",
-                    error.nested_message(),
+                    error.message_without_outcome(),
                     self.seeds.join(", "),
                     self.addr
                 ));
                 return Err(Error::from_coded(Error::Unavailable, reason));
             }
-            tracing::warn!(error = error.nested_message(), "cannot join the cluster yet; retrying");
+            tracing::warn!(
+                error = error.message_without_outcome(),
+                "cannot join the cluster yet; retrying"
+            );
             TokioRuntime::sleep(RETRY_DELAY).await;
         }
     }

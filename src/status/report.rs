@@ -351,5 +351,5 @@ pub(crate) fn with_code_or_infer(
     text: &str,
     infer: fn(&str) -> ErrorCode,
 ) -> CodedError {
-    code.copied().unwrap_or_else(|| infer(text)).because(text)
+    code.copied().unwrap_or_else(|| infer(text)).with_message(text)
 }

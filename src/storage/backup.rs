@@ -62,8 +62,7 @@ impl Backup {
     /// # Errors
     /// Returns a [`StartError`] if the backup is incomplete or corrupt, or the directory is not
     /// empty.
-    #[doc(alias = "stage")]
-    pub fn place(file: impl AsRef<Path>, data_dir: impl AsRef<Path>) -> Result<Self, StartError> {
+    pub fn stage(file: impl AsRef<Path>, data_dir: impl AsRef<Path>) -> Result<Self, StartError> {
         let (file, dir) = (file.as_ref(), data_dir.as_ref());
         let info = open(file)?.info;
         let write_error = |e| StartError::io(format!("write to {}", dir.display()), e);
@@ -83,15 +82,21 @@ impl Backup {
             return Err(StartError::Foreign { file: found, reason });
         }
         let staged = dir.join(STAGED_BACKUP);
-        let stage = || {
+        let copy_durably = || {
             let mut copy = create_private_file(&partial)?;
             io::copy(&mut File::open(file)?, &mut copy)?;
             copy.sync_all()?;
             fs::rename(&partial, &staged)?;
             File::open(dir)?.sync_all()
         };
-        stage().map_err(write_error)?;
+        copy_durably().map_err(write_error)?;
         Ok(info)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `stage`")]
+    pub fn place(file: impl AsRef<Path>, data_dir: impl AsRef<Path>) -> Result<Self, StartError> {
+        Self::stage(file, data_dir)
     }
 }
 

@@ -418,7 +418,7 @@ impl<R: Runtime> RepairService<R> {
             handshake: HandshakeInfo::from_cluster_meta(&repair.cluster_meta),
             log: inspection.log.as_ref().map(Arc::downgrade).unwrap_or_default(),
             member_addrs: inspection.member_addrs.clone(),
-            reason: ErrorCode::Repairing.because(text),
+            reason: ErrorCode::Repairing.with_message(text),
             runtime: std::marker::PhantomData,
         }
     }

@@ -57,7 +57,10 @@ impl<R: Runtime> Strong<R> {
         let node = self.clone();
         spawn::<R>(async move {
             if let Err(error) = node.bootstrap.run().await {
-                tracing::error!(error = error.nested_message(), "cluster bootstrap failed");
+                tracing::error!(
+                    error = error.message_without_outcome(),
+                    "cluster bootstrap failed"
+                );
             }
         });
     }

@@ -81,7 +81,7 @@ impl Divergence<'_> {
                  would not remember that its state has diverged; replace it"
             );
         }
-        ErrorCode::Diverged.because(reason)
+        ErrorCode::Diverged.with_message(reason)
     }
 }
 
@@ -123,7 +123,7 @@ pub(crate) async fn ensure_resolved<R: Runtime>(
 ) -> Result<(), StartError> {
     let DivergenceMarker { index, expected_hash, peers, reason } = marker;
     let still_diverged = |finding: &str| {
-        let error = ErrorCode::Diverged.because(format!(
+        let error = ErrorCode::Diverged.with_message(format!(
             "{reason}. {finding}. Fix the cause, then replace this node; see \
              docs/runbook.md#state-differs"
         ));

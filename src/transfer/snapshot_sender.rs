@@ -309,8 +309,9 @@ mod tests {
     async fn snapshot_rebuilds_are_throttled() {
         let (throttle, warnings) =
             (RebuildThrottle::<TokioRuntime>::default(), Warnings::default());
-        let try_rebuild =
-            || throttle.try_start_rebuild(&warnings, &ErrorCode::Damaged.because("a checksum"));
+        let try_rebuild = || {
+            throttle.try_start_rebuild(&warnings, &ErrorCode::Damaged.with_message("a checksum"))
+        };
         assert_eq!([try_rebuild(), try_rebuild()], [true, false]);
         TokioRuntime::sleep(REBUILD_INTERVAL).await;
         assert!(try_rebuild());

@@ -92,7 +92,7 @@ impl HandshakeInfo {
 
     /// Like [`fits`](Self::fits), but includes an error code.
     pub(crate) fn check_same_cluster(self, other: HandshakeInfo) -> Result<(), CodedError> {
-        self.fits(other).map_err(|text| ErrorCode::OtherCluster.because(text))
+        self.fits(other).map_err(|text| ErrorCode::OtherCluster.with_message(text))
     }
 
     /// Returns the metadata to send to `to`. A caller that does not know the peer's disk ID is only

@@ -161,21 +161,22 @@ impl<R: Runtime> MemoryTransport<R> {
     /// Finds the node at the peer's address, and checks that it has the expected identity.
     fn route(&self, to: &Peer) -> Result<MemoryRoute, CodedError> {
         if self.close_signal.is_closed() {
-            return Err(ErrorCode::Unknown.because("the transport is closed"));
+            return Err(ErrorCode::Unknown.with_message("the transport is closed"));
         }
         let state = self.network.state();
         if state.cut_links.contains(&(self.addr.clone(), to.addr.clone())) {
             return Ok(MemoryRoute::Partitioned);
         }
         let listener = state.listeners.get(&to.addr);
-        let listener = listener.ok_or_else(|| ErrorCode::NotListening.because("nobody listens"))?;
+        let listener =
+            listener.ok_or_else(|| ErrorCode::NotListening.with_message("nobody listens"))?;
         let Identity { cluster, node, disk, .. } = &listener.identity;
         if *cluster != self.cluster_name {
             let text = format!("this is cluster {cluster:?}, not {:?}", self.cluster_name);
-            return Err(ErrorCode::OtherClusterName.because(text));
+            return Err(ErrorCode::OtherClusterName.with_message(text));
         }
         if to.node.is_some_and(|expected| expected != *node) {
-            return Err(ErrorCode::OtherNode.because(format!("this is node {node}")));
+            return Err(ErrorCode::OtherNode.with_message(format!("this is node {node}")));
         }
         if to.disk.is_some_and(|expected| expected != *disk) {
             let message = format!(
@@ -186,7 +187,7 @@ impl<R: Runtime> MemoryTransport<R> {
             drop(state);
             // Report the disk ID mismatch to the node, which uses it to detect split brain.
             service.mistaken(self.caller(to));
-            return Err(ErrorCode::OtherDisk.because(message));
+            return Err(ErrorCode::OtherDisk.with_message(message));
         }
         Ok(MemoryRoute::To(listener.clone()))
     }

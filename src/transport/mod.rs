@@ -157,12 +157,12 @@ impl RpcError {
     /// Returns the error code and reason, without the peer's name.
     pub(crate) fn reason(self) -> CodedError {
         let (CallError::NotSent { reason, .. } | CallError::Lost { reason, .. }) = self.error;
-        self.fact.because(reason)
+        self.fact.with_message(reason)
     }
 
     /// Returns the error code and the full message.
     pub(crate) fn to_coded_error(&self) -> CodedError {
-        self.fact.because(self.to_string())
+        self.fact.with_message(self.to_string())
     }
 }
 
@@ -213,7 +213,9 @@ pub trait Service: Send + Sync + 'static {
     fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         let admitted = self.admit(caller);
         Box::pin(async {
-            admitted.await.map_err(|text| legacy_messages::classify_handshake(&text).because(text))
+            admitted
+                .await
+                .map_err(|text| legacy_messages::classify_handshake(&text).with_message(text))
         })
     }
 
@@ -391,7 +393,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
 
     /// Like [`warnings`](Self::warnings), but includes error codes.
     fn warnings_explained(&self) -> Vec<CodedError> {
-        self.warnings().into_iter().map(|text| ErrorCode::Unknown.because(text)).collect()
+        self.warnings().into_iter().map(|text| ErrorCode::Unknown.with_message(text)).collect()
     }
 
     /// Stops serving and closes all connections. In-flight calls fail immediately.

@@ -409,8 +409,10 @@ mod tests {
     /// The advice must be to fix the secret, not to restart or remove the member.
     #[test]
     fn secret_mismatch_is_not_member_down() {
-        let refusal =
-            UnreachableMember::new("10.0.0.3:7001".into(), ErrorCode::OtherSecret.because("no"));
+        let refusal = UnreachableMember::new(
+            "10.0.0.3:7001".into(),
+            ErrorCode::OtherSecret.with_message("no"),
+        );
         let found = diagnose(&[replica(1), replica(2)], &[(3, refusal)].into());
         assert_eq!((found.len(), found[0].cause), (1, Cause::Certificates));
         assert!(found[0].next.starts_with("Give all members the same secret"), "{found:?}");

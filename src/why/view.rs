@@ -54,8 +54,9 @@ impl<'a> ClusterView<'a> {
             Some(newest) => newest.status.voters.keys().copied().collect(),
             None => BTreeSet::new(),
         };
-        let collection_errors =
-            unreachable.iter().map(|(node, member)| (*node, member.code().because(&member.reason)));
+        let collection_errors = unreachable
+            .iter()
+            .map(|(node, member)| (*node, member.code().with_message(&member.reason)));
         let rpc_errors =
             reports.iter().flat_map(Report::unreachable_peers).chain(collection_errors);
         // An error's `fact` is its code. `OtherDisk` means that the node has a new disk ID.

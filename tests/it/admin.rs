@@ -192,8 +192,8 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     // A partial copy from an interrupted attempt does not block the next one.
     std::fs::create_dir_all(&restore_dir).unwrap();
     std::fs::write(restore_dir.join("restore.partial"), "partial").unwrap();
-    assert_eq!(Backup::place(&file, &restore_dir).unwrap(), backup);
-    assert!(Backup::place(&file, &restore_dir).is_err(), "the directory is no longer empty");
+    assert_eq!(Backup::stage(&file, &restore_dir).unwrap(), backup);
+    assert!(Backup::stage(&file, &restore_dir).is_err(), "the directory is no longer empty");
     let builder =
         || Node::<Ledger>::builder(7).peers([(7, free_ports(1).remove(0))]).data_dir(&restore_dir);
     let node = builder().start().await.unwrap();

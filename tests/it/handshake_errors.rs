@@ -74,8 +74,8 @@ async fn rejection_has_error_code_and_legacy_message() {
 #[tokio::test]
 async fn error_code_takes_precedence_over_message() {
     let cases = [
-        (ErrorCode::Removed.because("thinks that its data was lost"), ErrorCode::Removed),
-        (ErrorCode::Unknown.because("says that nobody listens"), ErrorCode::Refused),
+        (ErrorCode::Removed.with_message("thinks that its data was lost"), ErrorCode::Removed),
+        (ErrorCode::Unknown.with_message("says that nobody listens"), ErrorCode::Refused),
     ];
     for (refusal, code) in cases {
         let (_node, to) = start_node(StubService(Some(refusal))).await;

@@ -25,6 +25,8 @@ fn main() {
     let _: fn(sixbells::transport::Unanswered) -> sixbells::transport::RpcError = identity;
     let _: fn(sixbells::transport::Passport) -> sixbells::transport::HandshakeInfo = identity;
     let _: fn(sixbells::transport::Needs) -> sixbells::transport::RequiredAccess = identity;
+    let _: fn(sixbells::facts::ErrorCode, String) -> _ = sixbells::facts::ErrorCode::because;
+    let _: fn(String, String) -> _ = sixbells::storage::Backup::place;
     let _ = (plant::plant, plant::planted, plant::steer, plant::set_date_ahead);
     let _ = sixbells::hostile::DECODERS;
 

@@ -111,7 +111,7 @@ impl<R: Runtime> EventualHealth<R> {
         ];
         codes_by_kind
             .into_iter()
-            .filter_map(|(kind, code)| Some(code.because(self.warnings.message(kind)?)))
+            .filter_map(|(kind, code)| Some(code.with_message(self.warnings.message(kind)?)))
     }
 }
 

@@ -58,7 +58,7 @@ impl EventualStatus {
             tentative_max: 0,
             number: 0,
             waits: BlockedOn::longest_stall(stall_times).filter(|_| tentative_log.len() > 0),
-            outdated: replica.upgrade_required_error().map(|error| error.nested_message()),
+            outdated: replica.upgrade_required_error().map(|error| error.message_without_outcome()),
             warnings: Vec::new(),
             warning_facts: Vec::new(),
             left: replica.drained_peers(),
@@ -128,7 +128,7 @@ impl<R: Runtime> HealthReporter<R> {
         };
         let membership_warnings = membership_warnings
             .filter(|_| status.fault.is_none())
-            .map(|reason| ErrorCode::Removed.because(reason));
+            .map(|reason| ErrorCode::Removed.with_message(reason));
         // Report denied connections: they keep a removed node from learning of its removal.
         let denied: Vec<_> = self
             .context

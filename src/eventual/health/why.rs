@@ -48,7 +48,9 @@ impl<R: Runtime> HealthReporter<R> {
             );
             let status = call.await.map_err(RpcError::reason).and_then(|reply| {
                 let status = versioned::read_reply::<EventualStatus>(&reply);
-                status.map_err(|error| ErrorCode::Refused.because(error.nested_message()))
+                status.map_err(|error| {
+                    ErrorCode::Refused.with_message(error.message_without_outcome())
+                })
             });
             (replicator.node_id, replicator.peer.addr.clone(), status)
         });

@@ -293,7 +293,7 @@ impl<R: Runtime> MembershipService<R> {
                  an empty directory. Before you delete the old directory, note that \
                  {unreplicated_writes_note}"
             );
-            self.context.halt(ErrorCode::Removed.because(&reason));
+            self.context.halt(ErrorCode::Removed.with_message(&reason));
             return Err(Error::Stopped(reason));
         }
         let (version_vector, drained) = self.store.with_replica(|replica| {

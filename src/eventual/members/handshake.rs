@@ -233,7 +233,7 @@ impl<R: Runtime> HandshakeService<R> {
                 self.context.identity.node,
                 self.prober.record_exclusion(&response.members).await
             );
-            self.context.halt(ErrorCode::Removed.because(&reason));
+            self.context.halt(ErrorCode::Removed.with_message(&reason));
             return Err(Error::Stopped(reason));
         }
         self.membership.adopt_membership(response.members).await?;

@@ -249,7 +249,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
              again. Then start it on an empty directory",
             self.prober.record_exclusion(&winners).await
         );
-        self.context.halt(ErrorCode::Removed.because(reason));
+        self.context.halt(ErrorCode::Removed.with_message(reason));
     }
 
     /// Flushes the log and reads it back.

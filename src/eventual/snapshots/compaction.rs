@@ -82,10 +82,10 @@ impl<R: Runtime> SnapshotService<R> {
             }
             let previous_attempt_count = last_attempt_count;
             if let Err(error) = self.compact_once(&mut last_attempt_count).await {
-                return self.context.halt(
-                    ErrorCode::Unknown
-                        .because(format!("snapshot failed: {}", error.nested_message())),
-                );
+                return self.context.halt(ErrorCode::Unknown.with_message(format!(
+                    "snapshot failed: {}",
+                    error.message_without_outcome()
+                )));
             }
             if last_attempt_count != previous_attempt_count {
                 retry_at = R::Instant::now() + RETRY_INTERVAL;

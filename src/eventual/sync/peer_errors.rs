@@ -46,7 +46,7 @@ impl<R: Runtime> PeerErrorLog<R> {
             tracing::warn!(
                 node,
                 peer,
-                error = error.nested_message(),
+                error = error.message_without_outcome(),
                 "failed to replicate to peer"
             );
             self.last_logged = Some(error.clone());

@@ -117,7 +117,7 @@ impl<R: Runtime> SyncSender<R> {
                     if !errors.record(self.context.identity.node, node, &error) {
                         let message =
                             self.prober.duplicate_node_message(&format!("reported by node {node}"));
-                        return self.context.halt(ErrorCode::Replaced.because(message));
+                        return self.context.halt(ErrorCode::Replaced.with_message(message));
                     }
                     replicator.set_last_error(Some(error));
                     R::sleep(self.context.config.heartbeat).await;

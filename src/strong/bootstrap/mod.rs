@@ -152,7 +152,7 @@ impl<R: Runtime> Bootstrap<R> {
                                     node_id,
                                     &format!(
                                         "cannot restore the backup. Cause: {}",
-                                        error.nested_message()
+                                        error.message_without_outcome()
                                     ),
                                 );
                             }
@@ -342,7 +342,7 @@ impl<R: Runtime> Bootstrap<R> {
             let info = info.map_err(|e| {
                 Error::invalid(format!(
                     "expects node {node} at {addr}, but could not confirm that address: {}",
-                    e.nested_message()
+                    e.message_without_outcome()
                 ))
             })?;
             if info.disk_id != disk {

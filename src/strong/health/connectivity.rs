@@ -263,7 +263,7 @@ mod tests {
         let error = if was_sent {
             RpcError::lost(&leader, "")
         } else {
-            RpcError::not_sent(&leader, ErrorCode::Unknown.because(""))
+            RpcError::not_sent(&leader, ErrorCode::Unknown.with_message(""))
         };
         link.observe(Some(Err(error)), is_receiving, Duration::from_secs(second)).is_some()
     }
@@ -291,8 +291,12 @@ mod tests {
     #[test]
     fn no_recovery_suggested_if_peers_may_be_alive() {
         let rtts = |code: ErrorCode| {
-            let closed = ErrorCode::NotListening.because("");
-            BTreeMap::from([(1, Ok(Duration::ZERO)), (2, Err(closed)), (3, Err(code.because("")))])
+            let closed = ErrorCode::NotListening.with_message("");
+            BTreeMap::from([
+                (1, Ok(Duration::ZERO)),
+                (2, Err(closed)),
+                (3, Err(code.with_message(""))),
+            ])
         };
         assert_eq!(presumed_lost(&rtts(ErrorCode::Unknown), false), Some(vec![2, 3]));
         assert_eq!(presumed_lost(&rtts(ErrorCode::NameNotFound), false), Some(vec![2, 3]));

@@ -110,7 +110,7 @@ impl<R: Runtime> Lifecycle<R> {
 
     /// Builds the error that tells a peer why this node has stopped.
     fn stopped_error(&self, reason: &dyn fmt::Display) -> Error {
-        Error::from_coded(Error::Stopped, self.fault_code().because(reason.to_string()))
+        Error::from_coded(Error::Stopped, self.fault_code().with_message(reason.to_string()))
     }
 
     /// Returns the error that tells a peer why Raft has stopped on this node.
@@ -175,7 +175,7 @@ impl<R: Runtime> Lifecycle<R> {
             };
         }
         if removed {
-            self.fail_stop(ErrorCode::Removed.because(format!(
+            self.fail_stop(ErrorCode::Removed.with_message(format!(
                 "node {node_id} {REMOVED}. You can delete its data directory. If a forced \
                  recovery removed the node, first check the directory for writes that the \
                  cluster is missing"

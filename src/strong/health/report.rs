@@ -251,7 +251,7 @@ impl<R: Runtime> HealthMonitor<R> {
             }
             report => report,
         };
-        report.map_err(|error| ErrorCode::Refused.because(error.nested_message()))
+        report.map_err(|error| ErrorCode::Refused.with_message(error.message_without_outcome()))
     }
 }
 

@@ -107,7 +107,7 @@ impl<R: Runtime> LeaderService<R> {
                     tracing::warn!(to, ?delay, "transferred leadership because `apply` is behind");
                 }
                 Err(error) => {
-                    let error = error.nested_message();
+                    let error = error.message_without_outcome();
                     tracing::warn!(
                         to,
                         error,

@@ -81,7 +81,7 @@ impl<R: Runtime> LeaderService<R> {
                 Err(error) => {
                     tracing::info!(
                         node,
-                        error = error.nested_message(),
+                        error = error.message_without_outcome(),
                         "leadership transfer to the preferred leader failed"
                     );
                 }

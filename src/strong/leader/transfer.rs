@@ -198,13 +198,13 @@ impl<R: Runtime> LeaderService<R> {
             match transfer.await {
                 Err(error @ Error::Refused(_)) if R::Instant::now() < deadline => {
                     tracing::debug!(
-                        error = error.nested_message(),
+                        error = error.message_without_outcome(),
                         "leadership transfer rejected; trying another voter"
                     );
                 }
                 Err(error) => {
                     return tracing::info!(
-                        error = error.nested_message(),
+                        error = error.message_without_outcome(),
                         "shutting down without transferring leadership"
                     );
                 }

@@ -159,7 +159,7 @@ impl<R: Runtime> AddressTracker<R> {
                 tracing::debug!(
                     node,
                     addr,
-                    error = error.nested_message(),
+                    error = error.message_without_outcome(),
                     "failed to announce this node's address"
                 );
                 None
@@ -223,7 +223,7 @@ impl<R: Runtime> AddressTracker<R> {
         }
         let Some(member) = self.ctx.membership().get_node(&node).cloned() else { return Ok(()) };
         if self.ctx.transport.is_clone(node, incarnation) {
-            return Err(ErrorCode::Replaced.because(format!(
+            return Err(ErrorCode::Replaced.with_message(format!(
                 "rejects the connection, because the connecting process was started from a copy \
                  of node {node}'s data directory. To fix this, {CLONE_ADVICE}"
             )));
@@ -234,7 +234,7 @@ impl<R: Runtime> AddressTracker<R> {
                 "rejects the connection, because it comes from a stale process. Node {node} has \
                  been started again since that process was launched. Stop the stale process"
             );
-            return Err(ErrorCode::Replaced.because(text));
+            return Err(ErrorCode::Replaced.with_message(text));
         }
         // This incarnation is new. It is a clone if another process still responds at the member's
         // known address.
@@ -257,7 +257,7 @@ impl<R: Runtime> AddressTracker<R> {
              directory. To fix this, {CLONE_ADVICE}"
         );
         self.ctx.warnings.raise(WarningKind::CopiedDisk(node), text.clone());
-        ErrorCode::Replaced.because(format!("rejects this connection, because {text}"))
+        ErrorCode::Replaced.with_message(format!("rejects this connection, because {text}"))
     }
 
     /// Commits the new addresses of members to the membership. Runs on the leader.

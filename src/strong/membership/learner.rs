@@ -192,7 +192,7 @@ impl<R: Runtime> MembershipService<R> {
                 // A snapshot transfer resumes after an interruption, so keep waiting.
                 Err(_) if is_sending_snapshot() && R::Instant::now() < deadline => {}
                 Err(error) if R::Instant::now() >= response_deadline => {
-                    break format!("it is not responding ({})", error.nested_message());
+                    break format!("it is not responding ({})", error.message_without_outcome());
                 }
                 Err(_) => {}
             }

@@ -231,7 +231,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 {
                     shared.stats.record_snapshot_failure(
                         self.target_id,
-                        error.code().because(error.nested_message()),
+                        error.code().with_message(error.message_without_outcome()),
                     );
                 }
             }
@@ -255,7 +255,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 let reason = AnyError::error(format!(
                     "cannot send a snapshot to {}: {}",
                     self.peer,
-                    error.nested_message()
+                    error.message_without_outcome()
                 ));
                 Err(StreamingError::Network(NetworkError::new(&reason)))
             }

@@ -341,7 +341,7 @@ impl<R: Runtime> SharedState<R> {
         if !self.checkpointer.has_tables() {
             return;
         }
-        self.fail(ErrorCode::Unknown.because("it was shut down, and its tables are closed"));
+        self.fail(ErrorCode::Unknown.with_message("it was shut down, and its tables are closed"));
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let fresh = ReplicatedState::new(state.applier.to_initial_state());
         let old = mem::replace(&mut *state, fresh);
@@ -704,7 +704,7 @@ impl<R: Runtime> SharedState<R> {
             // A table also panics if its file is unreadable. Operators need to see that cause.
             let table_error = self.checkpointer.fatal_error();
             Err(io::Error::other(
-                table_error.unwrap_or_else(|| ErrorCode::Panicked.because(PANICKED)),
+                table_error.unwrap_or_else(|| ErrorCode::Panicked.with_message(PANICKED)),
             ))
         })
     }

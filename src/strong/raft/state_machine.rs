@@ -291,7 +291,7 @@ impl<R: Runtime> StateMachineStore<R> {
         );
         self.warnings.raise(WarningKind::Undecodable, text);
         let stop = |failure: &str, cause: String| {
-            let reason = ErrorCode::Unreadable.because(format!(
+            let reason = ErrorCode::Unreadable.with_message(format!(
                 "{error}. {writer}. To recover, {}. (Automatic recovery failed because {failure}: \
                  {cause})",
                 writer.advice()

@@ -354,7 +354,8 @@ impl<R: Runtime> Strong<R> {
     /// Decides whether to accept an incoming connection. An uninitialized node joins the cluster of
     /// the first caller that addresses it as a member.
     async fn admit_connection(&self, caller: Caller) -> Result<(), CodedError> {
-        let reject = |error: &Error| ErrorCode::Refused.because(error.nested_message());
+        let reject =
+            |error: &Error| ErrorCode::Refused.with_message(error.message_without_outcome());
         // `passport` is the metadata from the caller's handshake.
         let caller_cluster_id = caller.passport.cluster;
         // A caller that knows this node's disk ID has it in its membership. Cluster ID 0 means that
@@ -380,7 +381,7 @@ impl<R: Runtime> Strong<R> {
             && self.ctx.was_removed(node).is_ok_and(|removed| removed)
         {
             return Err(
-                ErrorCode::Removed.because(format!("rejects node {node}, which was removed"))
+                ErrorCode::Removed.with_message(format!("rejects node {node}, which was removed"))
             );
         }
         if caller.knows_disk {

@@ -205,7 +205,8 @@ impl<R: Runtime> RaftRpcHandler<R> {
                 // This node has lost an entry that it acknowledged, so it must not count towards a
                 // quorum again.
                 let regression = LogRegression { member: self.ctx.identity.node, entry };
-                self.lifecycle.fail_stop(ErrorCode::EntriesLost.because(regression.to_string()));
+                self.lifecycle
+                    .fail_stop(ErrorCode::EntriesLost.with_message(regression.to_string()));
             }
             _ => {}
         }

@@ -185,7 +185,7 @@ impl Agreement<'_> {
             let (disk_id, stance): (u64, Stance) =
                 rpc::read_reply(&reply).map_err(|error| error.to_coded())?;
             if disk_id != member.disk {
-                return Err(ErrorCode::OtherDisk.because("it has a different data directory"));
+                return Err(ErrorCode::OtherDisk.with_message("it has a different data directory"));
             }
             Ok(stance)
         };

@@ -119,7 +119,7 @@ impl PanicJournal {
         vote: Option<Vote>,
     ) -> CodedError {
         let Some(command) = command else {
-            return ErrorCode::Panicked.because(format!(
+            return ErrorCode::Panicked.with_message(format!(
                 "{PANICKED} at log entry {entry}. The panic was outside `apply`, for example in \
                  `tick`. Deploy a fix. See {RUNBOOK}"
             ));
@@ -141,7 +141,7 @@ impl PanicJournal {
                 ),
             }
         };
-        ErrorCode::Panicked.because(format!(
+        ErrorCode::Panicked.with_message(format!(
             "{PANICKED} on {command} at log entry {entry}, offset {offset}. {remedy}. See {RUNBOOK}"
         ))
     }

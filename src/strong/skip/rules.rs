@@ -169,7 +169,7 @@ mod tests {
         assert_eq!(step(false, other(true)), Step::Pledge);
         assert!(matches!(step(true, other(false)), Step::Wait(_)));
         assert!(matches!(step(true, Ok(Stance::NotRequested)), Step::Wait(_)));
-        assert!(matches!(step(true, Err(ErrorCode::Deadline.because(""))), Step::Wait(_)));
+        assert!(matches!(step(true, Err(ErrorCode::Deadline.with_message(""))), Step::Wait(_)));
         assert_eq!(step(true, other(true)), Step::Decide);
         assert_eq!(step(true, Ok(Stance::Skipped)), Step::Decide);
     }
@@ -177,7 +177,10 @@ mod tests {
     #[test]
     fn only_an_applied_command_releases_a_pledge() {
         assert!(matches!(step(true, Ok(Stance::Applied)), Step::Abort(_)));
-        assert!(matches!(step(true, Err(ErrorCode::OlderBuild.because(""))), Step::FailToStart(_)));
+        assert!(matches!(
+            step(true, Err(ErrorCode::OlderBuild.with_message(""))),
+            Step::FailToStart(_)
+        ));
     }
 
     #[test]

@@ -65,14 +65,16 @@ impl SkipResponder {
     /// handshake prefixes the node's name.
     fn rejection_reason(&self) -> CodedError {
         let command = self.command;
-        ErrorCode::Panicked.because(format!("is waiting for all members to skip command {command}"))
+        ErrorCode::Panicked
+            .with_message(format!("is waiting for all members to skip command {command}"))
     }
 }
 
 impl Service for SkipResponder {
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
-        let reason = ErrorCode::Panicked.because(format!("it {}", self.rejection_reason().text));
+        let reason =
+            ErrorCode::Panicked.with_message(format!("it {}", self.rejection_reason().text));
         let stopped = Err(Error::from_coded(Error::Stopped, reason));
         Box::pin(ready(match (kind, decode(&body)) {
             (Kind::Status, Ok(StatusRequest::Skip { command, members })) => {

@@ -56,7 +56,7 @@ impl<R: Runtime> SnapshotService<R> {
         let stalled = || {
             Error::from_coded(
                 Error::Unavailable,
-                ErrorCode::DiskHangs.because("the node's disk is stalled"),
+                ErrorCode::DiskHangs.with_message("the node's disk is stalled"),
             )
         };
         let open = async {

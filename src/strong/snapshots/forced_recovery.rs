@@ -153,7 +153,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     cluster_meta
         .set_previous_cluster::<R>(original)
         .await
-        .map_err(|e| StartError::Config(e.nested_message()))?;
+        .map_err(|e| StartError::Config(e.message_without_outcome()))?;
     let written =
         R::blocking(move || store.publish(store.build_unpublished(recovered.meta(), recovered)?));
     let file = written.await.map_err(io_error)?.map_err(io_error)?;
@@ -178,7 +178,7 @@ pub(crate) async fn finish_forced_recovery<R: Runtime>(
     if !cluster_meta.is_recovery_pending() {
         return Ok(());
     }
-    let write_error = |e: Error| StartError::Config(e.nested_message());
+    let write_error = |e: Error| StartError::Config(e.message_without_outcome());
     if !is_sole_voter.unwrap_or(false) {
         // The recovery was interrupted before its snapshot was durable, so stay in the original
         // cluster.

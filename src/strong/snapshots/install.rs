@@ -149,7 +149,7 @@ impl<R: Runtime> SnapshotService<R> {
                  both nodes run the same application version. Cause: {error}"
             );
             self.ctx.warnings.raise(WarningKind::Undecodable, text);
-            return Err(io::Error::other(ErrorCode::Unreadable.because(error.to_string())));
+            return Err(io::Error::other(ErrorCode::Unreadable.with_message(error.to_string())));
         }
         let (Some(last), Some(log)) = (file.meta.last, self.ctx.log.upgrade()) else {
             return Ok(file);

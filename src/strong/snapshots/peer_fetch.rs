@@ -167,7 +167,9 @@ impl SnapshotFetcher {
                     .await
                 {
                     Ok(file) => return Ok(file),
-                    Err(error) => reason = format!("node {node}: {}", error.nested_message()),
+                    Err(error) => {
+                        reason = format!("node {node}: {}", error.message_without_outcome())
+                    }
                 }
             }
             if R::Instant::now() >= deadline {

@@ -116,12 +116,14 @@ impl<R: Runtime> SplitBrainDetector<R> {
             {
                 SplitBrainAction::Continue => {}
                 SplitBrainAction::Stop => {
-                    return self.lifecycle.fail_stop(ErrorCode::OtherCluster.because(format!(
-                        "this node was force-recovered, but the original cluster is still \
+                    return self.lifecycle.fail_stop(ErrorCode::OtherCluster.with_message(
+                        format!(
+                            "this node was force-recovered, but the original cluster is still \
                          serving on nodes {responders}. Writes accepted here since the recovery \
                          exist only in this data directory. Copy the directory if you need those \
                          writes. Then start a new node with an empty data directory and a new ID"
-                    )));
+                        ),
+                    ));
                 }
                 SplitBrainAction::FenceWrites => {
                     self.fence.record_original_serving(self.ctx.stats.now_us());

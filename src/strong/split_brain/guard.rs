@@ -179,7 +179,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 self.ctx.cluster_meta.set_previous_cluster::<R>(original.clone()).await
         {
             tracing::debug!(
-                error = error.nested_message(),
+                error = error.message_without_outcome(),
                 "failed to record the members from before the forced recovery"
             );
         }

@@ -117,21 +117,21 @@ where
         Ok(Err(error)) => return Err(explain(&error).with_prefix("the handshake failed: ")),
         Err(_) => {
             let text = format!("no response to the handshake within {WELCOME_TIMEOUT:?}");
-            return Err(ErrorCode::Unknown.because(text));
+            return Err(ErrorCode::Unknown.with_message(text));
         }
     };
     if response.kind == Kind::Refused {
         return Err(decode_rejection(&response).with_prefix("refused: "));
     }
     if response.kind != Kind::Welcome {
-        return Err(ErrorCode::Refused.because(format!(
+        return Err(ErrorCode::Refused.with_message(format!(
             "the handshake failed with an unexpected response of type `{:?}`",
             response.kind
         )));
     }
     let welcome = codec::decode_tagged::<Welcome>(&response.body);
     let welcome = welcome.map_err(|e| {
-        ErrorCode::Refused.because(format!("failed to decode the handshake response: {e}"))
+        ErrorCode::Refused.with_message(format!("failed to decode the handshake response: {e}"))
     })?;
     let identity = EndpointId {
         cluster_name: hello.cluster_name.clone(),
@@ -145,7 +145,7 @@ where
         Some(&*hello.cluster_name).filter(|cluster_name| *cluster_name != ANY_CLUSTER);
     if !peer_identity.may_act_as(cluster_name, welcome.node_id) {
         let name = member_name(cluster_name.unwrap_or("CLUSTER"), welcome.node_id);
-        return Err(ErrorCode::CertificateName.because(format!(
+        return Err(ErrorCode::CertificateName.with_message(format!(
             "{to} answered as node {}, but its certificate lacks the name {name}",
             welcome.node_id
         )));
@@ -162,7 +162,7 @@ fn decode_rejection(rejection: &Message) -> CodedError {
     let text = printable(&String::from_utf8_lossy(&rejection.body));
     let code =
         rejection.rejection_code().unwrap_or_else(|| legacy_messages::classify_handshake(&text));
-    code.because(text)
+    code.with_message(text)
 }
 
 /// Runs the server's side of the handshake, and acquires a connection permit.
@@ -210,7 +210,7 @@ where
                 send_rejection(
                     writer,
                     &ErrorCode::Full
-                        .because(format!("node {} {TOO_MANY_CONNECTIONS}", identity.node_id)),
+                        .with_message(format!("node {} {TOO_MANY_CONNECTIONS}", identity.node_id)),
                 )
                 .await;
                 return Err(HandshakeError::Full { is_member: from.is_some() });
@@ -237,8 +237,9 @@ async fn admit_hello(
 ) -> Result<(Option<u64>, Lane), CodedError> {
     let handshake_info = hello.handshake_info();
     let hello = codec::decode_tagged::<Hello>(&hello.body);
-    let hello = hello
-        .map_err(|e| ErrorCode::Refused.because(format!("failed to decode the handshake: {e}")))?;
+    let hello = hello.map_err(|e| {
+        ErrorCode::Refused.with_message(format!("failed to decode the handshake: {e}"))
+    })?;
     let caller = Caller {
         node: hello.from,
         passport: handshake_info,
@@ -258,14 +259,14 @@ async fn admit_hello(
     }
     let lane = Lane::from_byte(hello.lane);
     let lane = lane.ok_or_else(|| {
-        ErrorCode::Refused.because(format!(
+        ErrorCode::Refused.with_message(format!(
             "the handshake requested connection lane {}, which does not exist",
             hello.lane
         ))
     })?;
     if let Some(name) = &peer_identity.denied_name {
         let role = if hello.from.is_some() { "member" } else { "client" };
-        return Err(ErrorCode::ShutOut.because(format!(
+        return Err(ErrorCode::ShutOut.with_message(format!(
             "a name in the certificate is on the deny list, so the {role} {name} \
              {ACCESS_DENIED}"
         )));
@@ -273,7 +274,7 @@ async fn admit_hello(
     // Authorize the caller as the node that it claims to be, or as a client (`None`).
     match hello.from {
         Some(node) if !peer_identity.may_act_as(Some(&identity.cluster_name), node) => {
-            return Err(ErrorCode::CertificateName.because(format!(
+            return Err(ErrorCode::CertificateName.with_message(format!(
                 "node {node} failed to prove its identity. Either node {node} is configured with \
                  a client credential, or its certificate lacks the name {}",
                 member_name(&identity.cluster_name, node)
@@ -282,18 +283,21 @@ async fn admit_hello(
         // A client whose certificate has no DNS name.
         None if matches!(&peer_identity.member_scope, MemberScope::Named(names) if names.is_empty()) =>
         {
-            return Err(ErrorCode::CertificateName
-                .because(format!("{NO_DNS_NAME}, so the connecting client cannot be identified")));
+            return Err(ErrorCode::CertificateName.with_message(format!(
+                "{NO_DNS_NAME}, so the connecting client cannot be identified"
+            )));
         }
         None if peer_identity.rights.is_none() => {
             let name = peer_identity.name.as_deref().unwrap_or("without a name");
-            return Err(ErrorCode::ShutOut.because(format!(
+            return Err(ErrorCode::ShutOut.with_message(format!(
                 "the first DNS name in the certificate has not been granted access, so the client \
                  {name} {ACCESS_DENIED}"
             )));
         }
         None if lane != Lane::Client && !matches!(peer_identity.member_scope, MemberScope::All) => {
-            return Err(ErrorCode::Refused.because("clients may only connect on the client lane"));
+            return Err(
+                ErrorCode::Refused.with_message("clients may only connect on the client lane")
+            );
         }
         _ => {}
     }
@@ -316,19 +320,20 @@ fn identity_mismatch(actual: &EndpointId, hello: &Hello) -> Option<CodedError> {
     let accepts_any_cluster = hello.cluster_name == ANY_CLUSTER && hello.from.is_none();
     if *cluster_name != hello.cluster_name && !accepts_any_cluster {
         let text = format!("{OTHER_CLUSTER_NAME}{cluster_name:?}, not {:?}", hello.cluster_name);
-        return Some(ErrorCode::OtherClusterName.because(text));
+        return Some(ErrorCode::OtherClusterName.with_message(text));
     }
     if let Some(expected) = hello.node_id
         && expected != *node_id
     {
         return Some(
-            ErrorCode::OtherNode.because(format!("{OTHER_NODE}{node_id}, not node {expected}")),
+            ErrorCode::OtherNode
+                .with_message(format!("{OTHER_NODE}{node_id}, not node {expected}")),
         );
     }
     if let Some(expected) = hello.disk_id
         && expected != *disk_id
     {
-        return Some(ErrorCode::OtherDisk.because(format!(
+        return Some(ErrorCode::OtherDisk.with_message(format!(
             "node {node_id} has a different disk from the one recorded in the cluster membership \
              (disk ID {disk_id:016x} instead of {expected:016x}). This means that {DATA_LOST}; \
              replace it under a new ID"

@@ -189,7 +189,7 @@ async fn reconnect_loop(
                     tracing::debug!(%target, reason, "connection lost");
                     continue;
                 }
-                ErrorCode::Unknown.because(reason)
+                ErrorCode::Unknown.with_message(reason)
             }
             Err(reason) => reason,
         };
@@ -249,12 +249,12 @@ async fn connect(target: &LinkTarget) -> Result<PeerStream, CodedError> {
     let stream = connect_tcp(target).await?;
     let Some(encryption) = &target.encryption else { return Ok(PeerStream::plaintext(stream)) };
     let connect = encryption.connect(stream, &target.to.addr);
-    let connected = match TokioRuntime::timeout(CONNECT_TIMEOUT, connect).await {
-        Ok(connected) => connected,
-        Err(_) => {
-            Err(ErrorCode::Unknown.because(format!("no TLS handshake within {CONNECT_TIMEOUT:?}")))
-        }
-    };
+    let connected =
+        match TokioRuntime::timeout(CONNECT_TIMEOUT, connect).await {
+            Ok(connected) => connected,
+            Err(_) => Err(ErrorCode::Unknown
+                .with_message(format!("no TLS handshake within {CONNECT_TIMEOUT:?}"))),
+        };
     match connected {
         Err(error) if encryption.allows_plaintext() && peer_may_lack_tls(error.fact) => {
             Ok(PeerStream::plaintext(connect_tcp(target).await?))
@@ -271,16 +271,16 @@ fn peer_may_lack_tls(code: ErrorCode) -> bool {
 
 async fn connect_tcp(target: &LinkTarget) -> Result<TcpStream, CodedError> {
     let addrs = target.resolver.resolve(&target.dial_addr).await;
-    let addrs = addrs.map_err(|text| ErrorCode::NameNotFound.because(text))?;
+    let addrs = addrs.map_err(|text| ErrorCode::NameNotFound.with_message(text))?;
     let connect_error = |error: io::Error| {
         let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
         let code = if is_refused { ErrorCode::NotListening } else { ErrorCode::Unknown };
-        code.because(error.to_string())
+        code.with_message(error.to_string())
     };
     let connect = TokioRuntime::timeout(CONNECT_TIMEOUT, TcpStream::connect(&addrs[..]));
     let Ok(connected) = connect.await else {
         return Err(ErrorCode::Unknown
-            .because(format!("the connection attempt timed out after {CONNECT_TIMEOUT:?}")));
+            .with_message(format!("the connection attempt timed out after {CONNECT_TIMEOUT:?}")));
     };
     let stream = connected.map_err(connect_error)?;
     socket::configure(&stream).map_err(connect_error)?;

@@ -418,7 +418,8 @@ impl Transport for TcpTransport {
     /// Returns the current warnings with their error codes.
     fn warnings_explained(&self) -> Vec<CodedError> {
         let tls_warnings = self.encryption.iter().flat_map(|encryption| encryption.warnings());
-        let tls_warnings = tls_warnings.map(|text| ErrorCode::CertificateInvalid.because(text));
+        let tls_warnings =
+            tls_warnings.map(|text| ErrorCode::CertificateInvalid.with_message(text));
         tls_warnings.chain(self.rejections.warnings()).collect()
     }
 

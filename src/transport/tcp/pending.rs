@@ -120,7 +120,7 @@ pub(super) enum EnqueueError {
 impl CallFailure {
     /// A local failure before the request was sent.
     pub(super) fn not_sent(metric_label: &'static str, reason: impl Into<String>) -> Self {
-        Self { was_sent: false, metric_label, reason: ErrorCode::Unknown.because(reason) }
+        Self { was_sent: false, metric_label, reason: ErrorCode::Unknown.with_message(reason) }
     }
 
     /// A failure after the request may have been sent, so its outcome is unknown.
@@ -135,7 +135,7 @@ impl CallFailure {
     /// The peer's cluster ID does not match the request's.
     fn wrong_cluster() -> Self {
         Self::unreachable(
-            ErrorCode::OtherCluster.because("it belongs to another cluster of the same name"),
+            ErrorCode::OtherCluster.with_message("it belongs to another cluster of the same name"),
         )
     }
 }

@@ -96,7 +96,7 @@ fn warning(
                 .into(),
         ),
     };
-    code.because(format!("{cause} ({count} rejected so far, the last from {last_addr})"))
+    code.with_message(format!("{cause} ({count} rejected so far, the last from {last_addr})"))
 }
 
 #[cfg(test)]

@@ -60,21 +60,20 @@ impl StreamError {
     /// Classifies a handshake that ended with this error. If the peer speaks HTTP or TLS, its first
     /// bytes show up as an invalid frame length.
     pub(super) fn diagnose(&self, encryption: Option<&dyn Encryption>) -> CodedError {
-        let with_code = |code: ErrorCode| code.because(self.to_string());
+        let with_code = |code: ErrorCode| code.with_message(self.to_string());
         match self {
             Self::Closed => with_code(ErrorCode::HungUp),
             Self::Io(error) => encryption.and_then(|tls| tls.explain(error)).unwrap_or_else(|| {
                 with_code(if is_hang_up(error) { ErrorCode::HungUp } else { ErrorCode::Unknown })
             }),
             Self::Frame(FrameError::Length { found: HTTP_PREFIX, .. }) => {
-                ErrorCode::NotANode.because("an HTTP server answers there, not a node")
+                ErrorCode::NotANode.with_message("an HTTP server answers there, not a node")
             }
             Self::Frame(FrameError::Length { found, .. }) => match found & 0xffff {
-                TLS_ALERT => {
-                    ErrorCode::OneSidedTls.because("the other side uses TLS, and this one does not")
-                }
+                TLS_ALERT => ErrorCode::OneSidedTls
+                    .with_message("the other side uses TLS, and this one does not"),
                 TLS_HANDSHAKE => {
-                    ErrorCode::OneSidedTls.because("the peer uses TLS, and this node does not")
+                    ErrorCode::OneSidedTls.with_message("the peer uses TLS, and this node does not")
                 }
                 _ => with_code(ErrorCode::Unknown),
             },

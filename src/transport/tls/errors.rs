@@ -96,15 +96,15 @@ pub(super) fn explain_outbound(error: &io::Error, trust: TrustModel) -> CodedErr
         Some(Error::InvalidCertificate(reason)) => {
             explain_certificate(reason, trust).with_prefix("the other side: ")
         }
-        Some(Error::AlertReceived(_)) => ErrorCode::OtherSecret.because(
+        Some(Error::AlertReceived(_)) => ErrorCode::OtherSecret.with_message(
             "the other side does not accept this one's secret or certificate. Check the remote \
              node's log for the reason",
         ),
         Some(Error::InvalidMessage(_)) => {
-            ErrorCode::OneSidedTls.because("the other side does not use TLS")
+            ErrorCode::OneSidedTls.with_message("the other side does not use TLS")
         }
         // The peer responded in TLS, so it is running.
-        Some(other) => ErrorCode::Refused.because(other.to_string()),
+        Some(other) => ErrorCode::Refused.with_message(other.to_string()),
         None => explain_io_error(error, "the other side"),
     }
 }
@@ -168,21 +168,21 @@ fn rustls_error(error: &io::Error) -> Option<&Error> {
 ///
 /// `ErrorCode::OtherSecret` stands for any untrusted issuer, even if no shared secret is used.
 fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedError {
-    let invalid = |text: &str| ErrorCode::CertificateInvalid.because(text);
+    let invalid = |text: &str| ErrorCode::CertificateInvalid.with_message(text);
     match reason {
         CertificateError::BadSignature | CertificateError::UnknownIssuer
             if trust == TrustModel::Secret =>
         {
-            ErrorCode::OtherSecret.because(
+            ErrorCode::OtherSecret.with_message(
                 "it has another secret, or a certificate of another authority. Both ends of the \
                  connection must share one secret, or trust each other's CA",
             )
         }
-        CertificateError::UnknownIssuer => ErrorCode::OtherSecret.because(
+        CertificateError::UnknownIssuer => ErrorCode::OtherSecret.with_message(
             "its certificate was issued by an untrusted CA, or its certificate file lacks the \
                          intermediate certificate",
         ),
-        CertificateError::BadSignature => ErrorCode::OtherSecret.because(
+        CertificateError::BadSignature => ErrorCode::OtherSecret.with_message(
             "its certificate was issued by a different CA with the same name, or the CA's RSA key \
                          is shorter than 2048 bits",
         ),
@@ -201,7 +201,7 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             let text = format!("its certificate does not have the host that was called: {reason}");
-            ErrorCode::CertificateName.because(text)
+            ErrorCode::CertificateName.with_message(text)
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             invalid(
@@ -219,9 +219,9 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
 /// Explains a handshake failure that is not a certificate problem, such as a closed connection.
 fn explain_io_error(error: &io::Error, peer_name: &str) -> CodedError {
     match is_hang_up(error) {
-        true => ErrorCode::HungUp.because(format!(
+        true => ErrorCode::HungUp.with_message(format!(
             "{peer_name} ended the TLS handshake; it may be overloaded, or it might not use TLS"
         )),
-        false => ErrorCode::Unknown.because(error.to_string()),
+        false => ErrorCode::Unknown.with_message(error.to_string()),
     }
 }

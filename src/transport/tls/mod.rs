@@ -426,12 +426,13 @@ impl Encryption for Tls {
         addr: &'a str,
     ) -> BoxFuture<'a, Result<PeerStream, CodedError>> {
         Box::pin(async move {
-            let invalid = |text: String| ErrorCode::CertificateInvalid.because(text);
+            let invalid = |text: String| ErrorCode::CertificateInvalid.with_message(text);
             let configs = self.reload_if_due().await.map_err(invalid)?;
             let name = configs.server_name.unwrap_or_else(|| host(addr)).to_owned();
             let name = ServerName::try_from(name).map_err(|error| {
-                ErrorCode::CertificateName
-                    .because(format!("the host of {addr} is not a valid TLS server name: {error}"))
+                ErrorCode::CertificateName.with_message(format!(
+                    "the host of {addr} is not a valid TLS server name: {error}"
+                ))
             })?;
             let connector = TlsConnector::from(configs.client.clone());
             let connected = connector.connect(name.clone(), stream).await;
@@ -439,7 +440,7 @@ impl Encryption for Tls {
             let peer_chain = to_owned_chain(stream.get_ref().1.peer_certificates());
             let identity = configs.server_identity(&peer_chain, &self.access).map_err(invalid)?;
             if let Some(name) = &identity.denied_name {
-                return Err(ErrorCode::ShutOut.because(format!(
+                return Err(ErrorCode::ShutOut.with_message(format!(
                     "the peer's certificate has the name {name}, which `Tls::refuse` blocks here"
                 )));
             }
@@ -537,7 +538,7 @@ impl Tls {
         }
         let problem = configs.and_then(|configs| configs.validity_problem());
         let problem = problem.unwrap_or(errors::CLOCK_SKEW_HINT);
-        ErrorCode::CertificateInvalid.because(format!(
+        ErrorCode::CertificateInvalid.with_message(format!(
             "the other side refuses the certificate we presented, which {problem}"
         ))
     }

@@ -79,12 +79,15 @@ fn down(node_id: u64) -> (u64, UnreachableMember) {
 }
 
 fn unreachable_with(node: u64, code: ErrorCode) -> (u64, UnreachableMember) {
-    (node, UnreachableMember::new(format!("10.0.0.{node}:7001"), code.because("refused, or not")))
+    (
+        node,
+        UnreachableMember::new(format!("10.0.0.{node}:7001"), code.with_message("refused, or not")),
+    )
 }
 
 /// Marks this member's RPCs to the nodes in `to` as failed. Only the error code is meaningful.
 fn fail_rpcs(report: &mut Report, to: &[u64], code: ErrorCode) {
-    let rtts = to.iter().map(|node| (*node, Err(code.because("in other words")))).collect();
+    let rtts = to.iter().map(|node| (*node, Err(code.with_message("in other words")))).collect();
     *report = report.clone().with_peers(rtts, BTreeMap::new());
 }
 
@@ -599,7 +602,8 @@ fn stop_cause_follows_code_not_message() {
         let mut reports = healthy();
         (reports[2].status.fault, reports[2].fault_fact) = (Some(text.into()), Some(code));
         assert_eq!(causes(&reports, &[]), Vec::from_iter(cause), "{code}");
-        let peer_report = report(1).with_peers(BTreeMap::new(), [(3, code.because(text))].into());
+        let peer_report =
+            report(1).with_peers(BTreeMap::new(), [(3, code.with_message(text))].into());
         assert_eq!(causes(&[peer_report, report(2)], &[down(3)]), Vec::from_iter(cause), "{code}");
     }
 }

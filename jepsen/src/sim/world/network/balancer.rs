@@ -70,7 +70,8 @@ impl Transport for LoadBalancer {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, RpcError>> {
         Box::pin(async move {
-            let not_sent = |code: ErrorCode| Err(RpcError::not_sent(to, code.because(code.name())));
+            let not_sent =
+                |code: ErrorCode| Err(RpcError::not_sent(to, code.with_message(code.name())));
             if to.addr != Self::ADDRESS && self.firewalled {
                 SimRuntime::sleep(timeout).await;
                 return not_sent(ErrorCode::Deadline);

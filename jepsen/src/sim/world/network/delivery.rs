@@ -345,7 +345,7 @@ impl NetworkState {
         let check_cluster = |server_passport: HandshakeInfo| {
             server_passport
                 .fits(envelope.caller.passport)
-                .map_err(|text| ErrorCode::OtherCluster.because(text))
+                .map_err(|text| ErrorCode::OtherCluster.with_message(text))
         };
         let handshake = self.check_handshake(envelope);
         match handshake.as_ref().map_err(|reason| reason.fact) {
@@ -375,21 +375,22 @@ impl NetworkState {
         let listener = self.listeners.get(&envelope.to.addr);
         // A host may be dead before the harness has unplugged it.
         let listener = listener.filter(|listener| listener.host == host && world::is_alive(host));
-        let listener = listener.ok_or_else(|| ErrorCode::NotListening.because("nobody listens"))?;
+        let listener =
+            listener.ok_or_else(|| ErrorCode::NotListening.with_message("nobody listens"))?;
         let Identity { cluster, node, disk, .. } = &listener.identity;
         if let Some(code) = self.conditions.refused.get(&envelope.link) {
             return Err(rejection_error(*code));
         }
         if *cluster != envelope.cluster {
             let text = format!("this is cluster {cluster:?}, not {:?}", envelope.cluster);
-            return Err(ErrorCode::OtherClusterName.because(text));
+            return Err(ErrorCode::OtherClusterName.with_message(text));
         }
         if envelope.to.node.is_some_and(|expected| expected != *node) {
-            return Err(ErrorCode::OtherNode.because(format!("this is node {node}")));
+            return Err(ErrorCode::OtherNode.with_message(format!("this is node {node}")));
         }
         if envelope.to.disk.is_some_and(|expected| expected != *disk) {
             return Err(ErrorCode::OtherDisk
-                .because(format!("node {node} has another disk: its data was lost")));
+                .with_message(format!("node {node} has another disk: its data was lost")));
         }
         Ok(())
     }
@@ -425,7 +426,7 @@ impl CallOutcome {
 
 /// Returns the error that a caller receives on a link that rejects calls.
 fn rejection_error(code: ErrorCode) -> CodedError {
-    code.because(match code {
+    code.with_message(match code {
         ErrorCode::OtherSecret => {
             "handshake: it has another secret, or a certificate of another authority"
         }

@@ -162,7 +162,7 @@ impl Transport for SimTransport {
             let not_sent = |reason| RpcError::not_sent(to, reason);
             let lost = |reason: &str| RpcError::lost(to, reason);
             let Some(call) = self.send(to, lane, request, timeout) else {
-                return Err(not_sent(ErrorCode::Unknown.because("the transport is closed")));
+                return Err(not_sent(ErrorCode::Unknown.with_message("the transport is closed")));
             };
             let timed_call = world::on(self.host, || SimRuntime::timeout(timeout, call.outcome()));
             match timed_call.await {
