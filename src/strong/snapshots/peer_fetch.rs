@@ -168,7 +168,7 @@ impl SnapshotFetcher {
                 {
                     Ok(file) => return Ok(file),
                     Err(error) => {
-                        reason = format!("node {node}: {}", error.message_without_outcome())
+                        reason = format!("node {node}: {}", error.message_without_outcome());
                     }
                 }
             }
