@@ -19,6 +19,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::{
     health::wall_clock::SmoothedClock,
     members::membership::{EventualMembership, EventualMembershipState},
+    relay::RelayTransport,
 };
 use crate::{
     admission::schema_registry::SchemaRegistry,
@@ -40,7 +41,7 @@ pub(crate) struct EventualContext<R: Runtime> {
     pub(super) config: Arc<Config>,
     /// The application's state machine, with its type erased.
     pub(super) machine: MachineVtable,
-    pub(super) transport: Arc<dyn Transport>,
+    pub(super) transport: RelayTransport,
     pub(super) schemas: Arc<SchemaRegistry>,
     pub(super) wall_clock: SmoothedClock<R>,
     /// Notified after each exchange with a peer.
@@ -63,7 +64,7 @@ impl<R: Runtime> EventualContext<R> {
         identity: Identity,
         config: Arc<Config>,
         machine: MachineVtable,
-        transport: Arc<dyn Transport>,
+        transport: RelayTransport,
         schemas: Arc<SchemaRegistry>,
         wall_clock: SmoothedClock<R>,
         members: EventualMembership,

@@ -5,12 +5,13 @@ use bytes::Bytes;
 use super::{
     log::{OperationLogEntry, revocation_feed::RevocationNotice},
     members::handshake::{HandshakeRequest, HandshakeResponse},
+    relay::{RelayRequest, RelayResponse},
     replica::{digest::SyncDigest, tentative_log::FinalPrefix},
     requests::{
         receipt::{ReceiptId, ReceiptOutcome, ReceiptRequest},
         token::Token,
     },
-    sync::receiver::{SyncRequest, SyncRequestExt},
+    sync::receiver::{SendOnceExt, SyncRequest, SyncRequestExt},
 };
 use crate::{
     command::{applier::Outcome, proposal::Proposal},
@@ -32,4 +33,7 @@ pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<Result<(Outcome, Token, ReceiptId), Error>>(),
     MessageFuzzer::new::<Result<Option<ReceiptOutcome>, Error>>(),
     MessageFuzzer::new::<Result<Vec<RevocationNotice>, Error>>(),
+    MessageFuzzer::new::<(SyncRequest, SyncRequestExt, SendOnceExt)>(),
+    MessageFuzzer::new::<RelayRequest>(),
+    MessageFuzzer::new::<Result<RelayResponse, Error>>(),
 ];

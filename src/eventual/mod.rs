@@ -10,8 +10,9 @@
 //! 1. A node turns the command into an *operation* by assigning it a timestamp from its hybrid
 //!    logical clock (HLC). The node's current run, or *incarnation*, is the operation's *author*.
 //! 2. The node applies the operation, fsyncs it, and returns a *tentative* response.
-//! 3. Nodes compare version vectors and send each other missing operations. Each node applies them
-//!    in timestamp order, rolling back and replaying when one arrives late.
+//! 3. The node sends the operation to each peer. Other members pass it on if a peer does not get it
+//!    in time. Each node applies operations in timestamp order, rolling back and replaying when one
+//!    arrives late.
 //! 4. Each node regularly announces a *closed timestamp*, at or below which it will create no more
 //!    operations. An operation is *final* once every member's closed timestamp has reached the
 //!    operation's timestamp.
@@ -36,6 +37,7 @@
 //! | `store` | The replica lock and the storage handles | [`ReplicaStore`] |
 //! | `requests/` | Writes, reads and receipts | [`WriteService`], [`Proposer`], [`ReadService`] |
 //! | `sync/` | Replication and finality | [`SyncSender`], [`SyncReceiver`], [`Finalizer`] |
+//! | `relay/` | Routes around broken links | [`RelayService`] |
 //! | `members/` | Membership and peer handshakes | [`MembershipService`], [`HandshakeService`] |
 //! | `snapshots/` | Snapshots and backups | [`SnapshotService`], [`BackupService`] |
 //! | `health/` | Status, health checks and the wall clock | [`HealthReporter`] |
@@ -55,6 +57,7 @@ pub(crate) mod fuzz;
 mod health;
 pub(crate) mod log;
 pub(crate) mod members;
+mod relay;
 pub(crate) mod replica;
 pub(crate) mod requests;
 mod snapshots;
@@ -72,6 +75,7 @@ use self::{
         membership::EventualMembership, paxos_rpc::PaxosService, probe::PeerProber,
         split_brain::SplitBrainResolver, version::VersionNegotiator,
     },
+    relay::{RelayService, RelayTransport},
     replica::{
         Replica, ReplicaConfig, ReplicaError,
         tentative_log::{FinalPrefix, ReplicaState},
@@ -146,6 +150,7 @@ pub(crate) struct Eventual<R: Runtime> {
     backups: BackupService<R>,
     sender: Arc<SyncSender<R>>,
     receiver: Arc<SyncReceiver<R>>,
+    relay: Arc<RelayService<R>>,
     clock: Arc<ClockDriver<R>>,
     divergence: Arc<DivergenceDetector<R>>,
     finalizer: Arc<Finalizer<R>>,
@@ -318,6 +323,7 @@ impl<R: Runtime> Eventual<R> {
                 ignore_flush_result(),
             );
         }
+        let transport = RelayTransport::new(replica.author(), transport);
         let context = Arc::new(EventualContext::new(
             identity, config, machine, transport, schemas, wall_clock, members,
         ));
@@ -365,6 +371,7 @@ impl<R: Runtime> Eventual<R> {
         let backups = BackupService::new(context.clone(), store.clone());
 
         let receiver = Arc::new(SyncReceiver::new(context.clone(), store.clone()));
+        let relay = Arc::new(RelayService::new(context.clone(), store.clone()));
         let clock = Arc::new(ClockDriver::new(
             context.clone(),
             store.clone(),
@@ -410,6 +417,7 @@ impl<R: Runtime> Eventual<R> {
                 prober.clone(),
                 handshakes,
                 snapshots.clone(),
+                relay.clone(),
             )
         });
         let (membership, handshakes) = services.expect("invariant: the closure has run");
@@ -428,6 +436,7 @@ impl<R: Runtime> Eventual<R> {
             backups,
             sender,
             receiver,
+            relay,
             clock,
             divergence,
             finalizer,

@@ -5,9 +5,10 @@
 //! own digest. The caller also decides the membership.
 //!
 //! A replica keeps its operations in two orders. [`TentativeLog`] applies them in timestamp order.
-//! Peers receive them in arrival order, so a replica that has an operation also has everything that
-//! its author had seen. This is Bayou's prefix property, and it provides causal delivery. An
-//! operation is never dropped for having a timestamp far in the future.
+//! Peers receive them in arrival order, and wait for those that a [`batch`] omits, so a replica
+//! that has an operation also has everything that its author had seen. This is Bayou's prefix
+//! property, and it provides causal delivery. An operation is never dropped for having a timestamp
+//! far in the future.
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
@@ -25,6 +26,7 @@
 //!   assign a timestamp below a finality frontier that it does not know about.
 
 mod accept;
+pub(super) mod batch;
 mod clock_skew;
 pub(super) mod digest;
 mod finality;
@@ -640,34 +642,6 @@ impl Replica {
             peer.confirm_author(digest.author());
         }
         self.on_digest(digest)
-    }
-
-    /// Returns the next durable operations that a peer is missing, in arrival order, up to about
-    /// `bytes_max`.
-    pub(crate) fn next_batch_for(&mut self, node: u64, bytes_max: usize) -> Vec<Operation> {
-        let Some(peer) = self.peers.get_mut(&node) else { return Vec::new() };
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        let mut position = peer.send_cursor.max(self.compacted_count);
-        while position < self.durable_count {
-            let index = usize::try_from(position - self.compacted_count).unwrap_or(usize::MAX);
-            let Some(operation) = self.arrivals.get(index) else { break };
-            let peer_has = contains_op(&peer.version_vector, operation.author, operation.sequence);
-            if !peer_has && bytes > bytes_max {
-                break;
-            }
-            if !peer_has {
-                bytes += operation.wire_size(&self.responses);
-                batch.push(operation.clone());
-            }
-            position += 1;
-            // Move the cursor only past operations that the peer has, because this batch may be
-            // lost.
-            if batch.is_empty() {
-                peer.send_cursor = position;
-            }
-        }
-        batch
     }
 
     /// Records the current outcome of a local operation as its tentative response. Returns the

@@ -231,7 +231,7 @@ impl<S: StateMachine> EventualNode<S> {
     /// Reads the *final* state, which includes only the operations whose order all members have
     /// agreed on, and is never rolled back.
     ///
-    /// The final state does not advance while any member is unreachable. If two nodes return
+    /// The final state does not advance while any member is down or isolated. If two nodes return
     /// different results, one of them is lagging.
     ///
     /// # Errors

@@ -91,6 +91,10 @@ pub struct EventualStatus {
     /// The members that handed off all their writes to this node when they last shut down.
     #[serde(default)]
     pub left: Vec<u64>,
+    /// The members that this node cannot reach directly, each with the member that relays its
+    /// requests to them. They do not block finality.
+    #[serde(default)]
+    pub relayed: BTreeMap<u64, u64>,
 }
 
 impl EventualStatus {
@@ -131,6 +135,9 @@ impl fmt::Display for EventualStatus {
         }
         if let Some(BlockedOn { node, ms }) = self.waits {
             write!(f, "; node {node} has blocked finality for {} s", ms / 1_000)?;
+        }
+        for (node, via) in &self.relayed {
+            write!(f, "; reaches node {node} only through node {via}")?;
         }
         if let Some(reason) = &self.outdated {
             write!(f, "; {}", printable(reason))?;

@@ -197,6 +197,8 @@ pub enum Bug {
     IgnoreApplyBacklog,
     /// A leader whose `apply` is blocked or far behind keeps the leadership.
     NoStalledHandover,
+    /// In eventual mode, a node never uses a relay to reach a member.
+    NoRelay,
 }
 
 #[cfg(any(test, feature = "plant"))]

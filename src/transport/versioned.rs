@@ -84,6 +84,7 @@ added_fields! {
         8 warning_facts = Vec::new();
         8 fault_fact = None;
         11 left = Vec::new();
+        13 relayed = std::collections::BTreeMap::new();
     }
 }
 

@@ -43,6 +43,7 @@ pub(super) fn diagnose(
         member_warnings,
         clock_skew,
         overload,
+        relayed_links,
     ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rule| rule(replicas)).collect();
     findings.extend(finality_blockers(replicas, unreachable));
@@ -278,7 +279,32 @@ fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
             format!("Node {id} will soon reject writes because too many operations are tentative."),
             vec![format!("{tentative} operations are tentative; the limit is {tentative_max}")],
             "Bring back or remove the member that prevents writes from becoming final. \
-             Operations stay tentative while any member is unreachable.",
+             Operations stay tentative while any member is down or isolated.",
+        )
+    });
+    findings.collect()
+}
+
+/// Finds the broken links that other members relay around.
+fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
+    // Both ends report a link, so group the evidence by the pair of nodes.
+    let mut links = BTreeMap::<(u64, u64), Vec<String>>::new();
+    for EventualStatus { id, relayed, .. } in replicas {
+        for (node, via) in relayed {
+            let evidence = format!("node {id} reaches node {node} only through node {via}");
+            links.entry((*id.min(node), *id.max(node))).or_default().push(evidence);
+        }
+    }
+    let findings = links.into_iter().map(|((one, other), evidence)| {
+        finding(
+            Cause::BrokenLink,
+            format!(
+                "The link between nodes {one} and {other} is down. Other members relay between \
+                 them, so it does not prevent writes from becoming final."
+            ),
+            evidence,
+            "If the network is meant to have this link, check DNS, routing and firewalls between \
+             these nodes. Otherwise, no action is needed.",
         )
     });
     findings.collect()

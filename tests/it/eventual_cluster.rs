@@ -123,10 +123,26 @@ impl EventualCluster {
         }
     }
 
+    /// Starts node `id` at `addr` on its current disk, in a test that has paused tokio's clock.
+    pub(crate) async fn start_node_at(&mut self, id: u64, addr: &'static str) {
+        let peers = IDS.into_iter().zip(ADDRS).chain([(id, addr)]);
+        self.start_with_peers::<LaggingClockRuntime>(id, peers.collect()).await;
+    }
+
+    /// Starts node 4 at `d:4` on an empty disk, in a test that has paused tokio's clock.
+    pub(crate) async fn start_fourth_node(&mut self) {
+        self.storage.insert(4, NodeStorage::default());
+        self.start_node_at(4, "d:4").await;
+    }
+
     async fn start_node_on<R: Runtime>(&mut self, id: u64) {
+        self.start_with_peers::<R>(id, IDS.into_iter().zip(ADDRS).collect()).await;
+    }
+
+    async fn start_with_peers<R: Runtime>(&mut self, id: u64, peers: BTreeMap<u64, &'static str>) {
         let (network, storage) = (self.network.clone(), self.storage[&id].clone());
         let traffic = self.traffic.clone();
-        let (_, addr) = IDS.into_iter().zip(ADDRS).find(|(member, _)| *member == id).unwrap();
+        let addr = peers[&id];
         let environment = Environment {
             disk: Arc::new(FaultyDisk(storage.disk, self.gate.clone())),
             log: Arc::new(storage.log),
@@ -137,8 +153,7 @@ impl EventualCluster {
                 )
             }),
         };
-        let builder =
-            Node::builder(id).peers(IDS.into_iter().zip(ADDRS)).config(self.config.clone());
+        let builder = Node::builder(id).peers(peers).config(self.config.clone());
         let node = builder.start_eventual_with::<R>(environment).await.unwrap();
         self.nodes.insert(id, node);
     }

@@ -106,6 +106,22 @@ async fn cloned_node_with_own_peer_address_stops() {
     cluster.assert_converges_to(98).await;
 }
 
+/// Node 1 sees the clone directly, but the real member only through node 2.
+#[tokio::test]
+async fn clone_that_reaches_only_a_spoke_stops() {
+    let cluster = EventualCluster::start(Config::default()).await;
+    cluster.network.isolate("a:1", &["c:3"]);
+    cluster.network.isolate("d:4", &["b:2", "c:3"]);
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    let copy = cluster.storage[&3].copy();
+    let cloned = start::<Account>(&cluster.network, (3, "d:4"), &IDS, &copy).await.unwrap();
+    let reason = cloned.stopped().await;
+    assert!(reason.contains("this is a copy of it"), "{reason}");
+    cluster.pay(3, 1).await.unwrap();
+    cluster.assert_converges_to(98).await;
+}
+
 /// An `Account` that also charges a fee, so a node that runs it diverges from its peers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Costly(Account);
@@ -128,7 +144,19 @@ impl StateMachine for Costly {
 /// A hash mismatch must stop the node in the minority, not the nodes that notice it first.
 #[tokio::test]
 async fn only_divergent_node_stops() {
-    let (network, disks) = (MemoryNetwork::default(), IDS.map(|_| NodeStorage::default()));
+    assert_only_divergent_node_stops(MemoryNetwork::default()).await;
+}
+
+/// Node 3 is outvoted only if it counts the hash of node 1, which it reaches through node 2.
+#[tokio::test]
+async fn divergent_spoke_stops() {
+    let network = MemoryNetwork::default();
+    network.isolate("a:1", &["c:3"]);
+    assert_only_divergent_node_stops(network).await;
+}
+
+async fn assert_only_divergent_node_stops(network: MemoryNetwork) {
+    let disks = IDS.map(|_| NodeStorage::default());
     let node1 = start::<Account>(&network, (1, "a:1"), &IDS, &disks[0]).await.unwrap();
     let node2 = start::<Account>(&network, (2, "b:2"), &IDS, &disks[1]).await.unwrap();
     let divergent = start::<Costly>(&network, (3, "c:3"), &IDS, &disks[2]).await.unwrap();

@@ -25,6 +25,7 @@ mod eventual_client;
 mod eventual_cluster;
 mod eventual_decommission;
 mod eventual_faults;
+mod eventual_relay;
 mod eventual_storage;
 mod fairness;
 mod faults;

@@ -1,4 +1,5 @@
-//! A transport wrapper that records requests, and can duplicate or block them.
+//! A transport wrapper that records requests, and can duplicate or block them. It can also make a
+//! node in eventual mode look like an older build.
 
 use std::{
     collections::BTreeSet,
@@ -11,6 +12,9 @@ use sixbells::{
     transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
 };
 
+/// The protocol version of the last released build.
+pub(crate) const OLDER_PROTOCOL: u16 = 12;
+
 /// The requests recorded by all of a cluster's transports. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
@@ -18,6 +22,11 @@ pub(crate) struct Traffic {
     /// The (caller, target) pairs whose RPCs are blocked. As with a firewall, RPCs in the opposite
     /// direction still get their responses.
     pub(crate) blocked: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    /// A node whose handshakes and status requests in eventual mode use [`OLDER_PROTOCOL`], in both
+    /// directions.
+    pub(crate) older_build: Arc<Mutex<Option<u64>>>,
+    /// The (caller, target, protocol version) of the sync requests that were not relayed.
+    pub(crate) sync_versions: Arc<Mutex<BTreeSet<(u64, u64, u16)>>>,
 }
 
 impl Traffic {
@@ -51,6 +60,17 @@ impl RecordingTransport {
     }
 }
 
+/// Changes the protocol version in a successful handshake response, where it precedes the uptime.
+fn with_older_protocol(mut reply: Message) -> Message {
+    let mut body = reply.body.to_vec();
+    if body.starts_with(&[0; 4]) {
+        let end = body.len() - size_of::<u64>();
+        body[end - size_of::<u16>()..end].copy_from_slice(&OLDER_PROTOCOL.to_le_bytes());
+    }
+    reply.body = body.into();
+    reply
+}
+
 impl Transport for RecordingTransport {
     fn call<'a>(
         &'a self,
@@ -65,7 +85,25 @@ impl Transport for RecordingTransport {
             let (to, reason) = (to.addr.clone(), "a firewall bars the call".to_owned());
             return Box::pin(async { Err(CallError::NotSent { to, reason }) });
         }
+        let is_sync = request.kind == Kind::Sync && lane == Lane::Log;
+        if let Some((from, to)) = link.filter(|_| is_sync) {
+            let version = u16::try_from(request.request & 0xffff).unwrap();
+            self.traffic.sync_versions.lock().unwrap().insert((from, to, version));
+        }
+        let older_build = *self.traffic.older_build.lock().unwrap();
+        let is_older = older_build.is_some() && [self.caller, to.node].contains(&older_build);
         Box::pin(async move {
+            if is_older && request.kind == Kind::Probe {
+                return self.inner.call(to, lane, request, timeout).await.map(with_older_protocol);
+            }
+            if is_older && request.kind == Kind::Status && request.request != 0 {
+                // The lowest 16 bits limit the protocol version of the reply.
+                let header = request.request & !0xffff | u128::from(OLDER_PROTOCOL);
+                return self
+                    .inner
+                    .call(to, lane, Message { request: header, ..request }, timeout)
+                    .await;
+            }
             if self.duplicate_kind != Some(request.kind) {
                 return self.inner.call(to, lane, request, timeout).await;
             }

@@ -14,6 +14,7 @@ use crate::{
     runtime::Runtime,
     status::eventual::{BlockedOn, EventualStatus},
     storage::Identity,
+    transport::Transport,
 };
 
 /// A peer that makes no progress for this long is reported as blocking finality. Its closed
@@ -62,6 +63,7 @@ impl EventualStatus {
             warnings: Vec::new(),
             warning_facts: Vec::new(),
             left: replica.drained_peers(),
+            relayed: BTreeMap::new(),
         }
     }
 
@@ -104,8 +106,11 @@ impl BlockedOn {
 impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn status(&self) -> EventualStatus {
         self.update_timer_warning();
+        let mut relayed =
+            self.context.transport.lasting_routes(self.context.wall_clock.uptime_ms());
         let status = {
             let replica = self.store.replica();
+            relayed.retain(|node, _| replica.is_reachable(*node));
             let stall_times = self.health.update_stall_times(replica.peer_progress());
             EventualStatus::from_replica(
                 &self.context.identity,
@@ -143,7 +148,7 @@ impl<R: Runtime> HealthReporter<R> {
             .warnings()
             .chain(self.context.transport.warnings_explained())
             .chain(membership_warnings);
-        status.with_node_state(
+        EventualStatus { relayed, ..status }.with_node_state(
             &self.context.config,
             &self.context.membership().members,
             self.store.log().as_deref(),

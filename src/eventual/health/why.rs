@@ -13,7 +13,9 @@ use crate::{
     runtime::Runtime,
     status::eventual::EventualStatus,
     telemetry::metric,
-    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, RpcError, rpc::StatusRequest, versioned},
+    transport::{
+        ANY_CLUSTER_ID, Kind, Lane, Message, RpcError, Transport, rpc::StatusRequest, versioned,
+    },
     why::{UnreachableMember, Why},
 };
 

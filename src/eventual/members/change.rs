@@ -364,7 +364,7 @@ impl<R: Runtime> MembershipService<R> {
     /// Makes one attempt at an admin operation, and rejects those that need strong mode.
     async fn try_admin_op(&self, op: AdminRequest) -> Result<(), Error> {
         let current_addr_of = |node| self.context.membership().members.nodes.get(&node).cloned();
-        let op = op.with_valid_address(&*self.context.transport, current_addr_of)?;
+        let op = op.with_valid_address(&self.context.transport, current_addr_of)?;
         match op {
             AdminRequest::Add { node, addr } => self.add_member(node, addr).await,
             AdminRequest::Remove { node } => self.remove_member(node).await,

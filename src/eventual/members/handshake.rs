@@ -47,7 +47,7 @@ use crate::{
 };
 
 /// Timeout for a handshake.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
+pub(in crate::eventual) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A handshake request, which identifies the node that sends it (the *caller*).
 #[derive(Debug, Serialize, Deserialize)]

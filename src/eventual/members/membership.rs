@@ -11,7 +11,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use serde::{Deserialize, Serialize};
@@ -175,6 +175,11 @@ pub(in crate::eventual) struct Replicator {
     pub(in crate::eventual) peer: Peer,
     /// Wakes the task when there is something to send.
     pub(in crate::eventual) wake: Notify,
+    /// Set when the membership changes. A change of address does not show in a digest, so it needs
+    /// a handshake to spread.
+    pub(in crate::eventual) needs_handshake: AtomicBool,
+    /// Notified when an exchange fails, to start the search for a relay.
+    pub(in crate::eventual) exchange_failed: Notify,
     /// The error of the last exchange, if it failed.
     pub(in crate::eventual) last_error: Mutex<Option<Error>>,
 }

@@ -77,12 +77,16 @@ pub(in crate::eventual) struct PeerReplica {
     pub(in crate::eventual) protocol_version: u16,
     /// Whether the peer has sent a sync request since the last membership change.
     pub(in crate::eventual) has_sent_request: bool,
-    /// Whether the peer's last request announced that it is leaving.
-    pub(in crate::eventual) is_draining: bool,
+    /// The incarnation that announced that it is leaving, until another one sends a request.
+    pub(in crate::eventual) draining_author: Option<ReplicaId>,
     /// Whether the peer is leaving and all its operations are here.
     pub(in crate::eventual) is_drained: bool,
     /// Whether the peer has all our operations and knows that this node is leaving.
     pub(in crate::eventual) acked_our_leave: bool,
+    /// This node's uptime when the peer last sent a sync request over the direct link.
+    pub(super) last_direct_request_ms: Option<i64>,
+    /// The members whose operations the peer has asked this node to pass on.
+    pub(super) wanted_members: BTreeSet<u64>,
 }
 
 impl PeerReplica {

@@ -155,7 +155,7 @@ impl Replica {
 
     /// Returns whether a peer has announced that it is leaving.
     pub(crate) fn is_peer_draining(&self, node: u64) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.is_draining)
+        self.peers.get(&node).is_some_and(|peer| peer.draining_author.is_some())
     }
 
     /// Returns the lowest application version among the members, or `None` if any is unknown.
@@ -337,7 +337,7 @@ impl Replica {
         };
         let holders =
             self.peers.iter().filter(|(_, peer)| has_local_ops(peer)).map(|(node, _)| *node);
-        self.is_replicated_to(|peer| !peer.is_draining)
+        self.is_replicated_to(|peer| peer.draining_author.is_none())
             && is_quorum(&self.members(), &holders.chain([self.author.node]).collect())
     }
 
@@ -377,7 +377,10 @@ impl Replica {
             digest.closed_timestamp = HlcTimestamp(0);
         }
         if let Some(peer) = self.peers.get_mut(&node) {
-            (peer.has_sent_request, peer.is_draining) = (true, is_draining);
+            peer.has_sent_request = true;
+            // Only a restart ends draining, but a relayed request from before it may arrive late.
+            let is_draining = is_draining || peer.draining_author == Some(digest.author());
+            peer.draining_author = is_draining.then(|| digest.author());
             peer.is_drained = is_draining && digest.is_covered_by(&self.version_vector);
         }
         self.on_digest(digest)

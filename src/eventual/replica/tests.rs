@@ -1,5 +1,6 @@
 //! Tests of the replication protocol, without real I/O.
 
+mod batch;
 mod clients;
 mod convergence;
 mod reordering;

@@ -1,8 +1,8 @@
 //! Dispatches RPCs from clients and peers, once [`incoming`] has decoded them.
 //!
-//! Every request is handled locally, never forwarded, and gets a `Result` in response. Undecodable
-//! requests are rejected. So are strong-mode requests, because their senders would assume
-//! guarantees that eventual mode does not provide.
+//! A client's request is handled locally, never forwarded. Every request gets a `Result` in
+//! response. Undecodable requests are rejected. So are strong-mode requests, because their senders
+//! would assume guarantees that eventual mode does not provide.
 //!
 //! A *token* records the writes that a client has seen, which a node must have before it serves
 //! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
@@ -165,6 +165,9 @@ impl<R: Runtime> Eventual<R> {
             }
             EventualRequest::Sync { body } => {
                 rpc::reply(id, &self.receiver.handle_sync(message.request, body).await)
+            }
+            EventualRequest::Relay(request) => {
+                rpc::reply(id, &Box::pin(self.relay.handle_relay(*request, deadline)).await)
             }
             EventualRequest::SnapshotChunk(chunk) => {
                 rpc::reply(id, &Box::pin(self.snapshots.handle_snapshot_chunk(*chunk)).await)

@@ -1,9 +1,9 @@
 //! Decodes incoming messages into typed requests, and defines who may send each one.
 //!
 //! A message's [`Kind`] does not always identify the request, because eventual mode reuses the
-//! kinds of strong mode: receipt requests travel as `Admin`, and Paxos requests as `Vote`.
-//! [`EventualRequest::decode`] undoes that. Authorization, client identification and dispatch all
-//! use it, so they cannot disagree about a message.
+//! kinds of strong mode: receipt requests travel as `Admin`, and Paxos requests as `Vote`. Relay
+//! requests travel as `Sync`. [`EventualRequest::decode`] undoes that. Authorization, client
+//! identification and dispatch all use it, so they cannot disagree about a message.
 //!
 //! A *token* records the writes that a client has seen, which a node must have before it serves
 //! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
@@ -17,7 +17,10 @@ use crate::{
     config::mode::Mode,
     encoding::codec,
     error::Error,
-    eventual::members::{handshake::HandshakeRequest, paxos::PaxosRequest},
+    eventual::{
+        members::{handshake::HandshakeRequest, paxos::PaxosRequest},
+        relay::{RELAY_HEADER, RelayRequest},
+    },
     transport::{
         Kind, Message, RequiredAccess, Rights,
         rpc::{self, AdminRequest, SnapshotChunk, StatusRequest},
@@ -67,6 +70,7 @@ pub(super) enum EventualRequest<'a> {
     Sync {
         body: &'a Bytes,
     },
+    Relay(Box<RelayRequest>),
     SnapshotChunk(Box<SnapshotChunk>),
     Handshake(Box<HandshakeRequest>),
     Paxos(Box<PaxosRequest>),
@@ -88,6 +92,9 @@ impl<'a> EventualRequest<'a> {
             }
             Kind::ReadLocal => Self::ReadLocal { query: body },
             Kind::ReadStable => Self::ReadFinal { query: body },
+            Kind::Sync if message.request == RELAY_HEADER => {
+                Self::Relay(Box::new(decode_request(body)?))
+            }
             Kind::Sync => Self::Sync { body },
             Kind::Snapshot => Self::SnapshotChunk(Box::new(decode_request(body)?)),
             Kind::Status => match rpc::decode_status_request(Mode::Eventual, body)? {

@@ -139,7 +139,8 @@ impl<S: StateMachine> Receipt<S> {
 
     /// Waits until the write is final and reports whether its response was revoked.
     ///
-    /// This can take a long time, because nothing becomes final while any member is unreachable.
+    /// This can take a long time, because nothing becomes final while any member is down or
+    /// isolated.
     ///
     /// # Errors
     /// This call is always safe to retry. It returns [`Error::Refused`] if the node no longer knows

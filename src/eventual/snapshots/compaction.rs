@@ -205,7 +205,7 @@ impl<R: Runtime> SnapshotService<R> {
             cluster_id: 0,
         };
         let transfer =
-            SnapshotTransfer::<R>::start(&*self.context.transport, peer, &self.context.config)
+            SnapshotTransfer::<R>::start(&self.context.transport, peer, &self.context.config)
                 .await?;
         let sent = transfer.send(from, file, |_| {});
         sent.await.map_err(|send_error| match send_error {

@@ -65,7 +65,7 @@ impl<R: Runtime> DivergenceDetector<R> {
             let state = replica.replay_from(store.load_snapshot(&replica)?, count);
             state.map_err(io::Error::other)?.map(|state| state.applier.hash()).transpose()
         };
-        ensure_resolved::<R>(marker, replay, &*self.context.transport, disk).await
+        ensure_resolved::<R>(marker, replay, &self.context.transport, disk).await
     }
 
     /// Returns the local hash after `count` final operations, if it is still retained.
@@ -118,7 +118,7 @@ impl<R: Runtime> DivergenceDetector<R> {
             winner: (winner, peer_hashes[&winner]),
             peers,
         };
-        let reason = divergence.record::<R>(&*self.context.transport, &self.disk).await;
+        let reason = divergence.record::<R>(&self.context.transport, &self.disk).await;
         self.context.halt(reason.clone());
         Err(Error::Stopped(reason.text))
     }
@@ -127,7 +127,7 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// respond.
     async fn peer_ignores_set_order(&self, node: u64, count: u64) -> Option<bool> {
         let addr = self.context.membership().members.nodes.get(&node)?.clone();
-        match fetch_state_hash(&*self.context.transport, node, &addr, count).await {
+        match fetch_state_hash(&self.context.transport, node, &addr, count).await {
             Ok(_) => Some(true),
             Err(Error::Refused(_)) => Some(false),
             Err(_) => None,

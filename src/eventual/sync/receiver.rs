@@ -1,7 +1,7 @@
 //! The sync request of anti-entropy replication, and its handler.
 //!
-//! Every build understands [`SyncRequest`]. The extension [`SyncRequestExt`] is appended only for
-//! peers whose protocol version supports it.
+//! Every build understands [`SyncRequest`]. The extensions [`SyncRequestExt`] and
+//! [`SendOnceExt`] are appended only for peers whose protocol version supports them.
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A *digest* summarizes which operations a replica has. Operations that arrive
@@ -11,29 +11,34 @@
 //! # Invariants
 //!
 //! - Received operations are durable before the response is sent.
+//! - An operation waits for the operations that its request omits. If they do not arrive in time,
+//!   or the request has to wait too often, the rest of it is dropped. The response then tells the
+//!   sender to include them.
 //! - Long replays run in the background, so client requests do not wait for them. They run one at a
 //!   time and always complete, even if the sender has timed out.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::{
-    compat::protocol_version,
+    compat::protocol_version::{self, Versions},
     encoding::codec,
     error::Error,
     eventual::{
         context::EventualContext,
         log::{Operation, response::LoggedResponse},
+        relay::RELAY_PROTOCOL,
         replica::{
-            Replica, digest::SyncDigest, tentative_log::background_replay::BackgroundReplay,
+            Replica, batch::Dependency, digest::SyncDigest,
+            tentative_log::background_replay::BackgroundReplay,
         },
         requests::dispatch::decode_request,
         store::{FsyncReceiver, ReplicaStore},
     },
-    runtime::{self, Runtime},
+    runtime::{self, Instant, Runtime},
     status::eventual::VersionVector,
     test_hooks::buggify::{BuggifyPoint, buggify},
     transport::{Kind, Message},
@@ -41,6 +46,9 @@ use crate::{
 
 /// The first protocol version that supports [`SyncRequestExt`].
 pub(in crate::eventual) const SYNC_EXT_PROTOCOL: u16 = 11;
+
+/// The maximum number of parts in which a request is applied. Each part can force a replay.
+const PARTS_MAX: usize = 4;
 
 /// Replays of at least this many commands run on another thread.
 const BACKGROUND_REPLAY_MIN: u64 = 2_000;
@@ -63,15 +71,67 @@ pub(in crate::eventual) struct SyncRequestExt {
     pub(in crate::eventual) is_draining: bool,
 }
 
+/// The fields that protocol version 13 added to a sync request.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::eventual) struct SendOnceExt {
+    /// The operations that the request omits, because their authors send them directly.
+    pub(in crate::eventual) dependencies: Vec<Dependency>,
+    /// The members whose operations the sender asks the receiver to pass on.
+    pub(in crate::eventual) wanted_members: BTreeSet<u64>,
+    /// Whether the request comes through a relay, so that the sender's operations do not.
+    pub(in crate::eventual) is_relayed: bool,
+}
+
 impl SyncRequest {
-    /// Encodes the request. A header word of 0 tells the receiver that there is no extension.
+    /// Encodes the request without a [`SendOnceExt`]. The header word tells the receiver which
+    /// extensions follow, and is 0 if there are none.
     pub(in crate::eventual) fn to_message(&self, ext: Option<&SyncRequestExt>) -> Message {
+        let header = protocol_version::pack_versions(RELAY_PROTOCOL - 1, 0);
         let (request, body) = match ext {
-            Some(ext) => (protocol_version::REQUEST_HEADER, codec::encode(&(self, ext))),
+            Some(ext) => (header, codec::encode(&(self, ext))),
             None => (0, codec::encode(self)),
         };
         Message { kind: Kind::Sync, request, body: body.into() }
     }
+
+    /// Encodes the request with both extensions.
+    pub(in crate::eventual) fn to_send_once_message(
+        &self,
+        ext: &SyncRequestExt,
+        send_once: &SendOnceExt,
+    ) -> Message {
+        let body = codec::encode(&(self, ext, send_once)).into();
+        Message { kind: Kind::Sync, request: protocol_version::REQUEST_HEADER, body }
+    }
+}
+
+/// Decodes a sync request and the extensions that its header word announces.
+fn decode_sync_request(
+    header: u128,
+    body: &Bytes,
+) -> Result<(SyncRequest, SyncRequestExt, SendOnceExt), Error> {
+    if header == 0 {
+        return Ok((decode_request(body)?, SyncRequestExt::default(), SendOnceExt::default()));
+    }
+    if Versions::from_header(header).requester < RELAY_PROTOCOL {
+        let (sync_request, ext) = decode_request(body)?;
+        return Ok((sync_request, ext, SendOnceExt::default()));
+    }
+    decode_request(body)
+}
+
+/// Removes the first `count` operations from a request, and returns them as a request of their own.
+fn split_off_front(
+    sync_request: &mut SyncRequest,
+    ext: &mut SyncRequestExt,
+    count: usize,
+) -> (SyncRequest, SyncRequestExt) {
+    let operations = sync_request.operations.drain(..count).collect();
+    let responses = ext.responses.drain(..count.min(ext.responses.len())).collect();
+    (
+        SyncRequest { digest: sync_request.digest.clone(), operations },
+        SyncRequestExt { responses, acked_notices: ext.acked_notices.clone(), ..*ext },
+    )
 }
 
 /// Checks that this replica may accept a sync request.
@@ -91,6 +151,8 @@ pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
     store: Arc<ReplicaStore<R>>,
     /// Serializes the merging of peers' operations.
     merge_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Notified when a peer's operations have been applied.
+    operations_arrived: Notify,
 }
 
 impl<R: Runtime> SyncReceiver<R> {
@@ -98,7 +160,7 @@ impl<R: Runtime> SyncReceiver<R> {
         context: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store, merge_lock: Arc::default() }
+        Self { context, store, merge_lock: Arc::default(), operations_arrived: Notify::new() }
     }
 
     /// Handles a sync request, and returns our digest once its operations are durable.
@@ -107,19 +169,43 @@ impl<R: Runtime> SyncReceiver<R> {
         header: u128,
         body: &Bytes,
     ) -> Result<SyncDigest, Error> {
-        // A header word of 0 means that the body has no extension.
-        let (sync_request, ext): (SyncRequest, SyncRequestExt) = match header {
-            0 => (decode_request(body)?, SyncRequestExt::default()),
-            _ => decode_request(body)?,
-        };
-        let fsync_rx = if sync_request.operations.is_empty() {
-            let no_replay = None;
-            self.apply_sync_request(sync_request, ext, no_replay)?
-        } else {
-            self.merge_operations(sync_request, ext).await?
-        };
-        self.store.wait_for_fsync(fsync_rx).await?;
-        self.store.with_replica(|replica| Ok(replica.next_digest(self.context.wall_clock.now_ms())))
+        let (mut sync_request, mut ext, send_once) = decode_sync_request(header, body)?;
+        let SendOnceExt { dependencies, wanted_members, is_relayed } = send_once;
+        let config = &self.context.config;
+        let deadline = R::Instant::now() + config.heartbeat.min(config.append_timeout / 4);
+        let total = sync_request.operations.len();
+        let mut fsyncs = Vec::new();
+        // Apply each part as soon as it is ready. Waiting for all of a request's dependencies could
+        // deadlock, because two requests may each contain operations that the other one needs.
+        loop {
+            let arrived = self.operations_arrived.notified();
+            let ready = self.store.replica().ready_count(&dependencies).unwrap_or(total).min(total);
+            let count = ready.saturating_sub(total - sync_request.operations.len());
+            if count == 0 && ready < total && R::timeout_at(deadline, arrived).await.is_ok() {
+                continue;
+            }
+            let (part, part_ext) = split_off_front(&mut sync_request, &mut ext, count);
+            fsyncs.push(if count == 0 {
+                let no_replay = None;
+                self.apply_sync_request(part, part_ext, no_replay)?
+            } else {
+                self.merge_operations(part, part_ext).await?
+            });
+            if count == 0 || ready == total || fsyncs.len() == PARTS_MAX {
+                break;
+            }
+        }
+        for fsync_rx in fsyncs {
+            self.store.wait_for_fsync(fsync_rx).await?;
+        }
+        let (sender, clock) = (sync_request.digest.node_id, &self.context.wall_clock);
+        self.store.with_replica(|replica| {
+            replica.set_wanted_members(sender, wanted_members);
+            if !is_relayed {
+                replica.record_direct_request(sender, clock.uptime_ms());
+            }
+            Ok(replica.next_digest(clock.now_ms()))
+        })
     }
 
     /// Applies a request's operations under the merge lock, replaying in the background if needed.
@@ -190,6 +276,7 @@ impl<R: Runtime> SyncReceiver<R> {
             log.append_remote(received, self.store.flush_callback(replica, fsync_tx));
             Ok(Ok(()))
         })??;
+        self.operations_arrived.notify_waiters();
         self.context.finality_wakeup.notify_one();
         self.context.peer_exchanged.notify_waiters();
         Ok(fsync_rx)

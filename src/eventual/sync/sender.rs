@@ -1,26 +1,35 @@
 //! The sending side of anti-entropy replication.
 //!
 //! Each peer has its own task, with one size-limited request in flight, so a slow or unreachable
-//! peer cannot delay the others. A request carries our digest and the operations that the peer is
-//! missing, in arrival order. The response is the peer's digest.
+//! peer cannot delay the others. A request carries our digest and a
+//! [batch](crate::eventual::replica::batch) of operations that the peer is missing. The response is
+//! the peer's digest. If the direct link is down, the digests go through a
+//! [relay](crate::eventual::relay), and the peer gets the operations from its neighbours.
 //!
 //! Local writes wake the tasks immediately. Otherwise they run every
 //! [`Config::heartbeat`](crate::Config::heartbeat), because finality needs fresh closed timestamps
-//! even when there are no writes. Operations from other nodes wait for the next exchange, since the
-//! peer will probably receive them from their author first.
+//! even when there are no writes. Other members' operations do not wake the tasks.
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
 //! then on. A *digest* summarizes which operations a replica has, and carries its closed timestamp.
 //! The `buggify` calls provoke rare timings in simulation.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
+use futures_util::future::select;
 use tokio::sync::Notify;
 
 use super::{
     peer_errors::PeerErrorLog,
-    receiver::{SYNC_EXT_PROTOCOL, SyncRequest, SyncRequestExt},
+    receiver::{SYNC_EXT_PROTOCOL, SendOnceExt, SyncRequest, SyncRequestExt},
 };
 use crate::{
     error::Error,
@@ -29,7 +38,12 @@ use crate::{
         context::EventualContext,
         log::{Operation, OperationLogEntry},
         members::{handshake::HandshakeService, membership::Replicator, probe::PeerProber},
-        replica::digest::SyncDigest,
+        relay::{RELAY_PROTOCOL, RelayService},
+        replica::{
+            Replica,
+            batch::{Batch, OverdueTimer},
+            digest::{SyncDigest, contains_op},
+        },
         snapshots::compaction::SnapshotService,
         store::ReplicaStore,
     },
@@ -38,8 +52,34 @@ use crate::{
     storage::ignore_flush_result,
     test_hooks::buggify::{self, BuggifyPoint, buggify},
     transfer::send_window::SendWindow,
-    transport::{Peer, rpc},
+    transport::{Message, Peer, rpc},
 };
+
+/// How many heartbeats an operation or a sync request may be late before other members pass on
+/// the operations of its sender.
+const OVERDUE_HEARTBEATS: u32 = 4;
+
+/// A sync request that is not encoded yet, so that the encoding does not hold the replica lock.
+struct OutgoingRequest {
+    request: SyncRequest,
+    ext: Option<SyncRequestExt>,
+    send_once: Option<SendOnceExt>,
+}
+
+impl OutgoingRequest {
+    fn into_message(self) -> Message {
+        match (&self.ext, &self.send_once) {
+            (Some(ext), Some(send_once)) => self.request.to_send_once_message(ext, send_once),
+            (ext, _) => self.request.to_message(ext.as_ref()),
+        }
+    }
+}
+
+/// Returns how many operations in arrival order must be sent to `node` even if another member
+/// wrote them. An older build cannot wait for omitted operations, so it gets all of them.
+fn overdue_count(replica: &Replica, node: u64, timer: &OverdueTimer) -> u64 {
+    if replica.peer_supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
+}
 
 /// Runs one replication task for each peer.
 pub(in crate::eventual) struct SyncSender<R: Runtime> {
@@ -48,6 +88,7 @@ pub(in crate::eventual) struct SyncSender<R: Runtime> {
     prober: Arc<PeerProber<R>>,
     handshakes: Arc<HandshakeService<R>>,
     snapshots: Arc<SnapshotService<R>>,
+    relay: Arc<RelayService<R>>,
 }
 
 impl<R: Runtime> SyncSender<R> {
@@ -57,22 +98,43 @@ impl<R: Runtime> SyncSender<R> {
         prober: Arc<PeerProber<R>>,
         handshakes: Arc<HandshakeService<R>>,
         snapshots: Arc<SnapshotService<R>>,
+        relay: Arc<RelayService<R>>,
     ) -> Self {
-        Self { context, store, prober, handshakes, snapshots }
+        Self { context, store, prober, handshakes, snapshots, relay }
+    }
+
+    /// Replicates to one peer, and maintains the route to it for as long.
+    async fn serve_peer(self: Arc<Self>, replicator: Arc<Replicator>) {
+        let replication = pin!(self.replication_loop(&replicator));
+        select(replication, pin!(self.relay.maintain_route(&replicator))).await;
+        self.context.transport.clear_route(&replicator.peer);
     }
 
     /// Replicates to one peer until it is removed or moves, or this node stops.
-    async fn replication_loop(self: Arc<Self>, replicator: Arc<Replicator>) {
+    async fn replication_loop(&self, replicator: &Arc<Replicator>) {
         let node = replicator.node_id;
         let peer = &replicator.peer;
         // After a failure, send no operations until a handshake succeeds. Building a batch for an
         // unreachable peer on every attempt would cost more than the writes themselves.
         let mut is_connected = false;
         let mut retried_mismatch = false;
+        let mut is_first_attempt = self.store.replica().peer_awaiting_first_attempt().is_some();
         let mut window = SendWindow::new(&self.context.config);
+        let mut timer = OverdueTimer::new(self.overdue_ms());
         let mut errors = PeerErrorLog::<R>::default();
-        while self.context.check_running().is_ok() && self.is_current_replicator(&replicator) {
-            let result = self.replicate_once(node, peer, is_connected, &mut window).await;
+        while self.context.check_running().is_ok() && self.is_current_replicator(replicator) {
+            is_connected &= !replicator.needs_handshake.swap(false, Ordering::Relaxed);
+            let result =
+                self.replicate_once(node, peer, is_connected, &mut window, &mut timer).await;
+            // Before the first write, also try through a relay. This peer may be the only one that
+            // knows that our disk is retired, or was rolled back.
+            if std::mem::take(&mut is_first_attempt) && result.is_err() {
+                let has_route = self.relay.find_initial_route(peer).await;
+                if has_route {
+                    replicator.exchange_failed.notify_one();
+                    continue;
+                }
+            }
             // The memberships differ. Retry once with a handshake, which reconciles them, before
             // marking the peer as unreachable.
             if is_connected
@@ -120,6 +182,7 @@ impl<R: Runtime> SyncSender<R> {
                         return self.context.halt(ErrorCode::Replaced.with_message(message));
                     }
                     replicator.set_last_error(Some(error));
+                    replicator.exchange_failed.notify_one();
                     R::sleep(self.context.config.heartbeat).await;
                 }
             }
@@ -134,41 +197,37 @@ impl<R: Runtime> SyncSender<R> {
         peer: &Peer,
         is_connected: bool,
         window: &mut SendWindow,
+        timer: &mut OverdueTimer,
     ) -> Result<bool, Error> {
         if !is_connected {
             self.handshakes.handshake(node, peer).await?;
         }
-        if is_connected && self.store.with_replica(|replica| Ok(replica.needs_snapshot(node)))? {
+        // Send no data until every peer has had the chance to report that our disk is retired.
+        let may_send = is_connected && self.store.replica().peer_awaiting_first_attempt().is_none();
+        let is_relayed = || self.context.transport.relay_for(peer).is_some();
+        if may_send
+            && !is_relayed()
+            && self.store.with_replica(|replica| Ok(replica.needs_snapshot(node)))?
+        {
             self.snapshots.send_snapshot(peer).await?;
         }
+        let is_relayed = is_relayed();
         let bytes_max = self.context.config.append_bytes_max.min(window.bytes());
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
         let sent_uptime_ms = self.context.wall_clock.uptime_ms();
-        let (sync_request, ext, is_draining) = self.store.with_replica(|replica| {
-            let operations =
-                if is_connected { replica.next_batch_for(node, bytes_max) } else { Vec::new() };
-            let is_draining = replica.is_draining();
-            let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| {
-                let sent = |o: &Operation| replica.response_of(o).cloned();
-                let acked = self.store.log().map(|log| log.acked_notices()).unwrap_or_default();
-                SyncRequestExt {
-                    responses: operations.iter().map(sent).collect(),
-                    acked_notices: acked,
-                    is_draining,
-                }
-            });
-            Ok((
-                SyncRequest {
-                    digest: replica.next_digest(self.context.wall_clock.now_ms()),
-                    operations,
-                },
-                ext,
-                is_draining,
-            ))
+        let (outgoing, durable_count, is_draining) = self.store.with_replica(|replica| {
+            let batch = if may_send && !is_relayed {
+                replica.batch_for(node, bytes_max, overdue_count(replica, node, timer))
+            } else {
+                Batch::default()
+            };
+            let outgoing = self.build_request(replica, node, batch, is_relayed);
+            Ok((outgoing, replica.durable_count(), replica.is_draining()))
         })?;
-        let sent = !sync_request.operations.is_empty();
-        let request = sync_request.to_message(ext.as_ref());
+        let last_sent = outgoing.request.operations.last().map(|last| (last.author, last.sequence));
+        let sent = last_sent.is_some();
+        let request = outgoing.into_message();
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;
         }
@@ -186,6 +245,14 @@ impl<R: Runtime> SyncSender<R> {
         if self.store.with_replica(|replica| Ok(replica.needs_handshake(node, digest.author())))? {
             self.handshakes.handshake(node, peer).await?;
         }
+        let is_incomplete = last_sent.is_some_and(|(author, sequence)| {
+            !contains_op(&digest.version_vector, author, sequence)
+        });
+        if is_incomplete {
+            timer.suspend_omission(received_uptime_ms);
+        }
+        // After an outage, send everything that the peer is missing.
+        timer.on_response(sent_uptime_ms, durable_count, !is_connected);
         let has_more = self.store.with_replica(|replica| {
             if let Err(refused) = replica.check_same_members(&digest) {
                 return Ok(Err(refused));
@@ -207,10 +274,42 @@ impl<R: Runtime> SyncSender<R> {
             if is_draining {
                 replica.record_leave_ack(node);
             }
-            Ok(Ok(sent && !replica.next_batch_for(node, 1).is_empty()))
+            let overdue_count = overdue_count(replica, node, timer);
+            Ok(Ok(sent && !replica.batch_for(node, 0, overdue_count).operations.is_empty()))
         })?;
         self.context.finality_wakeup.notify_one();
         has_more
+    }
+
+    /// Builds a sync request with the extensions that the peer understands.
+    fn build_request(
+        &self,
+        replica: &mut Replica,
+        node: u64,
+        batch: Batch,
+        is_relayed: bool,
+    ) -> OutgoingRequest {
+        let Batch { operations, dependencies } = batch;
+        let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| {
+            let sent = |o: &Operation| replica.response_of(o).cloned();
+            SyncRequestExt {
+                responses: operations.iter().map(sent).collect(),
+                acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
+                is_draining: replica.is_draining(),
+            }
+        });
+        let send_once = replica.peer_supports(node, RELAY_PROTOCOL).then(|| {
+            let silent_since_ms = self.context.wall_clock.uptime_ms() - self.overdue_ms();
+            let wanted_members = replica.silent_members(silent_since_ms);
+            SendOnceExt { dependencies, wanted_members, is_relayed }
+        });
+        let digest = replica.next_digest(self.context.wall_clock.now_ms());
+        OutgoingRequest { request: SyncRequest { digest, operations }, ext, send_once }
+    }
+
+    fn overdue_ms(&self) -> i64 {
+        let delay = self.context.config.heartbeat.saturating_mul(OVERDUE_HEARTBEATS);
+        i64::try_from(delay.as_millis()).unwrap_or(i64::MAX)
     }
 
     /// Starts a replication task for each new or moved member, and makes obsolete tasks exit.
@@ -224,6 +323,7 @@ impl<R: Runtime> SyncSender<R> {
         let peers: BTreeMap<u64, String> = peers.map(|(node, at)| (*node, at.clone())).collect();
         membership.replicators.retain(|node, replicator| {
             let is_current = peers.get(node) == Some(&replicator.peer.addr);
+            replicator.needs_handshake.store(true, Ordering::Relaxed);
             replicator.wake.notify_one();
             is_current
         });
@@ -234,9 +334,11 @@ impl<R: Runtime> SyncSender<R> {
                     node_id: node,
                     peer,
                     wake: Notify::new(),
+                    needs_handshake: AtomicBool::new(false),
+                    exchange_failed: Notify::new(),
                     last_error: Mutex::default(),
                 });
-                runtime::spawn::<R>(self.clone().replication_loop(replicator.clone()));
+                runtime::spawn::<R>(self.clone().serve_peer(replicator.clone()));
                 replicator
             });
         }

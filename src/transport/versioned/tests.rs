@@ -204,6 +204,7 @@ fn eventual_status_is_compatible_with_all_versions() {
         warnings: vec!["w".into()],
         warning_facts: vec![ErrorCode::Full],
         left: vec![21],
+        relayed: [(22, 23)].into(),
         fault_fact: Some(ErrorCode::DiskFull),
     };
     let first = (
@@ -223,6 +224,7 @@ fn eventual_status_is_compatible_with_all_versions() {
             row(7, vec!["w"], vec![]),
             row(8, (vec!["full"], Some("disk-full")), (vec![], None)),
             row(11, vec![21_u64], vec![]),
+            row(13, vec![(22_u64, 23_u64)], vec![]),
         ],
     );
 }

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The initial time of all clocks.
-const NOW: u64 = 1_000_000;
+pub(super) const NOW: u64 = 1_000_000;
 
 const AHEAD_MAX_MS: u64 = 500;
 
@@ -49,7 +49,7 @@ fn new_replica(author: ReplicaId, members: u64, tentative_max: usize) -> Replica
 }
 
 /// Returns replicas that have exchanged digests and are ready for writes.
-fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
+pub(super) fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
     let mut node = 0;
     let mut all = [(); N].map(|()| {
         node += 1;
@@ -78,7 +78,7 @@ fn deliver_digest(replica: &mut Replica, digest: SyncDigest) {
     finalize(replica);
 }
 
-fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
+pub(super) fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
     let accepted = accept_unsynced(replica, wall_ms);
     replica.mark_durable(replica.arrival_count());
     accepted
@@ -105,6 +105,19 @@ fn token_requires_all_its_operations() {
     assert!(missing(&remote).unwrap().contains("operation 2 of node 1"));
     remote.receive(vec![second]).unwrap();
     assert_eq!(missing(&remote), None);
+}
+
+/// If the delayed request counted, two members could each rely on the other's copy and both leave.
+#[test]
+fn delayed_request_does_not_end_draining() {
+    let [mut local, mut remote] = replicas(100);
+    let delayed = remote.next_digest(NOW);
+    local.on_request_digest(remote.next_digest(NOW), true).unwrap();
+    local.on_request_digest(delayed, false).unwrap();
+    assert!(local.is_peer_draining(2));
+    let mut restarted = new_replica(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
+    local.on_request_digest(restarted.next_digest(NOW), false).unwrap();
+    assert!(!local.is_peer_draining(2));
 }
 
 /// A client must not spread one node's wrong clock to other nodes. Only replicated operations can

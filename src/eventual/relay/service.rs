@@ -1,0 +1,175 @@
+//! Finds routes to unreachable members, and passes on other members' requests.
+//!
+//! Each node knows only the next hop to a member. It finds that hop by pinging the member through
+//! its neighbours, which use their own routes. Longer routes thus form one hop at a time.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
+
+use super::{RELAY_PROTOCOL, RelayRequest, RelayResponse, RelayedKind};
+use crate::{
+    compat::protocol_version::{self, Versions},
+    encoding::codec,
+    error::Error,
+    eventual::{
+        context::EventualContext,
+        members::{handshake::HANDSHAKE_TIMEOUT, membership::Replicator},
+        store::ReplicaStore,
+    },
+    runtime::{Instant, Runtime},
+    test_hooks::injected_bugs::{Bug, bug_injected},
+    transport::{Kind, Message, Peer, RpcError, rpc::StatusRequest},
+};
+
+/// The pause between two searches for a route to one member, in heartbeats.
+const SEARCH_INTERVAL_HEARTBEATS: u32 = 4;
+
+/// A route is of no use if a handshake would time out on it.
+const PING_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
+
+/// Maintains this node's routes, and relays for other members.
+pub(in crate::eventual) struct RelayService<R: Runtime> {
+    context: Arc<EventualContext<R>>,
+    store: Arc<ReplicaStore<R>>,
+}
+
+impl<R: Runtime> RelayService<R> {
+    pub(in crate::eventual) fn new(
+        context: Arc<EventualContext<R>>,
+        store: Arc<ReplicaStore<R>>,
+    ) -> Self {
+        Self { context, store }
+    }
+
+    /// Passes a request on towards its target, and returns the target's response.
+    pub(in crate::eventual) async fn handle_relay(
+        &self,
+        mut request: RelayRequest,
+        deadline: R::Instant,
+    ) -> Result<RelayResponse, Error> {
+        let target = request.target();
+        let is_member = self.context.membership().replicators().any(|it| it.peer == target);
+        if !is_member {
+            return Err(Error::Unavailable(format!("{target} is not one of its peers")));
+        }
+        let sender = request.sender;
+        let is_first_hop = request.path.is_empty();
+        if is_first_hop
+            && request.kind == RelayedKind::Sync
+            && !self.store.replica().has_handshake_with(sender.node, sender)
+        {
+            return Err(Error::Unavailable(format!(
+                "it has not seen this process respond at the address of node {}",
+                sender.node
+            )));
+        }
+        let relay = self.context.transport.relay_for(&target);
+        let next_hop = relay.as_ref().unwrap_or(&target).node;
+        if next_hop.is_some_and(|node| node == sender.node || request.path.contains(&node)) {
+            return Err(Error::Unavailable("its route leads back to the sender".into()));
+        }
+        request.path.push(self.context.identity.node);
+        let remaining = deadline.saturating_duration_since(R::Instant::now());
+        match self.context.transport.send(request, relay.as_ref(), remaining).await {
+            Ok(response) => Ok((response.request, response.body)),
+            Err(error) => Err(Error::Unavailable(error.reason().text)),
+        }
+    }
+
+    /// Keeps the route to one peer up to date, until the future is dropped. Sends nothing while the
+    /// exchanges over the direct link succeed.
+    pub(in crate::eventual) async fn maintain_route(&self, replicator: &Replicator) {
+        let target = &replicator.peer;
+        loop {
+            if self.context.transport.relay_for(target).is_none() {
+                replicator.exchange_failed.notified().await;
+            }
+            self.update_route(target, self.find_relay(target).await);
+            let heartbeat = self.context.config.heartbeat;
+            R::sleep(heartbeat.saturating_mul(SEARCH_INTERVAL_HEARTBEATS)).await;
+        }
+    }
+
+    /// Looks for a route at startup, and returns whether `target` now has one. Writes wait for this
+    /// search, so it sends all its pings at once. It asks every peer, because this node may not
+    /// know yet which of them are reachable.
+    pub(in crate::eventual) async fn find_initial_route(&self, target: &Peer) -> bool {
+        let peers = self.context.membership().replicators().map(|it| it.peer.clone()).collect();
+        let (needs_relay, relay) =
+            join(self.needs_relay(target), self.first_to_reach(target, peers)).await;
+        self.update_route(target, relay.filter(|_| needs_relay));
+        self.context.transport.relay_for(target).is_some()
+    }
+
+    fn update_route(&self, target: &Peer, relay: Option<Peer>) {
+        let transport = &self.context.transport;
+        match relay {
+            // Injected bug: never uses a relay.
+            Some(relay) if !bug_injected(Bug::NoRelay) => {
+                transport.set_route(target, relay, self.context.wall_clock.uptime_ms());
+            }
+            _ => transport.clear_route(target),
+        }
+    }
+
+    /// Returns a neighbour that can reach `target`, unless this node can reach `target` itself.
+    /// Prefers the current relay.
+    async fn find_relay(&self, target: &Peer) -> Option<Peer> {
+        if !self.needs_relay(target).await {
+            return None;
+        }
+        if let Some(current) = self.context.transport.relay_for(target)
+            && self.can_relay(&current, target).await
+        {
+            return Some(current);
+        }
+        self.first_to_reach(target, self.neighbours()).await
+    }
+
+    /// Returns whether the direct link to `target` is down. A TLS error does not count, because a
+    /// relay must not bypass a rejected certificate, or hide it from the operator.
+    async fn needs_relay(&self, target: &Peer) -> bool {
+        self.ping(target, None).await.is_err_and(|error| !error.fact.is_tls_error())
+    }
+
+    /// Returns whether `target` responds through `relay`, and runs a build that supports relays.
+    async fn can_relay(&self, relay: &Peer, target: &Peer) -> bool {
+        let response = self.ping(target, Some(relay)).await;
+        response.is_ok_and(|it| Versions::from_header(it.request).reply >= RELAY_PROTOCOL)
+    }
+
+    /// Returns the candidate through which `target` responds first.
+    async fn first_to_reach(&self, target: &Peer, candidates: Vec<Peer>) -> Option<Peer> {
+        let try_relay = async |relay: Peer| self.can_relay(&relay, target).await.then_some(relay);
+        let candidates = candidates.into_iter().filter(|relay| relay != target);
+        let mut attempts: FuturesUnordered<_> = candidates.map(try_relay).collect();
+        while let Some(attempt) = attempts.next().await {
+            if attempt.is_some() {
+                return attempt;
+            }
+        }
+        None
+    }
+
+    /// Returns the peers that this node reaches directly, and whose builds can relay.
+    fn neighbours(&self) -> Vec<Peer> {
+        let mut peers: Vec<_> = self.context.membership().replicators().collect();
+        peers.retain(|it| self.context.transport.relay_for(&it.peer).is_none());
+        let replica = self.store.replica();
+        let is_usable =
+            |node: u64| replica.is_reachable(node) && replica.peer_supports(node, RELAY_PROTOCOL);
+        peers.iter().filter(|it| is_usable(it.node_id)).map(|it| it.peer.clone()).collect()
+    }
+
+    /// Sends `target` a status request, which every build understands.
+    async fn ping(&self, target: &Peer, relay: Option<&Peer>) -> Result<Message, RpcError> {
+        let transport = &self.context.transport;
+        let body = codec::encode(&StatusRequest::EventualStatus).into();
+        let status =
+            Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
+        let request =
+            transport.wrap(target, &status).expect("invariant: a member's status can be relayed");
+        transport.send(request, relay, PING_TIMEOUT).await
+    }
+}

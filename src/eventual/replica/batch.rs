@@ -1,0 +1,182 @@
+//! Chooses the operations for a sync request, so that a healthy cluster sends each one only once.
+//!
+//! A node sends its own operations, and omits those of other members, who send them directly. It
+//! passes another member's operation on if the peer has asked for that member's operations, or if
+//! the operation is overdue. An *operation* is a timestamped write, and its *author* is the
+//! incarnation (one run of a node) that accepted it.
+//!
+//! # Invariants
+//!
+//! - A batch lists what it omits as [`Dependency`]s, and the receiver applies no operation before
+//!   its dependencies. Delivery therefore stays causal, as if every batch were complete.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Replica, digest::contains_op, peer::PeerReplica};
+use crate::{
+    eventual::log::Operation,
+    status::eventual::{ReplicaId, VersionVector},
+};
+
+/// How long [`OverdueTimer::suspend_omission`] lasts, as a multiple of the timer's delay.
+const SUSPENSION_DELAYS: i64 = 16;
+
+/// An omitted operation that the receiver must have before it applies the rest of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::eventual) struct Dependency {
+    /// The number of the batch's operations that precede the omitted one.
+    position: usize,
+    author: ReplicaId,
+    sequence: u64,
+}
+
+/// The operations for one sync request.
+#[derive(Debug, Default)]
+pub(in crate::eventual) struct Batch {
+    pub(in crate::eventual) operations: Vec<Operation>,
+    /// In ascending order of position.
+    pub(in crate::eventual) dependencies: Vec<Dependency>,
+}
+
+/// Decides when the operations that one peer is missing become overdue.
+///
+/// An operation is overdue if the peer still lacks it in its response to a request that was sent
+/// `delay_ms` after the operation became durable here. The round-trip time does not count.
+#[derive(Debug)]
+pub(in crate::eventual) struct OverdueTimer {
+    delay_ms: i64,
+    /// The operations before this position in arrival order are overdue.
+    overdue_count: u64,
+    /// The uptime and the number of durable operations at an earlier request.
+    mark: (i64, u64),
+    /// The uptime until which every operation counts as overdue.
+    suspended_until_ms: Option<i64>,
+}
+
+impl OverdueTimer {
+    pub(in crate::eventual) fn new(delay_ms: i64) -> Self {
+        Self { delay_ms, overdue_count: 0, mark: (0, 0), suspended_until_ms: None }
+    }
+
+    pub(in crate::eventual) fn overdue_count(&self) -> u64 {
+        if self.suspended_until_ms.is_some() { u64::MAX } else { self.overdue_count }
+    }
+
+    /// Makes batches complete for a while, because the peer has given up waiting for an omitted
+    /// operation. If one of its links is much slower than another, that would recur in most
+    /// batches.
+    pub(in crate::eventual) fn suspend_omission(&mut self, now_ms: i64) {
+        let duration_ms = self.delay_ms.saturating_mul(SUSPENSION_DELAYS);
+        self.suspended_until_ms = Some(now_ms.saturating_add(duration_ms));
+    }
+
+    /// Records a response to a request that was sent at the uptime `sent_ms`, when `durable_count`
+    /// operations were durable. With `is_urgent`, all of those are overdue at once.
+    pub(in crate::eventual) fn on_response(
+        &mut self,
+        sent_ms: i64,
+        durable_count: u64,
+        is_urgent: bool,
+    ) {
+        self.suspended_until_ms.take_if(|until_ms| *until_ms <= sent_ms);
+        let (marked_ms, marked_count) = self.mark;
+        if is_urgent || sent_ms - marked_ms >= self.delay_ms {
+            self.overdue_count = if is_urgent { durable_count } else { marked_count };
+            self.mark = (sent_ms, durable_count);
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the number of durable operations in arrival order, including compacted ones.
+    pub(in crate::eventual) fn durable_count(&self) -> u64 {
+        self.durable_count
+    }
+
+    /// Records that a sync request from `node` has arrived over the direct link.
+    pub(in crate::eventual) fn record_direct_request(&mut self, node: u64, uptime_ms: i64) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.last_direct_request_ms = Some(uptime_ms);
+        }
+    }
+
+    /// Returns the members that have sent no direct request since the uptime `since_ms`. This node
+    /// can get their operations only from other members.
+    pub(in crate::eventual) fn silent_members(&self, since_ms: i64) -> BTreeSet<u64> {
+        let is_silent = |peer: &PeerReplica| peer.last_direct_request_ms < Some(since_ms);
+        self.peers.iter().filter(|(_, peer)| is_silent(peer)).map(|(node, _)| *node).collect()
+    }
+
+    /// Records the members whose operations `node` has asked this node to pass on.
+    pub(in crate::eventual) fn set_wanted_members(&mut self, node: u64, members: BTreeSet<u64>) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.wanted_members = members;
+        }
+    }
+
+    /// Like [`batch_for`](Self::batch_for), if every operation is overdue.
+    #[cfg(test)]
+    pub(crate) fn next_batch_for(&mut self, node: u64, bytes_max: usize) -> Vec<Operation> {
+        self.batch_for(node, bytes_max, u64::MAX).operations
+    }
+
+    /// Returns the next durable operations to send to a peer, in arrival order, up to about
+    /// `bytes_max`. The first `overdue_count` operations in arrival order are never omitted.
+    pub(in crate::eventual) fn batch_for(
+        &mut self,
+        node: u64,
+        bytes_max: usize,
+        overdue_count: u64,
+    ) -> Batch {
+        let mut batch = Batch::default();
+        let Some(peer) = self.peers.get(&node) else { return batch };
+        // A removed member sends nothing, and a peer may have lost its own operations with a disk.
+        let is_sent_by_author = |author: u64| {
+            author != node
+                && self.peers.contains_key(&author)
+                && !peer.wanted_members.contains(&author)
+                && !self.is_draining
+        };
+        let mut omitted = VersionVector::new();
+        let mut bytes = 0;
+        let start = peer.send_cursor.max(self.compacted_count);
+        let mut cursor = start;
+        for position in start..self.durable_count {
+            let Some(operation) = self.arrivals.get(self.arrival_index(position)) else { break };
+            if contains_op(&peer.version_vector, operation.author, operation.sequence) {
+                // Move the cursor only past operations that the peer has, because this batch may be
+                // lost.
+                cursor += u64::from(cursor == position);
+            } else if position >= overdue_count && is_sent_by_author(operation.author.node) {
+                omitted.insert(operation.author, operation.sequence);
+            } else if bytes > bytes_max {
+                break;
+            } else {
+                let position = batch.operations.len();
+                let dependencies = std::mem::take(&mut omitted).into_iter();
+                batch.dependencies.extend(dependencies.map(|(author, sequence)| Dependency {
+                    position,
+                    author,
+                    sequence,
+                }));
+                bytes += operation.wire_size(&self.responses);
+                batch.operations.push(operation.clone());
+            }
+        }
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.send_cursor = cursor;
+        }
+        batch
+    }
+
+    /// Returns how many operations at the start of a batch have all their dependencies here, or
+    /// `None` if all of them do.
+    pub(in crate::eventual) fn ready_count(&self, dependencies: &[Dependency]) -> Option<usize> {
+        let is_missing = |dependency: &&Dependency| {
+            !contains_op(&self.version_vector, dependency.author, dependency.sequence)
+        };
+        dependencies.iter().find(is_missing).map(|dependency| dependency.position)
+    }
+}

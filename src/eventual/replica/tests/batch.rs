@@ -1,0 +1,60 @@
+//! Tests of the operations that a batch omits.
+
+use super::safety::{NOW, accept, replicas};
+use crate::eventual::replica::batch::OverdueTimer;
+
+#[test]
+fn operation_waits_for_those_that_its_batch_omits() {
+    let [mut one, mut two, mut three] = replicas(100);
+    let first = accept(&mut two, NOW).unwrap();
+    let foreign = accept(&mut one, NOW).unwrap();
+    two.receive(vec![foreign.clone()]).unwrap();
+    let second = accept(&mut two, NOW).unwrap();
+    let batch = two.batch_for(3, usize::MAX, 0);
+    assert_eq!(batch.operations, [first.clone(), second.clone()]);
+    assert_eq!(three.ready_count(&batch.dependencies), Some(1));
+    three.receive(vec![foreign.clone()]).unwrap();
+    assert_eq!(three.ready_count(&batch.dependencies), None);
+
+    let overdue = two.batch_for(3, usize::MAX, 2);
+    assert_eq!(overdue.operations, [first, foreign, second]);
+    assert_eq!(overdue.dependencies, []);
+}
+
+#[test]
+fn operation_is_overdue_only_after_the_whole_delay() {
+    let mut timer = OverdueTimer::new(100);
+    let mut overdue_after = |sent_ms, durable_count, is_urgent| {
+        timer.on_response(sent_ms, durable_count, is_urgent);
+        timer.overdue_count()
+    };
+    assert_eq!(overdue_after(0, 5, true), 5);
+    assert_eq!(overdue_after(100, 7, false), 5);
+    assert_eq!(overdue_after(199, 8, false), 5);
+    assert_eq!(overdue_after(200, 9, false), 7);
+    assert_eq!(overdue_after(201, 10, true), 10);
+}
+
+#[test]
+fn omission_resumes_after_a_suspension() {
+    let mut timer = OverdueTimer::new(100);
+    timer.suspend_omission(0);
+    timer.on_response(1_599, 5, false);
+    assert_eq!(timer.overdue_count(), u64::MAX);
+    timer.on_response(1_600, 6, false);
+    assert_eq!(timer.overdue_count(), 0);
+}
+
+#[test]
+fn operations_of_a_silent_member_are_passed_on_at_once() {
+    let [mut one, mut two, mut three] = replicas(100);
+    let foreign = accept(&mut one, NOW).unwrap();
+    two.receive(vec![foreign.clone()]).unwrap();
+    two.mark_durable(1);
+    three.record_direct_request(1, 10);
+    three.record_direct_request(2, 20);
+    for (since_ms, expected) in [(10, vec![]), (11, vec![foreign])] {
+        two.set_wanted_members(3, three.silent_members(since_ms));
+        assert_eq!(two.batch_for(3, usize::MAX, 0).operations, expected, "since {since_ms}");
+    }
+}
