@@ -335,6 +335,9 @@ fn report_failure(
     if let Some(scenario) = shrunk.slow.slow_member {
         println!("  first: {scenario}");
     }
+    if let Some(network) = shrunk.partial_network {
+        println!("  first: {network}");
+    }
     for step in &plan.steps {
         println!(
             "  {:>7.3} s, for {:.3} s: {:?}",

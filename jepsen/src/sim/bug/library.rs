@@ -375,4 +375,6 @@ bugs! { EVENTUAL Eventual:
         "one replica applies a command differently from the others";
     "false-commuting" Bug::FalseCommuting, 10, &[3], &[Kind::Partition], high_load,
         "the state machine wrongly claims that its commands commute";
+    "no-relay" Bug::Library(Lib::NoRelay), 10, &[3, 5], &[], short_safety_phase,
+        "a broken link stalls finality although the members are still connected";
 }

@@ -98,6 +98,15 @@ impl BugSpec {
         None
     }
 
+    /// Returns whether only the partial-network scenario exposes this bug.
+    pub(crate) fn needs_partial_network(&self) -> bool {
+        #[cfg(feature = "plant")]
+        if let Bug::Library(sixbells::plant::Bug::NoRelay) = self.bug {
+            return true;
+        }
+        false
+    }
+
     /// Looks up a bug by its command-line name.
     pub fn named(name: &str) -> Option<&'static BugSpec> {
         catalogue().find(|entry| entry.name == name)

@@ -1,9 +1,10 @@
-//! A [`Case`] together with its slowdowns. This is what the `sim` command runs, shrinks and saves.
+//! A [`Case`] together with its slowdowns and its partial network. This is what the `sim` command
+//! runs, shrinks and saves.
 
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Campaign, Case};
 use crate::{
@@ -18,7 +19,10 @@ use crate::{
             slow::{SlowKind, SlowPlan},
         },
         run::{RunResult, phases::AfterSetup},
-        scenarios::slow_member::{self, SlowMember},
+        scenarios::{
+            partial_network::{self, PartialNetwork},
+            slow_member::{self, SlowMember},
+        },
     },
 };
 
@@ -29,6 +33,15 @@ pub struct ExtendedCase {
     pub(crate) base: Case,
     #[serde(flatten)]
     pub(crate) slow: SlowPlan,
+    /// The scenario to run before the safety phase in eventual mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) partial_network: Option<PartialNetwork>,
+}
+
+/// The part of a saved case that describes its partial network.
+#[derive(Deserialize)]
+struct SavedNetwork {
+    partial_network: Option<PartialNetwork>,
 }
 
 impl Campaign {
@@ -43,7 +56,13 @@ impl Campaign {
         if slow.slow_member.is_some() {
             SlowMember::tune(&mut base.plan);
         }
-        ExtendedCase { base, slow }
+        let partial_network = match self.planted {
+            Some(bug) if !bug.needs_partial_network() => None,
+            // An empty list of kinds, or a selection of faults, asks for nothing else.
+            None if kinds.is_empty() || self.frame.insist => None,
+            planted => PartialNetwork::draw(&base.plan, planted.is_some()),
+        };
+        ExtendedCase { base, slow, partial_network }
     }
 }
 
@@ -53,8 +72,13 @@ impl ExtendedCase {
     /// # Errors
     /// Fails if `json` does not describe a case.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
-        // Parse twice, because serde cannot read integer map keys inside a flattened field.
-        Ok(Self { base: serde_json::from_slice(json)?, slow: serde_json::from_slice(json)? })
+        // Parse each part, because serde cannot read integer map keys inside a flattened field.
+        let SavedNetwork { partial_network } = serde_json::from_slice(json)?;
+        Ok(Self {
+            base: serde_json::from_slice(json)?,
+            slow: serde_json::from_slice(json)?,
+            partial_network,
+        })
     }
 
     /// Runs and checks the case. `log` receives the lines of the event trace.
@@ -66,13 +90,16 @@ impl ExtendedCase {
         Self { base: self.base.without_bug(), ..self }
     }
 
-    /// Searches for a smaller case that still fails `oracle`. Tries to drop each slowdown, and then
-    /// up to `tries` smaller plans.
+    /// Searches for a smaller case that still fails `oracle`. Tries to drop the partial network
+    /// and each slowdown, and then up to `tries` smaller plans.
     pub(crate) fn shrink(&self, oracle: &str, tries: u32) -> Self {
         let fails = |case: &Self| {
             case.run(None).violation.is_some_and(|violation| violation.oracle == oracle)
         };
-        let mut best = self.clone();
+        let mut best = Self { partial_network: None, ..self.clone() };
+        if best != *self && !fails(&best) {
+            best = self.clone();
+        }
         let mut try_change = |change: &dyn Fn(&mut SlowPlan)| {
             let mut candidate = best.clone();
             change(&mut candidate.slow);
@@ -105,6 +132,11 @@ impl AfterSetup<Workbench> for ExtendedCase {
             {
                 let result = slow_member::run_scenario(cluster, clients, scenario).await;
                 result.map_err(|error| format!("with {scenario}: {error}"))?;
+            }
+            if let Some(network) = self.partial_network {
+                let suite = self.base.workload.suite();
+                let result = partial_network::run_scenario(cluster, &suite, clients, network).await;
+                result.map_err(|error| format!("with {network}: {error}"))?;
             }
             nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
             Ok(())

@@ -10,6 +10,7 @@ pub(crate) mod decommission;
 pub(crate) mod disk_swap;
 pub(crate) mod forced_recovery;
 pub mod operator_fuzz;
+pub(crate) mod partial_network;
 pub(crate) mod restore;
 pub(crate) mod rolling_upgrade;
 pub(crate) mod slow_member;
