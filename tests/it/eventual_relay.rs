@@ -153,6 +153,31 @@ async fn spoke_changes_the_membership_but_cannot_remove_a_running_spoke() {
     pay_everywhere(&cluster).await;
 }
 
+/// Node 1 gets the writes of node 4 later than node 3 does, so it is never as far as node 3.
+#[tokio::test(start_paused = true)]
+async fn drain_does_not_wait_for_a_relayed_peer_to_get_other_members_writes() {
+    let mut cluster = hub_and_spoke().await;
+    cluster.network.isolate("d:4", &["a:1", "b:2"]);
+    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    cluster.start_fourth_node().await;
+    pay_everywhere(&cluster).await;
+    let load = async {
+        loop {
+            cluster.pay(4, 0).await.unwrap();
+            TokioRuntime::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let drain = async {
+        TokioRuntime::sleep(Duration::from_millis(500)).await;
+        let drained = cluster.nodes[&3].hand_over(Duration::from_secs(60));
+        TokioRuntime::timeout(Duration::from_secs(3), drained).await
+    };
+    tokio::select! {
+        () = load => {}
+        drained = drain => assert!(drained.unwrap()),
+    }
+}
+
 /// Each spoke must learn that the other is leaving, or both would rely on the other's copy.
 #[tokio::test(start_paused = true)]
 async fn members_that_drain_behind_a_relay_do_not_rely_on_each_other() {

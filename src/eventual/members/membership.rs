@@ -175,8 +175,8 @@ pub(in crate::eventual) struct Replicator {
     pub(in crate::eventual) peer: Peer,
     /// Wakes the task when there is something to send.
     pub(in crate::eventual) wake: Notify,
-    /// Set when the membership changes. A change of address does not show in a digest, so it needs
-    /// a handshake to spread.
+    /// Makes the next exchange start with a handshake. Set when a relay is no longer used, and when
+    /// the membership changes, because a change of address does not show in a digest.
     pub(in crate::eventual) needs_handshake: AtomicBool,
     /// Notified when an exchange fails, to start the search for a relay.
     pub(in crate::eventual) exchange_failed: Notify,

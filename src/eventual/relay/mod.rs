@@ -16,7 +16,7 @@
 //!   still proves which process owns that address.
 //! - A sync request is relayed only if its sender has responded at the member's own address. A
 //!   *clone* (a second process with the member's ID) thus cannot extend its reach through relays.
-//! - Relays are used only between builds that support them. An older build could not send its own
+//! - A route is set up only to a build that supports relays. An older build could not send its own
 //!   requests back, so its peer would never learn that it is draining.
 //! - A request passes through each member at most once.
 //! - A relay's own failure is a transport error, and is never mistaken for the target's response.

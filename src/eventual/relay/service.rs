@@ -3,7 +3,11 @@
 //! Each node knows only the next hop to a member. It finds that hop by pinging the member through
 //! its neighbours, which use their own routes. Longer routes thus form one hop at a time.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
 
@@ -17,7 +21,7 @@ use crate::{
         members::{handshake::HANDSHAKE_TIMEOUT, membership::Replicator},
         store::ReplicaStore,
     },
-    runtime::{Instant, Runtime},
+    runtime::{Instant, Runtime, sync::Mutex},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Kind, Message, Peer, RpcError, rpc::StatusRequest},
 };
@@ -32,6 +36,8 @@ const PING_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 pub(in crate::eventual) struct RelayService<R: Runtime> {
     context: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
+    /// The peers whose direct link has failed with a TLS error, and has not worked since.
+    tls_failures: Mutex<BTreeSet<Peer>>,
 }
 
 impl<R: Runtime> RelayService<R> {
@@ -39,7 +45,7 @@ impl<R: Runtime> RelayService<R> {
         context: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store }
+        Self { context, store, tls_failures: Mutex::default() }
     }
 
     /// Passes a request on towards its target, and returns the target's response.
@@ -85,7 +91,7 @@ impl<R: Runtime> RelayService<R> {
             if self.context.transport.relay_for(target).is_none() {
                 replicator.exchange_failed.notified().await;
             }
-            self.update_route(target, self.find_relay(target).await);
+            self.update_route(replicator, self.find_relay(target).await);
             let heartbeat = self.context.config.heartbeat;
             R::sleep(heartbeat.saturating_mul(SEARCH_INTERVAL_HEARTBEATS)).await;
         }
@@ -94,33 +100,42 @@ impl<R: Runtime> RelayService<R> {
     /// Looks for a route at startup, and returns whether `target` now has one. Writes wait for this
     /// search, so it sends all its pings at once. It asks every peer, because this node may not
     /// know yet which of them are reachable.
-    pub(in crate::eventual) async fn find_initial_route(&self, target: &Peer) -> bool {
+    pub(in crate::eventual) async fn find_initial_route(&self, replicator: &Replicator) -> bool {
+        let target = &replicator.peer;
         let peers = self.context.membership().replicators().map(|it| it.peer.clone()).collect();
         let (needs_relay, relay) =
             join(self.needs_relay(target), self.first_to_reach(target, peers)).await;
-        self.update_route(target, relay.filter(|_| needs_relay));
+        self.update_route(replicator, relay.filter(|_| needs_relay));
         self.context.transport.relay_for(target).is_some()
     }
 
-    fn update_route(&self, target: &Peer, relay: Option<Peer>) {
-        let transport = &self.context.transport;
+    fn update_route(&self, replicator: &Replicator, relay: Option<Peer>) {
+        let (transport, target) = (&self.context.transport, &replicator.peer);
         match relay {
             // Injected bug: never uses a relay.
             Some(relay) if !bug_injected(Bug::NoRelay) => {
                 transport.set_route(target, relay, self.context.wall_clock.uptime_ms());
             }
-            _ => transport.clear_route(target),
+            _ if transport.relay_for(target).is_some() => {
+                // The address may lead to another process from here than it does from the relay.
+                replicator.needs_handshake.store(true, Ordering::Relaxed);
+                transport.clear_route(target);
+            }
+            _ => {}
         }
     }
 
     /// Returns a neighbour that can reach `target`, unless this node can reach `target` itself.
-    /// Prefers the current relay.
+    /// Keeps the current relay if it is fast. A slow one could make other members' routes through
+    /// this node time out.
     async fn find_relay(&self, target: &Peer) -> Option<Peer> {
         if !self.needs_relay(target).await {
             return None;
         }
+        let started = R::Instant::now();
         if let Some(current) = self.context.transport.relay_for(target)
             && self.can_relay(&current, target).await
+            && started.elapsed() < PING_TIMEOUT / 4
         {
             return Some(current);
         }
@@ -130,7 +145,15 @@ impl<R: Runtime> RelayService<R> {
     /// Returns whether the direct link to `target` is down. A TLS error does not count, because a
     /// relay must not bypass a rejected certificate, or hide it from the operator.
     async fn needs_relay(&self, target: &Peer) -> bool {
-        self.ping(target, None).await.is_err_and(|error| !error.fact.is_tls_error())
+        let result = self.ping(target, None).await;
+        let mut tls_failures = self.tls_failures.lock();
+        match &result {
+            Ok(_) => _ = tls_failures.remove(target),
+            // Remember the error, because the next ping may time out before the peer rejects it.
+            Err(error) if error.fact.is_tls_error() => _ = tls_failures.insert(target.clone()),
+            Err(_) => {}
+        }
+        result.is_err() && !tls_failures.contains(target)
     }
 
     /// Returns whether `target` responds through `relay`, and runs a build that supports relays.

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use super::{
     Replica, ReplicaError,
-    digest::{SyncDigest, contains_op, covers},
+    digest::{SyncDigest, contains_op},
     hlc::HlcTimestamp,
     peer::{ClosedTimestampSample, PeerReplica},
 };
@@ -352,9 +352,16 @@ impl Replica {
     }
 
     /// Records that a peer acknowledged our departure. It counts only if the peer is caught up.
-    pub(crate) fn record_leave_ack(&mut self, node: u64) {
+    /// A relayed peer needs only our own operations, because it always lags behind us on the
+    /// others'.
+    pub(crate) fn record_leave_ack(&mut self, node: u64, is_relayed: bool) {
+        let is_required =
+            |(author, _): &(&ReplicaId, &u64)| !is_relayed || author.node == self.author.node;
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.acked_our_leave = covers(&peer.version_vector, &self.version_vector);
+            peer.acked_our_leave =
+                self.version_vector.iter().filter(is_required).all(|(author, sequence)| {
+                    contains_op(&peer.version_vector, *author, *sequence)
+                });
         }
     }
 

@@ -1,7 +1,7 @@
 //! The sending side of anti-entropy replication.
 //!
-//! Each peer has its own task, with one size-limited request in flight, so a slow or unreachable
-//! peer cannot delay the others. A request carries our digest and a
+//! Each peer has its own task, with one size-limited request in flight, so after startup a slow
+//! or unreachable peer cannot delay the others. A request carries our digest and a
 //! [batch](crate::eventual::replica::batch) of operations that the peer is missing. The response is
 //! the peer's digest. If the direct link is down, the digests go through a
 //! [relay](crate::eventual::relay), and the peer gets the operations from its neighbours.
@@ -129,7 +129,7 @@ impl<R: Runtime> SyncSender<R> {
             // Before the first write, also try through a relay. This peer may be the only one that
             // knows that our disk is retired, or was rolled back.
             if std::mem::take(&mut is_first_attempt) && result.is_err() {
-                let has_route = self.relay.find_initial_route(peer).await;
+                let has_route = self.relay.find_initial_route(replicator).await;
                 if has_route {
                     replicator.exchange_failed.notify_one();
                     continue;
@@ -202,8 +202,12 @@ impl<R: Runtime> SyncSender<R> {
         if !is_connected {
             self.handshakes.handshake(node, peer).await?;
         }
-        // Send no data until every peer has had the chance to report that our disk is retired.
-        let may_send = is_connected && self.store.replica().peer_awaiting_first_attempt().is_none();
+        // Send no data until every peer has had the chance to report that our disk is retired. A
+        // draining node cannot wait for that, because it may hold the only copy of a write.
+        let has_started = |replica: &Replica| {
+            replica.peer_awaiting_first_attempt().is_none() || replica.is_draining()
+        };
+        let may_send = is_connected && has_started(&self.store.replica());
         let is_relayed = || self.context.transport.relay_for(peer).is_some();
         if may_send
             && !is_relayed()
@@ -272,7 +276,7 @@ impl<R: Runtime> SyncSender<R> {
                 );
             }
             if is_draining {
-                replica.record_leave_ack(node);
+                replica.record_leave_ack(node, is_relayed);
             }
             let overdue_count = overdue_count(replica, node, timer);
             Ok(Ok(sent && !replica.batch_for(node, 0, overdue_count).operations.is_empty()))
