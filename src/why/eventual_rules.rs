@@ -318,8 +318,10 @@ fn finality_blockers(
     let tentative = replicas.iter().map(|replica| replica.tentative).max().unwrap_or(0);
     let blocked = match tentative {
         0 => "No operations are waiting for that node yet.".to_owned(),
+        1 => "1 operation cannot become final without that node.".to_owned(),
         count => format!("{count} operations cannot become final without that node."),
     };
+    let are_several_down = unreachable.len() > 1;
     let down = unreachable.iter().map(|(node, unreachable)| {
         let (UnreachableMember { addr, reason, .. }, code) = (unreachable, unreachable.code());
         let blocked = match replicas.iter().find(|replica| replica.waits_for == Some(*node)) {
@@ -336,6 +338,13 @@ fn finality_blockers(
             ),
             false => (Cause::MemberDown, format!("Node {node} is not responding.")),
         };
+        // A hub that is down takes its spokes out of reach, and they must not be removed for that.
+        let caveat = if cause == Cause::MemberDown && are_several_down {
+            " The node may still be running, if the only route to it leads through another member \
+             that is not responding."
+        } else {
+            ""
+        };
         // `left` lists the members that replicated all their writes when they shut down.
         let has_left = replicas.iter().any(|replica| replica.left.contains(node));
         let shutdown_advice = has_left.then_some(
@@ -350,7 +359,7 @@ fn finality_blockers(
         );
         finding(
             cause,
-            format!("{summary} {blocked}"),
+            format!("{summary} {blocked}{caveat}"),
             vec![format!("node {node} at {addr}: {reason}")],
             next_step,
         )

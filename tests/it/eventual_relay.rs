@@ -110,6 +110,16 @@ async fn why_tells_a_relayed_member_from_a_stopped_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn why_warns_that_a_spoke_may_be_running_behind_a_stopped_hub() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    cluster.nodes.remove(&2).unwrap().shutdown().await;
+    let why = cluster.nodes[&1].why().await;
+    let is_warning = |text: &str| text.starts_with("Node 3") && text.contains("still be running");
+    assert!(why.findings.iter().any(|finding| is_warning(&finding.summary)), "{why:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn route_follows_the_working_links() {
     let mut cluster = EventualCluster::start_paused().await;
     cluster.nodes[&2].add(4, "d:4").await.unwrap();

@@ -15,18 +15,22 @@ use crate::{
 /// How long a problem must persist before the node acts on it.
 pub(in crate::eventual) const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// How many logged errors are remembered, so that they are not logged again.
+const LOGGED_MAX: usize = 8;
+
 /// The current run of consecutive errors for one peer.
 #[derive(Debug)]
 pub(in crate::eventual) struct PeerErrorLog<R: Runtime> {
     failing_since: Option<R::Instant>,
     /// When the peer first reported that another process is using this node's ID.
     replaced_since: Option<R::Instant>,
-    last_logged: Option<Error>,
+    /// The errors that have been logged. A silent link alternates between several kinds of timeout.
+    logged: Vec<Error>,
 }
 
 impl<R: Runtime> Default for PeerErrorLog<R> {
     fn default() -> Self {
-        Self { failing_since: None, replaced_since: None, last_logged: None }
+        Self { failing_since: None, replaced_since: None, logged: Vec::new() }
     }
 }
 
@@ -42,15 +46,38 @@ impl<R: Runtime> PeerErrorLog<R> {
         if replaced && has_persisted(&mut self.replaced_since) {
             return false;
         }
-        if has_persisted(&mut self.failing_since) && self.last_logged.as_ref() != Some(error) {
+        if has_persisted(&mut self.failing_since) && self.note_if_new(error) {
             tracing::warn!(
                 node,
                 peer,
                 error = error.message_without_outcome(),
                 "failed to replicate to peer"
             );
-            self.last_logged = Some(error.clone());
         }
         true
+    }
+
+    /// Remembers `error`, and returns whether it differs from all recently logged errors.
+    fn note_if_new(&mut self, error: &Error) -> bool {
+        if self.logged.contains(error) {
+            return false;
+        }
+        self.logged.truncate(LOGGED_MAX - 1);
+        self.logged.insert(0, error.clone());
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::TokioRuntime;
+
+    #[test]
+    fn alternating_errors_are_logged_once_each() {
+        let mut log = PeerErrorLog::<TokioRuntime>::default();
+        let is_new = ["queue", "connect", "queue", "connect"]
+            .map(|reason| log.note_if_new(&Error::Unavailable(reason.into())));
+        assert_eq!(is_new, [true, true, false, false]);
     }
 }
