@@ -349,8 +349,8 @@ impl AdminClient {
                 Err(error @ Error::Refused(_)) => {
                     // The cluster may be in eventual mode, where any member accepts the operation.
                     return match self.find_eventual_node().await {
-                        Some(addr) => self.send_op(&addr, op).await,
-                        None => Err(error),
+                        Ok(addr) => self.send_op(&addr, op).await,
+                        Err(failures) => Err(explain_failed_lookup(error, failures)),
                     };
                 }
                 // The node denied the connection, for example because of a wrong secret. Retrying
@@ -363,16 +363,17 @@ impl AdminClient {
         Err(last_error)
     }
 
-    /// Returns the first address at which a node in eventual mode responds.
-    async fn find_eventual_node(&self) -> Option<String> {
+    /// Returns the first address at which a node in eventual mode responds, or else every error.
+    async fn find_eventual_node(&self) -> Result<String, Vec<Error>> {
+        let mut failures = Vec::new();
         for addr in &self.addrs {
             let reply = self.query_node(addr, &StatusRequest::EventualStatus, STATUS_TIMEOUT).await;
-            let status = reply.and_then(|reply| versioned::read_reply::<EventualStatus>(&reply));
-            if status.is_ok() {
-                return Some(addr.clone());
+            match reply.and_then(|reply| versioned::read_reply::<EventualStatus>(&reply)) {
+                Ok(_) => return Ok(addr.clone()),
+                Err(error) => failures.push(error),
             }
         }
-        None
+        Err(failures)
     }
 
     /// Force-removes permanently lost members, through the member at the client's first address.
@@ -512,6 +513,14 @@ fn more_informative<T>(
     if retry.as_ref().is_err_and(|error| error.fact == ErrorCode::Unknown) { first } else { retry }
 }
 
+/// Chooses the error to report if the search for a leader ended in `refusal`, and the search for a
+/// node in eventual mode ended in `failures`. If no node refused the second search, `refusal` only
+/// says that the cluster is in eventual mode, which is not the problem.
+fn explain_failed_lookup(refusal: Error, mut failures: Vec<Error>) -> Error {
+    let was_refused = failures.iter().any(|error| matches!(error, Error::Refused(_)));
+    failures.pop().filter(|_| !was_refused).unwrap_or(refusal)
+}
+
 /// Returns a peer that matches any node at `addr`.
 fn peer_at(addr: &str) -> Peer {
     Peer { addr: addr.to_owned(), node: None, disk: None }
@@ -550,6 +559,18 @@ mod tests {
         let unretryable =
             [ErrorCode::NotListening, ErrorCode::OtherSecret, ErrorCode::Full, ErrorCode::Unknown];
         assert!(!unretryable.map(not_sent).iter().any(is_broken_connection));
+    }
+
+    #[test]
+    fn mode_mismatch_does_not_hide_why_an_eventual_node_failed() {
+        let refusal = |text: &str| Error::refused(ErrorCode::Misconfigured, text);
+        let timeout = || Error::Unavailable("timed out".into());
+        assert_eq!(explain_failed_lookup(refusal("eventual mode"), vec![timeout()]), timeout());
+        let failures = vec![refusal("strong mode"), timeout()];
+        assert_eq!(
+            explain_failed_lookup(refusal("two clusters"), failures),
+            refusal("two clusters")
+        );
     }
 
     #[test]
