@@ -57,9 +57,10 @@ impl<R: Runtime> HealthReporter<R> {
         let write_rejection =
             write_rejection.or_else(|| self.health.warnings.message(WarningKind::UnsupportedTimer));
         let blocked_on = blocked_on.map(|BlockedOn { node, ms }| {
+            let operations = if tentative == 1 { "operation" } else { "operations" };
             format!(
-                "{tentative} tentative operations are waiting for node {node} before they can \
-                 become final; that node was last heard from {} s ago",
+                "{tentative} tentative {operations} cannot become final without node {node}, which \
+                 was last heard from {} s ago",
                 ms / 1_000
             )
         });
