@@ -25,7 +25,7 @@ use crate::{
     admission::schema_registry::SchemaRegistry,
     config::Config,
     error::{Error, panic::PanicMessage},
-    error_code::CodedError,
+    error_code::{CodedError, ErrorCode},
     machine::erased::MachineVtable,
     runtime::{
         Runtime,
@@ -94,12 +94,27 @@ impl<R: Runtime> EventualContext<R> {
         }
     }
 
-    /// Stops the node permanently and wakes all waiters. The first reason is kept.
+    /// Stops the node permanently because of a fault. The first reason is kept.
     pub(super) fn halt(&self, reason: CodedError) {
         let text = reason.text.clone();
         if self.stop_reason.set(reason).is_ok() {
             tracing::warn!(node = self.identity.node, reason = text, "stopped");
         }
+        self.wake_for_stop();
+    }
+
+    /// Stops the node permanently at the application's request.
+    pub(super) fn close(&self) {
+        // A deliberate shutdown has no error code of its own.
+        let reason = ErrorCode::Unknown.with_message("it was shut down or dropped");
+        if self.stop_reason.set(reason).is_ok() {
+            tracing::info!(node = self.identity.node, "shut down");
+        }
+        self.wake_for_stop();
+    }
+
+    /// Closes the transport, and wakes all waiters so that they notice the stop.
+    fn wake_for_stop(&self) {
         self.running.close();
         self.schemas.stop();
         self.transport.close();

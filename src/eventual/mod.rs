@@ -496,8 +496,7 @@ impl<R: Runtime> Eventual<R> {
 
     /// Stops serving immediately, without draining.
     pub(crate) fn close(&self) {
-        // A deliberate shutdown has no error code of its own.
-        self.context.halt(ErrorCode::Unknown.with_message("it was shut down or dropped"));
+        self.context.close();
     }
 
     pub(crate) fn context(&self) -> &EventualContext<R> {

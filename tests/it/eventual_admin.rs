@@ -10,6 +10,7 @@ use sixbells::{
     unreplicated_writes,
     why::Cause,
 };
+use tracing::{Level, instrument::WithSubscriber};
 
 use crate::{
     cluster::{NodeStorage, eventually, free_ports},
@@ -303,4 +304,15 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
     assert_eq!(unreplicated[0].response::<Account>(), Ok(Some(Ok(49))));
     assert!(unreplicated[0].to_string().contains(" 50  response:"), "{}", unreplicated[0]);
     assert!(unreplicated_writes(dir.path()).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn requested_shutdown_logs_no_warning() {
+    let mut cluster = EventualCluster::start_paused().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let log = tracing_subscriber::fmt().with_max_level(Level::INFO);
+    let log = log.with_writer(file.reopen().unwrap()).finish();
+    cluster.nodes.remove(&1).unwrap().shutdown().with_subscriber(log).await;
+    let text = std::fs::read_to_string(file.path()).unwrap();
+    assert!(text.contains("shut down") && !text.contains("WARN"), "{text}");
 }
