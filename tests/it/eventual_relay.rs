@@ -136,6 +136,75 @@ async fn route_follows_the_working_links() {
     eventually("every node uses its direct links again", is_direct).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn slow_relay_is_replaced_by_a_faster_one() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    cluster.start_fourth_node().await;
+    pay_everywhere(&cluster).await;
+    cluster.network.isolate("c:3", &["a:1", "d:4"]);
+    let is_relayed_by = |relay: u64| cluster.nodes[&1].status().relayed == [(3, relay)].into();
+    eventually("node 2 relays", || is_relayed_by(2)).await;
+    cluster.traffic.delays.lock().unwrap().insert((2, 3), Duration::from_millis(200));
+    cluster.network.heal();
+    cluster.network.isolate("c:3", &["a:1"]);
+    eventually("node 4 relays", || is_relayed_by(4)).await;
+}
+
+/// From the spoke, the address may lead to another process than it does from the hub.
+#[tokio::test(start_paused = true)]
+async fn return_to_the_direct_link_repeats_the_handshake() {
+    let cluster = hub_and_spoke().await;
+    let has_relay = |id: u64| !cluster.nodes[&id].status().relayed.is_empty();
+    eventually("the spokes use the hub", || has_relay(1) && has_relay(3)).await;
+    pay_everywhere(&cluster).await;
+    let has_cluster_id = || cluster.nodes.values().all(|node| node.status().number != 0);
+    eventually("no node needs a handshake to learn the cluster ID", has_cluster_id).await;
+    cluster.traffic.handshakes.lock().unwrap().clear();
+    cluster.network.heal();
+    eventually("the spokes use their link", || !has_relay(1) && !has_relay(3)).await;
+    pay_everywhere(&cluster).await;
+    let handshakes = cluster.traffic.handshakes.lock().unwrap();
+    assert!(handshakes.contains(&(1, 3)) && handshakes.contains(&(3, 1)), "{handshakes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_does_not_bypass_a_rejected_certificate() {
+    let cluster = EventualCluster::start_paused().await;
+    pay_everywhere(&cluster).await;
+    let final_before = cluster.final_count(1);
+    let assert_stays_blocked = async || {
+        // Let the clock pass the last closed timestamp of node 3, which could cover the write.
+        TokioRuntime::sleep(Duration::from_millis(100)).await;
+        cluster.pay(1, 1).await.unwrap();
+        TokioRuntime::sleep(Duration::from_secs(10)).await;
+        assert_eq!(cluster.nodes[&1].status().relayed, [].into());
+        assert_eq!(cluster.final_count(1), final_before);
+    };
+    cluster.traffic.untrusted.lock().unwrap().extend([(1, 3), (3, 1)]);
+    assert_stays_blocked().await;
+
+    // A timeout says nothing about the certificate.
+    cluster.network.isolate("a:1", &["c:3"]);
+    cluster.traffic.untrusted.lock().unwrap().clear();
+    assert_stays_blocked().await;
+}
+
+/// The outages end at different points between two searches for a route.
+#[tokio::test(start_paused = true)]
+async fn relaying_resumes_after_a_certificate_is_accepted_again() {
+    for outage_ms in (1_000..1_250).step_by(25) {
+        let cluster = EventualCluster::start_paused().await;
+        cluster.traffic.untrusted.lock().unwrap().extend([(1, 3), (3, 1)]);
+        TokioRuntime::sleep(Duration::from_millis(outage_ms)).await;
+        cluster.traffic.untrusted.lock().unwrap().clear();
+        TokioRuntime::sleep(Duration::from_secs(1)).await;
+        cluster.network.isolate("a:1", &["c:3"]);
+        let has_relay = |id: u64| !cluster.nodes[&id].status().relayed.is_empty();
+        eventually("the spokes use the hub", || has_relay(1) && has_relay(3)).await;
+    }
+}
+
 /// Each node can open connections only to the next one, as behind a firewall.
 #[tokio::test(start_paused = true)]
 async fn writes_become_final_in_a_one_way_ring() {
@@ -275,6 +344,46 @@ async fn retired_disk_stops_before_it_accepts_a_write() {
     cluster.start_node(3).await;
     cluster.nodes[&3].handle().write(1).await.unwrap_err();
     assert!(cluster.nodes[&3].stopped().await.contains("obsolete"));
+}
+
+/// The hub has a new disk, so it would accept a write that the other spoke must reject for ever.
+#[tokio::test(start_paused = true)]
+async fn retired_disk_that_drains_at_startup_sends_no_writes() {
+    let mut cluster = EventualCluster::start_paused().await;
+    pay_everywhere(&cluster).await;
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.pay(3, 10).await.unwrap();
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.network.heal();
+    let retired_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
+    cluster.start_node(3).await;
+    pay_everywhere(&cluster).await;
+    for id in [3, 2] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    cluster.storage.extend([(2, NodeStorage::default()), (3, retired_disk)]);
+    cluster.start_node(2).await;
+    let have = |cluster: &EventualCluster, id: u64| cluster.nodes[&id].status().have;
+    eventually("the hub has caught up", || have(&cluster, 2) == have(&cluster, 1)).await;
+
+    cluster.traffic.delays.lock().unwrap().insert((3, 1), Duration::from_millis(400));
+    cluster.start_node(3).await;
+    assert!(!cluster.nodes[&3].hand_over(Duration::from_secs(5)).await);
+    assert_eq!(have(&cluster, 2), have(&cluster, 1));
+}
+
+/// The first route is found before the first exchange with the slow hub has ended.
+#[tokio::test(start_paused = true)]
+async fn spoke_keeps_its_first_route_through_a_slow_hub() {
+    let mut cluster = EventualCluster::start_paused().await;
+    pay_everywhere(&cluster).await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.traffic.blocked.lock().unwrap().insert((3, 1));
+    cluster.traffic.delays.lock().unwrap().insert((3, 2), Duration::from_millis(200));
+    cluster.start_node(3).await;
+    // The status lists a route once it has lasted for a second.
+    TokioRuntime::sleep(Duration::from_millis(1_400)).await;
+    assert_eq!(cluster.nodes[&3].status().relayed, [(1, 2)].into());
 }
 
 /// After its restart, node 1 cannot tell the clone from the real member, which is partitioned. If

@@ -1,18 +1,20 @@
-//! A transport wrapper that records requests, and can duplicate or block them. It can also make a
-//! node in eventual mode look like an older build.
+//! A transport wrapper that records requests, and can duplicate, delay or block them. It can also
+//! make a node in eventual mode look like an older build.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use sixbells::{
     StartError,
-    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
+    facts::ErrorCode,
+    runtime::{AsyncRuntime, TokioRuntime},
+    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, RpcError, Service, Transport},
 };
 
-/// The protocol version of the last released build.
+/// The last protocol version without relaying.
 pub(crate) const OLDER_PROTOCOL: u16 = 12;
 
 /// The requests recorded by all of a cluster's transports. Clones share the same state.
@@ -22,9 +24,15 @@ pub(crate) struct Traffic {
     /// The (caller, target) pairs whose RPCs are blocked. As with a firewall, RPCs in the opposite
     /// direction still get their responses.
     pub(crate) blocked: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    /// The (caller, target) pairs whose RPCs fail because the certificate is rejected.
+    pub(crate) untrusted: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    /// The extra latency of the RPCs of each (caller, target) pair.
+    pub(crate) delays: Arc<Mutex<BTreeMap<(u64, u64), Duration>>>,
     /// A node whose handshakes and status requests in eventual mode use [`OLDER_PROTOCOL`], in both
     /// directions.
     pub(crate) older_build: Arc<Mutex<Option<u64>>>,
+    /// The (caller, target) pairs that have carried a handshake in eventual mode.
+    pub(crate) handshakes: Arc<Mutex<BTreeSet<(u64, u64)>>>,
     /// The (caller, target, protocol version) of the sync requests that were not relayed.
     pub(crate) sync_versions: Arc<Mutex<BTreeSet<(u64, u64, u16)>>>,
 }
@@ -82,8 +90,11 @@ impl Transport for RecordingTransport {
         self.traffic.sent.lock().unwrap().push(request.clone());
         let link = self.caller.zip(to.node);
         if link.is_some_and(|link| self.traffic.blocked.lock().unwrap().contains(&link)) {
-            let (to, reason) = (to.addr.clone(), "a firewall bars the call".to_owned());
+            let (to, reason) = (to.addr.clone(), "blocked by a firewall".to_owned());
             return Box::pin(async { Err(CallError::NotSent { to, reason }) });
+        }
+        if request.kind == Kind::Probe {
+            self.traffic.handshakes.lock().unwrap().extend(link);
         }
         let is_sync = request.kind == Kind::Sync && lane == Lane::Log;
         if let Some((from, to)) = link.filter(|_| is_sync) {
@@ -92,7 +103,11 @@ impl Transport for RecordingTransport {
         }
         let older_build = *self.traffic.older_build.lock().unwrap();
         let is_older = older_build.is_some() && [self.caller, to.node].contains(&older_build);
+        let delay = link.and_then(|link| self.traffic.delays.lock().unwrap().get(&link).copied());
         Box::pin(async move {
+            if let Some(delay) = delay {
+                TokioRuntime::sleep(delay).await;
+            }
             if is_older && request.kind == Kind::Probe {
                 return self.inner.call(to, lane, request, timeout).await.map(with_older_protocol);
             }
@@ -115,6 +130,23 @@ impl Transport for RecordingTransport {
             assert!(opens_session || first == second, "copies differ: {first:?}, {second:?}");
             second
         })
+    }
+
+    fn call_explained<'a>(
+        &'a self,
+        _cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, RpcError>> {
+        let link = self.caller.zip(to.node);
+        if link.is_some_and(|link| self.traffic.untrusted.lock().unwrap().contains(&link)) {
+            let reason = ErrorCode::CertificateInvalid.with_message("the certificate has expired");
+            return Box::pin(async { Err(RpcError::not_sent(to, reason)) });
+        }
+        let call = self.call(to, lane, request, timeout);
+        Box::pin(async { Ok(call.await?) })
     }
 
     fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {

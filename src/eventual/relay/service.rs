@@ -66,7 +66,8 @@ impl<R: Runtime> RelayService<R> {
             && !self.store.replica().has_handshake_with(sender.node, sender)
         {
             return Err(Error::Unavailable(format!(
-                "it has not seen this process respond at the address of node {}",
+                "the relay has not reached this process at the address of node {0}. Check that \
+                 node {0} has been added to the cluster with that address",
                 sender.node
             )));
         }
@@ -109,6 +110,13 @@ impl<R: Runtime> RelayService<R> {
         self.context.transport.relay_for(target).is_some()
     }
 
+    /// Forgets an earlier TLS error if the exchange with `target` used the direct link.
+    pub(in crate::eventual) fn on_exchange_succeeded(&self, target: &Peer) {
+        if self.context.transport.relay_for(target).is_none() {
+            self.tls_failures.lock().remove(target);
+        }
+    }
+
     fn update_route(&self, replicator: &Replicator, relay: Option<Peer>) {
         let (transport, target) = (&self.context.transport, &replicator.peer);
         match relay {
@@ -133,13 +141,13 @@ impl<R: Runtime> RelayService<R> {
             return None;
         }
         let started = R::Instant::now();
-        if let Some(current) = self.context.transport.relay_for(target)
-            && self.can_relay(&current, target).await
-            && started.elapsed() < PING_TIMEOUT / 4
-        {
-            return Some(current);
+        let current = self.context.transport.relay_for(target);
+        let working = self.first_to_reach(target, current.into_iter().collect()).await;
+        if working.is_some() && started.elapsed() < PING_TIMEOUT / 4 {
+            return working;
         }
-        self.first_to_reach(target, self.neighbours()).await
+        // Soon after startup, even the current relay may not count as a neighbour yet.
+        self.first_to_reach(target, self.neighbours()).await.or(working)
     }
 
     /// Returns whether the direct link to `target` is down. A TLS error does not count, because a

@@ -161,6 +161,7 @@ impl<R: Runtime> SyncSender<R> {
                 Ok(has_more) => {
                     errors = PeerErrorLog::default();
                     replicator.set_last_error(None);
+                    self.relay.on_exchange_succeeded(peer);
                     if !is_connected || has_more {
                         is_connected = true;
                         continue;
@@ -202,20 +203,17 @@ impl<R: Runtime> SyncSender<R> {
         if !is_connected {
             self.handshakes.handshake(node, peer).await?;
         }
-        // Send no data until every peer has had the chance to report that our disk is retired. A
-        // draining node cannot wait for that, because it may hold the only copy of a write.
-        let has_started = |replica: &Replica| {
-            replica.peer_awaiting_first_attempt().is_none() || replica.is_draining()
-        };
-        let may_send = is_connected && has_started(&self.store.replica());
-        let is_relayed = || self.context.transport.relay_for(peer).is_some();
+        // Send no data until every peer has had the chance to report that our disk is retired.
+        let may_send = is_connected && self.store.replica().peer_awaiting_first_attempt().is_none();
+        let has_route = || self.context.transport.relay_for(peer).is_some();
+        let was_relayed = has_route();
         if may_send
-            && !is_relayed()
+            && !was_relayed
             && self.store.with_replica(|replica| Ok(replica.needs_snapshot(node)))?
         {
             self.snapshots.send_snapshot(peer).await?;
         }
-        let is_relayed = is_relayed();
+        let is_relayed = was_relayed || has_route();
         let bytes_max = self.context.config.append_bytes_max.min(window.bytes());
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
