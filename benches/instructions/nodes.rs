@@ -1,8 +1,7 @@
 //! Scenarios that send requests with 128-byte values through complete nodes, using the public API.
 //!
 //! The nodes share one thread, and use in-memory storage and networking. Heartbeats and election
-//! timeouts are set to minutes, so that none fires during a measurement. The remaining
-//! nondeterminism, from task scheduling and request IDs, is below 0.1%.
+//! timeouts are set to minutes, so that none fires during a measurement.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 

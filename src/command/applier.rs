@@ -459,6 +459,7 @@ impl Applier {
 
     /// Passes a command to the state machine, unless an operator has skipped it. A panic continues
     /// to unwind as a [`CommandPanic`].
+    #[inline]
     fn run_command(
         &mut self,
         position: u64,

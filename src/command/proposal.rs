@@ -239,6 +239,7 @@ impl Proposal {
     }
 
     /// Returns the client's authenticated name, if any.
+    #[inline]
     pub(crate) fn client(&self) -> Option<&str> {
         str::from_utf8(client_name(&self.0)??).ok()
     }
@@ -301,6 +302,7 @@ impl Proposal {
     }
 
     /// Returns the key retention policy, if the proposal has one.
+    #[inline]
     pub(crate) fn key_retention(&self) -> Option<KeyRetention> {
         if kind_byte(&self.0) == KIND_KEYED {
             KeyRetention::from_word(header_word(&self.0, 2))
@@ -317,6 +319,7 @@ impl Proposal {
         Self(bytes.into())
     }
 
+    #[inline]
     pub(crate) fn command(&self) -> &[u8] {
         let client_field_len = client_name(&self.0).flatten().map_or(0, |name| 1 + name.len());
         &self.0[HEADER_BYTES + key_len(&self.0) + client_field_len..]

@@ -275,6 +275,7 @@ fn mix(one: u64, other: u64) -> u64 {
 }
 
 impl HashingSerializer {
+    #[inline]
     fn new(order: ListOrder, depth_max: usize) -> Self {
         Self {
             hash: 0,
@@ -290,6 +291,7 @@ impl HashingSerializer {
         }
     }
 
+    #[inline]
     fn with_collector(collector: HashCollector, depth_max: usize) -> Self {
         Self { collector, ..Self::new(ListOrder::Ignored, depth_max) }
     }
