@@ -404,6 +404,24 @@ async fn lowest_other_member_takes_over_revocations_of_wiped_node() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn revocations_survive_the_loss_of_the_member_that_took_them_over() {
+    let mut cluster = partitioned_with_empty_account().await;
+    cluster.pay(3, 7).await.unwrap();
+    cluster.network.heal();
+    cluster.converge().await;
+    for id in [3, 1] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.storage.insert(id, NodeStorage::default());
+        cluster.start_node(id).await;
+        cluster.pay(id, 0).await.unwrap();
+        cluster.converge().await;
+    }
+    for (id, amounts) in [(1, vec![]), (2, vec![7]), (3, vec![])] {
+        assert_eq!(drain_revocations(&cluster.nodes[&id]).await, amounts, "node {id}");
+    }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Sale {
     price: u64,

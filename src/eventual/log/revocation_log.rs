@@ -144,17 +144,24 @@ impl OperationLog {
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);
     }
 
+    /// Logs the effect of [`RevocationOutbox::on_lost_disk`].
+    pub(crate) fn on_lost_disk(
+        &self,
+        node: u64,
+        authors: Vec<ReplicaId>,
+        members: &BTreeSet<u64>,
+        version_vector: &VersionVector,
+    ) {
+        self.update_outbox_state(|state| {
+            state.outbox.on_lost_disk(node, authors, members, version_vector);
+        });
+    }
+
     /// Adds the unacknowledged notices that this node has taken over as a successor to its feed.
     ///
-    /// First makes this node the successor of `orphans`, the incarnations whose disks were lost.
     /// `on_durable` creates the fsync callback, and is called only if there is something to log.
-    pub(crate) fn publish_adopted_notices(
-        &self,
-        orphans: Vec<ReplicaId>,
-        on_durable: impl FnOnce() -> FlushCallback,
-    ) {
+    pub(crate) fn publish_adopted_notices(&self, on_durable: impl FnOnce() -> FlushCallback) {
         let entries = self.update_outbox(|state| {
-            state.outbox.adopt(orphans);
             let notices = state.outbox.claim_adopted_notices();
             state.publish_notices(notices)
         });

@@ -16,6 +16,8 @@
 //!   *successor* takes over: the remaining member with the lowest ID.
 //! - If a member restarts on a new disk, the incarnations that ran on the lost disk also get a
 //!   successor: the member with the lowest ID, not counting the one that restarted.
+//! - If a successor is removed or loses its disk, its own successor also takes over the notices
+//!   that it had taken over.
 //! - A successor skips notices that are known to have been acknowledged.
 //! - A retried command produces one notice, even if several nodes accepted it.
 //! - If a response was never replicated to this node, or its record was evicted, this node reports
@@ -68,6 +70,7 @@ pub(crate) struct OutboxState {
     /// Notices up to here have been acknowledged on some node.
     pub(crate) acked_up_to: VersionVector,
     /// This node has already added the notices up to here to its feed, as their authors' successor.
+    /// Every author whose disk is known to be lost has an entry, which is 0 if nothing was claimed.
     claimed_up_to: VersionVector,
     /// The removed members that this node has *adopted*: it is their successor, and delivers their
     /// notices.
@@ -191,7 +194,8 @@ impl RevocationOutbox {
         (before, after): (&BTreeSet<u64>, &BTreeSet<u64>),
         version_vector: &VersionVector,
     ) {
-        let OutboxState { adopted_nodes: nodes, adopted_authors: authors, .. } = &mut self.state;
+        let OutboxState { adopted_nodes: nodes, adopted_authors: authors, claimed_up_to, .. } =
+            &mut self.state;
         // The successor is the remaining member with the lowest ID.
         // Injected bug: no member takes over a removed member's notices.
         if before.intersection(after).next() == Some(&self.node_id) && !bug_injected(Bug::NoHeir) {
@@ -205,6 +209,9 @@ impl RevocationOutbox {
                 let known_nodes = version_vector.keys().map(|author| author.node);
                 nodes.extend(known_nodes.filter(|node| !after.contains(node)));
             }
+            if before.difference(after).any(|removed| may_be_successor(*removed, before)) {
+                authors.extend(claimed_up_to.keys());
+            }
         }
         // If a node ID is added again, keep responsibility only for its earlier incarnations.
         let is_readded = |node: &u64| nodes.contains(node) && after.contains(node);
@@ -212,9 +219,28 @@ impl RevocationOutbox {
         nodes.retain(|node| !after.contains(node));
     }
 
-    /// Makes this node the successor of incarnations whose disks were lost.
-    pub(super) fn adopt(&mut self, orphans: Vec<ReplicaId>) {
-        self.state.adopted_authors.extend(orphans);
+    /// Updates whose notices this node delivers when the member `node` has lost the disk on which
+    /// the incarnations `authors` ran. `version_vector` is this node's version vector.
+    pub(super) fn on_lost_disk(
+        &mut self,
+        node: u64,
+        authors: Vec<ReplicaId>,
+        members: &BTreeSet<u64>,
+        version_vector: &VersionVector,
+    ) {
+        let OutboxState { adopted_authors, claimed_up_to, .. } = &mut self.state;
+        // Every member remembers these authors, because it may replace their successor later.
+        for author in &authors {
+            claimed_up_to.entry(*author).or_default();
+        }
+        if members.iter().find(|other| **other != node) != Some(&self.node_id) {
+            return;
+        }
+        adopted_authors.extend(authors);
+        if may_be_successor(node, members) {
+            let removed = version_vector.keys().filter(|author| !members.contains(&author.node));
+            adopted_authors.extend(claimed_up_to.keys().chain(removed));
+        }
     }
 
     /// Returns whether this node is the successor of `author`, an earlier incarnation of a current
@@ -261,6 +287,12 @@ impl RevocationOutbox {
         merge_into(claimed, notices.iter().map(|notice| (notice.author, notice.sequence)));
         notices
     }
+}
+
+/// Returns whether `node` is one of the two lowest members. Only they become successors, and each
+/// is the other's successor.
+fn may_be_successor(node: u64, members: &BTreeSet<u64>) -> bool {
+    members.iter().take(2).any(|member| *member == node)
 }
 
 #[cfg(test)]

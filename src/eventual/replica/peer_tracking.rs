@@ -132,25 +132,18 @@ impl Replica {
             .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author == author)
     }
 
-    /// Returns the earlier incarnations of peers that have moved to a new disk since the last call,
-    /// if this node must deliver their revocation notices, which tell the application that
-    /// reordering changed a write's response. That duty falls to the other member with the lowest
-    /// ID.
-    pub(crate) fn take_orphaned_authors(&mut self) -> Vec<ReplicaId> {
-        let (node_id, members) = (self.author.node, self.members());
-        let mut orphans = Vec::new();
+    /// Returns the peers that have moved to a new disk since the last call, each with its earlier
+    /// incarnations.
+    pub(crate) fn take_lost_disks(&mut self) -> Vec<(u64, Vec<ReplicaId>)> {
+        let mut lost_disks = Vec::new();
         for (node, peer) in &mut self.peers {
-            if std::mem::take(&mut peer.has_new_disk)
-                && members.iter().find(|other| *other != node) == Some(&node_id)
-            {
-                orphans.extend(
-                    self.version_vector
-                        .keys()
-                        .filter(|it| it.node == *node && **it != peer.handshake_author),
-                );
+            if std::mem::take(&mut peer.has_new_disk) {
+                let authors = self.version_vector.keys().copied();
+                let earlier = authors.filter(|it| it.node == *node && *it != peer.handshake_author);
+                lost_disks.push((*node, earlier.collect()));
             }
         }
-        orphans
+        lost_disks
     }
 
     /// Returns whether a peer has announced that it is leaving.

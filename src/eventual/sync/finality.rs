@@ -106,9 +106,10 @@ impl<R: Runtime> Finalizer<R> {
                 && replica.is_synced_with_all()
                 && !replica.is_draining()
             {
-                // Peers' earlier incarnations on lost disks, whose notices this node takes over.
-                let orphans = replica.take_orphaned_authors();
-                log.publish_adopted_notices(orphans, || {
+                for (node, authors) in replica.take_lost_disks() {
+                    log.on_lost_disk(node, authors, &replica.members(), replica.version_vector());
+                }
+                log.publish_adopted_notices(|| {
                     let (fsync_tx, fsync_rx) = oneshot::channel();
                     pending_fsync = Some(fsync_rx);
                     self.store.flush_callback(replica, fsync_tx)

@@ -126,3 +126,57 @@ fn missing_or_evicted_response_is_unknown() {
         outbox.get(author(3), 2).is_none() && unknown(&outbox, 3, 2) && !unknown(&outbox, 3, 3)
     );
 }
+
+#[derive(Clone, Copy, Debug)]
+enum Loss {
+    Disk(u64),
+    Member(u64),
+}
+
+/// Returns how many times node `node_id` takes over a notice of `issuer`, in a cluster of four.
+fn takeovers(node_id: u64, issuer: u64, losses: &[Loss]) -> usize {
+    let mut outbox = RevocationOutbox::new(node_id);
+    record(&mut outbox, vec![revoked_response(issuer, 1, 7, false)]);
+    let mut members = vec![1, 2, 3, 4];
+    let known = members.iter().map(|node| (author(*node), 9)).collect();
+    let mut count = 0;
+    for loss in losses {
+        let before = members.clone();
+        match *loss {
+            Loss::Disk(node) => {
+                outbox.on_lost_disk(
+                    node,
+                    vec![author(node)],
+                    &before.into_iter().collect(),
+                    &known,
+                );
+            }
+            Loss::Member(node) => {
+                members.retain(|member| *member != node);
+                change_members(&mut outbox, &before, &members);
+            }
+        }
+        count += outbox.claim_adopted_notices().len();
+    }
+    count
+}
+
+#[test]
+fn notices_pass_on_when_their_successor_is_lost_too() {
+    for first in [Loss::Disk(4), Loss::Member(4)] {
+        assert_eq!(takeovers(2, 4, &[first]), 0, "{first:?}");
+        for second in [Loss::Disk(1), Loss::Member(1)] {
+            let counts = [2, 3].map(|node_id| takeovers(node_id, 4, &[first, second]));
+            assert_eq!(counts, [1, 0], "{first:?}, {second:?}");
+        }
+    }
+}
+
+#[test]
+fn notices_stay_with_a_running_successor() {
+    // Node 2 is the successor of node 1, and is not affected by the loss of node 3.
+    for second in [Loss::Disk(3), Loss::Member(3)] {
+        assert_eq!(takeovers(2, 1, &[Loss::Disk(1), second]), 1, "{second:?}");
+        assert_eq!(takeovers(4, 1, &[Loss::Disk(1), second]), 0, "{second:?}");
+    }
+}
