@@ -268,7 +268,8 @@ impl<S: StateMachine> EventualNode<S> {
     /// The backup can be [restored](crate::Builder::restore) into a new cluster in either mode.
     ///
     /// # Errors
-    /// See [`Node::backup`](crate::Node::backup).
+    /// See [`Node::backup`](crate::Node::backup). Also returns [`Error::Unavailable`] if the backup
+    /// could be empty, because the node is new or none of its writes is final yet.
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<Backup, Error> {
         self.running.backup(path.as_ref(), &|_, _| {}).await
     }

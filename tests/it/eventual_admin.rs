@@ -316,3 +316,26 @@ async fn requested_shutdown_logs_no_warning() {
     let text = std::fs::read_to_string(file.path()).unwrap();
     assert!(text.contains("shut down") && !text.contains("WARN"), "{text}");
 }
+
+/// The new node has every write, but cannot know which are final while node 1 is down.
+#[tokio::test(start_paused = true)]
+async fn new_node_refuses_to_take_an_empty_backup() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.pay(1, 10).await.unwrap();
+    cluster.converge().await;
+    for id in [1, 3] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    cluster.storage.insert(3, NodeStorage::default());
+    cluster.start_node(3).await;
+    assert_eq!(cluster.funds(3).await, 90);
+    let dir = tempfile::TempDir::new().unwrap();
+    let path = dir.path().join("backup");
+    let error = cluster.nodes[&3].backup(&path).await.unwrap_err();
+    assert!(error.to_string().contains("back up another member"), "{error}");
+
+    cluster.start_node(1).await;
+    cluster.converge().await;
+    let backup = cluster.nodes[&3].backup(&path).await.unwrap();
+    assert_eq!(backup.last.index, cluster.final_count(2));
+}

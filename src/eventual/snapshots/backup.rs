@@ -25,6 +25,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         replica::{
+            Replica,
             hlc::HlcTimestamp,
             tentative_log::{FinalPrefix, ReplicaState},
         },
@@ -62,6 +63,21 @@ impl SnapshotState for ExportedState {
             check(saved)
         }))
     }
+}
+
+/// Returns an error if the replica's final state may lack writes that are long final elsewhere.
+fn backup_blocker(replica: &Replica) -> Option<Error> {
+    let log = replica.tentative();
+    let reason = match replica.peer_pending_initial_sync() {
+        Some(node) => format!("this node is new, and has not heard from node {node} yet"),
+        None if log.final_count() == 0 && log.len() > 0 => {
+            "no write is final on this node yet".to_owned()
+        }
+        None => return None,
+    };
+    Some(Error::Unavailable(format!(
+        "{reason}, so its backup could be empty. Retry later, or back up another member"
+    )))
 }
 
 /// Creates backups and serves them in chunks.
@@ -109,8 +125,10 @@ impl<R: Runtime> BackupService<R> {
 
     /// Writes the final state to a temporary snapshot file, and returns a reader for it.
     async fn create_backup(&self) -> Result<(Backup, SnapshotReader), Error> {
-        let state =
-            self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture_guarded()))?;
+        let state = self.store.with_replica(|replica| match backup_blocker(replica) {
+            Some(blocker) => Ok(Err(blocker)),
+            None => Ok(Ok(replica.final_state()?.0.capture_guarded())),
+        })??;
         let snapshots =
             self.store.snapshots().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         let cluster = self.context.identity.cluster.clone();
