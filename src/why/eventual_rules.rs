@@ -29,6 +29,13 @@ use crate::{
 /// The tolerated clock skew relative to most other members, in milliseconds.
 const CLOCK_SKEW_MS: i64 = 500;
 
+/// How long a member's updates must have been missing before a finding reports it. Shorter waits
+/// are normal.
+const STALLED_MS: u64 = 3_000;
+
+/// How far a running member's closed timestamp may be behind the newest one in the cluster.
+const FRESH_MS: u64 = 1_000;
+
 /// Runs all rules, and returns their findings with the most likely cause first.
 pub(super) fn diagnose(
     replicas: &[EventualStatus],
@@ -43,7 +50,6 @@ pub(super) fn diagnose(
         member_warnings,
         clock_skew,
         overload,
-        relayed_links,
     ];
     let mut findings: Vec<Finding> = rules.iter().flat_map(|rule| rule(replicas)).collect();
     findings.extend(finality_blockers(replicas, unreachable));
@@ -51,6 +57,8 @@ pub(super) fn diagnose(
         findings = unexplained(replicas);
     }
     findings.sort_by_key(|finding| finding.cause);
+    // These links block nothing, so they must not rank above a member that is down.
+    findings.extend(relayed_links(replicas));
     findings
 }
 
@@ -310,6 +318,15 @@ fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Returns a member that still gets updates from `node`, if another member has long had none.
+/// `heard` holds the last closed timestamp that a member got from each peer.
+fn last_listener(replicas: &[EventualStatus], node: u64) -> Option<u64> {
+    let now_ms = replicas.iter().flat_map(|replica| replica.heard.values()).max()?;
+    let ages = || replicas.iter().filter_map(|it| Some((now_ms - it.heard.get(&node)?, it.id)));
+    let ((least_age_ms, listener), (most_age_ms, _)) = ages().min().zip(ages().max())?;
+    (least_age_ms < FRESH_MS && most_age_ms > STALLED_MS).then_some(listener)
+}
+
 /// Finds the unreachable members and broken links that block finality.
 fn finality_blockers(
     replicas: &[EventualStatus],
@@ -331,6 +348,20 @@ fn finality_blockers(
             ),
             None => &blocked,
         };
+        let evidence = vec![format!("node {node} at {addr}: {reason}")];
+        if let Some(listener) = last_listener(replicas, *node).filter(|_| !code.is_tls_error()) {
+            return finding(
+                Cause::BrokenLink,
+                format!(
+                    "Node {node} is running, because node {listener} receives its updates, but \
+                     not every member can reach it. {blocked}"
+                ),
+                evidence,
+                "Do not remove the node. Check the network and firewalls. Members can relay \
+                 around a broken link only if there is a path in both directions, with a round \
+                 trip of less than 500 ms.",
+            );
+        }
         let (cause, summary) = match code.is_tls_error() {
             true => (
                 Cause::Certificates,
@@ -352,17 +383,13 @@ fn finality_blockers(
              members remove`. Otherwise, start it again.",
         );
         let next_step = advice::for_rpc_error(code).or(shutdown_advice).unwrap_or(
-            "Start the node again. If the node has a new address, register that address with \
-             `sixbells members add`. If the node is permanently lost, run `sixbells members \
-             remove`. If too few members remain to vote on the removal, run `sixbells members \
-             recover`.",
+            "Start the node again. If it is already running, check the network, and run `sixbells \
+             why` on the node and on its neighbours. If the node has a new address, register that \
+             address with `sixbells members add`. If the node is permanently lost, run `sixbells \
+             members remove`. If too few members remain to vote on the removal, run `sixbells \
+             members recover`.",
         );
-        finding(
-            cause,
-            format!("{summary} {blocked}{caveat}"),
-            vec![format!("node {node} at {addr}: {reason}")],
-            next_step,
-        )
+        finding(cause, format!("{summary} {blocked}{caveat}"), evidence, next_step)
     });
     // A member that responded to us may still be partitioned from the others.
     let partitioned = replicas.iter().filter_map(|replica| {
@@ -377,8 +404,7 @@ fn finality_blockers(
             || disk_stalled(other)
             || disk_stalled(replica);
         let is_explained = is_explained || replica.warning_facts.contains(&ErrorCode::ShutOut);
-        // Short waits are normal, so report only those over three seconds.
-        (!is_explained && blocked.ms > 3_000).then(|| {
+        (!is_explained && blocked.ms > STALLED_MS).then(|| {
             finding(
                 Cause::BrokenLink,
                 format!(
@@ -429,6 +455,33 @@ mod tests {
             found[0].summary.starts_with("Node 3 is not responding. 7 operations"),
             "{found:?}"
         );
+    }
+
+    #[test]
+    fn member_that_the_hub_still_hears_is_not_down() {
+        let with_closed_timestamps = |at_spoke_ms: u64, at_hub_ms: u64| {
+            let mut replicas = [replica(1), replica(2)];
+            replicas[0].heard = [(2, 60_000), (3, at_spoke_ms)].into();
+            replicas[1].heard = [(1, 60_000), (3, at_hub_ms)].into();
+            causes(&replicas, &[3])
+        };
+        assert_eq!(with_closed_timestamps(10_000, 59_900), [Cause::BrokenLink]);
+        // The node has just stopped, or stopped long after its link failed.
+        assert_eq!(with_closed_timestamps(59_800, 59_900), [Cause::MemberDown]);
+        assert_eq!(with_closed_timestamps(10_000, 50_000), [Cause::MemberDown]);
+    }
+
+    #[test]
+    fn member_that_is_down_ranks_above_a_relayed_link() {
+        let mut replicas = [replica(1), replica(2), replica(3)];
+        replicas[0].relayed = [(3, 2)].into();
+        assert_eq!(causes(&replicas, &[4]), [Cause::MemberDown, Cause::BrokenLink]);
+        let why = crate::why::Why::from_replicas(
+            1,
+            replicas.into(),
+            [(4, UnreachableMember::default())].into(),
+        );
+        assert_eq!(why.who_leads(), "Every responding node accepts writes");
     }
 
     #[test]

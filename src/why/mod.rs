@@ -137,6 +137,9 @@ impl Why {
             _ if self.replicas.iter().any(|replica| !replica.accepts_writes()) => {
                 "Not every node accepts writes".into()
             }
+            _ if !self.replicas.is_empty() && !self.silent.is_empty() => {
+                "Every responding node accepts writes".into()
+            }
             _ if !self.replicas.is_empty() => "Every node accepts writes".into(),
             Some(leader) => format!("Node {leader} is the leader"),
             None if view.may_have_unreachable_leader() => "No leader is reachable".into(),
