@@ -89,7 +89,9 @@ impl<R: Runtime> PaxosService<R> {
                     Ok(PaxosResponse::StillRunning(member)) => {
                         return Err(still_running_error(member));
                     }
-                    Err(reason) => failures.push(format!("node {node}: {reason}")),
+                    Err(error) => {
+                        failures.push(format!("node {node}: {}", error.message_without_outcome()));
+                    }
                 }
             }
             // Require our own vote, because only its durable promise keeps us from reusing the
