@@ -115,7 +115,7 @@ fn describe_revocation(
         Command::Bank(command) => debug_truncated(command),
         command => debug_truncated(command),
     };
-    let node = node.as_deref().map_or(String::new(), |node| format!(" (via node {node})"));
+    let node = node.as_deref().map_or(String::new(), |node| format!(" (a client of node {node})"));
     let at = returned.map_or(String::new(), |at| format!(" at {}", moment(clock, at)));
     let (told, settled) = (format_response(told), format_response(settled));
     format!(
@@ -260,9 +260,9 @@ mod tests {
         let Verdict::Invalid { explanation } = &checks[2].verdict else { panic!("{checks:?}") };
         assert_eq!(
             explanation.sentence,
-            "process 5 (via node 3) received Done for Pay { from: 1, to: 2, amount: 7 } at 5.000 \
-             s, but the final response was Insufficient(1): 3 of 6 responses were revoked; 2 of \
-             these were confirmed payments, which overspent 9 in total"
+            "process 5 (a client of node 3) received Done for Pay { from: 1, to: 2, amount: 7 } \
+             at 5.000 s, but the final response was Insufficient(1): 3 of 6 responses were \
+             revoked; 2 of these were confirmed payments, which overspent 9 in total"
         );
         assert_eq!(explanation.operations.len(), 3);
         assert_eq!(checks[2].details["overspent"], 9);
