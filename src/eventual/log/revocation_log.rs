@@ -15,11 +15,11 @@ use std::collections::BTreeSet;
 use super::{
     FinalityRecord, OperationLog, OperationLogEntry, OperationLogState,
     revocation_feed::{RevocationFeed, RevocationNotice},
-    revocation_outbox::{RevocationBatch, RevocationOutbox},
+    revocation_outbox::{LostDisk, RevocationBatch, RevocationOutbox},
 };
 use crate::{
     eventual::{members::membership::EventualMembership, replica::digest::merge_into},
-    status::eventual::{ReplicaId, VersionVector},
+    status::eventual::VersionVector,
     storage::{FlushCallback, ignore_flush_result},
     telemetry::metric,
 };
@@ -147,13 +147,12 @@ impl OperationLog {
     /// Logs the effect of [`RevocationOutbox::on_lost_disk`].
     pub(crate) fn on_lost_disk(
         &self,
-        node: u64,
-        authors: Vec<ReplicaId>,
+        lost: &LostDisk,
         members: &BTreeSet<u64>,
         version_vector: &VersionVector,
     ) {
         self.update_outbox_state(|state| {
-            state.outbox.on_lost_disk(node, authors, members, version_vector);
+            state.outbox.on_lost_disk(lost, members, version_vector);
         });
     }
 

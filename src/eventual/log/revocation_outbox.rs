@@ -62,6 +62,16 @@ pub(crate) struct RevocationBatch {
     pub(crate) unknown_up_to: VersionVector,
 }
 
+/// A disk that a member has replaced.
+#[derive(Debug)]
+pub(crate) struct LostDisk {
+    pub(crate) node: u64,
+    /// The incarnations that ran on the disk.
+    pub(crate) authors: Vec<ReplicaId>,
+    /// The members at the time when the loss was noticed.
+    pub(crate) members: BTreeSet<u64>,
+}
+
 /// The outbox's durable state. Each version vector is a watermark: one sequence number per author.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutboxState {
@@ -219,26 +229,27 @@ impl RevocationOutbox {
         nodes.retain(|node| !after.contains(node));
     }
 
-    /// Updates whose notices this node delivers when the member `node` has lost the disk on which
-    /// the incarnations `authors` ran. `version_vector` is this node's version vector.
+    /// Updates whose notices this node delivers after a member has lost its disk. `members` are
+    /// the current members, and `version_vector` is this node's version vector.
     pub(super) fn on_lost_disk(
         &mut self,
-        node: u64,
-        authors: Vec<ReplicaId>,
+        lost: &LostDisk,
         members: &BTreeSet<u64>,
         version_vector: &VersionVector,
     ) {
         let OutboxState { adopted_authors, claimed_up_to, .. } = &mut self.state;
         // Every member remembers these authors, because it may replace their successor later.
-        for author in &authors {
+        for author in &lost.authors {
             claimed_up_to.entry(*author).or_default();
         }
-        if members.iter().find(|other| **other != node) != Some(&self.node_id) {
+        if members.iter().find(|other| **other != lost.node) != Some(&self.node_id) {
             return;
         }
-        adopted_authors.extend(authors);
-        if may_be_successor(node, members) {
-            let removed = version_vector.keys().filter(|author| !members.contains(&author.node));
+        adopted_authors.extend(&lost.authors);
+        if may_be_successor(lost.node, &lost.members) {
+            // The member's new disk is the successor of the nodes that were removed after the loss.
+            let was_member = |node: &u64| lost.members.contains(node) || members.contains(node);
+            let removed = version_vector.keys().filter(|author| !was_member(&author.node));
             adopted_authors.extend(claimed_up_to.keys().chain(removed));
         }
     }

@@ -40,9 +40,9 @@ pub(in crate::eventual) struct PeerReplica {
     pub(in crate::eventual) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
     pub(in crate::eventual) disk_id: u64,
-    /// Whether the peer has moved to a new disk, and this node has yet to decide whether it must
-    /// tell the application which of the old disk's responses were changed by reordering.
-    pub(in crate::eventual) has_new_disk: bool,
+    /// The members at the time when the peer was found to have a new disk. Set until this node has
+    /// decided whether it must deliver the old disk's revocation notices.
+    pub(in crate::eventual) members_at_disk_loss: Option<BTreeSet<u64>>,
     /// The application version, if reported.
     pub(in crate::eventual) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.

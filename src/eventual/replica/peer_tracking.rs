@@ -23,6 +23,7 @@ use crate::{
     compat::legacy_messages::{REPLACED, TOO_LATE},
     error::Error,
     error_code::ErrorCode,
+    eventual::log::revocation_outbox::LostDisk,
     eventual::{log::Operation, members::paxos::is_quorum},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -110,14 +111,16 @@ impl Replica {
             let highest = self.reported_op_counts.entry(author).or_default();
             *highest = (*highest).max(count);
         }
+        let members = self.members();
         if let Some(peer) = self.peers.get_mut(&node) {
             let previous_disk = Some(peer.disk_id).filter(|disk_id| *disk_id != 0).or(self
                 .finality
                 .disk_ids
                 .get(&node)
                 .copied());
-            peer.has_new_disk |=
-                previous_disk.is_some_and(|previous_disk| previous_disk != disk_id);
+            if previous_disk.is_some_and(|previous_disk| previous_disk != disk_id) {
+                peer.members_at_disk_loss = Some(members);
+            }
             (peer.handshake_author, peer.disk_id) = (author, disk_id);
             (peer.app_version, peer.has_cluster_id) = (app_version, has_cluster_id);
             (peer.handshake_vector, peer.protocol_version) = (version_vector, protocol_version);
@@ -132,15 +135,14 @@ impl Replica {
             .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author == author)
     }
 
-    /// Returns the peers that have moved to a new disk since the last call, each with its earlier
-    /// incarnations.
-    pub(crate) fn take_lost_disks(&mut self) -> Vec<(u64, Vec<ReplicaId>)> {
+    /// Returns the disks that peers have replaced since the last call.
+    pub(crate) fn take_lost_disks(&mut self) -> Vec<LostDisk> {
         let mut lost_disks = Vec::new();
         for (node, peer) in &mut self.peers {
-            if std::mem::take(&mut peer.has_new_disk) {
+            if let Some(members) = peer.members_at_disk_loss.take() {
                 let authors = self.version_vector.keys().copied();
                 let earlier = authors.filter(|it| it.node == *node && *it != peer.handshake_author);
-                lost_disks.push((*node, earlier.collect()));
+                lost_disks.push(LostDisk { node: *node, authors: earlier.collect(), members });
             }
         }
         lost_disks

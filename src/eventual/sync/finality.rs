@@ -106,8 +106,8 @@ impl<R: Runtime> Finalizer<R> {
                 && replica.is_synced_with_all()
                 && !replica.is_draining()
             {
-                for (node, authors) in replica.take_lost_disks() {
-                    log.on_lost_disk(node, authors, &replica.members(), replica.version_vector());
+                for lost in replica.take_lost_disks() {
+                    log.on_lost_disk(&lost, &replica.members(), replica.version_vector());
                 }
                 log.publish_adopted_notices(|| {
                     let (fsync_tx, fsync_rx) = oneshot::channel();

@@ -144,12 +144,9 @@ fn takeovers(node_id: u64, issuer: u64, losses: &[Loss]) -> usize {
         let before = members.clone();
         match *loss {
             Loss::Disk(node) => {
-                outbox.on_lost_disk(
-                    node,
-                    vec![author(node)],
-                    &before.into_iter().collect(),
-                    &known,
-                );
+                let members: BTreeSet<u64> = before.into_iter().collect();
+                let lost = LostDisk { node, authors: vec![author(node)], members: members.clone() };
+                outbox.on_lost_disk(&lost, &members, &known);
             }
             Loss::Member(node) => {
                 members.retain(|member| *member != node);
@@ -179,4 +176,15 @@ fn notices_stay_with_a_running_successor() {
         assert_eq!(takeovers(2, 1, &[Loss::Disk(1), second]), 1, "{second:?}");
         assert_eq!(takeovers(4, 1, &[Loss::Disk(1), second]), 0, "{second:?}");
     }
+}
+
+/// Node 2 handles the lost disk only once it has synced with every member, so after the removal.
+#[test]
+fn new_disk_keeps_the_notices_of_a_member_that_was_removed_later() {
+    let mut outbox = RevocationOutbox::new(2);
+    record(&mut outbox, vec![revoked_response(4, 1, 7, false)]);
+    let lost = LostDisk { node: 1, authors: vec![author(1)], members: [1, 2, 3, 4].into() };
+    change_members(&mut outbox, &[1, 2, 3, 4], &[1, 2, 3]);
+    outbox.on_lost_disk(&lost, &[1, 2, 3].into(), &[(author(4), 1)].into());
+    assert_eq!(outbox.claim_adopted_notices(), []);
 }
