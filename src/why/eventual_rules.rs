@@ -33,7 +33,7 @@ const CLOCK_SKEW_MS: i64 = 500;
 /// are normal.
 const STALLED_MS: u64 = 3_000;
 
-/// How far a running member's closed timestamp may be behind the newest one in the cluster.
+/// How far a running member's closed timestamp may differ from those of the other members.
 const FRESH_MS: u64 = 1_000;
 
 /// Runs all rules, and returns their findings with the most likely cause first.
@@ -321,10 +321,15 @@ fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
 /// Returns a member that still gets updates from `node`, if another member has long had none.
 /// `heard` holds the last closed timestamp that a member got from each peer.
 fn last_listener(replicas: &[EventualStatus], node: u64) -> Option<u64> {
-    let now_ms = replicas.iter().flat_map(|replica| replica.heard.values()).max()?;
-    let ages = || replicas.iter().filter_map(|it| Some((now_ms - it.heard.get(&node)?, it.id)));
-    let ((least_age_ms, listener), (most_age_ms, _)) = ages().min().zip(ages().max())?;
-    (least_age_ms < FRESH_MS && most_age_ms > STALLED_MS).then_some(listener)
+    // Only the responding members are known to be running, so only their timestamps tell the time.
+    let of_responders = |one: &EventualStatus| {
+        replicas.iter().filter_map(|it| one.heard.get(&it.id).copied()).max()
+    };
+    let now_ms = replicas.iter().filter_map(of_responders).max()?;
+    let closed = || replicas.iter().filter_map(|it| Some((*it.heard.get(&node)?, it.id)));
+    let ((oldest_ms, _), (newest_ms, listener)) = closed().min().zip(closed().max())?;
+    let is_stalled = now_ms.saturating_sub(oldest_ms) > STALLED_MS;
+    (is_stalled && now_ms.abs_diff(newest_ms) < FRESH_MS).then_some(listener)
 }
 
 /// Finds the unreachable members and broken links that block finality.
@@ -469,6 +474,11 @@ mod tests {
         // The node has just stopped, or stopped long after its link failed.
         assert_eq!(with_closed_timestamps(59_800, 59_900), [Cause::MemberDown]);
         assert_eq!(with_closed_timestamps(10_000, 50_000), [Cause::MemberDown]);
+        // The only other responder is new, so the newest timestamp is that of the dead node.
+        let mut replicas = [replica(1), replica(2)];
+        replicas[0].heard = [(3, 60_000)].into();
+        replicas[1].heard = [(1, 0), (3, 0)].into();
+        assert_eq!(causes(&replicas, &[3]), [Cause::MemberDown]);
     }
 
     #[test]
