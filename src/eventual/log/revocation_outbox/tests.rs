@@ -169,12 +169,15 @@ fn notices_pass_on_when_their_successor_is_lost_too() {
     }
 }
 
+/// Node 2 took over from the removed node 4 before node 1 joined.
 #[test]
 fn notices_stay_with_a_running_successor() {
-    // Node 2 is the successor of node 1, and is not affected by the loss of node 3.
-    for second in [Loss::Disk(3), Loss::Member(3)] {
-        assert_eq!(takeovers(2, 1, &[Loss::Disk(1), second]), 1, "{second:?}");
-        assert_eq!(takeovers(4, 1, &[Loss::Disk(1), second]), 0, "{second:?}");
+    for (node, expected) in [(3, vec![]), (2, vec![(4, 1)])] {
+        let mut outbox = RevocationOutbox::new(1);
+        record(&mut outbox, vec![revoked_response(4, 1, 7, false)]);
+        let lost = LostDisk { node, authors: vec![author(node)], members: [1, 2, 3].into() };
+        outbox.on_lost_disk(&lost, &lost.members, &[(author(4), 1)].into());
+        assert_eq!(operation_ids(outbox.claim_adopted_notices()), expected, "node {node}");
     }
 }
 
