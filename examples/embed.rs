@@ -20,7 +20,7 @@ impl StateMachine for Counter {
     type Answer = u64;
 
     fn apply(&mut self, Command::Add(n): Command) -> u64 {
-        self.0 += n;
+        self.0 = self.0.saturating_add(n);
         self.0
     }
 

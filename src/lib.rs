@@ -29,7 +29,7 @@
 //!     type Answer = u64;
 //!
 //!     fn apply(&mut self, Command::Add(n): Command) -> u64 {
-//!         self.0 += n;
+//!         self.0 = self.0.saturating_add(n);
 //!         self.0
 //!     }
 //!

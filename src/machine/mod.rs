@@ -182,7 +182,7 @@ impl Default for At {
 ///     type Answer = u64;
 ///
 ///     fn apply(&mut self, n: u64) -> u64 {
-///         self.0 += n;
+///         self.0 = self.0.saturating_add(n);
 ///         self.0
 ///     }
 ///
