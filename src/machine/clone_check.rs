@@ -5,6 +5,29 @@
 //! keeps a *canary*: a clone to which nothing is applied, with a hash of its serialized content.
 //! If that hash changes, the clones share data, and the node switches to [`deep_copy`].
 //!
+//! The node then discards any affected snapshot or state hash. In eventual mode, it also rebuilds
+//! its state from its snapshot and log, and must serialize the state whenever it reorders commands.
+//!
+//! # Cost
+//!
+//! A state larger than about 64 KiB is hashed in the background, and each snapshot needs one more
+//! background pass over it. The other costs depend on how the state clones:
+//!
+//! - If cloning takes 1 ms or more, as with a large `BTreeMap`, strong mode frees the canary after
+//!   hashing it. Writes then pause for one hash per snapshot and state hash, and for one clone at
+//!   startup and whenever the state doubles in size. Eventual mode keeps the canary, and pauses for
+//!   one clone per check.
+//! - A persistent map, such as `imbl::OrdMap`, keeps only the parts that have changed since the
+//!   last check. It causes no pause once the first check after loading the state has finished.
+//!
+//! Eventual mode also hashes the state up to three times at startup.
+//!
+//! # Gaps
+//!
+//! The rows of a table are not examined. In eventual mode, or with a large state, the check can
+//! miss what happens entirely between two checks: a change that is undone, or a shared value that
+//! is created, modified and never changed again.
+//!
 //! # Invariants
 //!
 //! - The canary is replaced regularly, so that it covers data that was added later.

@@ -34,6 +34,9 @@ use super::{
 };
 
 /// The serialization format for your state machine's types, on disk and on the wire.
+///
+/// With either encoding, a value is rejected if checking or decoding it needs more than 1 MiB of
+/// stack. For decoding a bincode command, the limit is 512 KiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Encoding {
@@ -43,6 +46,10 @@ pub enum Encoding {
     /// `flatten`, or nesting deeper than 128 levels (256 in the state). Such values are rejected
     /// with an error that identifies them. For large binary payloads, use
     /// `#[serde(with = "serde_bytes")]` or `bytes::Bytes`, which are smaller and faster to encode.
+    ///
+    /// Each struct or collection adds a level of nesting, as does each enum variant that carries
+    /// data. In strong mode, a state with tables is limited to 128 levels after each restart, until
+    /// all other members have connected and are known to support 256.
     #[default]
     MessagePack,
     /// The compact `bincode` format.
