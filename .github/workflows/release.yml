@@ -11,10 +11,24 @@ jobs:
     strategy:
       matrix:
         # An older Ubuntu, because a binary needs at least the glibc that it was built with.
-        os: [ubuntu-22.04, ubuntu-22.04-arm, macos-latest]
+        include:
+          - { os: ubuntu-24.04, container: 'ubuntu:22.04' }
+          - { os: ubuntu-24.04-arm, container: 'ubuntu:22.04' }
+          - { os: macos-latest, container: '' }
     runs-on: ${{ matrix.os }}
+    container: ${{ matrix.container }}
     timeout-minutes: 60
     steps:
+      - name: Install the build tools in the container
+        if: matrix.container
+        shell: bash
+        env:
+          DEBIAN_FRONTEND: noninteractive
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends build-essential ca-certificates curl git perl python3
+          curl -fsSL https://sh.rustup.rs | sh -s -- -y --default-toolchain none
+          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
       - uses: actions/checkout@v7
       - run: rustup toolchain install
       - run: bash .ci/release
