@@ -4,7 +4,10 @@
 use std::{
     collections::BTreeMap,
     io::{Read, Write},
-    sync::Arc,
+    iter, mem,
+    net::TcpListener,
+    ops::Range,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -273,16 +276,31 @@ impl Cluster {
     }
 }
 
-/// Polls until `condition` returns true, and panics after a minute. With tokio's clock paused, the
-/// wait takes no real time.
-pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..6_000 {
-        if condition() {
-            return;
-        }
+/// Paces a polling loop, and panics after a minute of sleep. With tokio's clock paused, the wait
+/// takes no real time.
+pub(crate) struct Wait<'a> {
+    description: &'a str,
+    ticks_left: u32,
+}
+
+impl<'a> Wait<'a> {
+    pub(crate) fn new(description: &'a str) -> Self {
+        Self { description, ticks_left: 6_000 }
+    }
+
+    pub(crate) async fn tick(&mut self) {
+        assert!(self.ticks_left > 0, "timed out after a minute waiting for: {}", self.description);
+        self.ticks_left -= 1;
         TokioRuntime::sleep(Duration::from_millis(10)).await;
     }
-    panic!("timed out after a minute waiting for: {description}");
+}
+
+/// Polls until `condition` returns true, within the limit of a [`Wait`].
+pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let mut wait = Wait::new(description);
+    while !condition() {
+        wait.tick().await;
+    }
 }
 
 /// Retries a request after transient errors, for up to two minutes.
@@ -313,21 +331,52 @@ pub(crate) async fn sleep_secs(seconds: u64) {
     TokioRuntime::sleep(Duration::from_secs(seconds)).await;
 }
 
-/// Returns `count` loopback addresses whose ports were free a moment ago.
+/// Returns `count` free loopback addresses that no other test will use.
 pub(crate) fn free_ports(count: usize) -> Vec<String> {
-    let bind = |_| std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let listeners: Vec<_> = (0..count).map(bind).collect();
-    listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect()
+    static PORTS: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut ports = PORTS.lock().unwrap();
+    let candidates = iter::from_fn(|| {
+        if ports.start == ports.end {
+            *ports = reserve_port_block();
+        }
+        ports.next().map(|port| format!("127.0.0.1:{port}"))
+    });
+    candidates.filter(|addr| TcpListener::bind(addr).is_ok()).take(count).collect()
+}
+
+/// Reserves ports below the ranges that the kernel and the test kit assign from. The first port of
+/// the block stays bound until this process exits, which keeps other test runs out.
+fn reserve_port_block() -> Range<u16> {
+    const BLOCK_SIZE: u16 = 25;
+    for first in (4_000..7_000).step_by(BLOCK_SIZE.into()) {
+        if let Ok(reservation) = TcpListener::bind(("127.0.0.1", first)) {
+            mem::forget(reservation);
+            return first + 1..first + BLOCK_SIZE;
+        }
+    }
+    panic!("all blocks of test ports are in use");
 }
 
 /// Polls `diagnose` until it reports exactly one finding, whose remedy contains `advice`.
 pub(crate) async fn wait_for_finding(diagnose: impl AsyncFn() -> Why, advice: &str) -> Why {
+    wait_for_why(
+        diagnose,
+        |why| matches!(&why.findings[..], [finding] if finding.next.contains(advice)),
+    )
+    .await
+}
+
+/// Polls `diagnose` until its result is as expected.
+pub(crate) async fn wait_for_why(
+    diagnose: impl AsyncFn() -> Why,
+    is_expected: impl Fn(&Why) -> bool,
+) -> Why {
     for _ in 0..300 {
         let why = diagnose().await;
-        if matches!(&why.findings[..], [finding] if finding.next.contains(advice)) {
+        if is_expected(&why) {
             return why;
         }
         TokioRuntime::sleep(Duration::from_millis(200)).await;
     }
-    panic!("`{advice}` is not advised within a minute: {}", diagnose().await);
+    panic!("the diagnosis is still unexpected after a minute: {}", diagnose().await);
 }

@@ -66,8 +66,7 @@ async fn stalled_disk_fails_health_checks() {
         .await;
 }
 
-/// Runs on the real clock, because an idle replica writes to disk only as the wall clock advances.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stalled_disk_fails_health_checks_in_eventual_mode() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.storage[&2].log.hold();
@@ -156,7 +155,7 @@ async fn why_reports_connection_limit() {
 
 /// Writes from a node whose clock is behind sort first and win every conflict, so the operator
 /// needs to know about the skew.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn why_reports_lagging_clock_in_eventual_mode() {
     let cluster = EventualCluster::start_with_lagging_clock().await;
     cluster.pay(1, 1).await.unwrap();
@@ -168,7 +167,7 @@ async fn why_reports_lagging_clock_in_eventual_mode() {
 }
 
 /// An idle cluster takes no new snapshots, so without a rebuild every backup would fail or hang.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn backup_rebuilds_corrupt_or_missing_snapshot() {
     let remove = |disk: &MemoryDisk| disk.remove(&snapshot_file_name(disk)).unwrap();
     for inject_fault in [corrupt_snapshot, remove] {

@@ -1,11 +1,7 @@
 //! Tests the basics of eventual mode, in which every node accepts writes and their order is agreed
 //! later.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -16,13 +12,13 @@ use sixbells::{
 };
 
 use crate::{
-    cluster::{Ledger, NodeStorage, eventually},
-    eventual_cluster::{Account, EventualCluster, IDS},
+    cluster::{Ledger, NodeStorage, Wait, eventually},
+    eventual_cluster::{Account, EventualCluster, IDS, PausedRuntime},
     faulty_disk::{DiskFaults, FaultyDisk},
-    recording_transport::Traffic,
+    real_time,
 };
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn write_on_any_node_replicates_to_all() {
     let cluster = EventualCluster::start(Config::default()).await;
     for id in IDS {
@@ -37,11 +33,12 @@ async fn write_on_any_node_replicates_to_all() {
 
 /// This is the key difference from strong mode: both sides of a partition spend the same money, and
 /// both report success. After the partition heals, one of the responses is revoked.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn double_spend_during_partition_revokes_one_payment() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.network.isolate("c:3", &["a:1", "b:2"]);
     assert_eq!(cluster.pay(1, 80).await, Ok(20));
+    TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     assert_eq!(cluster.pay(3, 90).await, Ok(10), "node 3 has not seen the first payment");
     let before = cluster.final_count(1);
     assert_eq!(cluster.nodes[&1].read_stable(&()).unwrap(), 100, "neither payment is final");
@@ -58,7 +55,7 @@ async fn double_spend_during_partition_revokes_one_payment() {
 
 /// Two partitioned replicas each accept a write with the same idempotency key. After the partition
 /// heals, it takes effect only once on every replica.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retry_on_another_replica_is_applied_once() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(1, 1).await.unwrap();
@@ -73,7 +70,7 @@ async fn retry_on_another_replica_is_applied_once() {
     cluster.assert_converges_to(68).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn acknowledged_writes_survive_crash_of_all_nodes() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.network.isolate("c:3", &["a:1", "b:2"]);
@@ -98,7 +95,7 @@ async fn acknowledged_writes_survive_crash_of_all_nodes() {
 
 /// A wiped node rejoins under its old ID as a new incarnation. It accepts no writes until it has
 /// caught up from its peers.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wiped_node_rejoins_and_catches_up() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     for id in IDS {
@@ -114,7 +111,7 @@ async fn wiped_node_rejoins_and_catches_up() {
 
 /// A client writes on one node and reads on another. With its session token, it either sees the
 /// write or gets an error. Without the token, the read may be stale.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn session_reads_its_own_writes_on_any_node() {
     let config = Config { request_timeout: Duration::from_millis(600), ..Config::default() };
     let cluster = EventualCluster::start(config).await;
@@ -130,7 +127,10 @@ async fn session_reads_its_own_writes_on_any_node() {
     assert!(missing.is_definite() && missing.to_string().contains("node 1"), "{missing}");
     assert!(matches!(remote_session.write(1).await, Err(Error::NotYet(_))));
     cluster.network.heal();
-    while remote_session.read(()).await != Ok(70) {}
+    let mut wait = Wait::new("node 3 catches up");
+    while remote_session.read(()).await != Ok(70) {
+        wait.tick().await;
+    }
     assert_eq!(
         remote_session.write(30).await,
         Ok(Ok(40)),
@@ -139,7 +139,7 @@ async fn session_reads_its_own_writes_on_any_node() {
 }
 
 /// Requests that wait for the node to catch up with their session token must not pile up.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn request_waiting_for_token_counts_against_in_flight_limit() {
     let request_timeout = Duration::from_millis(600);
     let config = Config { request_timeout, in_flight_max: 1, ..Config::default() };
@@ -156,7 +156,7 @@ async fn request_waiting_for_token_counts_against_in_flight_limit() {
 
 /// Every write wakes the replication tasks. Collecting the backlog of an unreachable peer each time
 /// costs more than the writes, and delays the timestamp ceiling until writes are rejected.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreachable_peers_are_probed_instead_of_sent_the_backlog() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(1, 10).await.unwrap();
@@ -177,7 +177,7 @@ async fn unreachable_peers_are_probed_instead_of_sent_the_backlog() {
 /// A session reads while the node has applied a write but not fsynced it, and a crash then loses
 /// the write. A token that included the write could never be satisfied, and one that omitted it
 /// would not cover what the session saw. The read must therefore wait for the fsync, or fail.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn session_never_observes_unsynced_writes() {
     let config = Config { request_timeout: Duration::from_millis(600), ..Config::default() };
     let mut cluster = EventualCluster::start(config).await;
@@ -207,7 +207,7 @@ async fn session_never_observes_unsynced_writes() {
 
 /// Entries that are final and replicated to all members are purged. A member that needs them later
 /// receives a snapshot.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn log_is_purged_and_wiped_node_receives_snapshot() {
     let config = Config { snapshot_entries: 50, snapshot_chunk_bytes: 64, ..Config::default() };
     let mut cluster = EventualCluster::start(config).await;
@@ -256,7 +256,7 @@ impl StateMachine for Large {
 }
 
 /// Large snapshots are deleted incrementally, and replacing one must start that deletion.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn superseded_snapshots_are_deleted() {
     let (storage, network) = (NodeStorage::default(), MemoryNetwork::default());
     let environment = Environment {
@@ -266,24 +266,21 @@ async fn superseded_snapshots_are_deleted() {
     };
     let config = Config { snapshot_entries: 5, ..Config::default() };
     let builder = Node::<Large>::builder(1).peers([(1, "a:1")]).config(config);
-    let node = builder.start_eventual_with::<TokioRuntime>(environment).await.unwrap();
+    let node = builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap();
     let names = || storage.disk.names().unwrap();
     let mut snapshots = BTreeSet::new();
-    // Snapshots yield to requests, so on a busy machine one snapshot can span many writes.
-    let three_snapshots = async {
-        while snapshots.len() < 3 {
-            node.handle().write(()).await.unwrap();
-            snapshots.extend(names().into_iter().filter(|name| name.starts_with("snapshot-")));
-            TokioRuntime::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    TokioRuntime::timeout(Duration::from_secs(60), three_snapshots).await.unwrap();
+    let mut wait = Wait::new("three snapshots");
+    while snapshots.len() < 3 {
+        node.handle().write(()).await.unwrap();
+        snapshots.extend(names().into_iter().filter(|name| name.starts_with("snapshot-")));
+        wait.tick().await;
+    }
     let is_superseded = |name: &String| name.contains("replaced");
     eventually("the superseded snapshots are deleted", || !names().iter().any(is_superseded)).await;
     assert_eq!(node.read_stable(&()).unwrap(), 9 << 20);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_continue_without_disk_space_for_snapshot() {
     let (storage, network, faults) =
         (NodeStorage::default(), MemoryNetwork::default(), DiskFaults::default());
@@ -294,14 +291,13 @@ async fn writes_continue_without_disk_space_for_snapshot() {
     };
     let config = Config { snapshot_entries: 5, ..Config::default() };
     let builder = Node::<Account>::builder(1).peers([(1, "a:1")]).config(config);
-    let node = builder.start_eventual_with::<TokioRuntime>(environment).await.unwrap();
+    let node = builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap();
     let write_until = async |done: &(dyn Fn() -> bool + Sync)| {
-        let writes = async {
-            while !done() {
-                node.handle().write(0).await.unwrap().unwrap();
-            }
-        };
-        TokioRuntime::timeout(Duration::from_secs(60), writes).await.unwrap();
+        let mut wait = Wait::new("a snapshot attempt");
+        while !done() {
+            node.handle().write(0).await.unwrap().unwrap();
+            wait.tick().await;
+        }
     };
     let has_snapshot =
         || storage.disk.names().unwrap().iter().any(|name| name.starts_with("snapshot-"));
@@ -314,7 +310,7 @@ async fn writes_continue_without_disk_space_for_snapshot() {
 
 /// No write becomes final while a member is unreachable, so the number of tentative writes is
 /// limited. The error names the member that blocks finality.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_beyond_tentative_limit_are_rejected() {
     let config = Config { tentative_operations_max: 5, ..Config::default() };
     let cluster = EventualCluster::start(config).await;
@@ -323,13 +319,14 @@ async fn writes_beyond_tentative_limit_are_rejected() {
     cluster.network.isolate("c:3", &["a:1", "b:2"]);
     let handle = cluster.nodes[&1].handle();
     // The error may name node 2 at first, until node 3 is the member that is furthest behind.
+    let mut wait = Wait::new("a rejection that names node 3");
     loop {
+        wait.tick().await;
         let Err(rejected) = handle.write(1).await else { continue };
         assert!(rejected.is_definite(), "{rejected}");
         if rejected.to_string().contains("check that node 3 is reachable") {
             break;
         }
-        TokioRuntime::sleep(Duration::from_millis(5)).await;
     }
     cluster.network.heal();
     cluster.converge().await;
@@ -337,7 +334,7 @@ async fn writes_beyond_tentative_limit_are_rejected() {
 }
 
 /// A node that cannot fsync can no longer guarantee durability.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_fsync_stops_node() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(1, 1).await.unwrap();
@@ -349,7 +346,7 @@ async fn failed_fsync_stops_node() {
 }
 
 /// The two modes cannot interpret each other's logs.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn strong_node_rejects_eventual_data_dir() {
     let cluster = EventualCluster::start(Config::default()).await;
     let storage = cluster.storage[&1].clone();
@@ -373,27 +370,16 @@ async fn real_cluster_converges_after_restart() {
         let dir = tempfile::tempdir().unwrap();
         let ports = crate::cluster::free_ports(3);
         let start = |id: u64| {
-            let builder = Node::<Account>::builder(id)
+            let builder = real_time::builder::<Account>(id)
                 .data_dir(dir.path().join(id.to_string()))
                 .log_engine(engine)
                 .peers(IDS.into_iter().zip(ports.clone()));
             builder.start_eventual()
         };
-        let mut nodes = BTreeMap::new();
+        let mut cluster = EventualCluster::new(Config::default());
         for id in IDS {
-            nodes.insert(id, start(id).await.unwrap());
+            cluster.nodes.insert(id, start(id).await.unwrap());
         }
-        let config = Config::default();
-        let (network, storage) = (MemoryNetwork::default(), BTreeMap::new());
-        let mut cluster = EventualCluster {
-            gate: DiskFaults::default(),
-            traffic: Traffic::default(),
-            network,
-            storage,
-            nodes,
-            config,
-            is_paused: false,
-        };
         for id in IDS {
             cluster.pay(id, 10).await.unwrap();
         }

@@ -13,8 +13,9 @@ use sixbells::{
 use tracing::{Level, instrument::WithSubscriber};
 
 use crate::{
-    cluster::{NodeStorage, eventually, free_ports},
-    eventual_cluster::{Account, EventualCluster},
+    cluster::{NodeStorage, Wait, eventually, free_ports},
+    eventual_cluster::{Account, EventualCluster, PausedRuntime},
+    real_time,
 };
 
 type Peers = Vec<(u64, &'static str)>;
@@ -37,7 +38,7 @@ async fn start<S: StateMachine>(
     if let Some(backup) = restore {
         builder = builder.restore(backup);
     }
-    builder.start_eventual_with::<TokioRuntime>(environment).await.unwrap()
+    builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap()
 }
 
 /// Defines one version of a shop. Version 2 charges a fee and adds the `Gift` command.
@@ -101,7 +102,7 @@ shop!(second 2 { gifts } Gift);
 
 /// During a rolling upgrade, a new command must not reach nodes that cannot decode it, and the new
 /// fee must not be charged for earlier purchases.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn upgrade_takes_effect_at_one_point_in_final_order() {
     let (network, disks) = (MemoryNetwork::default(), [(); 3].map(|()| NodeStorage::default()));
     let peers: Peers = vec![(1, "a:1"), (2, "b:2"), (3, "c:3")];
@@ -147,7 +148,7 @@ async fn upgrade_takes_effect_at_one_point_in_final_order() {
 }
 
 /// A mistyped address that points into another cluster with the same name must not mix their data.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clusters_with_same_name_do_not_mix() {
     let network = MemoryNetwork::default();
     let clusters: [Peers; 2] = [vec![(1, "a:1"), (2, "b:2")], vec![(1, "c:3"), (2, "d:4")]];
@@ -175,7 +176,7 @@ async fn clusters_with_same_name_do_not_mix() {
 
 /// An operator adds a member whose address belongs to another cluster. If that cluster adopted the
 /// new member list, its other nodes would consider themselves removed and stop.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn membership_of_another_cluster_is_not_adopted() {
     let network = MemoryNetwork::default();
     let clusters: [Peers; 2] = [vec![(1, "a:1"), (3, "b:2")], vec![(2, "c:3"), (4, "d:4")]];
@@ -197,7 +198,7 @@ async fn membership_of_another_cluster_is_not_adopted() {
 }
 
 /// Concurrent backups must not share a temporary file.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn concurrent_backups_both_succeed() {
     let (dir, cluster) =
         (tempfile::tempdir().unwrap(), EventualCluster::start(Config::default()).await);
@@ -212,7 +213,7 @@ async fn concurrent_backups_both_succeed() {
 
 /// An operator restores a backup but forgets to wipe one node. That node must not silently bring
 /// back the state from before the restore.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn restored_node_rejects_peer_with_old_data_dir() {
     let dir = tempfile::tempdir().unwrap();
     let (file, network) = (dir.path().join("account.backup"), MemoryNetwork::default());
@@ -234,7 +235,7 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn eventual_backup_restores_into_both_modes() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("account.backup");
@@ -270,7 +271,7 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
     let dir = tempfile::tempdir().unwrap();
     let ports = free_ports(3);
     let start = async |id: u64| {
-        let builder = Node::<Account>::builder(id).data_dir(dir.path().join(id.to_string()));
+        let builder = real_time::builder::<Account>(id).data_dir(dir.path().join(id.to_string()));
         builder.peers((1..).zip(ports.clone())).start_eventual().await.unwrap()
     };
     let (node1, node2, node3) = (start(1).await, start(2).await, start(3).await);
@@ -284,12 +285,11 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
     node3.handle().write(50).await.unwrap().unwrap();
     drop(node3);
     let (node1, node2) = (start(1).await, start(2).await);
+    let mut wait = Wait::new("node 3 is removed");
     loop {
         match node1.remove(3).await {
             // Node 3 was reachable too recently, or node 2 has not responded yet.
-            Err(Error::Refused(_) | Error::Unavailable(_)) => {
-                TokioRuntime::sleep(Duration::from_millis(20)).await;
-            }
+            Err(Error::Refused(_) | Error::Unavailable(_)) => wait.tick().await,
             removed => break removed.unwrap(),
         }
     }

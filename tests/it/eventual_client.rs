@@ -12,8 +12,7 @@ use crate::{
     eventual_cluster::{ADDRS, Account, EventualCluster, IDS},
 };
 
-/// Returns a client configuration whose attempt timeout is short, but still ample for an in-memory
-/// network on a busy machine.
+/// Returns a client configuration whose attempt timeout is short.
 fn eventual_config() -> ClientConfig {
     let (mode, attempt_timeout) = (Mode::Eventual, Duration::from_millis(500));
     ClientConfig { mode, attempt_timeout, ..ClientConfig::default() }
@@ -30,7 +29,7 @@ async fn wait_until_writable(cluster: &EventualCluster) {
 /// A client writes on node 1, then on node 2, whose clock is behind. The second write declares that
 /// the first will not be retried. If it received an earlier timestamp, the final order would skip
 /// the first write even though it was acknowledged.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failover_to_node_with_lagging_clock_loses_no_write() {
     let cluster = EventualCluster::start_with_lagging_clock().await;
     wait_until_writable(&cluster).await;
@@ -48,7 +47,7 @@ async fn failover_to_node_with_lagging_clock_loses_no_write() {
 /// A node goes down before replicating a session that a client opened on it. Other nodes must not
 /// accept a command in that session. It would have no effect at first, be retried in a new session,
 /// and then take effect a second time once the original session is replicated.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_replaces_session_lost_with_its_node() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
@@ -65,7 +64,7 @@ async fn client_replaces_session_lost_with_its_node() {
 }
 
 /// The response is lost, so the client retries on another node, and both nodes log the write.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retry_on_another_node_is_applied_once() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
@@ -82,7 +81,7 @@ async fn retry_on_another_node_is_applied_once() {
 
 /// The response is lost, and no other node knows the session. A retry in a new session could apply
 /// the write twice, so the client reports an unknown outcome.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_response_is_not_retried_in_new_session() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
@@ -99,7 +98,7 @@ async fn lost_response_is_not_retried_in_new_session() {
 }
 
 /// A node that stopped after a fatal error still responds, but only with errors.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_fails_over_from_stopped_node() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
@@ -115,7 +114,7 @@ async fn client_fails_over_from_stopped_node() {
 
 /// A node that is behind the session token returns an error. If the client knows another node, it
 /// retries there.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn session_fails_over_to_node_that_has_its_writes() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
@@ -154,7 +153,7 @@ async fn session_fails_over_to_node_that_has_its_writes() {
 
 /// Services store session tokens in cookies and show the status as JSON, which allows only strings
 /// as map keys.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn token_and_status_round_trip_through_json() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
@@ -168,7 +167,7 @@ async fn token_and_status_round_trip_through_json() {
 }
 
 /// A client that is configured for the other mode would not get the guarantees that it expects.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_with_wrong_mode_is_rejected() {
     fn rejection_reason<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
         match result.unwrap_err() {

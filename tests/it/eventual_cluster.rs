@@ -1,4 +1,6 @@
 //! The test harness for eventual mode: three replicas on an in-memory network and disks.
+//!
+//! Its tests pause tokio's clock, and the nodes' wall clocks follow that clock.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -10,7 +12,7 @@ use sixbells::{
 };
 
 use crate::{
-    cluster::{NodeStorage, eventually},
+    cluster::{NodeStorage, Wait, eventually},
     faulty_disk::{DiskFaults, FaultyDisk},
     recording_transport::{RecordingTransport, Traffic},
     tokio_delegate::delegate_to_tokio,
@@ -61,12 +63,11 @@ pub(crate) struct EventualCluster {
     pub(crate) gate: DiskFaults,
     /// The requests that the nodes have sent.
     pub(crate) traffic: Traffic,
-    /// Whether the test has paused tokio's clock. If so, the nodes' wall clocks follow that clock.
-    pub(crate) is_paused: bool,
 }
 
 impl EventualCluster {
-    fn new(config: Config) -> Self {
+    /// Creates a cluster without starting any of its nodes.
+    pub(crate) fn new(config: Config) -> Self {
         let (network, nodes) = (MemoryNetwork::default(), BTreeMap::new());
         let storage = IDS.iter().map(|id| (*id, NodeStorage::default())).collect();
         Self {
@@ -76,7 +77,6 @@ impl EventualCluster {
             config,
             gate: DiskFaults::default(),
             traffic: Traffic::default(),
-            is_paused: false,
         }
     }
 
@@ -84,9 +84,9 @@ impl EventualCluster {
         Self::new(config).start_all().await
     }
 
-    /// Starts three nodes for a test that has paused tokio's clock.
+    /// Starts three nodes with the default configuration.
     pub(crate) async fn start_paused() -> Self {
-        Self { is_paused: true, ..Self::new(Config::default()) }.start_all().await
+        Self::start(Config::default()).await
     }
 
     async fn start_all(mut self) -> Self {
@@ -103,7 +103,7 @@ impl EventualCluster {
         for id in [1, 3] {
             cluster.start_node(id).await;
         }
-        cluster.start_node_on::<LaggingClockRuntime>(2).await;
+        cluster.start_node_on::<PausedRuntime<5>>(2).await;
         cluster.wait_for_peers().await
     }
 
@@ -117,19 +117,16 @@ impl EventualCluster {
     }
 
     pub(crate) async fn start_node(&mut self, id: u64) {
-        match self.is_paused {
-            true => self.start_node_on::<LaggingClockRuntime>(id).await,
-            false => self.start_node_on::<TokioRuntime>(id).await,
-        }
+        self.start_node_on::<PausedRuntime>(id).await;
     }
 
-    /// Starts node `id` at `addr` on its current disk, in a test that has paused tokio's clock.
+    /// Starts node `id` at `addr` on its current disk.
     pub(crate) async fn start_node_at(&mut self, id: u64, addr: &'static str) {
         let peers = IDS.into_iter().zip(ADDRS).chain([(id, addr)]);
-        self.start_with_peers::<LaggingClockRuntime>(id, peers.collect()).await;
+        self.start_with_peers::<PausedRuntime>(id, peers.collect()).await;
     }
 
-    /// Starts node 4 at `d:4` on an empty disk, in a test that has paused tokio's clock.
+    /// Starts node 4 at `d:4` on an empty disk.
     pub(crate) async fn start_fourth_node(&mut self) {
         self.storage.insert(4, NodeStorage::default());
         self.start_node_at(4, "d:4").await;
@@ -162,11 +159,10 @@ impl EventualCluster {
     /// be waiting for its clock at first.
     pub(crate) async fn pay(&self, id: u64, amount: u64) -> Result<u64, String> {
         let handle = self.nodes[&id].handle();
+        let mut wait = Wait::new("the node accepts writes");
         loop {
             match handle.write(amount).await {
-                Err(Error::Overloaded(_) | Error::Unavailable(_)) => {
-                    TokioRuntime::sleep(Duration::from_millis(5)).await;
-                }
+                Err(Error::Overloaded(_) | Error::Unavailable(_)) => wait.tick().await,
                 paid => return paid.unwrap(),
             }
         }
@@ -213,12 +209,11 @@ impl EventualCluster {
     }
 }
 
-/// A tokio runtime whose wall clock is 5 s behind, which exceeds any pause in these tests. The wall
-/// clock advances with tokio's clock, even when that is paused.
+/// A tokio runtime whose wall clock advances with tokio's paused clock, and is `LAG_SECS` behind.
 #[derive(Debug)]
-struct LaggingClockRuntime;
+pub(crate) struct PausedRuntime<const LAG_SECS: u64 = 0>;
 
-impl AsyncRuntime for LaggingClockRuntime {
+impl<const LAG_SECS: u64> AsyncRuntime for PausedRuntime<LAG_SECS> {
     delegate_to_tokio!();
 
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
@@ -229,7 +224,7 @@ impl AsyncRuntime for LaggingClockRuntime {
     }
 }
 
-impl Runtime for LaggingClockRuntime {
+impl<const LAG_SECS: u64> Runtime for PausedRuntime<LAG_SECS> {
     async fn blocking<T: Send + 'static>(
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
@@ -240,6 +235,6 @@ impl Runtime for LaggingClockRuntime {
         type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
         thread_local!(static BEGAN: (TokioInstant, Duration) = (TokioInstant::now(), TokioRuntime::wall()));
         let (started, wall_time) = BEGAN.with(|started| *started);
-        (wall_time + (TokioInstant::now() - started)).saturating_sub(Duration::from_secs(5))
+        (wall_time + (TokioInstant::now() - started)).saturating_sub(Duration::from_secs(LAG_SECS))
     }
 }

@@ -13,8 +13,9 @@ use sixbells::{
 };
 
 use crate::{
-    cluster::{NodeStorage, eventually, free_ports},
-    eventual_cluster::{Account, EventualCluster},
+    cluster::{NodeStorage, Wait, eventually, free_ports},
+    eventual_cluster::{Account, EventualCluster, PausedRuntime},
+    real_time,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -22,11 +23,10 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Retries an operation until it is accepted, for example once the node has noticed that a member
 /// is unreachable.
 async fn retry_until_accepted(op: impl AsyncFn() -> Result<(), Error>) {
+    let mut wait = Wait::new("the operation is accepted");
     loop {
         match op().await {
-            Err(Error::Refused(_) | Error::Unavailable(_)) => {
-                TokioRuntime::sleep(Duration::from_millis(20)).await;
-            }
+            Err(Error::Refused(_) | Error::Unavailable(_)) => wait.tick().await,
             result => return result.unwrap(),
         }
     }
@@ -152,7 +152,7 @@ async fn duplicate_write_produces_one_revocation() {
 
 /// One node is force-recovered by mistake while the majority is still running. When the partition
 /// heals, that node must hand over its writes and stop, and the majority must lose nothing.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn running_majority_takes_over_writes_of_force_recovered_node() {
     let config = Config { snapshot_entries: 100, ..Config::default() };
     let mut cluster = EventualCluster::start(config).await;
@@ -216,7 +216,7 @@ async fn nodes_draining_together_do_not_rely_on_each_other() {
     assert!(cluster.nodes[&1].hand_over(MINUTE).await && cluster.nodes[&2].hand_over(MINUTE).await);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn majority_restarted_after_forced_recovery_stops() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
@@ -245,7 +245,7 @@ async fn all_unreplicated_writes_are_listed_after_forced_recovery() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
     let start = async |id: u64| {
         let builder = Node::<Account>::builder(id).data_dir(dir.path().join(id.to_string()));
-        let builder = builder.config(Config { snapshot_entries: 100, ..Config::default() });
+        let builder = builder.config(Config { snapshot_entries: 100, ..real_time::config() });
         builder.peers((1..).zip(ports.clone())).start_eventual().await.unwrap()
     };
     let nodes = [start(1).await, start(2).await, start(3).await];
@@ -333,7 +333,7 @@ where
     };
     let config = Config { state_hash_entries, ..Config::default() };
     let builder = Node::<S>::builder(1).peers([(1, "a:1")]).config(config);
-    let node = builder.start_eventual_with::<TokioRuntime>(environment).await?;
+    let node = builder.start_eventual_with::<PausedRuntime>(environment).await?;
     for _ in 0..30 {
         node.handle().write(()).await.unwrap();
     }
@@ -344,7 +344,7 @@ where
 }
 
 /// Replaying the log with a changed `apply` must not silently change the effect of final writes.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changed_apply_cannot_rewrite_final_state() {
     let storage = NodeStorage::default();
     assert_eq!(run_single_node::<Shop<1>>(&storage, 10_000).await.unwrap(), 30);
@@ -356,7 +356,7 @@ async fn changed_apply_cannot_rewrite_final_state() {
     assert_eq!(run_single_node::<Shop<2>>(&storage, 10_000).await.unwrap(), 240);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn state_with_unstable_hash_still_restarts() {
     let storage = NodeStorage::default();
     for expected in [30, 60] {
@@ -479,7 +479,7 @@ async fn new_field_is_rejected_until_all_members_can_decode_it() {
             transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
         };
         let builder = Node::<S>::builder(id).peers([(1, "a:1"), (2, "b:2")]);
-        builder.start_eventual_with::<TokioRuntime>(environment).await.unwrap()
+        builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap()
     }
     let (network, storage) =
         (MemoryNetwork::default(), [NodeStorage::default(), NodeStorage::default()]);

@@ -6,13 +6,12 @@ use std::{sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 use sixbells::{
     Config, Environment, Error, EventualNode, Node, StartError, StateMachine,
-    runtime::{AsyncRuntime, TokioRuntime},
-    transport::memory::MemoryNetwork,
+    runtime::TokioRuntime, transport::memory::MemoryNetwork,
 };
 
 use crate::{
-    cluster::{NodeStorage, eventually},
-    eventual_cluster::{ADDRS, Account, EventualCluster, IDS},
+    cluster::{NodeStorage, Wait, eventually},
+    eventual_cluster::{ADDRS, Account, EventualCluster, IDS, PausedRuntime},
 };
 
 /// Starts a node at the given address, even if its peer list has a different address for it.
@@ -40,12 +39,12 @@ async fn start_with_peers<S: StateMachine>(
     };
     let config = Config { state_hash_entries: 10, ..Config::default() };
     let builder = Node::builder(id).peers(peers).config(config);
-    builder.start_eventual_with::<TokioRuntime>(environment).await
+    builder.start_eventual_with::<PausedRuntime>(environment).await
 }
 
 /// A node that is rolled back to an older copy must not reuse operation IDs. Its peers would ignore
 /// the new writes as duplicates.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rolled_back_data_dir_loses_no_writes() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
@@ -67,7 +66,7 @@ async fn rolled_back_data_dir_loses_no_writes() {
 }
 
 /// A node and its clone would write under the same identity, and the replicas would diverge.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cloned_node_is_detected_and_stops() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
@@ -91,7 +90,7 @@ async fn cloned_node_is_detected_and_stops() {
 
 /// A clone that lists its own address in `peers` cannot find the original there. It must stop when
 /// its peers reject it, instead of acknowledging writes that will never be replicated.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cloned_node_with_own_peer_address_stops() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
@@ -107,7 +106,7 @@ async fn cloned_node_with_own_peer_address_stops() {
 }
 
 /// Node 1 sees the clone directly, but the real member only through node 2.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn clone_that_reaches_only_a_spoke_stops() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.network.isolate("a:1", &["c:3"]);
@@ -142,13 +141,13 @@ impl StateMachine for Costly {
 }
 
 /// A hash mismatch must stop the node in the minority, not the nodes that notice it first.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_divergent_node_stops() {
     assert_only_divergent_node_stops(MemoryNetwork::default()).await;
 }
 
 /// Node 3 is outvoted only if it counts the hash of node 1, which it reaches through node 2.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn divergent_spoke_stops() {
     let network = MemoryNetwork::default();
     network.isolate("a:1", &["c:3"]);
@@ -176,7 +175,7 @@ async fn assert_only_divergent_node_stops(network: MemoryNetwork) {
 
 /// Node 3 is dropped from `peers` and later returns with its old disk, which holds a write that is
 /// missing from the final order. Node 3 must stop, and its peers must not.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removed_member_returning_with_old_disk_stops() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
@@ -218,7 +217,7 @@ async fn removed_member_returning_with_old_disk_stops() {
 
 /// Stable reads must not go backwards after a restart, even if a member is down and cannot resend
 /// its closed timestamp.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn final_writes_stay_final_after_restart() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     for _ in 0..40 {
@@ -236,7 +235,7 @@ async fn final_writes_stay_final_after_restart() {
 }
 
 /// Acknowledged writes must not be stranded on a node that shuts down gracefully.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shutdown_replicates_pending_writes() {
     let mut cluster = EventualCluster::start(Config {
         heartbeat: Duration::from_millis(80),
@@ -256,7 +255,7 @@ async fn shutdown_replicates_pending_writes() {
 }
 
 /// A wiped node must not serve its empty state as if nothing had ever been written.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wiped_node_rejects_requests_until_caught_up() {
     let mut cluster = EventualCluster::start(Config {
         request_timeout: Duration::from_millis(600),
@@ -278,17 +277,18 @@ async fn wiped_node_rejects_requests_until_caught_up() {
     }
     assert!(cluster.nodes[&3].read_stable(&()).is_err());
     cluster.network.heal();
+    let mut wait = Wait::new("node 3 catches up");
     loop {
         match handle.read(()).await {
             Ok(funds) => break assert_eq!(funds, 60),
             Err(rejected) => assert!(rejected.is_definite(), "{rejected}"),
         }
-        TokioRuntime::sleep(Duration::from_millis(5)).await;
+        wait.tick().await;
     }
 }
 
 /// A permanently lost member blocks finality until an operator removes it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_member_is_replaced_online() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
@@ -299,9 +299,10 @@ async fn lost_member_is_replaced_online() {
     cluster.pay(1, 1).await.unwrap();
     eventually("node 1 knows that node 3 is gone", || cluster.nodes[&1].status().tentative > 0)
         .await;
+    let mut wait = Wait::new("node 3 is removed");
     loop {
         match cluster.nodes[&1].remove(3).await {
-            Err(Error::Refused(_)) => TokioRuntime::sleep(Duration::from_millis(20)).await,
+            Err(Error::Refused(_)) => wait.tick().await,
             removed => break removed.unwrap(),
         }
     }
@@ -334,25 +335,25 @@ async fn lost_member_is_replaced_online() {
 
 /// Each side of a partition tries to remove the other. Only the majority succeeds, and it also wins
 /// against a forced recovery of the minority.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn majority_wins_when_partitions_remove_each_other() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.network.isolate("c:3", &["a:1", "b:2"]);
-    let remove_member = async |via: u64, lost: u64| loop {
-        match cluster.nodes[&via].remove(lost).await {
-            Err(Error::Refused(_)) => TokioRuntime::sleep(Duration::from_millis(20)).await,
-            removed => break removed.unwrap(),
-        }
-    };
+    let mut wait = Wait::new("each side notices the partition");
     let error = loop {
         match cluster.nodes[&3].remove(1).await.unwrap_err() {
-            Error::Refused(_) => TokioRuntime::sleep(Duration::from_millis(20)).await,
+            Error::Refused(_) => wait.tick().await,
             error => break error.to_string(),
         }
     };
     assert!(error.contains("1 of 3 members agree") && error.contains("recover"), "{error}");
     cluster.pay(3, 1).await.unwrap();
-    remove_member(1, 3).await;
+    loop {
+        match cluster.nodes[&1].remove(3).await {
+            Err(Error::Refused(_)) => wait.tick().await,
+            removed => break removed.unwrap(),
+        }
+    }
     // An operator mistakenly believes that nodes 1 and 2 are permanently lost.
     cluster.nodes[&3].recover([1, 2]).await.unwrap();
     eventually("node 3 finalizes writes alone", || cluster.nodes[&3].status().tentative == 0).await;

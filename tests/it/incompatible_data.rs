@@ -1,15 +1,15 @@
 //! Tests reading data that was written by an older or newer application version, or by a different
 //! application.
 
-use std::{path::Path, time::Duration};
-
 use serde::{Deserialize, Serialize};
-use sixbells::{
-    Client, ClientConfig, Config, Error, Node, StateMachine,
-    runtime::{AsyncRuntime, TokioRuntime},
-};
+use sixbells::{Builder, Config, Error, Node, StateMachine};
+use tempfile::TempDir;
 
-use crate::cluster::{Ledger, eventually, free_ports, with_retries};
+use crate::{
+    cluster::{Ledger, Wait, eventually, with_retries},
+    hosts::Hosts,
+    real_time,
+};
 
 /// Defines one version of the shop from its version number, color type and extra state fields.
 macro_rules! release {
@@ -62,33 +62,9 @@ release!(shrunk 0 String {});
 release!(other 0 String { notes: u64, });
 release!(narrow 1 Color { notes: Vec<String>, });
 
-struct VersionedCluster {
-    dir: tempfile::TempDir,
-    addrs: Vec<String>,
-    config: Config,
-}
-
-impl VersionedCluster {
-    fn new(nodes: usize, config: &Config) -> Self {
-        // Allow for slow fsyncs on the test machine.
-        let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
-        let config = Config { election_timeout, ..config.clone() };
-        Self { dir: tempfile::tempdir().unwrap(), addrs: free_ports(nodes), config }
-    }
-
-    async fn try_start<S: StateMachine>(&self, id: u64) -> Result<Node<S>, sixbells::StartError> {
-        let peers = (1..).zip(self.addrs.iter().cloned());
-        let node = Node::<S>::builder(id).peers(peers).config(self.config.clone());
-        node.data_dir(self.data_dir(id)).start().await
-    }
-
-    async fn start<S: StateMachine>(&self, id: u64) -> Node<S> {
-        self.try_start(id).await.unwrap()
-    }
-
-    fn data_dir(&self, id: u64) -> std::path::PathBuf {
-        Path::join(self.dir.path(), id.to_string())
-    }
+/// Returns a builder for a single node with a real data directory.
+fn builder<S: StateMachine>(dir: &TempDir, name: &str) -> Builder<S> {
+    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path().join(name))
 }
 
 async fn sell<S: StateMachine>(node: &Node<S>, command: impl Fn(u64) -> S::Command, count: u64) {
@@ -107,14 +83,13 @@ async fn wait_until_caught_up<S: StateMachine, T: StateMachine>(node: &Node<S>, 
 
 /// An old client sends a value that the new version cannot decode. If that stopped the upgraded
 /// members, the cluster would lose its quorum.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn command_only_old_version_decodes_does_not_stop_upgraded_members() {
-    let cluster = VersionedCluster::new(3, &Config::default());
+    let cluster = Hosts::new(3, Config::default());
     let node1 = cluster.start::<first::Shop>(1).await;
     let node2 = cluster.start::<first::Shop>(2).await;
     let node3 = cluster.start::<first::Shop>(3).await;
-    let client = Client::<first::Shop>::connect(&cluster.addrs, ClientConfig::default()).await;
-    let client = client.unwrap();
+    let client = cluster.client::<first::Shop>();
     let green = || first::Command::Paint { color: "green".into() };
     // This command is already in the log that the upgraded member will replay.
     assert_eq!(with_retries(async || client.write(green()).await).await, 100);
@@ -127,10 +102,11 @@ async fn command_only_old_version_decodes_does_not_stop_upgraded_members() {
 
     // Once the leader knows of the new version, it checks that the new version can decode each
     // command before proposing it.
+    let mut wait = Wait::new("the leader rejects the command");
     let rejected = loop {
         match client.write(green()).await {
             Err(Error::Refused(reason)) => break reason,
-            Ok(_) | Err(_) => TokioRuntime::sleep(Duration::from_millis(50)).await,
+            Ok(_) | Err(_) => wait.tick().await,
         }
     };
     assert!(rejected.contains("green"), "{rejected}");
@@ -150,10 +126,10 @@ async fn command_only_old_version_decodes_does_not_stop_upgraded_members() {
 }
 
 /// Adding a state field with a default is a supported change, even though it alters the state hash.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn added_state_field_is_not_reported_as_divergence() {
-    let cluster = VersionedCluster::new(3, &Config { state_hash_entries: 3, ..Config::default() });
+    let cluster = Hosts::new(3, Config { state_hash_entries: 3, ..Config::default() });
     let node1 = cluster.start::<first::Shop>(1).await;
     let node2 = cluster.start::<first::Shop>(2).await;
     let node3 = cluster.start::<first::Shop>(3).await;
@@ -170,19 +146,20 @@ async fn added_state_field_is_not_reported_as_divergence() {
     let node3 = cluster.start::<grown::Shop>(3).await;
     let before = node1.status().committed.unwrap().index;
     // Hashing is expensive and skips some states, so keep writing until a comparison happens.
+    let mut wait = Wait::new("the members compare their hashes");
     while [&node1, &node2, &node3].iter().any(|node| node.status().agreed < Some(before)) {
         sell(&node1, grown::Command::Sell, 1).await;
         assert_eq!([&node1, &node2, &node3].map(|node| node.status().fault), [None, None, None]);
-        TokioRuntime::sleep(Duration::from_millis(10)).await;
+        wait.tick().await;
     }
 }
 
 /// The new version removes a state field. An old member that cannot decode the new snapshot must
 /// warn and wait for its upgrade instead of stopping.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn old_member_waits_for_upgrade_when_snapshot_is_undecodable() {
     let config = Config { snapshot_entries: 10, log_keep_entries: 1, ..Config::default() };
-    let cluster = VersionedCluster::new(3, &config);
+    let cluster = Hosts::new(3, config);
     let node1 = cluster.start::<first::Shop>(1).await;
     let node2 = cluster.start::<first::Shop>(2).await;
     let node3 = cluster.start::<first::Shop>(3).await;
@@ -218,20 +195,17 @@ async fn old_member_waits_for_upgrade_when_snapshot_is_undecodable() {
 /// A bare serde error such as "invalid type: sequence, expected u64" does not say what to fix.
 #[tokio::test(flavor = "multi_thread")]
 async fn decode_error_names_type_and_field() {
-    let cluster = VersionedCluster::new(1, &Config::default());
-    let node = cluster.start::<first::Shop>(1).await;
+    let dir = TempDir::new().unwrap();
+    let node = builder::<first::Shop>(&dir, "data").start().await.unwrap();
     sell(&node, first::Command::Sell, 1).await;
-    let backup = cluster.dir.path().join("shop.backup");
+    let backup = dir.path().join("shop.backup");
     node.backup(&backup).await.unwrap();
     node.shutdown().await;
-    let restoring = |dir_id| {
-        let builder = Node::<other::Shop>::builder(1).peers([(1, cluster.addrs[0].clone())]);
-        builder.data_dir(cluster.data_dir(dir_id)).restore(&backup)
-    };
+    let restoring = |name| builder::<other::Shop>(&dir, name).restore(&backup);
     let errors = [
-        cluster.try_start::<other::Shop>(1).await.unwrap_err(),
-        restoring(8).start().await.unwrap_err(),
-        restoring(9).start_eventual().await.unwrap_err(),
+        builder::<other::Shop>(&dir, "data").start().await.unwrap_err(),
+        restoring("strong").start().await.unwrap_err(),
+        restoring("eventual").start_eventual().await.unwrap_err(),
     ];
     for rejected in errors {
         let rejected = format!("{rejected:#} {:?}", std::error::Error::source(&rejected));
@@ -243,13 +217,13 @@ async fn decode_error_names_type_and_field() {
 /// snapshot would overwrite the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_another_application_is_rejected() {
-    let cluster = VersionedCluster::new(1, &Config::default());
-    let node = cluster.start::<first::Shop>(1).await;
+    let dir = TempDir::new().unwrap();
+    let node = builder::<first::Shop>(&dir, "data").start().await.unwrap();
     sell(&node, first::Command::Sell, 1).await;
-    let backup = cluster.dir.path().join("shop.backup");
+    let backup = dir.path().join("shop.backup");
     node.backup(&backup).await.unwrap();
     node.shutdown().await;
-    let rejected = cluster.try_start::<Ledger>(1).await.unwrap_err().to_string();
+    let rejected = builder::<Ledger>(&dir, "data").start().await.unwrap_err().to_string();
     assert!(rejected.contains("`Shop`") && rejected.contains("`Ledger`"), "{rejected}");
 
     #[derive(Clone, Default, Serialize, Deserialize)]
@@ -267,10 +241,9 @@ async fn data_of_another_application_is_rejected() {
             self.sold
         }
     }
-    let restored = Node::<Renamed>::builder(1).peers([(1, cluster.addrs[0].clone())]);
-    let restored = restored.data_dir(cluster.data_dir(9)).restore(&backup).start().await;
+    let restored = builder::<Renamed>(&dir, "restored").restore(&backup).start().await;
     let rejected = restored.unwrap_err();
     let rejected = format!("{rejected} {:?}", std::error::Error::source(&rejected));
     assert!(rejected.contains("`Shop`") && rejected.contains("`Renamed`"), "{rejected}");
-    assert!(!cluster.data_dir(9).join("identity").exists());
+    assert!(!dir.path().join("restored/identity").exists());
 }

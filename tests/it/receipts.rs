@@ -18,11 +18,12 @@ fn eventual_config() -> ClientConfig {
 }
 
 /// Both sides of a partition accept a payment, but the account can cover only one of them.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn receipt_reports_final_or_revoked_response() {
     let cluster = EventualCluster::start(Config::default()).await;
     cluster.network.isolate("c:3", &["a:1", "b:2"]);
     let first = cluster.nodes[&1].write_with_receipt(80).await.unwrap();
+    TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     let client = cluster.client("customer", eventual_config(), &["c:3"]);
     let second = client.write_with_receipt(70).await.unwrap();
     assert_eq!((&first.response, &second.response), (&Ok(20), &Ok(30)));
@@ -55,12 +56,13 @@ async fn receipt_reports_final_or_revoked_response() {
 
 /// A node must remember the responses that it gave across a restart in order to detect their
 /// revocation, and must remember the revocations across further restarts.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn receipts_survive_restarts() {
     let mut cluster =
         EventualCluster::start(Config { snapshot_entries: 20, ..Config::default() }).await;
     cluster.network.isolate("c:3", &["a:1", "b:2"]);
     cluster.pay(1, 80).await.unwrap();
+    TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     let payment = cluster.nodes[&3].write_with_receipt(70).await.unwrap().id();
     let balance_check = cluster.nodes[&3].write_with_receipt(0).await.unwrap().id();
     for round in 0..3 {
@@ -92,7 +94,7 @@ async fn receipts_survive_restarts() {
 /// A firewall blocks RPCs to node 3 while its peers finalize an order that invalidates its
 /// response. Node 3 then catches up from a snapshot, which does not record revocations. The receipt
 /// must fail instead of hanging or reporting the response as final.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn receipt_fails_when_snapshot_hides_outcome() {
     let mut cluster =
         EventualCluster::start(Config { snapshot_entries: 20, ..Config::default() }).await;
@@ -101,6 +103,7 @@ async fn receipt_fails_when_snapshot_hides_outcome() {
     eventually("the log is purged", || cluster.storage[&1].log.state().purged.is_some()).await;
     cluster.traffic.blocked.lock().unwrap().extend([(1, 3), (2, 3)]);
     cluster.pay(1, 80).await.unwrap();
+    TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     let receipt = cluster.nodes[&3].write_with_receipt(70).await.unwrap();
     assert_eq!(receipt.response, Ok(30));
     write_until_snapshot(&cluster).await;
@@ -142,7 +145,7 @@ async fn write_until_snapshot(cluster: &EventualCluster) {
 }
 
 /// Strong mode never revokes a response, so it has no receipts.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn strong_client_rejects_write_with_receipt() {
     let cluster = EventualCluster::start(Config::default()).await;
     let deadline = Duration::from_secs(5);

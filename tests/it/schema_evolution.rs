@@ -1,12 +1,16 @@
 //! Tests application versions whose schemas differ even though `RELEASE` was not incremented. No
 //! member may stop, and no value may be lost.
 
-use std::{collections::BTreeMap, marker::PhantomData, time::Duration};
+use std::{collections::BTreeMap, marker::PhantomData};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use sixbells::{Client, ClientConfig, Config, Error, Node, Refusal, StartError, StateMachine};
+use sixbells::{Config, Error, Node, Refusal, StartError, StateMachine};
 
-use crate::cluster::{eventually, free_ports, with_retries};
+use crate::{
+    cluster::{addr, eventually, with_retries},
+    eventual_cluster::PausedRuntime,
+    hosts::Hosts,
+};
 
 /// The command type of one application version. Each command adds an amount to the sum.
 trait VersionedCommand:
@@ -76,51 +80,25 @@ programs! {
 
 const PAY: Old = Old::Pay { amount: 100 };
 
-struct SchemaCluster {
-    dir: tempfile::TempDir,
-    addrs: Vec<String>,
+fn hosts(members: u64) -> Hosts {
+    Hosts::new(members, Config { state_hash_entries: 5, ..Config::default() })
 }
 
-impl SchemaCluster {
-    fn new(nodes: usize) -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), addrs: free_ports(nodes) }
-    }
+/// Starts three members on the old version and commits one payment. The members then know each
+/// other's schemas.
+async fn start_three_old_nodes(cluster: &Hosts) -> [Node<Till<Old>>; 3] {
+    let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start(3).await];
+    pay(&nodes[0], "first", PAY).await;
+    nodes
+}
 
-    fn builder<S: StateMachine>(&self, id: u64) -> sixbells::Builder<S> {
-        // Allow for slow fsyncs on the test machine.
-        let election_timeout = Duration::from_millis(500)..Duration::from_millis(900);
-        let config = Config { election_timeout, state_hash_entries: 5, ..Config::default() };
-        Node::<S>::builder(id).config(config).data_dir(self.dir.path().join(id.to_string()))
-    }
-
-    async fn try_start<S: StateMachine>(&self, id: u64) -> Result<Node<S>, StartError> {
-        self.builder(id).peers((1..).zip(self.addrs.iter().cloned())).start().await
-    }
-
-    async fn start<P: VersionedCommand>(&self, id: u64) -> Node<Till<P>> {
-        self.try_start(id).await.unwrap()
-    }
-
-    async fn client<P: VersionedCommand>(&self) -> Client<Till<P>> {
-        Client::connect(&self.addrs, ClientConfig::default()).await.unwrap()
-    }
-
-    /// Starts three members on the old version and commits one payment. The members then know each
-    /// other's schemas.
-    async fn start_three_old_nodes(&self) -> [Node<Till<Old>>; 3] {
-        let nodes = [self.start(1).await, self.start(2).await, self.start(3).await];
-        pay(&nodes[0], "first", PAY).await;
-        nodes
-    }
-
-    /// Prepares a single stopped node that has applied one payment on the old version.
-    async fn with_one_payment() -> Self {
-        let cluster = Self::new(1);
-        let old = cluster.start(1).await;
-        pay(&old, "first", PAY).await;
-        old.shutdown().await;
-        cluster
-    }
+/// Prepares a single stopped node that has applied one payment on the old version.
+async fn with_one_payment() -> Hosts {
+    let cluster = hosts(1);
+    let old = cluster.start(1).await;
+    pay(&old, "first", PAY).await;
+    old.shutdown().await;
+    cluster
 }
 
 async fn pay<P: VersionedCommand>(node: &Node<Till<P>>, key: &str, command: P) -> u64 {
@@ -146,12 +124,12 @@ fn assert_not_upgraded(error: Result<u64, Error>, expected: &str) {
 }
 
 /// Committing a new variant would stop the old members, and they would ignore a new field.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn upgraded_leader_rejects_commands_old_members_cannot_decode() {
-    let cluster = SchemaCluster::new(3);
-    let [node1, node2, node3] = cluster.start_three_old_nodes().await;
+    let cluster = hosts(3);
+    let [node1, node2, node3] = start_three_old_nodes(&cluster).await;
     node1.shutdown().await;
-    let node1 = cluster.start::<More>(1).await;
+    let node1 = cluster.start::<Till<More>>(1).await;
     make_leader(&node1).await;
     assert_not_upgraded(node1.handle().write(More::Gift(5)).await, "unknown variant `Gift`");
     assert_not_upgraded(
@@ -166,29 +144,29 @@ async fn upgraded_leader_rejects_commands_old_members_cannot_decode() {
 
     // While the last old member is down, only commands that it might not decode are held back.
     node2.shutdown().await;
-    let node2 = cluster.start::<More>(2).await;
+    let node2 = cluster.start::<Till<More>>(2).await;
     assert_eq!(node3.status().fault, None);
     node3.shutdown().await;
     assert_eq!(pay(&node2, "third", More::Tip).await, 201);
     let delayed = node1.handle().write(More::Gift(5)).await.unwrap_err();
     assert!(delayed.is_definite() && delayed.to_string().contains("node 3 last ran"), "{delayed}");
 
-    let node3 = cluster.start::<More>(3).await;
+    let node3 = cluster.start::<Till<More>>(3).await;
     assert_eq!(pay(&node3, "fourth", More::Gift(5)).await, 206);
 }
 
 /// Once such a command is in the log, it would stop every node after the upgrade.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn old_leader_rejects_variant_removed_by_upgraded_member() {
-    let cluster = SchemaCluster::new(3);
-    let [node1, _node2, node3] = cluster.start_three_old_nodes().await;
+    let cluster = hosts(3);
+    let [node1, _node2, node3] = start_three_old_nodes(&cluster).await;
     make_leader(&node3).await;
     node1.shutdown().await;
-    let node1 = cluster.start::<Fewer>(1).await;
+    let node1 = cluster.start::<Till<Fewer>>(1).await;
     // This no-op membership change makes the leader probe all members and learn the new schema.
-    with_retries(async || node3.add(1, &cluster.addrs[0]).await).await;
+    with_retries(async || node3.add(1, addr(1)).await).await;
     assert_not_upgraded(
-        cluster.client::<Old>().await.write(Old::Tip).await,
+        cluster.client::<Till<Old>>().write(Old::Tip).await,
         "unknown variant `Tip`",
     );
     assert_eq!(pay(&node1, "second", Fewer::Pay { amount: 1 }).await, 101);
@@ -196,11 +174,11 @@ async fn old_leader_rejects_variant_removed_by_upgraded_member() {
 
 /// A mistyped replacement must not shrink the cluster to two voters. A removed node must report its
 /// removal, not a loss of quorum.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
-    let cluster = SchemaCluster::new(3);
-    let [node1, _node2, node3] = cluster.start_three_old_nodes().await;
-    let error = node1.replace(3, 2, &cluster.addrs[1]).await.unwrap_err().to_string();
+    let cluster = hosts(3);
+    let [node1, _node2, node3] = start_three_old_nodes(&cluster).await;
+    let error = node1.replace(3, 2, addr(2)).await.unwrap_err().to_string();
     assert!(error.contains("node 2 is already a voter"), "{error}");
     with_retries(async || node1.remove(3).await).await;
     node3.stopped().await;
@@ -213,9 +191,9 @@ async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
 }
 
 /// A renamed field with a default would silently decode every stored value as 0.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn renamed_field_prevents_startup_and_joining() {
-    let cluster = SchemaCluster::with_one_payment().await;
+    let cluster = with_one_payment().await;
     let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
     assert!(
         error.contains("`amount` of `Command::Pay` is on disk but missing from this"),
@@ -227,21 +205,21 @@ async fn renamed_field_prevents_startup_and_joining() {
         "the first failed start must change nothing: {error}"
     );
 
-    let (old, addr) = (cluster.start::<Old>(1).await, free_ports(1).remove(0));
+    let old = cluster.start::<Till<Old>>(1).await;
     assert_eq!(pay(&old, "second", PAY).await, 200);
-    let _new = cluster.builder::<Till<Renamed>>(2).listen(&addr).start().await.unwrap();
-    let error = old.add(2, &addr).await.unwrap_err().to_string();
+    let _new = cluster.start::<Till<Renamed>>(2).await;
+    let error = old.add(2, addr(2)).await.unwrap_err().to_string();
     assert!(error.contains("`amount` of `Command::Pay`"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn renamed_field_prevents_startup_in_eventual_mode() {
     async fn start<P: VersionedCommand>(
-        cluster: &SchemaCluster,
+        cluster: &Hosts,
     ) -> Result<sixbells::EventualNode<Till<P>>, StartError> {
-        cluster.builder(1).peers([(1, &cluster.addrs[0])]).start_eventual().await
+        cluster.builder(1).start_eventual_with::<PausedRuntime>(cluster.environment(1)).await
     }
-    let cluster = SchemaCluster::new(1);
+    let cluster = hosts(1);
     let old = start::<Old>(&cluster).await.unwrap();
     with_retries(async || old.handle().write_once("first", PAY).await).await;
     old.shutdown().await;
@@ -250,11 +228,11 @@ async fn renamed_field_prevents_startup_in_eventual_mode() {
 }
 
 /// Ignoring an unknown field, such as a query's filter, would produce a wrong result.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unknown_field_is_rejected_unless_it_was_removed() {
-    let cluster = SchemaCluster::with_one_payment().await;
-    let old = cluster.start::<Old>(1).await;
-    let client = cluster.client::<More>().await;
+    let cluster = with_one_payment().await;
+    let old = cluster.start::<Till<Old>>(1).await;
+    let client = cluster.client::<Till<More>>();
     assert_eq!(with_retries(async || client.read(More::Tip).await).await, 101);
     assert_not_upgraded(
         client.read(More::Pay { amount: 5, fee: 1 }).await,
@@ -266,29 +244,29 @@ async fn unknown_field_is_rejected_unless_it_was_removed() {
     );
     old.shutdown().await;
 
-    let _bare = cluster.start::<Bare>(1).await;
-    let client = cluster.client::<Old>().await;
+    let _bare = cluster.start::<Till<Bare>>(1).await;
+    let client = cluster.client::<Till<Old>>();
     assert_eq!(with_retries(async || client.write_once("second", PAY).await).await, 200);
     assert_eq!(client.read(PAY).await.unwrap(), 300);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn field_skipped_on_deserialization_is_accepted() {
-    let cluster = SchemaCluster::new(1);
-    let node = cluster.start::<Signed>(1).await;
+    let cluster = hosts(1);
+    let node = cluster.start::<Till<Signed>>(1).await;
     assert_eq!(pay(&node, "first", Signed::Pay { amount: 100, by: 7 }).await, 100);
     assert_eq!(
-        cluster.client::<Signed>().await.read(Signed::Pay { amount: 1, by: 7 }).await.unwrap(),
+        cluster.client::<Till<Signed>>().read(Signed::Pay { amount: 1, by: 7 }).await.unwrap(),
         101
     );
 }
 
 /// The old version would ignore the fee when replaying the log, and compute 200 instead of 170.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn rollback_is_rejected_if_log_would_be_misread() {
     async fn rollback_error<P: VersionedCommand>(with_fee: P) -> String {
-        let cluster = SchemaCluster::with_one_payment().await;
-        let new = cluster.start::<P>(1).await;
+        let cluster = with_one_payment().await;
+        let new = cluster.start::<Till<P>>(1).await;
         assert_eq!(pay(&new, "second", with_fee).await, 170);
         new.shutdown().await;
         match cluster.try_start::<Till<Old>>(1).await {
@@ -310,7 +288,7 @@ async fn rollback_is_rejected_if_log_would_be_misread() {
 }
 
 /// Flattening the state changes its hash, which must not be blamed on a nondeterministic `apply`.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn flattened_state_is_not_reported_as_divergence() {
     #[derive(Clone, Default, Serialize, Deserialize)]
     struct Flat {
@@ -337,8 +315,8 @@ async fn flattened_state_is_not_reported_as_divergence() {
             self.all["sum"]
         }
     }
-    let cluster = SchemaCluster::new(3);
-    let [node1, node2, _node3] = cluster.start_three_old_nodes().await;
+    let cluster = hosts(3);
+    let [node1, node2, _node3] = start_three_old_nodes(&cluster).await;
     node1.shutdown().await;
     let node1 = cluster.try_start::<Flat>(1).await.unwrap();
     for index in 0..20 {

@@ -196,7 +196,7 @@ async fn write_many_preserves_order_in_eventual_mode() {
 }
 
 /// A shard drops the keys that it does not own on restore, so swapped backups would lose all data.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn shard_rejects_backup_that_does_not_cover_its_keys() {
     let (network, folder) = (MemoryNetwork::default(), tempfile::tempdir().unwrap());
     let (node, backup) = (start(&network, 1, 2).await, folder.path().join("backup"));

@@ -1,12 +1,15 @@
 //! Tests rolling upgrades between two application versions. All members decode each command in the
 //! same way, and the behavior of `apply` changes at a single log index.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Client, ClientConfig, Config, Error, Node, Refusal, StateMachine};
+use sixbells::{At, Config, Error, Refusal, StateMachine};
 
-use crate::cluster::{eventually, free_ports, with_retries};
+use crate::{
+    cluster::{addr, eventually, with_retries},
+    hosts::Hosts,
+};
 
 mod old {
     use super::*;
@@ -105,19 +108,15 @@ fn pay(amount: u64, note: Option<&str>) -> new::Command {
     new::Command::Pay { to: 7, amount, note: note.map(Into::into) }
 }
 
-async fn start<S: StateMachine>(dir: &Path, addrs: &[String], id: u64) -> Node<S> {
-    // Allow for slow fsyncs on the test machine.
-    let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
-    let config = Config { election_timeout, state_hash_entries: 5, ..Config::default() };
-    let node = Node::<S>::builder(id).peers((1..).zip(addrs.iter().cloned())).config(config);
-    node.data_dir(dir.join(id.to_string())).start().await.unwrap()
+fn hosts(members: u64) -> Hosts {
+    Hosts::new(members, Config { state_hash_entries: 5, ..Config::default() })
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn rolling_upgrade_switches_behavior_after_last_member() {
-    let (dir, addrs) = (tempfile::tempdir().unwrap(), free_ports(3));
-    let old_node = async |id| start::<old::Shop>(dir.path(), &addrs, id).await;
-    let new_node = async |id| start::<new::Shop>(dir.path(), &addrs, id).await;
+    let hosts = hosts(3);
+    let old_node = async |id| hosts.start::<old::Shop>(id).await;
+    let new_node = async |id| hosts.start::<new::Shop>(id).await;
     let (node1, node2, node3) = (old_node(1).await, old_node(2).await, old_node(3).await);
     let old_pay = |amount| old::Command::Pay { to: 7, amount };
     with_retries(async || node2.handle().write_once("first", old_pay(5)).await).await;
@@ -127,7 +126,7 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
     let shop = node3.handle();
     // The old members do not know the `note` field, but this payment does not set it.
     assert_eq!(with_retries(async || shop.write_once("second", pay(5, None)).await).await, 10);
-    let client = Client::<new::Shop>::connect(&addrs, ClientConfig::default()).await.unwrap();
+    let client = hosts.client::<new::Shop>();
     for rejected in [
         shop.write(pay(5, Some("thanks"))).await,
         client.write(pay(5, Some("thanks"))).await,
@@ -158,9 +157,7 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
 
     // A node can no longer roll back to the old version.
     node3.shutdown().await;
-    let rolled_back = Node::<old::Shop>::builder(3).data_dir(dir.path().join("3"));
-    let rolled_back = rolled_back.peers((1..).zip(addrs.iter().cloned())).start().await;
-    let reason = match rolled_back {
+    let reason = match hosts.try_start::<old::Shop>(3).await {
         Ok(rolled_back) => rolled_back.stopped().await,
         Err(error) => error.to_string(),
     };
@@ -168,19 +165,17 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
 }
 
 /// A learner that is switched off must not keep the voters on the old version.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn offline_learner_does_not_delay_upgrade() {
-    let (dir, addrs) = (tempfile::tempdir().unwrap(), free_ports(2));
-    let start_old_learner =
-        || Node::<old::Shop>::builder(2).listen(&addrs[1]).data_dir(dir.path().join("2")).start();
-    let (voter, learner) =
-        (start::<old::Shop>(dir.path(), &addrs[..1], 1).await, start_old_learner().await.unwrap());
-    with_retries(async || voter.add_reader(2, &addrs[1]).await).await;
+    let hosts = hosts(1);
+    let voter = hosts.start::<old::Shop>(1).await;
+    let learner = hosts.start::<old::Shop>(2).await;
+    with_retries(async || voter.add_reader(2, addr(2)).await).await;
     learner.shutdown().await;
     voter.shutdown().await;
-    let voter = start::<new::Shop>(dir.path(), &addrs[..1], 1).await;
+    let voter = hosts.start::<new::Shop>(1).await;
     eventually("the cluster switches to the new version", || voter.status().release == 4).await;
     with_retries(async || voter.handle().write_once("noted", pay(10, Some("thanks"))).await).await;
-    let reason = start_old_learner().await.unwrap().stopped().await;
+    let reason = hosts.start::<old::Shop>(2).await.stopped().await;
     assert!(reason.contains("upgraded to application version 4"), "{reason}");
 }

@@ -1,0 +1,42 @@
+//! Settings for tests that need real sockets, files or threads, and so cannot pause the clock.
+//!
+//! A busy machine can exceed the default timeouts. These are long enough to detect only a hang.
+
+use std::time::Duration;
+
+use sixbells::{
+    Builder, ClientConfig, Config, Node, StateMachine, Why,
+    why::{Cause, Finding},
+};
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) fn config() -> Config {
+    Config { request_timeout: TIMEOUT, ..Config::default() }
+}
+
+/// Returns the settings for a cluster with several voters, whose elections need several fsyncs.
+pub(crate) fn cluster_config() -> Config {
+    let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
+    Config { election_timeout, ..config() }
+}
+
+/// Returns settings under which the node that bootstraps a cluster stays its leader.
+pub(crate) fn stable_leader_config() -> Config {
+    Config { election_timeout: TIMEOUT / 6..TIMEOUT / 4, ..config() }
+}
+
+pub(crate) fn client_config() -> ClientConfig {
+    ClientConfig { deadline: TIMEOUT, attempt_timeout: TIMEOUT, ..ClientConfig::default() }
+}
+
+pub(crate) fn builder<S: StateMachine>(id: u64) -> Builder<S> {
+    Node::builder(id).config(config())
+}
+
+/// Returns the findings, except those that a busy machine rightly causes in a healthy cluster.
+pub(crate) fn findings(why: &Why) -> Vec<&Finding> {
+    const SLOWNESS: [Cause; 4] =
+        [Cause::SlowDisk, Cause::SlowCode, Cause::SlowNetwork, Cause::ElectionStorm];
+    why.findings.iter().filter(|finding| !SLOWNESS.contains(&finding.cause)).collect()
+}
