@@ -6,15 +6,14 @@ use std::{
 };
 
 use sixbells::{
-    AdminClient, Client, ClientConfig, Config, Node, Step,
-    runtime::{AsyncRuntime, TokioRuntime},
-    storage::Backup,
-    why::Cause,
-    within_trace,
+    AdminClient, Client, Config, Node, Step, storage::Backup, why::Cause, within_trace,
 };
 use tempfile::TempDir;
 
-use crate::cluster::{Command, Ledger, eventually, free_ports, with_retries};
+use crate::{
+    cluster::{Command, Ledger, Wait, eventually, free_ports, wait_for_why, with_retries},
+    real_time,
+};
 
 /// A node on loopback, with its admin HTTP address and its RPC address.
 pub(crate) struct AdminNode {
@@ -25,11 +24,15 @@ pub(crate) struct AdminNode {
 
 /// Starts `size` nodes with their admin servers enabled, and waits until all are ready.
 pub(crate) async fn start(dir: &TempDir, size: usize) -> Vec<AdminNode> {
+    start_with(dir, size, &real_time::cluster_config()).await
+}
+
+async fn start_with(dir: &TempDir, size: usize, config: &Config) -> Vec<AdminNode> {
     let (addrs, http_addrs) = (free_ports(size), free_ports(size));
     let mut nodes = Vec::new();
     for (id, http) in (1..).zip(http_addrs) {
-        let builder = Node::builder(id).peers((1..).zip(addrs.clone())).admin(&http);
-        let builder = builder.admin_name("bank.example");
+        let builder = real_time::builder(id).peers((1..).zip(addrs.clone())).admin(&http);
+        let builder = builder.admin_name("bank.example").config(config.clone());
         let node = builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap();
         let addr = addrs[nodes.len()].clone();
         nodes.push(AdminNode { node, http, addr });
@@ -71,6 +74,8 @@ async fn serves_health_checks_metrics_and_status_page() {
         ("/", "<html"),
         ("/page.js", "fetch"),
     ] {
+        // On a busy machine, `why` reports a slow disk for a while.
+        eventually(expected, || get(&server.http, path).2.contains(expected)).await;
         let (status, head, body) = get(&server.http, path);
         assert_eq!(status, 200, "{path}: {body}");
         assert!(body.contains(expected), "{path} is missing {expected}: {body}");
@@ -110,7 +115,7 @@ async fn serves_health_checks_metrics_and_status_page() {
 #[tokio::test(flavor = "multi_thread")]
 async fn eventual_node_allows_host_name_of_added_member() {
     let (dir, http) = (TempDir::new().unwrap(), free_ports(1).remove(0));
-    let builder = Node::<Ledger>::builder(1).peers([(1, "127.0.0.1:0")]).admin(&http);
+    let builder = real_time::builder::<Ledger>(1).peers([(1, "127.0.0.1:0")]).admin(&http);
     let node = builder.data_dir(dir.path()).start_eventual().await.unwrap();
     assert_eq!(get_with_host(&http, "bank-2.example", "/status").0, 421);
     node.add(2, "bank-2.example:7000").await.unwrap();
@@ -123,11 +128,11 @@ async fn eventual_node_allows_host_name_of_added_member() {
 #[tokio::test(flavor = "multi_thread")]
 async fn trace_of_rejected_write_has_no_log_entry() {
     let (dir, addr) = (TempDir::new().unwrap(), free_ports(1).remove(0));
-    let config = Config { command_bytes_max: 1, ..Config::default() };
-    let builder = Node::<Ledger>::builder(1).peers([(1, &*addr)]).data_dir(dir.path());
+    let config = Config { command_bytes_max: 1, ..real_time::config() };
+    let builder = real_time::builder::<Ledger>(1).peers([(1, &*addr)]).data_dir(dir.path());
     let node = builder.config(config).start().await.unwrap();
     eventually("the node is the leader", || node.ready().is_ok()).await;
-    let client = Client::<Ledger>::connect([&addr], ClientConfig::default()).await.unwrap();
+    let client = Client::<Ledger>::connect([&addr], real_time::client_config()).await.unwrap();
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let rejected = within_trace(traceparent, client.write(Command::Add(1, 1))).await;
     assert!(rejected.is_err_and(|error| error.is_definite()));
@@ -141,7 +146,7 @@ async fn trace_of_rejected_write_has_no_log_entry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_client_needs_only_one_address_and_no_application_types() {
     let dir = TempDir::new().unwrap();
-    let mut nodes = start(&dir, 3).await;
+    let mut nodes = start_with(&dir, 3, &real_time::stable_leader_config()).await;
     let admin = AdminClient::connect([&nodes[0].addr], "").unwrap();
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     // Open the session first, so that its log entry is not part of the trace.
@@ -149,12 +154,10 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     within_trace(traceparent, nodes[1].node.handle().write(Command::Add(1, 2))).await.unwrap();
 
     let mut trace = admin.trace(traceparent).await.unwrap();
-    for _ in 0..100 {
-        // Followers learn of the commit slightly later than the leader.
-        if trace.rows.iter().filter(|row| row.step == Step::Applied).count() == 3 {
-            break;
-        }
-        TokioRuntime::sleep(std::time::Duration::from_millis(20)).await;
+    // Followers learn of the commit slightly later than the leader.
+    let mut wait = Wait::new("all nodes apply the write");
+    while trace.rows.iter().filter(|row| row.step == Step::Applied).count() < 3 {
+        wait.tick().await;
         trace = admin.trace(traceparent).await.unwrap();
     }
     let count_rows = |step: Step| trace.rows.iter().filter(|row| row.step == step).count();
@@ -165,8 +168,11 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     );
     assert!(trace.slowest.is_some(), "{trace}");
 
-    let why = admin.why().await.unwrap();
-    assert_eq!((why.reports.len(), &why.findings[..]), (3, &[][..]), "{why}");
+    let why = wait_for_why(
+        async || admin.why().await.unwrap(),
+        |why| why.reports.len() == 3 && real_time::findings(why).is_empty(),
+    )
+    .await;
     let target = (1..=3).find(|id| Some(*id) != why.leader()).unwrap();
     admin.transfer_leadership(target).await.unwrap();
     assert!(matches!(admin.transfer_leadership(9).await, Err(sixbells::Error::Refused(_))));
@@ -179,13 +185,15 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     stopped.node.shutdown().await;
     drop(stopped);
     // Reports are cached for up to half a second.
-    let mut why = admin.why().await.unwrap();
-    while why.findings.is_empty() {
-        TokioRuntime::sleep(std::time::Duration::from_millis(100)).await;
-        why = admin.why().await.unwrap();
-    }
-    assert_eq!(why.findings[0].cause, Cause::MemberDown, "{why}");
-    assert!(why.findings[0].summary.contains("Node 3"), "{why}");
+    wait_for_why(
+        async || admin.why().await.unwrap(),
+        |why| {
+            real_time::findings(why).first().is_some_and(|first| {
+                first.cause == Cause::MemberDown && first.summary.contains("Node 3")
+            })
+        },
+    )
+    .await;
 
     // A node that finds a backup in its data directory bootstraps a new cluster from it.
     let restore_dir = dir.path().join("new");
@@ -194,8 +202,9 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     std::fs::write(restore_dir.join("restore.partial"), "partial").unwrap();
     assert_eq!(Backup::stage(&file, &restore_dir).unwrap(), backup);
     assert!(Backup::stage(&file, &restore_dir).is_err(), "the directory is no longer empty");
-    let builder =
-        || Node::<Ledger>::builder(7).peers([(7, free_ports(1).remove(0))]).data_dir(&restore_dir);
+    let builder = || {
+        real_time::builder::<Ledger>(7).peers([(7, free_ports(1).remove(0))]).data_dir(&restore_dir)
+    };
     let node = builder().start().await.unwrap();
     eventually("the node is the leader", || node.ready().is_ok()).await;
     assert_eq!(node.handle().read(1).await.unwrap(), 3);

@@ -1,15 +1,14 @@
 //! Tests disaster recovery: backup, restore, and forced recovery from a single survivor.
 
-use std::{future::pending, path::Path, process::Command as Program, time::Duration};
+use std::{future::pending, path::Path, process::Command as Program};
 
-use sixbells::{
-    Builder, Client, ClientConfig, Config, Encoding, Error, Handle, LogEngine, Node, StartError,
-};
+use sixbells::{Builder, Client, Config, Encoding, Error, Handle, LogEngine, Node, StartError};
 use tempfile::TempDir;
 
 use crate::{
     cluster::{Command, Ledger, free_ports, with_retries},
     fixture_machine::{self, EXPECTED, Shop},
+    real_time,
 };
 
 /// Directories and addresses of three members.
@@ -24,12 +23,10 @@ impl ClusterSetup {
     }
 
     fn builder(&self, id: u64) -> Builder<Ledger> {
-        // Allow for slow fsyncs on the test machine.
-        let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
-        let config = Config { election_timeout, ..Config::default() };
+        let config = real_time::cluster_config();
         let peers = (1..).zip(self.addrs.iter().cloned());
         let dir = self.dir.path().join(id.to_string());
-        Node::builder(id).peers(peers).data_dir(dir).config(config)
+        real_time::builder(id).peers(peers).data_dir(dir).config(config)
     }
 
     async fn start(
@@ -105,7 +102,7 @@ async fn client_downloads_backup_with_progress() {
     let setup = ClusterSetup::new();
     let nodes = setup.start(|builder| builder).await;
     add(&nodes[0].handle(), "payment", 5).await;
-    let client = Client::<Ledger>::connect(&setup.addrs, ClientConfig::default()).await.unwrap();
+    let client = Client::<Ledger>::connect(&setup.addrs, real_time::client_config()).await.unwrap();
     let (file, progress) = (setup.dir.path().join("b"), std::sync::Mutex::new(Vec::new()));
     let saved =
         client.backup(&file, |done, total| progress.lock().unwrap().push((done, total))).await;
@@ -136,7 +133,7 @@ async fn restore_migrates_bincode_data_to_message_pack() {
     assert!(tar.status().unwrap().success());
     let node = |name: &str| {
         let peers = [(1, "127.0.0.1:0")];
-        Node::<Shop>::builder(1).peers(peers).data_dir(dir.path().join(name))
+        real_time::builder::<Shop>(1).peers(peers).data_dir(dir.path().join(name))
     };
     let old = node("strong-wal").log_engine(LogEngine::Wal).start().await.unwrap();
     let file = dir.path().join("shop.backup");
@@ -175,12 +172,13 @@ async fn forced_recovery_continues_with_survivor_and_excludes_lost_nodes() {
 
     let survivor = setup.builder(1).recover([2, 3]).start().await.unwrap();
     assert_eq!(add(&survivor.handle(), "payment 3", 1).await, 3, "forced recovery runs only once");
-    let returned = setup.builder(3).start().await.unwrap();
+    // This write may only fail at its deadline, so keep that short.
+    let returned = setup.builder(3).config(Config::default()).start().await.unwrap();
     let result = returned.handle().write(Command::Add(7, 100)).await;
     assert!(!matches!(result, Ok(_) | Err(Error::Unknown(_))), "{result:?}");
     returned.shutdown().await;
 
-    let fresh = Node::<Ledger>::builder(4).data_dir(setup.dir.path().join("4"));
+    let fresh = real_time::builder::<Ledger>(4).data_dir(setup.dir.path().join("4"));
     let fresh = fresh.listen(&setup.addrs[2]).start().await.unwrap();
     survivor.add(4, setup.addrs[2].clone()).await.unwrap();
     assert_eq!(add(&fresh.handle(), "payment 4", 1).await, 4);
@@ -206,7 +204,7 @@ async fn fencing_tokens_keep_increasing_after_restore() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("ledger.backup");
     let node = |name: &str| {
-        Node::<Ledger>::builder(1)
+        real_time::builder::<Ledger>(1)
             .peers([(1, free_ports(1).remove(0))])
             .data_dir(dir.path().join(name))
     };

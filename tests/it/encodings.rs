@@ -6,10 +6,13 @@ use std::{collections::BTreeMap, fmt::Debug, net::IpAddr, path::Path};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Builder, Client, ClientConfig, Config, Encoding, Error, Node, StartError, StateMachine,
+    Builder, Client, Config, Encoding, Error, Node, StartError, StateMachine,
 };
 
-use crate::cluster::{eventually, free_ports, with_retries};
+use crate::{
+    cluster::{Wait, eventually, free_ports, with_retries},
+    real_time,
+};
 
 /// Defines a state machine that stores every command and echoes it in responses and query results.
 macro_rules! echo {
@@ -52,7 +55,7 @@ fn builder<S: StateMachine>(dir: &Path) -> Builder<S> {
         std::fs::write(&file, &addr).unwrap();
         addr
     });
-    Node::<S>::builder(1).data_dir(dir.join("data")).peers([(1, addr)])
+    real_time::builder::<S>(1).data_dir(dir.join("data")).peers([(1, addr)])
 }
 
 async fn start_node<S: StateMachine>(dir: &Path) -> Node<S> {
@@ -61,11 +64,9 @@ async fn start_node<S: StateMachine>(dir: &Path) -> Node<S> {
 
 /// Waits for a leader, then connects a client over TCP.
 async fn client<S: StateMachine>(node: &Node<impl StateMachine>) -> Client<S> {
-    while node.status().leader.is_none() {
-        tokio::task::yield_now().await;
-    }
+    eventually("a leader", || node.status().leader.is_some()).await;
     let addr = node.status().voters[&1].addr.clone();
-    Client::connect([addr], ClientConfig::default()).await.unwrap()
+    Client::connect([addr], real_time::client_config()).await.unwrap()
 }
 
 mod attributes {
@@ -312,12 +313,15 @@ impl StateMachine for Turns {
 #[tokio::test]
 async fn snapshot_that_does_not_round_trip_is_discarded() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { snapshot_entries: 10, ..Config::default() };
+    let config = Config { snapshot_entries: 10, ..real_time::config() };
     let node = builder::<Turns>(dir.path()).config(config.clone()).start().await.unwrap();
     for _ in 0..30 {
         node.handle().write(true).await.unwrap();
     }
-    while node.status().warnings.is_empty() {
+    let has_warning = |node: &Node<Turns>| node.status().warnings.concat().contains("Turns");
+    let mut wait = Wait::new("a warning");
+    while !has_warning(&node) {
+        wait.tick().await;
         node.handle().write(true).await.unwrap();
     }
     assert_mentions(&node.status().warnings, &["Turns", "`order`", "the log will grow"]);
@@ -329,8 +333,11 @@ async fn snapshot_that_does_not_round_trip_is_discarded() {
     assert_eq!(node.handle().read(()).await.unwrap(), count);
     node.handle().write(false).await.unwrap();
     // A snapshot that was started before the last write still fails.
-    while node.snapshot().await.is_err() {}
-    assert_eq!(node.status().warnings, [""; 0]);
+    let mut wait = Wait::new("a snapshot");
+    while node.snapshot().await.is_err() {
+        wait.tick().await;
+    }
+    assert!(!has_warning(&node), "{}", node.status());
 }
 
 #[tokio::test]
@@ -361,11 +368,11 @@ async fn lossy_default_state_is_rejected_at_startup() {
 #[tokio::test]
 async fn eventual_mode_reports_a_state_that_cannot_be_saved() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config { snapshot_entries: 1, ..Config::default() };
+    let config = Config { snapshot_entries: 1, ..real_time::config() };
     let node = builder::<Turns>(dir.path()).config(config).start_eventual().await.unwrap();
     with_retries(async || node.handle().write(true).await).await;
-    eventually("a warning", || !node.status().warnings.is_empty()).await;
+    eventually("a warning", || node.status().warnings.concat().contains("Turns")).await;
     assert_mentions(&node.why().await.findings, &["Turns", "`order`", "the log grows"]);
     node.handle().write(false).await.unwrap();
-    eventually("no warnings", || node.status().warnings.is_empty()).await;
+    eventually("the warning clears", || !node.status().warnings.concat().contains("Turns")).await;
 }

@@ -20,7 +20,10 @@ use sixbells::{
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
-use crate::cluster::{NodeStorage, addr, eventually, free_ports, sleep_secs, with_retries};
+use crate::{
+    cluster::{NodeStorage, addr, eventually, free_ports, sleep_secs, with_retries},
+    real_time,
+};
 
 /// Each command appends that many bytes. Every query returns the length.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -96,7 +99,7 @@ async fn start_in_memory(network: &MemoryNetwork, bytes: usize) -> Node<Text> {
 /// Starts a node, and a client whose long polls outlast the test.
 async fn start_on_tcp(dir: &TempDir) -> (Node<Text>, Client<Text>) {
     let addrs = free_ports(1);
-    let builder = Node::<Text>::builder(1).peers([(1, addrs[0].clone())]);
+    let builder = real_time::builder::<Text>(1).peers([(1, addrs[0].clone())]);
     let node = builder.data_dir(dir.path()).start().await.unwrap();
     with_retries(async || node.handle().read(Query::Free).await).await;
     let deadline = Duration::from_secs(600);

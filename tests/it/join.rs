@@ -5,10 +5,16 @@ use std::path::Path;
 use futures_util::FutureExt;
 use sixbells::{Builder, Node, StartError};
 
-use crate::cluster::{Command, Ledger, eventually, free_ports, with_retries};
+use crate::{
+    cluster::{Command, Ledger, eventually, free_ports, with_retries},
+    real_time,
+};
 
 fn builder(id: u64, dir: &Path, addr: &str) -> Builder<Ledger> {
-    Node::builder(id).data_dir(dir.join(id.to_string())).listen(addr)
+    Node::builder(id)
+        .data_dir(dir.join(id.to_string()))
+        .listen(addr)
+        .config(real_time::cluster_config())
 }
 
 #[tokio::test]

@@ -1,13 +1,16 @@
 //! Deeply nested values are either rejected or stored. They never abort the process.
 
 use serde::{Deserialize, Serialize, Serializer};
-use sixbells::{Builder, Encoding, Node, Refusal, StateMachine, Table};
+use sixbells::{Builder, Encoding, Refusal, StateMachine, Table};
 use tempfile::TempDir;
 
-use crate::{cluster::free_ports, cluster::with_retries};
+use crate::{
+    cluster::{free_ports, with_retries},
+    real_time,
+};
 
 fn builder<S: StateMachine>(dir: &TempDir) -> Builder<S> {
-    Node::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path())
+    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path())
 }
 
 /// Serializes as a value of the given depth, but needs no recursion to build or drop.
@@ -117,7 +120,7 @@ async fn a_deep_state_with_tables_is_saved_only_if_every_member_accepts_it() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let addrs = free_ports(2);
     let start = async |index: usize| {
-        let builder = Node::<Archive>::builder(index as u64 + 1).listen(&addrs[index]);
+        let builder = real_time::builder::<Archive>(index as u64 + 1).listen(&addrs[index]);
         let builder = if index == 0 { builder.peers([(1, &addrs[0])]) } else { builder };
         builder.data_dir(dirs[index].path()).start().await.unwrap()
     };

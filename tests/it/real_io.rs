@@ -11,14 +11,18 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use sixbells::{
-    Builder, Client, ClientConfig, Config, Error, Node, Role, StartError,
+    Builder, Client, Config, Error, Node, Role, StartError,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::LogEngine,
 };
 use tempfile::TempDir;
 
-use crate::cluster::{Command, Ledger, eventually, free_ports, with_retries};
+use crate::{
+    cluster::{Command, Ledger, Wait, eventually, free_ports, with_retries},
+    real_time,
+};
 
 /// A cluster on real ports and directories.
 struct RealCluster {
@@ -35,11 +39,8 @@ impl RealCluster {
     /// Uses a long election timeout, because an election takes several fsyncs, which may be slow.
     fn config(&self) -> Config {
         match self.addrs.len() {
-            1 => Config::default(),
-            _ => Config {
-                election_timeout: Duration::from_millis(800)..Duration::from_millis(1_600),
-                ..Config::default()
-            },
+            1 => real_time::config(),
+            _ => real_time::cluster_config(),
         }
     }
 
@@ -50,18 +51,14 @@ impl RealCluster {
     }
 
     async fn start(&self, id: u64) -> Node<Ledger> {
-        let mut started = self.builder(id).start().await;
         // A dropped node releases its directory and port asynchronously.
-        for _ in 0..500 {
-            match started {
-                Ok(node) => return node,
-                Err(StartError::Locked(_) | StartError::Bind { .. }) => {}
-                Err(error) => panic!("{error}"),
+        let mut wait = Wait::new("the directory and the port are free");
+        loop {
+            match self.builder(id).start().await {
+                Err(StartError::Locked(_) | StartError::Bind { .. }) => wait.tick().await,
+                started => return started.unwrap(),
             }
-            TokioRuntime::sleep(Duration::from_millis(10)).await;
-            started = self.builder(id).start().await;
         }
-        panic!("node {id} never started: {:?}", started.err());
     }
 
     fn file(&self, path: &str) -> std::path::PathBuf {
@@ -98,8 +95,8 @@ async fn leader(nodes: &BTreeMap<u64, Node<Ledger>>) -> u64 {
 #[tokio::test]
 async fn start_can_be_cancelled_and_spawned() {
     let cluster = RealCluster::new(1, LogEngine::Wal);
-    let cancelled = TokioRuntime::timeout(Duration::ZERO, cluster.builder(1).start()).await;
-    assert!(cancelled.is_err(), "startup should outlast a zero timeout");
+    let cancelled = cluster.builder(1).start().now_or_never();
+    assert!(cancelled.is_none(), "startup should outlast its first poll");
     let (node, _cluster) =
         TokioRuntime::spawn(async move { (cluster.start(1).await, cluster) }).await.unwrap();
     assert_eq!(add(&node, 1).await, 1);
@@ -158,7 +155,8 @@ async fn blocked_application_runtime_does_not_block_nodes() {
     let client_thread = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let client = Client::<Ledger>::connect(addrs, ClientConfig::default()).await.unwrap();
+            let client =
+                Client::<Ledger>::connect(addrs, real_time::client_config()).await.unwrap();
             sender
                 .send(with_retries(async || client.write_once("k", Command::Add(7, 1)).await).await)
         })

@@ -7,13 +7,14 @@
 use std::{future::pending, path::Path, pin::pin, process::Command as Program};
 
 use futures_util::future::{Either, select};
-use sixbells::{Builder, Handle, LogEngine, Node};
+use sixbells::{Builder, Handle, LogEngine};
 
 use tokio::sync::Notify;
 
 use crate::{
     cluster::with_retries,
     fixture_machine::{Command, DATA_DIR_KINDS, EXPECTED, Reply, Shop},
+    real_time,
 };
 
 /// The directory that holds the fixtures of released builds.
@@ -60,7 +61,7 @@ async fn check_fixtures(dir: &Path) {
 }
 
 fn builder(dir: &Path, kind: &str, engine: LogEngine) -> Builder<Shop> {
-    let node = Node::builder(1).peers([(1, "127.0.0.1:0")]);
+    let node = real_time::builder(1).peers([(1, "127.0.0.1:0")]);
     node.data_dir(dir.join(kind)).log_engine(engine)
 }
 

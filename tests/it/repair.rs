@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 use sixbells::{Builder, Config, Node, StartError, StateMachine};
 use tempfile::TempDir;
 
-use crate::cluster::{eventually, free_ports, wait_for_finding, with_retries};
+use crate::{
+    cluster::{eventually, free_ports, wait_for_why, with_retries},
+    real_time,
+};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Notes(Vec<String>);
@@ -64,7 +67,8 @@ impl RepairCluster {
     fn builder(&self, id: u64) -> Builder<Notes> {
         let peers = (1..).zip(self.addrs.iter().cloned());
         let log_keep_entries = if self.purge_log { 1 } else { 1_000 };
-        let builder = Node::builder(id).config(Config { log_keep_entries, ..Config::default() });
+        let builder =
+            Node::builder(id).config(Config { log_keep_entries, ..real_time::cluster_config() });
         builder.peers(peers).data_dir(self.dir.path().join(id.to_string()))
     }
 
@@ -174,7 +178,10 @@ async fn unrepairable_node_is_reported_by_error_and_why() {
         .await;
     }
     cluster.flip_in_log(1, 10);
-    let finding = wait_for_finding(async || others[0].why().await, "keep the corrupt disk");
+    let finding = wait_for_why(
+        async || others[0].why().await,
+        |why| matches!(real_time::findings(why)[..], [only] if only.next.contains("keep the corrupt disk")),
+    );
     let error = tokio::join!(
         finding,
         cluster

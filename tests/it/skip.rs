@@ -18,7 +18,10 @@ use sixbells::{
     transport::memory::MemoryNetwork,
 };
 
-use crate::cluster::{NodeStorage, addr, eventually, sleep_secs, with_retries};
+use crate::{
+    cluster::{NodeStorage, addr, eventually, sleep_secs, with_retries},
+    real_time,
+};
 
 /// The bugs that count as fixed. Each test that fixes a bug uses its own number.
 static FIXED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
@@ -328,7 +331,7 @@ async fn a_skip_needs_every_member_and_a_pledge_survives_a_restart() {
 }
 
 fn single_node(dir: &Path) -> Builder<List> {
-    Node::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
+    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
 }
 
 #[tokio::test]

@@ -14,7 +14,10 @@ use sixbells::{At, Client, ClientConfig, Node, StateMachine, Table, Time, why::C
 use tempfile::TempDir;
 use tracing::instrument::WithSubscriber;
 
-use crate::cluster::{eventually, free_ports, with_retries};
+use crate::{
+    cluster::{eventually, free_ports, with_retries},
+    real_time,
+};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Slow(u64);
@@ -58,7 +61,8 @@ async fn slow_command_or_query_causes_no_election() {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let peers = (1..).zip(addrs.iter().cloned());
-        let builder = Node::<Slow>::builder(id).peers(peers);
+        let builder =
+            real_time::builder::<Slow>(id).peers(peers).config(real_time::cluster_config());
         nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
     }
     nodes[0].handle().write(Command::Add).await.unwrap();
@@ -66,10 +70,12 @@ async fn slow_command_or_query_causes_no_election() {
     eventually("a leader is elected", || nodes.iter().any(|node| is_leader(&node))).await;
     let leader = nodes.iter().find(is_leader).unwrap();
     let (term, handle) = (leader.status().term, leader.handle());
-    handle.write(Command::Rebuild { ms: 1_500 }).await.unwrap();
-    assert_eq!(handle.read(1_500).await, Ok(2));
+    // A follower campaigns after at most 3.2 s: the lease plus the election timeout.
+    handle.write(Command::Rebuild { ms: 4_000 }).await.unwrap();
+    assert_eq!(handle.read(4_000).await, Ok(2));
     // The node now expects application code to block, and must also cope with concurrent calls.
-    let (write, read) = tokio::join!(handle.write(Command::Rebuild { ms: 700 }), handle.read(900));
+    let (write, read) =
+        tokio::join!(handle.write(Command::Rebuild { ms: 3_300 }), handle.read(3_600));
     assert!(write.is_ok() && read.is_ok(), "{write:?} {read:?}");
     for node in &nodes {
         assert_eq!(node.status().term, term, "no election took place");
@@ -82,7 +88,7 @@ async fn slow_command_or_query_causes_no_election() {
 #[tokio::test]
 async fn query_that_waits_for_slow_apply_is_not_reported() {
     let dir = TempDir::new().unwrap();
-    let builder = Node::<Slow>::builder(1).peers([(1, "127.0.0.1:0")]);
+    let builder = real_time::builder::<Slow>(1).peers([(1, "127.0.0.1:0")]);
     let node = builder.data_dir(dir.path()).start().await.unwrap();
     let handle = node.handle();
     with_retries(async || handle.write(Command::Add).await).await;
@@ -126,22 +132,25 @@ async fn client_does_not_resend_slow_query() {
     let (dir, addrs) = (TempDir::new().unwrap(), free_ports(2));
     let mut nodes = Vec::new();
     for id in 1..=2 {
-        let builder = Node::<Scans>::builder(id).peers((1..).zip(addrs.iter().cloned()));
+        let builder = real_time::builder::<Scans>(id)
+            .config(real_time::stable_leader_config())
+            .peers((1..).zip(addrs.iter().cloned()));
         nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
     }
     with_retries(async || nodes[0].handle().write(()).await).await;
-    let config = ClientConfig { deadline: Duration::from_secs(30), ..ClientConfig::default() };
+    let config =
+        ClientConfig { attempt_timeout: Duration::from_secs(3), ..real_time::client_config() };
     // Try both addresses, to cover both the leader and the follower.
     for (before, addr) in [0, 3].into_iter().zip(addrs) {
         let client = Client::<Scans>::connect([addr], config.clone()).await.unwrap();
-        assert_eq!(client.read(1_300).await, Ok(before + 1));
-        assert_eq!(client.read_local(1_300).await, Ok(before + 2));
-        assert_eq!(client.read_within(Duration::from_secs(60), 1_300).await, Ok(before + 3));
+        assert_eq!(client.read(3_300).await, Ok(before + 1));
+        assert_eq!(client.read_local(3_300).await, Ok(before + 2));
+        assert_eq!(client.read_within(Duration::from_secs(60), 3_300).await, Ok(before + 3));
     }
 }
 
 /// A state machine with a table, whose query acts as a barrier. It returns true once the given
-/// number of queries and commands have started, or false after ten seconds.
+/// number of queries and commands have started, or false after a minute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Meeting(Table<u64, ()>);
 
@@ -161,7 +170,7 @@ impl StateMachine for Meeting {
     fn query(&self, count: u64) -> bool {
         STARTED_CALLS.fetch_add(1, Ordering::Relaxed);
         block_thread(300);
-        (0..1_000)
+        (0..6_000)
             .inspect(|_| block_thread(10))
             .any(|_| STARTED_CALLS.load(Ordering::Relaxed) >= count)
     }
@@ -172,9 +181,9 @@ impl StateMachine for Meeting {
 #[tokio::test]
 async fn scan_blocks_neither_writes_nor_other_scans() {
     let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
-    let builder = Node::<Meeting>::builder(1).peers([(1, addrs[0].clone())]);
+    let builder = real_time::builder::<Meeting>(1).peers([(1, addrs[0].clone())]);
     let _node = builder.data_dir(dir.path()).start().await.unwrap();
-    let config = ClientConfig { deadline: Duration::from_secs(60), ..ClientConfig::default() };
+    let config = real_time::client_config();
     let client = Client::<Meeting>::connect(addrs, config).await.unwrap();
     client.write(1).await.unwrap();
     let write = async {
@@ -217,7 +226,7 @@ impl StateMachine for Untidy {
 #[tokio::test]
 async fn slow_tick_warning_names_tick() {
     let dir = TempDir::new().unwrap();
-    let builder = Node::<Untidy>::builder(1).peers([(1, "127.0.0.1:0")]);
+    let builder = real_time::builder::<Untidy>(1).peers([(1, "127.0.0.1:0")]);
     let node = builder.data_dir(dir.path()).start().await.unwrap();
     with_retries(async || node.handle().write(Command::Add).await).await;
     let slow = || node.status().warnings.into_iter().find(|warning| warning.contains("took"));
@@ -269,7 +278,7 @@ async fn blocked_leader_steps_down_and_shuts_down_despite_blocked_log() {
     let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let builder = Node::<Gated>::builder(id).peers((1..).zip(addrs.iter().cloned()));
+        let builder = real_time::builder::<Gated>(id).peers((1..).zip(addrs.iter().cloned()));
         nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
     }
     with_retries(async || nodes[0].handle().write(1).await).await;

@@ -13,6 +13,7 @@ use sixbells::{
 use crate::{
     cluster::{Cluster, eventually, sleep_secs},
     faulty_disk::{DiskFaults, FaultyDisk},
+    real_time,
     recording_transport::{RecordingTransport, Traffic},
 };
 
@@ -167,7 +168,7 @@ async fn cluster_with_faulty_disks(config: Config) -> (Cluster, DiskFaults) {
 /// Writing a large snapshot is slow. If it blocked commands, every snapshot would be an outage.
 #[tokio::test]
 async fn writes_continue_while_snapshot_is_built() {
-    let (cluster, faults) = cluster_with_faulty_disks(Config::default()).await;
+    let (cluster, faults) = cluster_with_faulty_disks(real_time::stable_leader_config()).await;
     let leader = cluster.leader().await;
     faults.stall_syncs();
     let meanwhile = async {
@@ -187,7 +188,7 @@ async fn writes_continue_while_snapshot_is_built() {
 /// A request that arrives during a build must trigger a second snapshot instead of waiting forever.
 #[tokio::test]
 async fn snapshot_requested_during_build_is_taken_next() {
-    let (cluster, faults) = cluster_with_faulty_disks(Config::default()).await;
+    let (cluster, faults) = cluster_with_faulty_disks(real_time::stable_leader_config()).await;
     let leader = cluster.leader().await;
     faults.stall_syncs();
     let second = async {

@@ -4,14 +4,17 @@ use std::{collections::BTreeMap, path::Path, process::Command as Program, sync::
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Builder, Config, Environment, Handle, Node, StateMachine, Table,
+    Builder, Config, Environment, Handle, StateMachine, Table,
     runtime::TokioRuntime,
     storage::{LogEngine, OsDisk, open_log},
     transport::memory::MemoryNetwork,
     why::Cause,
 };
 
-use crate::cluster::{addr, eventually, with_retries};
+use crate::{
+    cluster::{addr, eventually, with_retries},
+    real_time,
+};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Order {
@@ -70,7 +73,7 @@ shop!(before BTreeMap |(id, order)| (*id, order.clone()));
 shop!(after Table |entry| entry);
 
 fn builder<S: StateMachine>(dir: &Path) -> Builder<S> {
-    Node::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
+    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
 }
 
 async fn place_orders<S: StateMachine<Command = Command>>(
@@ -149,7 +152,7 @@ async fn map_migrates_to_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn graceful_restart_replays_no_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let config = sixbells::Config { command_bytes_max: 4 << 20, ..Default::default() };
+    let config = sixbells::Config { command_bytes_max: 4 << 20, ..real_time::config() };
     let node = builder::<after::Shop>(dir.path()).config(config).start().await.unwrap();
     // Shutdown skips the checkpoint for less than 1 MiB of changes. Use a single write, because a
     // periodic checkpoint between several writes could leave less than that.
@@ -179,9 +182,9 @@ async fn lagging_member_receives_tables_in_snapshot() {
             snapshot_entries: 20,
             log_keep_entries: 5,
             state_hash_entries: 10,
-            ..Config::default()
+            ..real_time::cluster_config()
         };
-        let builder = Node::<after::Shop>::builder(id).peers((1..=3).map(|id| (id, addr(id))));
+        let builder = real_time::builder::<after::Shop>(id).peers((1..=3).map(|id| (id, addr(id))));
         builder.config(config).start_on(environment).await.unwrap()
     };
     let mut nodes = vec![start(1).await, start(2).await, start(3).await];

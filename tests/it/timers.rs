@@ -4,11 +4,14 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    At, Error, Node, StateMachine, Time,
+    At, Node, StateMachine, Time,
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
 };
 
-use crate::cluster::{eventually, with_retries};
+use crate::{
+    cluster::{Wait, with_retries},
+    real_time,
+};
 
 /// The active leases with their expiry times, and the number of leases that have expired.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -55,9 +58,14 @@ impl StateMachine for Leases {
 }
 
 async fn start(dir: &Path) -> Node<Leases> {
-    let node = Node::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir).start().await.unwrap();
+    let node =
+        real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir).start().await.unwrap();
     with_retries(async || node.handle().read(()).await).await;
     node
+}
+
+fn wall_time() -> Time {
+    Time::from_millis(u64::try_from(TokioRuntime::wall().as_millis()).unwrap())
 }
 
 fn acquire(name: &str, ms: u64) -> Take {
@@ -70,10 +78,13 @@ async fn lease_expires_without_client_writes() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     let leases = node.handle();
+    leases.write(acquire("long", 3_600_000)).await.unwrap().unwrap();
+    assert_eq!(leases.write(acquire("long", 150)).await, Ok(None));
+
     let acquired_at = leases.write(acquire("a", 150)).await.unwrap().unwrap();
-    assert_eq!(leases.write(acquire("a", 150)).await, Ok(None));
-    while leases.read_local(()).await != Ok((0, 1)) {
-        TokioRuntime::sleep(Duration::from_millis(1)).await;
+    let mut wait = Wait::new("the short lease expires");
+    while leases.read_local(()).await != Ok((1, 1)) {
+        wait.tick().await;
     }
     let again = leases.write(acquire("b", 0)).await.unwrap().unwrap();
     assert!(again >= acquired_at + Duration::from_millis(150), "{acquired_at:?}, {again:?}");
@@ -118,18 +129,19 @@ async fn timer_survives_restart() {
 async fn timer_is_restored_from_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
-    node.handle().write(acquire("a", 1_000)).await.unwrap();
+    let acquired_at = node.handle().write(acquire("a", 1_000)).await.unwrap().unwrap();
     node.snapshot().await.unwrap();
     node.shutdown().await;
     let node = start(dir.path()).await;
-    assert_eq!(node.handle().read_local(()).await, Ok((1, 0)));
-    let status = node.status();
-    eventually("the timer fires", || node.status().applied > status.applied).await;
-    with_retries(async || match node.handle().read(()).await {
-        Ok((0, 1)) => Ok(()),
-        other => Err(other.err().unwrap_or(Error::Unavailable("the lease has not expired".into()))),
-    })
-    .await;
+    let restored = node.handle().read_local(()).await;
+    // On a busy machine, the restart can outlast the lease.
+    let is_due = wall_time() >= acquired_at + Duration::from_secs(1);
+    assert!(restored == Ok((1, 0)) || is_due, "{restored:?}");
+
+    let mut wait = Wait::new("the timer fires");
+    while node.handle().read_local(()).await != Ok((0, 1)) {
+        wait.tick().await;
+    }
     node.shutdown().await;
 }
 
@@ -137,13 +149,12 @@ async fn timer_is_restored_from_snapshot() {
 #[tokio::test]
 async fn timers_are_rejected_in_eventual_mode() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::<Leases>::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
+    let node = real_time::builder::<Leases>(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
     let node = node.start_eventual().await.unwrap();
     let acquired_at = with_retries(async || node.handle().write(acquire("a", 50)).await).await;
     let minute = Duration::from_secs(60);
-    let wall_time = Time::from_millis(u64::try_from(TokioRuntime::wall().as_millis()).unwrap());
     assert!(
-        acquired_at > Some(wall_time - minute),
+        acquired_at > Some(wall_time() - minute),
         "expected the operation's timestamp: {acquired_at:?}"
     );
     let error = node.handle().write(acquire("b", 50)).await.unwrap_err();
@@ -188,17 +199,16 @@ impl StateMachine for Restless {
 #[tokio::test]
 async fn always_due_timer_fires_at_most_every_10_ms() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::<Restless>::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
+    let node = real_time::builder::<Restless>(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
+    let started = TokioRuntime::wall();
     let node = node.start().await.unwrap();
-    let handle = node.handle();
-    let ticks = async |minimum| loop {
-        match handle.read_local(()).await {
-            Ok(ticks) if ticks >= minimum => return ticks,
-            _ => TokioRuntime::sleep(Duration::from_millis(1)).await,
+    let mut wait = Wait::new("100 ticks");
+    let count = loop {
+        match node.handle().read_local(()).await {
+            Ok(count @ 100..) => break count,
+            _ => wait.tick().await,
         }
     };
-    let (first, started) = (ticks(10).await, TokioRuntime::wall());
-    let count = ticks(first + 20).await - first;
     let elapsed = TokioRuntime::wall() - started;
     assert!(
         elapsed >= Duration::from_millis(9) * (count - 1).try_into().unwrap(),

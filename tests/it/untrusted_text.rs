@@ -1,7 +1,7 @@
 //! Text from users and peers is validated on input, and escaped or withheld on output.
 
 use sixbells::{
-    Error, Node, Refusal,
+    Error, Refusal,
     runtime::{Runtime, TokioRuntime},
     transport::Peer,
 };
@@ -11,6 +11,7 @@ use crate::{
     admin,
     cluster::{Command, Ledger, free_ports, with_retries},
     eventual_cluster::EventualCluster,
+    real_time,
 };
 
 /// An address that forges a log line. Its port is invalid, so it is never resolved.
@@ -21,7 +22,7 @@ async fn membership_changes_reject_invalid_addresses() {
     let dir = TempDir::new().unwrap();
     let strong = admin::start(&dir, 1).await.remove(0).node;
     let addrs = free_ports(2);
-    let builder = Node::<Ledger>::builder(1).peers([(1, &addrs[0])]);
+    let builder = real_time::builder::<Ledger>(1).peers([(1, &addrs[0])]);
     let eventual = builder.data_dir(dir.path().join("eventual")).start_eventual().await.unwrap();
     for addr in [FORGED, "", "127.0.0.1", "127.0.0.1:0"] {
         let assert_rejected = |result: Result<(), Error>| {
@@ -83,7 +84,7 @@ async fn a_panic_message_reaches_the_program_but_not_the_admin_port() {
 #[tokio::test]
 async fn a_panic_message_reaches_the_program_in_eventual_mode() {
     let dir = TempDir::new().unwrap();
-    let builder = Node::<Ledger>::builder(1).peers([(1, "127.0.0.1:0")]);
+    let builder = real_time::builder::<Ledger>(1).peers([(1, "127.0.0.1:0")]);
     let node = builder.data_dir(dir.path()).start_eventual().await.unwrap();
     with_retries(async || node.handle().write(Command::Add(1, 1)).await).await;
     node.handle().write(Command::Panic).await.unwrap_err();
