@@ -8,21 +8,23 @@ ENV RUSTUP_TOOLCHAIN=1.95.0
 WORKDIR /source
 COPY . .
 # `-p` leaves out the test kit and its bug injection code. The cache mounts speed up rebuilds, but are
-# not part of the image, so the binary must be copied out.
+# not part of the image, so the binaries must be copied out.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
     cargo build --release --locked -p sixbells-examples --features tls --example deploy \
-    && cp target/release/examples/deploy /bank
+    && cp target/release/examples/deploy /bank \
+    && cargo build --release --locked --manifest-path cli/Cargo.toml --target-dir target/cli \
+    && cp target/cli/release/sixbells /sixbells
 
 # Use the same Debian release as the build stage, so that the glibc versions match.
 FROM debian:trixie-slim
-# curl is for the health check and for diagnosis: `docker compose exec bank-0 curl localhost:9001/why`.
+# curl is for the health check.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl \
     && rm -rf /var/lib/apt/lists/*
 # A new volume inherits this directory's owner. The node could not write to one owned by root.
 RUN install -d -o 10001 -g 10001 -m 700 /data
-COPY --from=build /bank /usr/local/bin/bank
+COPY --from=build /bank /sixbells /usr/local/bin/
 # Kubernetes needs a numeric user ID to verify `runAsNonRoot`.
 USER 10001:10001
 ENV DATA_DIR=/data

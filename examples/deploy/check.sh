@@ -5,7 +5,7 @@
 #   apt-get install systemd prometheus
 #   pip install kubernetes-validate check-jsonschema
 set -uo pipefail
-cd "$(dirname "$0")"
+cd "$(dirname "$0")" || exit
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 failed=0
@@ -73,6 +73,9 @@ if has kubernetes-validate; then
 else
   skipped kubernetes.yaml kubernetes-validate
 fi
+
+# With a rolling update, a fix or a recovery setting reaches no pod while all pods are down.
+check 'deleted pods are updated' grep -q 'type: OnDelete' kubernetes.yaml
 
 if docker compose version >/dev/null 2>&1; then
   check compose.yaml docker compose -f compose.yaml config -q

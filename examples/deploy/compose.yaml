@@ -2,19 +2,25 @@
 
 name: bank
 
+x-environment: &environment
+  PEERS: 1=bank-0:7001,2=bank-1:7001,3=bank-2:7001
+  # Listen on all interfaces, because published ports do not reach the container's loopback.
+  ADMIN: 0.0.0.0:9001
+  HTTP: 0.0.0.0:8080
+  SECRET: /run/secrets/cluster
+  # For the CLI: `docker compose exec bank-0 sixbells why`.
+  SIXBELLS_AT: bank-0:7001,bank-1:7001,bank-2:7001
+  SIXBELLS_SECRET: /run/secrets/cluster
+  # For the recovery procedures in docs/containers.md. Empty values have no effect.
+  SIXBELLS_SKIP: ${SIXBELLS_SKIP:-}
+  SIXBELLS_RECOVER: ${SIXBELLS_RECOVER:-}
+
 x-node: &node
   # Without `image`, each service gets its own tag. Concurrent builds of one tag can fail with
   # "image already exists". The builds share their layers, so the example is compiled only once.
   build:
     context: ../..
     dockerfile: examples/deploy/Dockerfile
-  environment:
-    # All nodes share these settings. Each derives its ID from its host name: bank-0 is node 1.
-    PEERS: 1=bank-0:7001,2=bank-1:7001,3=bank-2:7001
-    # Listen on all interfaces, because published ports do not reach the container's loopback.
-    ADMIN: 0.0.0.0:9001
-    HTTP: 0.0.0.0:8080
-    SECRET: /run/secrets/cluster
   secrets: [cluster]
   # Restart a node that exits after a fatal error.
   restart: unless-stopped
@@ -34,6 +40,7 @@ x-node: &node
     nofile: 65536
   # Limit a compromised process to its data directory and the network.
   read_only: true
+  tmpfs: [/tmp] # Holds a backup on its way in or out.
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   logging:
@@ -44,6 +51,9 @@ services:
   bank-0:
     <<: *node
     hostname: bank-0
+    environment:
+      <<: *environment
+      NODE: ${BANK_0_ID:-1} # A node that has lost its volume needs a new ID.
     # Each node needs its own volume, because it locks its data directory.
     volumes: ["bank-0:/data"]
     # Publish on loopback only: these ports have no authentication, and Docker's published ports bypass
@@ -52,11 +62,17 @@ services:
   bank-1:
     <<: *node
     hostname: bank-1
+    environment:
+      <<: *environment
+      NODE: ${BANK_1_ID:-2}
     volumes: ["bank-1:/data"]
     ports: ["127.0.0.1:9002:9001", "127.0.0.1:8082:8080"]
   bank-2:
     <<: *node
     hostname: bank-2
+    environment:
+      <<: *environment
+      NODE: ${BANK_2_ID:-3}
     volumes: ["bank-2:/data"]
     ports: ["127.0.0.1:9003:9001", "127.0.0.1:8083:8080"]
 

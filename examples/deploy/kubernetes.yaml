@@ -36,6 +36,13 @@ spec:
   selector:
     matchLabels: { app: bank }
 ---
+apiVersion: v1
+# Holds the IDs of replaced nodes, so keep it as long as the volumes. It has no `data` here, so that
+# `kubectl apply` preserves the keys that the procedures in docs/containers.md add.
+kind: ConfigMap
+metadata:
+  name: bank-ids
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -46,15 +53,15 @@ spec:
   # The default policy waits for each pod to be ready before starting the next. That would deadlock,
   # because the first node cannot become ready alone.
   podManagementPolicy: Parallel
-  # An automatic rollout could stop a second pod while one is down, and lose quorum. This partition
-  # disables automatic rollouts. Update the pods one at a time, as shown in docs/deploy.md.
-  updateStrategy:
-    rollingUpdate: { partition: 3 }
+  # An automatic rollout could stop a second pod while one is down, and lose quorum. It would also
+  # stall during an outage, when no pod is ready. Delete pods to update them; see docs/containers.md.
+  updateStrategy: { type: OnDelete }
   selector:
     matchLabels: { app: bank }
   template:
     metadata:
       labels: { app: bank }
+      annotations: { kubectl.kubernetes.io/default-container: bank }
     spec:
       terminationGracePeriodSeconds: 30 # Allows time for a leadership transfer.
       automountServiceAccountToken: false # The nodes do not use the Kubernetes API.
@@ -66,6 +73,13 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: { app: bank }
+      topologySpreadConstraints:
+        # Prefer one pod per zone. If you have three zones, enforce this with `DoNotSchedule`.
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: bank }
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -73,9 +87,26 @@ spec:
         fsGroup: 10001 # Makes new volumes writable by the node.
         fsGroupChangePolicy: OnRootMismatch # Avoids changing every file's owner at each start.
         seccompProfile: { type: RuntimeDefault }
+      initContainers:
+        # Keeps the node stopped while the `hold` key of `bank-ids` names this pod, so that you can
+        # restore or copy its data. Probes do not apply here, so the work can take as long as needed.
+        - name: hold
+          image: &image bank # Replace `bank` with your image, including its registry and tag.
+          command: [sh, -c, 'trap "exit 1" TERM; while grep -qsw "$HOSTNAME" /ids/hold; do sleep 1; done']
+          resources:
+            requests: { cpu: 100m, memory: 256Mi }
+            limits: { memory: 256Mi }
+          securityContext: &restricted
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: ids, mountPath: /ids, readOnly: true }
+            - { name: tmp, mountPath: /tmp }
       containers:
         - name: bank
-          image: bank # Replace with your image, including its registry and tag.
+          image: *image
           # The node ID is the pod ordinal plus one, unless the `bank-ids` ConfigMap overrides it. Use
           # the override to give a new ID to a node that has lost its volume. `exec` ensures that
           # SIGTERM reaches the node rather than the shell.
@@ -93,6 +124,11 @@ spec:
               value: 0.0.0.0:8080
             - name: SECRET
               value: /secrets/cluster
+            # For the CLI: `kubectl exec bank-0 -- sixbells why`.
+            - name: SIXBELLS_AT
+              value: bank-0.bank:7001,bank-1.bank:7001,bank-2.bank:7001
+            - name: SIXBELLS_SECRET
+              value: /secrets/cluster
           ports:
             - { name: node, containerPort: 7001 }
             - { name: http, containerPort: 8080 }
@@ -106,7 +142,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe: # `kubectl rollout status` waits for this probe.
+          readinessProbe: # An upgrade waits for this probe.
             httpGet: { path: /readyz, port: admin }
             periodSeconds: 5
             timeoutSeconds: 5
@@ -114,16 +150,16 @@ spec:
             # Allow three times the size of the state, or a snapshot may get the node OOM-killed.
             requests: { cpu: "1", memory: 1Gi }
             limits: { memory: 1Gi } # No CPU limit: throttling delays heartbeats and causes elections.
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          securityContext: *restricted
           terminationMessagePolicy: FallbackToLogsOnError # Shows fatal errors in `kubectl describe pod`.
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: secret, mountPath: /secrets, readOnly: true } # `subPath` would block secret rotation.
             - { name: ids, mountPath: /ids, readOnly: true }
+            - { name: tmp, mountPath: /tmp }
       volumes:
+        - name: tmp # Holds a backup on its way in or out.
+          emptyDir: {}
         - name: secret
           secret:
             secretName: bank
