@@ -7,6 +7,7 @@
 //! | [`Value`] | The Rust types of values |
 //! | [`ConfigOverrides`] | Overrides of the default node configuration |
 //! | [`Processes`], [`Resources`] | Process control, resource usage and free resources |
+//! | [`Link`], [`DelayQueue`] | Added latency |
 //! | [`CpuLayout`] | CPU pinning and utilization |
 //! | [`Load`] | Closed-loop and open-loop load generation |
 //! | [`measure`] | Throughput, latency and resource usage, as one table row |
@@ -30,8 +31,10 @@
 
 mod baseline;
 mod cores;
+mod delay_queue;
 mod embedded;
 mod limits;
+mod link;
 mod load;
 mod measurement;
 mod median;
@@ -50,8 +53,10 @@ mod value;
 pub use self::{
     baseline::{Baseline, BaselineReport, InstructionCount},
     cores::{CpuLayout, CpuSample, CpuUsage, pin},
+    delay_queue::{DelayQueue, take_mean_overshoot},
     embedded::{Embedded, handle_load_command, measure_embedded},
     limits::ConfigOverrides,
+    link::Link,
     load::{Keys, Load, LoadResult, OpKind, Plan, StopCondition, drive, drive_on},
     measurement::{Row, measure, measure_during, measure_on, preload},
     median::median,

@@ -13,12 +13,13 @@ use anyhow::Context;
 use bytes::Bytes;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rustix::process::{Signal, set_parent_process_death_signal};
-use sixbells::{Error, EventualNode, LogEngine, Mode, Node};
+use sixbells::{Config, Error, EventualNode, LogEngine, Mode, Node};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::{
     embedded::handle_load_command,
     limits::ConfigOverrides,
+    link::Link,
     state_machine::Values,
     value::{Blob, Value, ValueType},
 };
@@ -35,6 +36,7 @@ pub(crate) struct NodeSpec {
     pub(crate) secret: Option<String>,
     /// The shard index and shard count. A count of 0 means that the cluster is not sharded.
     pub(crate) group: (u32, u32),
+    pub(crate) link: Link,
     pub(crate) dir: PathBuf,
     pub(crate) listen: String,
     /// The initial members, including this node. Empty if the node will join an existing cluster.
@@ -50,14 +52,15 @@ impl NodeSpec {
         let Self { id, mode, engine, limits, value_type, group: (index, count), listen, .. } = self;
         let secret = self.secret.as_deref().unwrap_or(PLAIN);
         let (peers, dir) = (self.peers.join(","), self.dir.display());
+        let rtt_us = self.link.rtt.as_micros();
         format!(
             "{id} {mode} {engine} {limits} {value_type} {secret} {index} {count} {listen} {peers} \
-             {dir}"
+             {rtt_us} {dir}"
         )
     }
 
     fn parse(line: &str) -> anyhow::Result<Self> {
-        let mut parts = line.splitn(11, ' ');
+        let mut parts = line.splitn(12, ' ');
         let mut next = || parts.next().context("the node's specification is too short");
         Ok(Self {
             id: next()?.parse()?,
@@ -69,9 +72,18 @@ impl NodeSpec {
             group: (next()?.parse()?, next()?.parse()?),
             listen: next()?.to_owned(),
             peers: next()?.split(',').filter(|peer| !peer.is_empty()).map(str::to_owned).collect(),
+            link: Link { rtt: Duration::from_micros(next()?.parse()?) },
             dir: next()?.into(),
         })
     }
+}
+
+/// Applies the advice on network latency in `docs/deploy.md` and `docs/configuration.md`.
+fn with_timeouts_for(link: Link, config: Config) -> Config {
+    if link.rtt <= Duration::from_millis(80) {
+        return config;
+    }
+    Config { election_timeout: 3 * link.rtt..5 * link.rtt, ..config }
 }
 
 enum RunningNode<V: Value> {
@@ -107,8 +119,14 @@ async fn run<V: Value>(spec: NodeSpec) -> anyhow::Result<()> {
         }
     });
     let builder = Node::<Values<V>>::builder(spec.id).data_dir(spec.dir).listen(spec.listen);
-    let builder = builder.log_engine(spec.engine).peers((1..).zip(spec.peers));
-    let mut builder = builder.config(spec.limits.config());
+    let builder = builder.log_engine(spec.engine).peers((1..).zip(spec.peers.clone()));
+    let mut builder = builder.config(with_timeouts_for(spec.link, spec.limits.config()));
+    if !spec.link.rtt.is_zero() {
+        // The members keep their own addresses, so that a redirected client bypasses the delay.
+        for (peer, addr) in (1..).zip(&spec.peers).filter(|(peer, _)| *peer != spec.id) {
+            builder = builder.route(peer, spec.link.peer_addr(addr));
+        }
+    }
     if let (index, count @ 1..) = spec.group {
         builder = builder.group(index, count);
     }
@@ -176,6 +194,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn election_timeout_grows_only_beyond_80_ms() {
+        let ms = Duration::from_millis;
+        let timeout = |rtt| with_timeouts_for(Link { rtt }, Config::default()).election_timeout;
+        assert_eq!(timeout(ms(80)), Config::default().election_timeout);
+        assert_eq!(timeout(ms(200)), ms(600)..ms(1_000));
+    }
+
+    #[test]
     fn node_spec_round_trips_through_argument() {
         for (secret, peers) in [
             (None, vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()]),
@@ -189,6 +215,7 @@ mod tests {
                 limits: ConfigOverrides::manual_snapshots(),
                 value_type: ValueType::Vec,
                 secret,
+                link: Link { rtt: Duration::from_millis(80) },
                 dir: "/a directory/2".into(),
                 listen: "127.0.0.1:2".into(),
                 peers,

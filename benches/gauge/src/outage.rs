@@ -5,7 +5,7 @@
 //! outage. Client backoff and hung requests therefore do not inflate the result, which has a
 //! resolution of 10 ms.
 //!
-//! Every system runs with its default timeouts.
+//! Every system runs with its default timeouts, unless its manual advises others for the link.
 
 use std::{fmt, time::Duration};
 

@@ -4,6 +4,7 @@
 //! outlives the benchmark, even after an error.
 
 use std::{
+    collections::BTreeMap,
     net::TcpListener,
     ops::Sub,
     path::{Path, PathBuf},
@@ -16,6 +17,8 @@ use tokio::{
     process::{Child, Command},
     signal::unix::{SignalKind, signal},
 };
+
+use crate::link::{DelayLine, Link};
 
 /// The cumulative resource usage of all nodes. Subtract two samples to measure an interval.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,7 +60,10 @@ pub struct Memory {
 
 /// The node processes, by zero-based node index. A killed node leaves its slot empty.
 #[derive(Debug, Default)]
-pub struct Processes(Vec<Option<Child>>);
+pub struct Processes {
+    children: Vec<Option<Child>>,
+    delay_lines: BTreeMap<usize, DelayLine>,
+}
 
 impl Processes {
     /// Spawns the process of node `node_index`. It is killed when `self` is dropped.
@@ -69,15 +75,27 @@ impl Processes {
         node_index: usize,
         command: &mut Command,
     ) -> anyhow::Result<&mut Child> {
-        if self.0.len() <= node_index {
-            self.0.resize_with(node_index + 1, || None);
+        if self.children.len() <= node_index {
+            self.children.resize_with(node_index + 1, || None);
         }
         anyhow::ensure!(
-            self.0[node_index].is_none(),
+            self.children[node_index].is_none(),
             "the node at index {node_index} is already running"
         );
         let child = command.kill_on_drop(true).spawn()?;
-        Ok(self.0[node_index].insert(child))
+        Ok(self.children[node_index].insert(child))
+    }
+
+    /// Makes the node that listens on `listen` reachable at [`Link::peer_addr`]. Once the node is
+    /// killed, that address refuses connections, as the node's host would.
+    ///
+    /// # Errors
+    /// Fails if the address is in use.
+    pub fn attach(&mut self, node_index: usize, link: Link, listen: &str) -> anyhow::Result<()> {
+        if !link.rtt.is_zero() {
+            self.delay_lines.insert(node_index, DelayLine::open(link, listen)?);
+        }
+        Ok(())
     }
 
     /// Sends SIGKILL to a node, and waits for it to exit.
@@ -85,7 +103,8 @@ impl Processes {
     /// # Errors
     /// Fails if the node is not running.
     pub async fn kill(&mut self, node_index: usize) -> anyhow::Result<()> {
-        let child = self.0.get_mut(node_index).and_then(Option::take);
+        self.delay_lines.remove(&node_index);
+        let child = self.children.get_mut(node_index).and_then(Option::take);
         Ok(child.context("cannot kill a node that is not running")?.kill().await?)
     }
 
@@ -115,7 +134,8 @@ impl Processes {
     /// # Errors
     /// Fails if a process cannot be killed.
     pub async fn kill_all(&mut self) -> anyhow::Result<()> {
-        for mut child in self.0.drain(..).flatten() {
+        self.delay_lines.clear();
+        for mut child in self.children.drain(..).flatten() {
             child.kill().await?;
         }
         Ok(())
@@ -164,11 +184,11 @@ impl Processes {
 
     /// Returns the PIDs of the running nodes, in index order.
     pub fn pids(&self) -> Vec<u32> {
-        self.0.iter().flatten().filter_map(Child::id).collect()
+        self.children.iter().flatten().filter_map(Child::id).collect()
     }
 
     fn pid(&self, node_index: usize) -> anyhow::Result<u32> {
-        let child = self.0.get(node_index).and_then(Option::as_ref);
+        let child = self.children.get(node_index).and_then(Option::as_ref);
         child
             .and_then(Child::id)
             .with_context(|| format!("the node at index {node_index} is not running"))

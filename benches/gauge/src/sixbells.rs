@@ -22,6 +22,7 @@ use tokio::{
 use crate::{
     embedded::Embedded,
     limits::ConfigOverrides,
+    link::Link,
     node::NodeSpec,
     process::{Processes, free_addrs, temp_data_dir},
     state_machine::Values,
@@ -117,6 +118,7 @@ pub struct Sixbells<V = Blob> {
     secret: Option<Secret>,
     /// The shard index and shard count. A count of 0 means that the cluster is not sharded.
     group: (u32, u32),
+    link: Link,
     addrs: Vec<String>,
     processes: Processes,
     controls: Vec<Option<ControlChannel>>,
@@ -147,7 +149,16 @@ impl Sixbells {
     /// # Errors
     /// Fails if a process cannot be spawned.
     pub fn start_group(setup: Setup, group: (u32, u32)) -> anyhow::Result<Self> {
-        Self::spawn(setup, group)
+        Self::spawn(setup, group, Link::default())
+    }
+
+    /// Like [`start`](Self::start), but with `link` between the initial members, and the timeouts
+    /// that the manual advises for it.
+    ///
+    /// # Errors
+    /// Fails if a process cannot be spawned.
+    pub fn start_with_link(setup: Setup, link: Link) -> anyhow::Result<Self> {
+        Self::spawn(setup, (0, 0), link)
     }
 
     /// Returns a factory for clients that share connections, and initially contact node `first`.
@@ -170,10 +181,10 @@ impl<V: Value> Sixbells<V> {
     /// # Errors
     /// Fails if a process cannot be spawned.
     pub fn start_typed(setup: Setup) -> anyhow::Result<Self> {
-        Self::spawn(setup, (0, 0))
+        Self::spawn(setup, (0, 0), Link::default())
     }
 
-    fn spawn(setup: Setup, group: (u32, u32)) -> anyhow::Result<Self> {
+    fn spawn(setup: Setup, group: (u32, u32), link: Link) -> anyhow::Result<Self> {
         let (addrs, dir) = (free_addrs(setup.nodes)?, temp_data_dir()?);
         let (processes, controls) = (Processes::default(), Vec::new());
         let (paused_syncs, spawned) = (0, Instant::now());
@@ -183,6 +194,7 @@ impl<V: Value> Sixbells<V> {
             value_type: PhantomData,
             secret,
             group,
+            link,
             addrs,
             processes,
             controls,
@@ -507,6 +519,7 @@ impl<V: Value> System for Sixbells<V> {
             value_type: V::TYPE,
             secret: self.secret.as_ref().map(|secret| secret.to_text().to_owned()),
             group: self.group,
+            link: self.link,
             dir: self.data_dir(node_index),
             listen: self.addrs[node_index].clone(),
             peers: if is_initial_member {
@@ -517,6 +530,7 @@ impl<V: Value> System for Sixbells<V> {
         };
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["--node", &spec.to_argument()]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        self.processes.attach(node_index, self.link, &spec.listen)?;
         let child = self.processes.spawn(node_index, &mut command)?;
         let commands = child.stdin.take().context("no stdin")?;
         let responses = BufReader::new(child.stdout.take().context("no stdout")?).lines();
