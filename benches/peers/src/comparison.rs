@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use sixbells_gauge::{Line, OpKind, Row, median, svg};
 
-use crate::{FEW, MANY};
+use crate::{FEW, MANY, STEADY_IN_FLIGHT};
 
 /// The label of the fixed-rate row, in which every system receives the same load.
 pub(crate) const STEADY: &str = "steady";
+
+const HEADER_LINES: usize = 2;
 
 /// Caveats to print below the tables.
 const HIQLITE_NOTE: &str = "\nhiqlite: the first write may be stored on only one node. Failover \
@@ -23,6 +25,8 @@ pub(crate) struct Column {
     /// Times from spawning the processes to the first acknowledged write.
     pub(crate) starts: Vec<Duration>,
     pub(crate) rows: Vec<Row>,
+    /// The physical limits of the rows that have one.
+    pub(crate) limits: Vec<Row>,
     /// Times from killing the leader to the next acknowledged write.
     pub(crate) failovers: Vec<Duration>,
     pub(crate) resident_mib: Option<f64>,
@@ -31,7 +35,11 @@ pub(crate) struct Column {
 impl Column {
     fn median(&self, label: &str, clients: usize, metric: impl Fn(&Row) -> f64) -> Option<f64> {
         let matching = self.rows.iter().filter(|row| row.what == label && row.clients == clients);
-        median(matching.map(metric))
+        median(matching.map(metric).filter(|value| value.is_finite()))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.starts.is_empty() && self.failovers.is_empty()
     }
 
     fn line(&self, name: &str, verb: OpKind) -> Line {
@@ -81,15 +89,18 @@ fn metrics(clients: &[usize]) -> Vec<(String, &'static str, Extractor)> {
         Box::new(move |column| column.median(&label, clients, metric))
     };
     let writes = OpKind::Write.to_string();
-    for clients in clients.iter().filter(|clients| **clients != FEW) {
-        let label = format!("Writes/s, {clients} clients");
+    for clients in clients {
+        let plural = if *clients == 1 { "" } else { "s" };
+        let label = format!("Writes/s, {clients} client{plural}");
         add(&label, "", median(&writes, *clients, |row| row.ops_per_second));
     }
     let reads = median(&OpKind::Read.to_string(), MANY, |row| row.ops_per_second);
     add("Linearizable reads/s, 256 clients", "", reads);
     add("Median write latency, 1 client", " ms", median(&writes, FEW, |row| row.p50_ms));
     add("p99 write latency, 256 clients", " ms", median(&writes, MANY, |row| row.p99_ms));
-    let steady = median(STEADY, MANY, |row| row.p99_ms);
+    let steady = median(STEADY, STEADY_IN_FLIGHT, |row| row.p50_ms);
+    add("Median write latency at a fixed 1,000 writes/s", " ms", steady);
+    let steady = median(STEADY, STEADY_IN_FLIGHT, |row| row.p99_ms);
     add("p99 write latency at a fixed 1,000 writes/s", " ms", steady);
     let cpu = median(&writes, MANY, |row| row.cpu_us_per_op);
     add("CPU time per write, summed over all nodes, 256 clients", " µs", cpu);
@@ -117,7 +128,7 @@ impl Comparison {
             (format!("hiqlite {}, remote", self.hiqlite_version), &self.hiqlite.remote),
             (format!("etcd {}", self.etcd_version), &self.etcd),
         ];
-        columns.retain(|(_, column)| !column.rows.is_empty());
+        columns.retain(|(_, column)| !column.is_empty());
         columns
     }
 
@@ -130,27 +141,44 @@ impl Comparison {
             ("sixbells / hiqlite, remote", &sixbells.remote, &hiqlite.remote),
             ("sixbells / etcd, remote", &sixbells.remote, etcd),
         ];
-        pairs.retain(|(_, _, theirs)| !theirs.rows.is_empty());
+        pairs.retain(|(_, ours, theirs)| !ours.is_empty() && !theirs.is_empty());
         pairs
     }
 
-    /// Formats a table of medians and a table of ratios, for `docs/performance.md`.
+    /// Returns the physical limits for each kind of client. They are the same for all systems.
+    fn limits(&self) -> [Column; 2] {
+        let Self { sixbells, hiqlite, etcd, .. } = self;
+        let merge = |columns: &[&Column]| Column {
+            rows: columns.iter().flat_map(|column| column.limits.clone()).collect(),
+            ..Column::default()
+        };
+        [
+            merge(&[&sixbells.embedded, &hiqlite.embedded]),
+            merge(&[&sixbells.remote, &hiqlite.remote, etcd]),
+        ]
+    }
+
+    /// Formats tables of medians, ratios and physical limits, for `docs/performance.md`.
     pub(crate) fn markdown(&self, clients: &[usize]) -> String {
         let columns = self.columns();
         let pairs = self.pairs();
+        let limit_columns = self.limits();
+
         let mut medians = header("Measurement", columns.iter().map(|(name, _)| name.as_str()));
         let mut ratios = header("Ratio", pairs.iter().map(|(name, ..)| *name));
+        let mut limits = header("Physical limit", ["embedded", "remote"].into_iter());
         for (label, unit, extract) in metrics(clients) {
-            if extract(&self.sixbells.remote).is_none() {
-                continue;
-            }
             let figure = |column| Some(format!("{}{unit}", rounded(extract(column)?)));
             medians += &table_row(&label, columns.iter().map(|(_, column)| figure(column)));
+            limits += &table_row(&label, limit_columns.iter().map(figure));
             let ratio = |ours, theirs| Some(rounded(extract(ours)? / extract(theirs)?));
             ratios += &table_row(&label, pairs.iter().map(|(_, ours, theirs)| ratio(ours, theirs)));
         }
-        let mut text = format!("{medians}\n{ratios}");
-        if !self.hiqlite.remote.rows.is_empty() {
+
+        let mut tables = vec![medians, ratios, limits];
+        tables.retain(|table| table.lines().count() > HEADER_LINES);
+        let mut text = tables.join("\n");
+        if !self.hiqlite.remote.is_empty() {
             text += HIQLITE_NOTE;
         }
         for round in &self.hiqlite_aborted_rounds {
@@ -173,8 +201,12 @@ fn header<'a>(label: &str, headings: impl ExactSizeIterator<Item = &'a str>) -> 
     format!("{}|{rule}\n", table_row(label, headings.map(|heading| Some(heading.to_owned()))))
 }
 
+/// Formats a row, or nothing if all of its cells are empty.
 fn table_row(label: &str, cells: impl Iterator<Item = Option<String>>) -> String {
     let cells: Vec<String> = cells.map(|cell| cell.unwrap_or_else(|| "-".into())).collect();
+    if cells.iter().all(|cell| cell == "-") {
+        return String::new();
+    }
     format!("| {label} | {} |\n", cells.join(" | "))
 }
 
@@ -239,6 +271,15 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected:?} is missing from:\n{text}");
         }
+    }
+
+    #[test]
+    fn a_single_system_has_limits_but_no_ratios() {
+        let etcd = Column { limits: column(&[4e4]).rows, ..column(&[1e4]) };
+        let text = Comparison { etcd, ..Comparison::default() }.markdown(&[MANY]);
+        assert!(text.contains("| Writes/s, 256 clients | 10,000 |\n"), "{text}");
+        assert!(text.contains("| Writes/s, 256 clients | - | 40,000 |\n"), "{text}");
+        assert!(!text.contains("Ratio") && !text.contains("Failover"), "{text}");
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! A three-node etcd cluster under test, and its client. The `etcd` binary must be installed.
 //!
-//! etcd uses its defaults, except for names, addresses, directories and the log level. Requests go
-//! to the leader, as they do with the sixbells client. That saves a hop, and gave etcd better
-//! results than distributing them across all nodes, which `--spread` does.
+//! etcd uses its defaults, except for names, addresses, directories, the log level and, on slow
+//! links, its [`timeouts`]. Requests go to the leader, as they do with the sixbells client. That
+//! saves a hop, and gave etcd better results than distributing them across all nodes, which
+//! `--spread` does.
 
 use std::{
     process::Stdio,
@@ -14,7 +15,7 @@ use std::{
 };
 
 use anyhow::Context;
-use sixbells_gauge::{Connection, Processes, System, free_addrs, temp_data_dir};
+use sixbells_gauge::{Connection, Link, Processes, System, free_addrs, temp_data_dir};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -45,6 +46,16 @@ pub(crate) async fn version() -> Option<String> {
     Some(text.lines().next()?.replace("etcd Version: ", ""))
 }
 
+/// Returns the flags for a heartbeat per round trip, as etcd's tuning guide advises, and an
+/// election after ten heartbeats. Up to a round-trip time of 100 ms, these are the defaults.
+fn timeouts(link: Link) -> [String; 2] {
+    let heartbeat_ms = link.rtt.as_millis().max(100);
+    [
+        format!("--heartbeat-interval={heartbeat_ms}"),
+        format!("--election-timeout={}", 10 * heartbeat_ms),
+    ]
+}
+
 /// A cluster of etcd processes, which are killed when it is dropped.
 pub(crate) struct Etcd {
     clients: Vec<String>,
@@ -54,13 +65,14 @@ pub(crate) struct Etcd {
     /// The node that receives the load. `None` with `--spread`, or until the leader is known.
     target: Option<usize>,
     spread: bool,
+    link: Link,
     /// Declared last, so that the nodes are killed before their data is deleted.
     dir: TempDir,
 }
 
 impl Etcd {
     /// Spawns the nodes with empty data directories, without waiting for them to become ready.
-    pub(crate) fn start(spread: bool) -> anyhow::Result<Self> {
+    pub(crate) fn start(spread: bool, link: Link) -> anyhow::Result<Self> {
         let mut addrs = free_addrs(2 * NODES)?;
         let (peers, clients) = (addrs.split_off(NODES), addrs);
         let mut cluster = Self {
@@ -70,6 +82,7 @@ impl Etcd {
             spawned: Instant::now(),
             target: None,
             spread,
+            link,
             dir: temp_data_dir()?,
         };
         for node_index in 0..NODES {
@@ -152,17 +165,23 @@ impl System for Etcd {
     }
 
     fn restart(&mut self, node_index: usize) -> anyhow::Result<()> {
-        let (client, peer) = (&self.clients[node_index], &self.peers[node_index]);
-        let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
+        let listen = &self.peers[node_index];
+        self.processes.attach(node_index, self.link, listen)?;
+
+        let client = format!("http://{}", self.clients[node_index]);
+        let peer_url = |addr| format!("http://{}", self.link.peer_addr(addr));
         let members: Vec<String> =
-            (0..).zip(&self.peers).map(|(n, addr)| format!("n{n}=http://{addr}")).collect();
+            (0..).zip(&self.peers).map(|(n, addr)| format!("n{n}={}", peer_url(addr))).collect();
+
         let mut command = Command::new("etcd");
         command
             .args(["--name", &format!("n{node_index}"), "--initial-cluster", &members.join(",")])
             .arg("--data-dir")
             .arg(self.dir.path().join(node_index.to_string()))
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+            .args(["--listen-peer-urls", &format!("http://{listen}")])
+            .args(["--initial-advertise-peer-urls", &peer_url(listen)])
+            .args(timeouts(self.link))
             .args(["--logger", "zap", "--log-level", "fatal"])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -227,5 +246,17 @@ impl Connection for Client {
 
     async fn read_local(&self, key: u64) -> anyhow::Result<()> {
         self.range(key, true).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_grow_only_beyond_100_ms() {
+        let flags = |ms| timeouts(Link { rtt: Duration::from_millis(ms) });
+        assert_eq!(flags(80), ["--heartbeat-interval=100", "--election-timeout=1000"]);
+        assert_eq!(flags(200), ["--heartbeat-interval=200", "--election-timeout=2000"]);
     }
 }

@@ -17,7 +17,8 @@
 //!
 //! The embedded client is the one that `hiqlite::start_node` returns. On the leader, it passes a
 //! write directly to Raft. Followers' writes, and consistent queries on any node, go to the leader
-//! over one WebSocket per node.
+//! over one WebSocket per node. That connection uses the same address as remote clients, and so
+//! bypasses the link's delay. With `--rtt-ms`, hiqlite is therefore not measured embedded.
 //!
 //! hiqlite bootstraps as a single node, which then admits the others. Its first write may thus be
 //! stored on only one node. All later measurements wait for three voters.
@@ -30,7 +31,7 @@ use std::{collections::BTreeMap, process::Stdio, sync::Arc, time::Duration};
 use ::hiqlite::{Client, Param, Params};
 use anyhow::Context;
 use sixbells_gauge::{
-    Connection, Embedded, Processes, System, free_addrs, temp_data_dir, until_signal,
+    Connection, Embedded, Link, Processes, System, free_addrs, temp_data_dir, until_signal,
 };
 use tempfile::TempDir;
 use tokio::{
@@ -108,6 +109,7 @@ impl ControlPipe {
 pub(crate) struct Hiqlite {
     rafts: Vec<String>,
     apis: Vec<String>,
+    link: Link,
     processes: Processes,
     control_pipes: Vec<Option<ControlPipe>>,
     spawned: Instant,
@@ -118,12 +120,13 @@ pub(crate) struct Hiqlite {
 
 impl Hiqlite {
     /// Spawns the nodes with empty data directories, without waiting for them to become ready.
-    pub(crate) fn start() -> anyhow::Result<Self> {
+    pub(crate) fn start(link: Link) -> anyhow::Result<Self> {
         let mut addrs = free_addrs(2 * NODES)?;
         let (rafts, apis) = (addrs.split_off(NODES), addrs);
         let mut cluster = Self {
             rafts,
             apis,
+            link,
             processes: Processes::default(),
             control_pipes: Vec::new(),
             spawned: Instant::now(),
@@ -241,9 +244,11 @@ impl System for Hiqlite {
     }
 
     fn restart(&mut self, node_index: usize) -> anyhow::Result<()> {
+        self.processes.attach(node_index, self.link, &self.rafts[node_index])?;
         let spec = Spec {
             id: node_index as u64 + 1,
-            rafts: self.rafts.clone(),
+            // A node listens on 127.0.0.1, and takes only the port from its own entry.
+            rafts: self.rafts.iter().map(|addr| self.link.peer_addr(addr)).collect(),
             apis: self.apis.clone(),
             dir: self.dir.path().join((node_index + 1).to_string()),
         };

@@ -3,13 +3,16 @@
 //! ```sh
 //! cd benches/peers
 //! cargo run --release -- --quick
-//! cargo run --release --features hiqlite -- --rounds 3 --kills 3   # the published run
+//! cargo run --release --features hiqlite -- --rounds 3 --kills 3
+//! cargo run --release --features fsync-delay -- --quick --fsync-ms 5 --rtt-ms 80
+//! cargo run --release -- --quick --systems sixbells --callers remote --rows writes-16,steady
 //! cargo run --release -- --rounds 3 --kills 20 --svg peers.svg
 //! cargo run --release -- --memory    # also measure memory after a million writes
 //! ```
 //!
-//! The benchmark is skipped unless `etcd` is on the `PATH`. On Debian, install the `etcd-server`
-//! package. hiqlite is optional, because SQLite, TLS and its HTTP stack take minutes to build.
+//! `etcd` must be on the `PATH`, unless `--systems` omits it. On Debian, install `etcd-server`, and
+//! `libseccomp-dev` for the `fsync-delay` feature. hiqlite is optional, because SQLite, TLS and its
+//! HTTP stack take minutes to build.
 //!
 //! The output ends with Markdown for `docs/performance.md`. Paste it there, and run
 //! `docs/images/chart.py` to draw the chart from it.
@@ -30,50 +33,63 @@
 //! sixbells and hiqlite are libraries, so they are also measured embedded, on the same cluster. The
 //! callers then run inside the nodes' processes, divided evenly among the three nodes. A single
 //! caller runs on the leader. CPU time per write includes embedded callers, but not remote clients.
+//!
+//! `--fsync-ms` and `--rtt-ms` slow down every system by the same means: a seccomp filter, and a
+//! proxy between the nodes ([`Link`]). Remote clients reach every node without delay, as if they ran
+//! next to the leader. Where a system's manual advises longer timeouts for the link, it gets them.
+//! Each row is printed with its physical [`limit`].
 
 #![expect(
     clippy::disallowed_methods,
     reason = "benchmarks use the real clock and runtime; `runtime` is for the library"
 )]
 
+mod arguments;
 mod comparison;
 mod etcd;
+#[cfg(feature = "fsync-delay")]
+mod fsync_delay;
 mod grpc;
 mod hardware;
 #[cfg(feature = "hiqlite")]
 mod hiqlite;
+mod limit;
 mod message;
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
+use anyhow::Context;
 use clap::Parser;
 use sixbells::{LogEngine, Mode};
 use sixbells_gauge::{
-    ConfigOverrides, Durations, Embedded, Keys, OpKind, Plan, Row, Setup, Sixbells, StopCondition,
-    System, bare, failover, first_write, measure, measure_embedded, preload, quorum, serve,
-    until_signal,
+    ConfigOverrides, Durations, Embedded, Keys, Link, OpKind, Plan, Row, Setup, Sixbells,
+    StopCondition, System, bare, drive, failover, first_write, measure, measure_embedded, quorum,
+    serve, take_mean_overshoot, until_signal,
 };
 use tokio::time::Instant;
 
 #[cfg(feature = "hiqlite")]
 use crate::hiqlite::Hiqlite;
 use crate::{
-    comparison::{Column, Comparison, Library, STEADY},
+    arguments::{Arguments, Callers, Measurement, SystemName},
+    comparison::{Column, Comparison, Library},
     etcd::Etcd,
+    limit::{Costs, Limit},
 };
 
-#[cfg(feature = "hiqlite")]
-const SYSTEMS: [&str; 3] = ["hiqlite", "sixbells", "etcd"];
-#[cfg(not(feature = "hiqlite"))]
-const SYSTEMS: [&str; 2] = ["etcd", "sixbells"];
-
-// The two concurrency levels that are always measured, because the table depends on them.
+// The concurrency levels at which the table shows latencies.
 const FEW: usize = 1;
 const MANY: usize = 256;
 
 /// Writes per second in the open-loop row. If a system's `steady` row shows a lower rate, its
 /// latency there measures a growing backlog.
 const STEADY_RATE: f64 = 1_000.0;
+
+/// The most requests in flight in the open-loop row, which allows for a latency of one second.
+const STEADY_IN_FLIGHT: usize = 1_000;
+
+/// How long to measure the raw disk and loopback.
+const RAW_IO_TIME: Duration = Duration::from_millis(500);
 
 /// The number of keys to overwrite repeatedly. The memory measurement uses a new key per write.
 const KEYS: u64 = 10_000;
@@ -89,89 +105,6 @@ const WRITES: Plan = Plan {
     until: StopCondition::Requests(KEYS),
 };
 
-/// Compare sixbells with etcd and, if built with `--features hiqlite`, with hiqlite.
-#[derive(Parser)]
-struct Arguments {
-    /// Run one round of short measurements, with few leader kills.
-    #[arg(long)]
-    quick: bool,
-    /// Number of rounds. Each round measures every system.
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
-    /// Leader kills per system, across all rounds. Default: 20, or 2 with `--quick`.
-    #[arg(long)]
-    kills: Option<usize>,
-    /// Fresh cluster starts per system, across all rounds. Default: as many as leader kills.
-    #[arg(long)]
-    starts: Option<usize>,
-    /// Seconds per measurement, after a third of that as warm-up. Default: 3, or 1 with `--quick`.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=3_600))]
-    seconds: Option<u64>,
-    /// Client counts to measure in addition to 1 and 256.
-    #[arg(long, value_delimiter = ',')]
-    clients: Vec<u16>,
-    /// Also measure memory per node, once, after writing many distinct keys.
-    #[arg(long)]
-    memory: bool,
-    /// Number of keys to write for `--memory`.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
-    memory_writes: u64,
-    /// Send etcd's load to all its nodes instead of only its leader.
-    #[arg(long)]
-    spread: bool,
-    /// Write a chart of throughput against concurrency to this file.
-    #[arg(long)]
-    svg: Option<PathBuf>,
-    #[arg(long, hide = true)]
-    node: Option<String>,
-    #[cfg(feature = "hiqlite")]
-    #[arg(long, hide = true)]
-    hiqlite_node: Option<String>,
-}
-
-impl Arguments {
-    fn rounds(&self) -> usize {
-        if self.quick { 1 } else { self.rounds.max(1) }
-    }
-
-    fn kills_per_round(&self) -> usize {
-        let kills = self.kills.unwrap_or(if self.quick { 2 } else { 20 });
-        kills.max(1).div_ceil(self.rounds())
-    }
-
-    fn starts_per_round(&self) -> usize {
-        self.starts.map_or(self.kills_per_round(), |starts| starts.max(1).div_ceil(self.rounds()))
-    }
-
-    fn row_time(&self) -> Duration {
-        Duration::from_secs(self.seconds.unwrap_or(if self.quick { 1 } else { 3 }))
-    }
-
-    /// Returns the label and the plan of each measurement.
-    fn workloads(&self) -> Vec<(String, Plan)> {
-        let base = Plan { until: StopCondition::Time(self.row_time()), ..WRITES };
-        let mut all = Vec::new();
-        for verb in [OpKind::Write, OpKind::Read] {
-            for clients in self.clients() {
-                // Only the chart shows reads at other concurrency levels.
-                if verb == OpKind::Write || clients == MANY || self.svg.is_some() {
-                    all.push((verb.to_string(), Plan { verb, clients, ..base }));
-                }
-            }
-        }
-        all.push((STEADY.into(), Plan { rate: Some(STEADY_RATE), ..base }));
-        all
-    }
-
-    fn clients(&self) -> Vec<usize> {
-        let mut all: Vec<usize> = self.clients.iter().map(|n| usize::from(*n).max(1)).collect();
-        all.extend([FEW, MANY]);
-        all.sort_unstable();
-        all.dedup();
-        all
-    }
-}
-
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
@@ -186,66 +119,102 @@ async fn main() -> anyhow::Result<()> {
 }
 
 async fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let Some(version) = etcd::version().await else {
-        println!("skipped: there is no `etcd` on the PATH. {}", how_to_install());
-        return Ok(());
-    };
-    let hardware = hardware::describe()?;
-    println!("sixbells and etcd {version}, three processes each, {VALUE_BYTES}-byte values");
-    #[cfg(feature = "hiqlite")]
-    println!("and hiqlite {}, with fsync enabled", hiqlite::version());
-    #[cfg(not(feature = "hiqlite"))]
-    println!("skipping hiqlite: enable it with `--features hiqlite` (takes minutes to build)");
-    println!("{}", Row::header());
-    let time = arguments.row_time();
-    let etcd = || Etcd::start(arguments.spread);
-    for floor in [bare, quorum] {
-        println!("{}", tokio::task::spawn_blocking(move || floor(time)).await??);
-    }
     let mut comparison = Comparison {
-        etcd_version: version,
         #[cfg(feature = "hiqlite")]
         hiqlite_version: hiqlite::version(),
         ..Comparison::default()
     };
+    let systems = &arguments.systems;
+    if systems.contains(&SystemName::Etcd) {
+        let missing = || format!("there is no `etcd` on the PATH. {}", how_to_install());
+        comparison.etcd_version = etcd::version().await.with_context(missing)?;
+    }
+    if arguments.fsync_ms > 0 {
+        #[cfg(feature = "fsync-delay")]
+        fsync_delay::install(Duration::from_millis(arguments.fsync_ms.into()))?;
+        #[cfg(not(feature = "fsync-delay"))]
+        anyhow::bail!(
+            "`--fsync-ms` needs a build with `--features fsync-delay` and libseccomp-dev"
+        );
+    }
+
+    let hardware = hardware::describe()?;
+    let setting = arguments.setting();
+    println!("three processes per system, {VALUE_BYTES}-byte values, {setting}");
+    #[cfg(not(feature = "hiqlite"))]
+    println!("skipping hiqlite: enable it with `--features hiqlite` (takes minutes to build)");
+    println!("{}{:>10}{:>9}", Row::header(), "floor ms", "limit/s");
+    let costs = measure_costs(arguments).await?;
+
+    let link = arguments.link();
     for round in 1..=arguments.rounds() {
-        for offset in 0..SYSTEMS.len() {
-            let name = SYSTEMS[(round + offset) % SYSTEMS.len()];
+        for offset in 0..systems.len() {
+            let name = systems[(round - 1 + offset) % systems.len()];
             println!("\nround {round}: {name}");
             match name {
-                "sixbells" => library_round(sixbells, arguments, &mut comparison.sixbells).await?,
-                "etcd" => server_round(etcd, arguments, &mut comparison.etcd).await?,
+                SystemName::Sixbells => {
+                    library_round(|| sixbells(link), arguments, costs, &mut comparison.sixbells)
+                        .await?;
+                }
+                SystemName::Etcd => {
+                    let start = || Etcd::start(arguments.spread, link);
+                    server_round(start, arguments, costs, &mut comparison.etcd).await?;
+                }
                 #[cfg(feature = "hiqlite")]
-                _ => hiqlite::in_own_runtime(async {
-                    // hiqlite may not recover from a kill in time. Keep the other results.
-                    let results = &mut comparison.hiqlite;
-                    if let Err(error) = library_round(Hiqlite::start, arguments, results).await {
-                        println!("aborted: {error:#}");
-                        comparison.hiqlite_aborted_rounds.push(round);
-                    }
-                    Ok(())
-                })?,
-                #[cfg(not(feature = "hiqlite"))]
-                _ => {}
+                SystemName::Hiqlite => hiqlite_round(round, arguments, costs, &mut comparison)?,
             }
+            print_overshoot();
         }
     }
     if arguments.memory {
-        let mut ours = sixbells()?;
-        comparison.sixbells.remote.resident_mib = Some(fill(&mut ours, arguments).await?);
-        let mut theirs = etcd()?;
-        comparison.etcd.resident_mib = Some(fill(&mut theirs, arguments).await?);
-        #[cfg(feature = "hiqlite")]
-        hiqlite::in_own_runtime(async {
-            let mut third = Hiqlite::start()?;
-            comparison.hiqlite.remote.resident_mib = Some(fill(&mut third, arguments).await?);
-            Ok(())
-        })?;
+        measure_memory(arguments, &mut comparison).await?;
     }
-    println!("\nHardware: {hardware}.\n\n{}", comparison.markdown(&arguments.clients()));
+
+    println!("\nHardware: {hardware}.\n\nSetting: {setting}.\n");
+    println!("{}", comparison.markdown(&arguments.clients()));
     if let Some(file) = &arguments.svg {
         std::fs::write(file, comparison.plot()?)?;
         println!("plot: {}", file.display());
+    }
+    Ok(())
+}
+
+/// Measures and prints the raw I/O times, from which the physical limits follow.
+async fn measure_costs(arguments: &Arguments) -> anyhow::Result<Costs> {
+    let one_fsync = tokio::task::spawn_blocking(|| bare(RAW_IO_TIME)).await??;
+    println!("{one_fsync}");
+    // The messages of this baseline do not cross the link.
+    if arguments.rtt_ms == 0 {
+        println!("{}", tokio::task::spawn_blocking(|| quorum(RAW_IO_TIME)).await??);
+    }
+    print_overshoot();
+    Ok(Costs { fsync_ms: one_fsync.p50_ms, rtt_ms: arguments.rtt_ms.into() })
+}
+
+fn print_overshoot() {
+    if let Some(overshoot) = take_mean_overshoot() {
+        println!("added delays ended {overshoot:?} late on average");
+    }
+}
+
+async fn measure_memory(arguments: &Arguments, comparison: &mut Comparison) -> anyhow::Result<()> {
+    for name in &arguments.systems {
+        match name {
+            SystemName::Sixbells => {
+                let mut system = sixbells(arguments.link())?;
+                comparison.sixbells.remote.resident_mib = Some(fill(&mut system, arguments).await?);
+            }
+            SystemName::Etcd => {
+                let mut system = Etcd::start(arguments.spread, arguments.link())?;
+                comparison.etcd.resident_mib = Some(fill(&mut system, arguments).await?);
+            }
+            #[cfg(feature = "hiqlite")]
+            SystemName::Hiqlite => hiqlite::in_own_runtime(async {
+                let mut system = Hiqlite::start(arguments.link())?;
+                comparison.hiqlite.remote.resident_mib = Some(fill(&mut system, arguments).await?);
+                Ok(())
+            })?,
+        }
     }
     Ok(())
 }
@@ -261,19 +230,20 @@ fn how_to_install() -> &'static str {
     }
 }
 
-fn sixbells() -> anyhow::Result<Sixbells> {
+fn sixbells(link: Link) -> anyhow::Result<Sixbells> {
     let (mode, engine, limits) = (Mode::Strong, LogEngine::Wal, ConfigOverrides::default());
-    Sixbells::start(Setup { nodes: 3, mode, engine, limits, tls: false })
+    Sixbells::start_with_link(Setup { nodes: 3, mode, engine, limits, tls: false }, link)
 }
 
 /// Runs one round of measurements with remote clients, then stops the system's processes.
 async fn server_round<S: System>(
     start: impl Fn() -> anyhow::Result<S>,
     arguments: &Arguments,
+    costs: Costs,
     column: &mut Column,
 ) -> anyhow::Result<()> {
     let mut system = first_writes(start, arguments, column).await?;
-    remote_loads(&mut system, arguments, column).await?;
+    remote_loads(&mut system, arguments, costs, column).await?;
     failovers(&mut system, arguments, column).await?;
     system.processes().kill_all().await
 }
@@ -282,17 +252,48 @@ async fn server_round<S: System>(
 async fn library_round<S: Embedded>(
     start: impl Fn() -> anyhow::Result<S>,
     arguments: &Arguments,
+    costs: Costs,
     results: &mut Library,
 ) -> anyhow::Result<()> {
     let mut system = first_writes(start, arguments, &mut results.remote).await?;
-    remote_loads(&mut system, arguments, &mut results.remote).await?;
-    println!("embedded:");
-    system.wait_for_replication().await?;
-    for (label, plan) in arguments.workloads() {
-        record(&mut results.embedded, label, measure_embedded(&mut system, &plan).await?)?;
+    remote_loads(&mut system, arguments, costs, &mut results.remote).await?;
+
+    if arguments.callers.contains(&Callers::Embedded) {
+        println!("embedded:");
+        system.wait_for_replication().await?;
+        for (label, plan) in arguments.workloads() {
+            let row = measure_embedded(&mut system, &plan).await?;
+            record(&mut results.embedded, label, row, costs.limit(&plan, Callers::Embedded))?;
+        }
     }
+
     failovers(&mut system, arguments, &mut results.remote).await?;
     system.processes().kill_all().await
+}
+
+/// hiqlite may not recover from a kill in time. If its round fails, this keeps the other results.
+#[cfg(feature = "hiqlite")]
+fn hiqlite_round(
+    round: usize,
+    arguments: &Arguments,
+    costs: Costs,
+    comparison: &mut Comparison,
+) -> anyhow::Result<()> {
+    hiqlite::in_own_runtime(async {
+        let start = || Hiqlite::start(arguments.link());
+        let outcome = if arguments.rtt_ms == 0 {
+            library_round(start, arguments, costs, &mut comparison.hiqlite).await
+        } else {
+            println!("skipping embedded callers, whose forwarded requests would not be delayed");
+            server_round(start, arguments, costs, &mut comparison.hiqlite.remote).await
+        };
+
+        if let Err(error) = outcome {
+            println!("aborted: {error:#}");
+            comparison.hiqlite_aborted_rounds.push(round);
+        }
+        Ok(())
+    })
 }
 
 /// Records each failover at once, so that a later failure does not discard it.
@@ -301,6 +302,9 @@ async fn failovers<S: System>(
     arguments: &Arguments,
     column: &mut Column,
 ) -> anyhow::Result<()> {
+    if !arguments.rows.contains(&Measurement::Failover) {
+        return Ok(());
+    }
     for _ in 0..arguments.kills_per_round() {
         let time = failover(system, 1).await?;
         println!("failover: {:.0} ms", time.median_ms());
@@ -320,6 +324,9 @@ async fn first_writes<S: System>(
     loop {
         let mut system = start()?;
         times.push(first_write(&system.connect_any().await?, system.spawned()).await?);
+        if !arguments.rows.contains(&Measurement::Startup) {
+            return Ok(system);
+        }
         if times.len() == arguments.starts_per_round() {
             println!("spawn to first write: {}", Durations::new(times.clone())?);
             column.starts.extend(times);
@@ -333,20 +340,44 @@ async fn first_writes<S: System>(
 async fn remote_loads<S: System>(
     system: &mut S,
     arguments: &Arguments,
+    costs: Costs,
     column: &mut Column,
 ) -> anyhow::Result<()> {
     system.wait_for_replication().await?;
-    preload(system, &WRITES).await?;
-    for (label, plan) in arguments.workloads() {
-        record(column, label, measure(system, &plan).await?)?;
+    if let Some(error) = drive(system, &WRITES).await?.first_error {
+        anyhow::bail!("cannot preload the keys: {error}");
+    }
+
+    if arguments.callers.contains(&Callers::Remote) {
+        for (label, plan) in arguments.workloads() {
+            let row = measure(system, &plan).await?;
+            record(column, label, row, costs.limit(&plan, Callers::Remote))?;
+        }
     }
     Ok(())
 }
 
 /// Prints and stores a row. Any failed request invalidates the row, because it lightens the load.
-fn record(column: &mut Column, label: String, row: Row) -> anyhow::Result<()> {
+fn record(
+    column: &mut Column,
+    label: String,
+    row: Row,
+    limit: Option<Limit>,
+) -> anyhow::Result<()> {
     let row = Row { what: label, ..row };
-    println!("{row}");
+    if let Some(Limit { p50_ms, p99_ms, ops_per_second }) = limit {
+        println!("{row}{p50_ms:>10.2}{ops_per_second:>9.0}");
+        column.limits.push(Row {
+            p50_ms,
+            p99_ms,
+            ops_per_second,
+            cpu_us_per_op: f64::NAN,
+            ..row.clone()
+        });
+    } else {
+        println!("{row}{:>10}{:>9}", "-", "-");
+    }
+
     anyhow::ensure!(row.errors == 0, "requests failed, so this measurement is invalid");
     column.rows.push(row);
     Ok(())
