@@ -16,6 +16,9 @@ pub(crate) struct Arguments {
     /// Run each measurement for 1 s instead of 3 s, with fewer leader changes.
     #[arg(long)]
     quick: bool,
+    /// Seconds per measurement, after a third of that as warm-up.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=3_600))]
+    seconds: Option<u16>,
     /// Use all values for each dimension that is not specified. Takes hours.
     #[arg(long)]
     full: bool,
@@ -38,7 +41,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=32))]
     pub(crate) groups: Vec<u32>,
     /// Pin the nodes and clients to separate cores, and report the bottleneck. Can only be combined
-    /// with `--quick`.
+    /// with `--quick` and `--seconds`.
     #[arg(long, conflicts_with_all = ["full", "only", "log", "mode", "tls", "nodes", "groups", "value", "value_type", "write_many", "clients", "rate", "kills", "svg"])]
     pub(crate) cores: bool,
     /// Value sizes, in bytes. Also compares the write throughput with that of plain writers.
@@ -97,7 +100,7 @@ impl Arguments {
     }
 
     pub(crate) fn seconds(&self) -> f64 {
-        if self.quick { 1.0 } else { 3.0 }
+        self.seconds.unwrap_or(if self.quick { 1 } else { 3 }).into()
     }
 
     pub(crate) fn leader_changes(&self) -> usize {

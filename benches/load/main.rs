@@ -216,6 +216,12 @@ async fn measure_workloads<V: Value>(
         let name = format!("{verb}, {setup}, {value_bytes} B {value_type}");
         results.lines.push(Line { name, points });
     }
+
+    let mut peak_bytes = 0;
+    for node_index in 0..setup.nodes {
+        peak_bytes = peak_bytes.max(cluster.processes().memory(node_index)?.peak);
+    }
+    println!("peak memory of the largest node: {} MiB", peak_bytes >> 20);
     Ok(())
 }
 
