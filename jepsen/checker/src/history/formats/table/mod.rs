@@ -17,6 +17,7 @@ mod header;
 use csv::{ReaderBuilder, StringRecord};
 
 use self::header::Header;
+use crate::history::EventType;
 use crate::history::events::batch::{Batch, ChunkPosition};
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::records::{self, RecordLayout};
@@ -32,6 +33,9 @@ pub(crate) const NO_HEADER: &str = "the input looks like CSV or TSV, but its hea
 /// The error for a table that is padded with spaces, as database shells print it.
 pub(crate) const ALIGNED: &str = "the table is aligned for display: export it as CSV, for example \
     with `psql --csv` or `sqlite3 -csv -header`";
+
+const STRAY_QUOTE: &str = "a quoted cell has no closing quote, and would hide the rows after it: \
+    if the quote is part of the value, double it and put the whole cell in quotes";
 
 /// Whether `start` begins with an underlined header, as `sqlite3 -column` and `-box` print it.
 pub(crate) fn is_aligned(start: &str) -> bool {
@@ -121,11 +125,9 @@ fn rows(
                 Err(error) => return Some(Err(ParseError { line, reason: error.to_string() })),
             }
             row_end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
-            // The reader accepts an unclosed quote, which would swallow the following rows.
-            if cells.as_slice().contains(['\r', '\n'])
-                && text[row_start..row_end].matches('"').count() % 2 == 1
-            {
-                let reason = "a quoted cell has no closing quote".to_owned();
+            let source = &text[row_start..row_end];
+            if has_stray_quote(source, &cells, delimiter) {
+                let reason = STRAY_QUOTE.to_owned();
                 return Some(Err(ParseError { line, reason }));
             }
             if !cells.as_slice().trim().is_empty() {
@@ -133,6 +135,29 @@ fn rows(
             }
         }
     })
+}
+
+/// Whether a quote at the start of a value made the reader join several rows of `source` into
+/// `cells`. The reader tolerates both an unclosed quote and text after a closing quote.
+fn has_stray_quote(source: &str, cells: &StringRecord, delimiter: u8) -> bool {
+    if !cells.as_slice().contains(['\r', '\n']) {
+        return false;
+    }
+
+    let mut multiline = cells.iter().filter(|cell| cell.contains(['\r', '\n']));
+    if multiline.any(|cell| !source.contains(&format!("\"{}\"", cell.replace('"', "\"\"")))) {
+        return true;
+    }
+
+    // The quoting is also well-formed if a value in a later row happens to end with a quote. The
+    // last line is then a whole row, unlike the end of a multi-line error message.
+    let last_line = source.trim_end_matches(['\r', '\n']).rsplit(['\r', '\n']).next();
+    let parts: Vec<&str> = last_line.unwrap_or_default().split(char::from(delimiter)).collect();
+    parts.len() == cells.len()
+        && parts.iter().any(|part| {
+            part.starts_with(|first: char| first.is_ascii_digit())
+                || EventType::from_name(&part.to_ascii_lowercase()).is_some()
+        })
 }
 
 /// Counts line breaks, which may be LF, CRLF or CR.
