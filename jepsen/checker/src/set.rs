@@ -4,13 +4,15 @@
 //! linearization, so the check is weaker than linearizability, but scales to much larger histories.
 //! It needs at most one set lookup per pair of a read and an add.
 //!
-//! - An element is *lost* if its add was acknowledged, but a later read does not contain it.
+//! - An element is *lost* if its add was acknowledged, but the last read began later and does not
+//!   contain it. If only earlier reads miss it, those reads are *stale*.
 //! - An element is *unexpected* if it was read, but its add failed or was never attempted.
 //! - An element is *recovered* if its add had an unknown outcome, and a final read contains it.
 //!   Such an element may also be absent. A read is *final* if it follows every acknowledged add.
 //!
-//! Lost or unexpected elements make the history invalid. The verdict is unknown if a loss could not
-//! have been detected: no add was acknowledged, or no read contained or followed one.
+//! Stale reads and lost or unexpected elements make the history invalid. The verdict is unknown if
+//! a loss could not have been detected: no add was acknowledged, or no read contained or followed
+//! one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +38,7 @@ pub struct SetReport {
     pub unknown: usize,
     /// Final reads that succeeded.
     pub final_reads: usize,
-    /// Acknowledged elements missing from a read that began later.
+    /// Acknowledged elements missing from a read that began later, and from the last read.
     pub lost: usize,
     /// Elements read that were never added.
     pub unexpected: usize,
@@ -99,7 +101,11 @@ fn build_report(adds: &BTreeMap<&Value, &Operation>, reads: &[SetRead<'_>]) -> S
     let mut acked_adds: Vec<(&Value, &Operation)> =
         with_outcome(Outcome::Ok).map(|(element, add)| (*element, *add)).collect();
     sort_by_u64_key(&mut acked_adds, |(_, add)| add.returned.unwrap_or(0));
-    let lost = find_lost(adds, &acked_adds, reads);
+
+    let last_read = reads.iter().max_by_key(|(read, _)| (read.invoked, read.index));
+    let (stale, lost): (Vec<_>, Vec<_>) = find_missed(adds, &acked_adds, reads)
+        .into_iter()
+        .partition(|(element, ..)| last_read.is_some_and(|(_, seen)| seen.contains(element)));
     let ever_read: BTreeSet<&Value> =
         reads.iter().flat_map(|(_, seen)| seen.iter().copied()).collect();
     let unexpected: Vec<&Value> = ever_read
@@ -114,6 +120,8 @@ fn build_report(adds: &BTreeMap<&Value, &Operation>, reads: &[SetRead<'_>]) -> S
         acked_adds.first().is_some_and(|(_, add)| reads.iter().any(|(read, _)| follows(read, add)));
     let verdict = if !lost.is_empty() || !unexpected.is_empty() {
         Verdict::Invalid { explanation: explain(&lost, &unexpected) }
+    } else if let Some((element, add, read)) = stale.iter().min_by_key(|(.., read)| read.returned) {
+        Verdict::Invalid { explanation: explain_stale_read(element, add, read) }
     } else if acknowledged == 0 {
         Verdict::Unknown { why: "cannot detect lost elements: no add was acknowledged".to_owned() }
     } else if !seen && !has_later_read {
@@ -148,24 +156,38 @@ fn follows(read: &Operation, add: &Operation) -> bool {
     add.returned.is_some_and(|end| end < read.invoked || in_process_order && end == read.invoked)
 }
 
-/// Returns each lost element, with its add and the first read that missed it. `acked_adds` must be
-/// sorted by return time, so that each read is compared with only a prefix.
-fn find_lost<'a>(
+/// Returns each missed element, with its add and the first read that missed it. `acked_adds` must
+/// be sorted by return time, so that each read is compared with only a prefix.
+fn find_missed<'a>(
     adds: &BTreeMap<&'a Value, &'a Operation>,
     acked_adds: &[(&'a Value, &'a Operation)],
     reads: &'a [SetRead<'a>],
 ) -> Vec<(&'a Value, &'a Operation, &'a Operation)> {
-    let mut lost: BTreeMap<&Value, &Operation> = BTreeMap::new();
+    let mut missed: BTreeMap<&Value, &Operation> = BTreeMap::new();
     for (read, seen) in reads {
         let before = acked_adds.partition_point(|(_, add)| add.returned <= Some(read.invoked));
         for (element, add) in &acked_adds[..before] {
             if !seen.contains(element) && follows(read, add) {
-                lost.entry(*element).or_insert(*read);
+                missed.entry(*element).or_insert(*read);
             }
         }
     }
     let with_add = |(element, read)| Some((element, *adds.get(element)?, read));
-    lost.into_iter().filter_map(with_add).collect()
+    missed.into_iter().filter_map(with_add).collect()
+}
+
+fn explain_stale_read(element: &Value, add: &Operation, read: &Operation) -> Explanation {
+    let facts = format!(
+        "process {}'s add of {element} was acknowledged, but the element is missing from process \
+         {}'s later read, although the last read contains it",
+        add.process, read.process
+    );
+    Explanation {
+        key: None,
+        sentence: Anomaly::StaleRead.describe(None, &facts),
+        operations: vec![format!("missed: {element}")],
+        culprits: vec![add.index, read.index],
+    }
 }
 
 fn explain(lost: &[(&Value, &Operation, &Operation)], unexpected: &[&Value]) -> Explanation {
