@@ -13,9 +13,9 @@ use super::{Counterexample, HistoryChecker, ObjectResult, Proof, Subhistory};
 use crate::budget::Budget;
 use crate::linearizable::erased::CallSpan;
 use crate::linearizable::machine::{collect_map, to_u32};
-use crate::linearizable::object::{NEVER, Piece};
+use crate::linearizable::object::{Contradiction, NEVER, Piece};
 use crate::linearizable::zones::buffers::ZoneBuffers;
-use crate::linearizable::{Method, Verdict};
+use crate::linearizable::{Anomaly, Method, Verdict, general};
 use crate::time_format::moment;
 
 /// The step limit for checking one prefix is this base plus an allowance per call.
@@ -86,7 +86,8 @@ impl HistoryChecker<'_> {
                 search.bisect(other, &self.subhistory(other));
             }
         }
-        if let Some(earlier) = search.found {
+        if let Some(mut earlier) = search.found {
+            self.recheck_unwritten(&mut earlier, budget);
             let found = self.minimize(earlier.proof, &earlier.prefix.subhistory, budget);
             let found = self.to_object_counterexample(found, &earlier.prefix);
             // If both describe one violation, prefer the argument that saw the whole history.
@@ -97,6 +98,32 @@ impl HistoryChecker<'_> {
             }
         }
         self.explain_violation(object, &self.minimize(proof, &whole, budget), method, budget)
+    }
+
+    /// Corrects a model's claim that a value was never written, which it made without seeing the
+    /// updates after the prefix.
+    fn recheck_unwritten(&self, violation: &mut PrefixViolation, budget: &Budget) {
+        let Proof::Counterexample(found) = &mut violation.proof else { return };
+        if found.argument.first() != Some(&Anomaly::UnwrittenValue.heading()) {
+            return;
+        }
+
+        let Prefix { subhistory, indexes, time } = &mut violation.prefix;
+        for (index, span) in (0_u32..).zip(self.subhistory(violation.object).calls) {
+            if self.history.meta(span.call).invoked > *time && !self.history.is_read(span.call) {
+                subhistory.calls.push(CallSpan { returned: NEVER, ..span });
+                indexes.push(index);
+            }
+        }
+
+        let Subhistory { calls, tie_predecessors } = subhistory;
+        match general::run_model_algorithm(self.history, calls, tie_predecessors, budget) {
+            Some(general::ModelResult::Contradiction(Contradiction { calls, argument })) => {
+                *found = Counterexample { calls, argument };
+            }
+            // The facts still hold, but the name of the anomaly may not.
+            _ => drop(found.argument.remove(0)),
+        }
     }
 
     /// Returns the last return time, on the history's clock, that `proof` depends on.
