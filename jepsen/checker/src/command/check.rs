@@ -11,7 +11,7 @@
 //! - An unknown verdict fails with exit code 2, unless `--allow-unknown` is set.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -167,15 +167,14 @@ impl CheckArgs {
                 .collect(),
         };
         let mut reports = Vec::new();
+        let mut annotations = Vec::new();
         let mut page = None;
         let mut unreadable = Vec::new();
         let mut unchecked = Vec::new();
         for (file, result) in self.files.iter().zip(results) {
             match result {
                 Ok(result) => {
-                    if self.github {
-                        println!("{}", self.annotation(&result));
-                    }
+                    annotations.push(self.annotation(&result));
                     reports.push(result.report);
                     page = page.or(result.page);
                 }
@@ -188,13 +187,18 @@ impl CheckArgs {
                 }
             }
         }
-        if self.github {
-            unreadable.iter().for_each(|error| println!("{}", annotation::from_error(error)));
-        }
-        self.print(&reports, &unreadable)?;
-        // Write files after printing, so that a write error cannot hide the verdict.
+        annotations.extend(unreadable.iter().map(annotation::from_error));
+
+        // A failure of one output must not suppress the others.
+        let printed = match self.print(&annotations, &reports, &unreadable) {
+            // A reader such as `head` has seen enough.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            printed => printed.context("cannot write to standard output"),
+        };
         reports.extend(unchecked);
-        let mut errors = unreadable.into_iter().chain(self.write_files(&reports, page).err());
+        let written = self.write_files(&reports, page);
+
+        let mut errors = unreadable.into_iter().chain(printed.err()).chain(written.err());
         if let Some(error) = errors.next() {
             errors.for_each(|error| eprintln!("{error:#}"));
             return Err(error);
@@ -228,8 +232,16 @@ impl CheckArgs {
         Ok(())
     }
 
-    fn print(&self, reports: &[Report], unreadable: &[anyhow::Error]) -> anyhow::Result<()> {
-        let mut out = std::io::stdout().lock();
+    fn print(
+        &self,
+        annotations: &[Annotation],
+        reports: &[Report],
+        unreadable: &[anyhow::Error],
+    ) -> io::Result<()> {
+        let mut out = io::stdout().lock();
+        if self.github {
+            annotations.iter().try_for_each(|annotation| writeln!(out, "{annotation}"))?;
+        }
         if self.json {
             writeln!(out, "{}", self.json_summary(reports, unreadable))?;
             return Ok(());
@@ -321,7 +333,7 @@ impl<'a> HistorySource<'a> {
             return Ok(HistorySource::Bytes(name, bytes));
         }
         let mut bytes = Vec::new();
-        std::io::stdin().lock().read_to_end(&mut bytes).context("cannot read standard input")?;
+        io::stdin().lock().read_to_end(&mut bytes).context("cannot read standard input")?;
         Ok(HistorySource::Bytes("standard input".to_owned(), bytes))
     }
 
