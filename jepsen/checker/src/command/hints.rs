@@ -35,7 +35,7 @@ const OUTCOME_STEMS: [&str; 10] = [
 ];
 
 /// Strings that suggest an outcome only as whole words, because they also occur in other words.
-const OUTCOME_WORDS: [&str; 7] = ["err", "errno", "errcode", "exc", "ok", "code", "rc"];
+const OUTCOME_WORDS: [&str; 8] = ["err", "errno", "errcode", "exc", "ok", "code", "rc", "result"];
 
 /// The parts of a history that hints are based on.
 pub(super) struct Hints<'a> {
@@ -203,10 +203,14 @@ pub(super) fn append(check: &mut Check, hint: &str) {
 
 /// Points out skipped fields that may mark operations as failed or timed out.
 pub(super) fn outcome_hint(unknown_fields: &[SmolStr]) -> Option<String> {
-    // The parser has its own rules for the names that it knows, such as `timeout`.
     let fields: Vec<String> = unknown_fields
         .iter()
-        .filter(|field| FieldKind::of(field).is_none() && suggests_outcome(field))
+        .filter(|field| match FieldKind::of(field) {
+            Some(FieldKind::Flag) => true,
+            // The parser has its own rules for `timeout`, which may be a setting.
+            Some(FieldKind::Timeout) => false,
+            _ => suggests_outcome(field),
+        })
         .map(|field| format!("`{field}`"))
         .collect();
     if fields.is_empty() {

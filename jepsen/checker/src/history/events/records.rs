@@ -533,13 +533,20 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
     let has_error = get_field(fields, &["error"]).is_some_and(is_error);
     let advice =
         "set type to fail if the operation had no effect, or to info if it may have had one";
-    let suggests_failure =
-        |(name, flag): &(&str, bool)| get_field(fields, &[name]) == Some(&Value::Bool(*flag));
+    let suggests_failure = |(name, flag): &(&str, bool)| {
+        get_field(fields, &[name]).and_then(parse_flag) == Some(*flag)
+    };
     if outcome.map_or(!has_error, |outcome| outcome == EventType::Ok)
         && let Some((name, flag)) = FAILURE_FLAGS.into_iter().find(suggests_failure)
     {
         return Err(format!("ambiguous outcome ({name} is {flag}): {advice}"));
     }
+    // These flags agree with the outcome, so do not report them as skipped.
+    fields.retain(|(name, value)| {
+        parse_flag(value).is_none()
+            || !FAILURE_FLAGS.iter().any(|(flag, _)| matches_name(name, flag))
+    });
+
     let name = if get_field(fields, &["ok"]).is_some() { "ok" } else { "success" };
     match take_non_nil(fields, &[name]) {
         Some(ok) if parse_flag(&ok) != Some(true) && outcome.is_none() && !has_error => {
