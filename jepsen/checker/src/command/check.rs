@@ -38,7 +38,7 @@ use super::annotation::{self, Annotation, Severity};
 use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
 use super::hints::Hints;
-use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck};
+use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
 use super::{BadArguments, is_user_error, stale_junit};
 
 mod isolation;
@@ -477,6 +477,7 @@ impl CheckArgs {
         let (report, page, line) = match &self.html {
             None => {
                 let mut history = source.operations(self.format.into(), &time_field)?;
+                history.operations.iter_mut().for_each(lowercase_name);
                 let times = self.time_source(&history.name, history.clock, history.hints);
                 let scale = times.rescale(&mut history.operations)?;
                 let Operations { clock, operations, .. } = &history;
@@ -499,6 +500,7 @@ impl CheckArgs {
             Some(_) => {
                 let mut history = source.history(self.format.into(), &time_field)?;
                 let (clock, mut operations) = history.operations()?;
+                operations.iter_mut().for_each(lowercase_name);
                 let times = self.time_source(&history.name, clock, history.hints);
                 let scale = times.rescale(&mut operations)?;
                 scale.convert_events(&mut history.events);

@@ -35,7 +35,7 @@ use signal_hook::consts::TERM_SIGNALS;
 
 use super::BadArguments;
 use super::evidence::Evidence;
-use super::offline::{ModelConfig, ModelName, ModelVisitor};
+use super::offline::{ModelConfig, ModelName, ModelVisitor, lowercase_name};
 
 /// The interval at which the file is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -255,7 +255,8 @@ impl FollowSession {
                 .map_err(|error| self.input_error(error.position, &error.reason))?
             {
                 Paired::Nemesis(_) => {}
-                Paired::Invoked(operation) => {
+                Paired::Invoked(mut operation) => {
+                    lowercase_name(&mut operation);
                     self.latest_time = self.latest_time.max(operation.invoked);
                     self.saw_late_invocation |= operation.invoked < self.checked_until;
                     self.in_flight.insert(self.invocations, operation);

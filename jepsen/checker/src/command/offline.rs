@@ -136,6 +136,14 @@ impl ModelConfig {
     }
 }
 
+/// Converts a name such as `Put` to the spelling of the built-in models. The parsers keep the case,
+/// because a custom model may depend on it.
+pub(super) fn lowercase_name(operation: &mut Operation) {
+    if operation.f.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        operation.f = operation.f.to_ascii_lowercase().into();
+    }
+}
+
 /// The settings for checking a complete history.
 pub(super) struct OfflineCheck<'a> {
     pub(super) model: ModelConfig,

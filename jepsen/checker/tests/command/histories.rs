@@ -223,8 +223,8 @@ fn messages_omit_synthetic_times_and_other_models() {
     let (_, report) =
         check_text(&kv_history(&[("append", x), ("append", x), ("get", x)]), "--model kv");
     assert!(report.contains("led to a string that no read saw"), "{report}");
-    let (_, report) = check_text(&kv_history(&[("Put", x)]), "--model kv");
-    assert!(report.contains("no operation `Put`") && !report.contains("register"), "{report}");
+    let (_, report) = check_text(&kv_history(&[("scan", x)]), "--model kv");
+    assert!(report.contains("no operation `scan`") && !report.contains("register"), "{report}");
 }
 
 #[test]

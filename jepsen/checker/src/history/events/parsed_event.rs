@@ -67,7 +67,7 @@ pub(crate) fn may_be_value(event_type: EventType, f: &str, name: &str) -> bool {
     is_value_alias(name)
         || name != TIME_FIELD
             && match event_type {
-                EventType::Invoke => WRITES.contains(&f),
+                EventType::Invoke => WRITES.iter().any(|write| write.eq_ignore_ascii_case(f)),
                 EventType::Ok => is_read(f),
                 EventType::Fail | EventType::Info => false,
             }
@@ -75,7 +75,7 @@ pub(crate) fn may_be_value(event_type: EventType, f: &str, name: &str) -> bool {
 
 /// Whether `f` returns its value in the completion.
 pub(crate) fn is_read(f: &str) -> bool {
-    READS.contains(&f)
+    READS.iter().any(|read| read.eq_ignore_ascii_case(f))
 }
 
 /// Infers `:f :txn` for an event that omits its function, as histories for Elle may. The value must

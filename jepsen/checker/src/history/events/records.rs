@@ -321,11 +321,11 @@ impl RecordConverter {
         }
         let input = remove_field(&mut fields, &["input"]);
         let output = remove_field(&mut fields, &OUTPUT_FIELDS);
-        let (outcome, output) = interpret_ack(&fields, outcome, output)?;
-        let is_read = get_field(&fields, &FUNCTION_FIELDS)
-            .is_some_and(|f| parsed_event::is_read(&f.to_name()));
-        let is_counter_update = get_field(&fields, &FUNCTION_FIELDS)
-            .is_some_and(|f| COUNTER_UPDATES.contains(&&*f.to_name()));
+        let mut f = get_field(&fields, &FUNCTION_FIELDS).map(Value::to_name).unwrap_or_default();
+        f.make_ascii_lowercase();
+        let (outcome, output) = interpret_ack(&f, &fields, outcome, output)?;
+        let is_read = parsed_event::is_read(&f);
+        let is_counter_update = COUNTER_UPDATES.contains(&&*f);
         let is_delta_only = is_counter_update && input.is_none() && output.is_none();
         self.has_totals |= is_counter_update && !is_delta_only;
         if is_read && outcome == EventType::Ok {
@@ -333,7 +333,7 @@ impl RecordConverter {
         }
         let has_value = output.is_some() || input.is_some() && !is_read;
         let mut completion = build_event(raw_process, outcome, fields, has_value)?;
-        let Event { f, value, .. } = &mut completion.event;
+        let value = &mut completion.event.value;
         // The result of a read is not copied to its invocation, unless it is a pair or a
         // transaction. Those contain keys, which the invocation needs.
         let is_result = is_read && f != "txn" && value.as_pair().is_none();
@@ -620,13 +620,13 @@ fn normalize_error(fields: &mut Fields, timed_out: bool) {
 
 /// Interprets a result such as `"ok"` or `false` as an outcome instead of a value.
 fn interpret_ack(
+    f: &str,
     fields: &Fields,
     outcome: EventType,
     output: Option<Value>,
 ) -> Result<(EventType, Option<Value>), String> {
-    let f = get_field(fields, &FUNCTION_FIELDS).map(Value::to_name).unwrap_or_default();
     // A result that echoes the argument is data, because a register may store "ok" or false.
-    if !ACK_ONLY_FUNCTIONS.contains(&&*f)
+    if !ACK_ONLY_FUNCTIONS.contains(&f)
         || outcome != EventType::Ok
         || get_field(fields, &["value"]) == output.as_ref()
     {
