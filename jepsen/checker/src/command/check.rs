@@ -42,8 +42,12 @@ use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowerca
 use super::{BadArguments, is_user_error, stale_junit};
 
 mod isolation;
+mod options;
 mod time_scale;
 mod unsupported;
+
+const DEFAULT_TIMEOUT_SECONDS: u64 = 60;
+const DEFAULT_MEMORY_MIB: usize = 1024;
 
 /// Check recorded histories against a model.
 #[derive(Debug, Args)]
@@ -61,11 +65,11 @@ pub struct CheckArgs {
     /// strict-serializable.
     #[arg(long, value_name = "LEVEL", value_parser = |name: &str| name.parse::<transactions::Level>())]
     consistency: Option<transactions::Level>,
-    /// Initial value of a register, as EDN.
+    /// Initial value of a register, key or counter, as EDN.
     #[arg(long, value_name = "VALUE", default_value = "nil", value_parser = parse_edn)]
     initial: Value,
-    /// Treat a register read of nil as an unknown value, as Knossos does. By default, nil means the
-    /// initial value.
+    /// Treat a read of nil as an unknown value, as Knossos does. By default, nil means the initial
+    /// value.
     #[arg(long)]
     nil_unknown: bool,
     /// Format of the files.
@@ -81,10 +85,10 @@ pub struct CheckArgs {
     #[arg(long, value_enum, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
     /// Time limit for each file. When it is reached, the verdict is unknown.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_TIMEOUT_SECONDS)]
     timeout: u64,
     /// Memory limit for the search in each file. When it is reached, the verdict is unknown.
-    #[arg(long, value_name = "MIB", default_value_t = 1024)]
+    #[arg(long, value_name = "MIB", default_value_t = DEFAULT_MEMORY_MIB)]
     memory: usize,
     /// Check the file while it grows, and stop at the first violation. Takes one file.
     #[arg(long)]
@@ -389,6 +393,7 @@ impl CheckArgs {
     }
 
     fn follow(&self, file: &Path) -> anyhow::Result<FileResult> {
+        self.check_model_options()?;
         if file == Path::new(STANDARD_INPUT) {
             let reason = "--follow cannot read standard input: pass a file, or omit --follow";
             return Err(BadArguments(reason.to_owned()).into());
@@ -432,6 +437,7 @@ impl CheckArgs {
                     took: Some(started.elapsed()),
                     ..Report::default()
                 };
+                report.notes.extend(self.unused_by_follow());
                 evidence.add_to(&mut report, self.require_evidence);
                 Ok(FileResult { report, page: None, line: 0 })
             }
@@ -458,18 +464,9 @@ impl CheckArgs {
     }
 
     fn check_source(&self, source: &HistorySource<'_>) -> anyhow::Result<FileResult> {
+        self.check_model_options()?;
         if let Some(workload) = self.model.transaction_workload() {
-            if self.keyed || self.nil_unknown || self.initial != Value::Nil {
-                let reason = "--keyed, --initial and --nil-unknown do not apply to transactions: \
-                              each micro-operation has its own key, and a read of nil means that \
-                              the key was never written";
-                return Err(BadArguments(reason.to_owned()).into());
-            }
             return self.check_transactions(source, workload);
-        }
-        if self.consistency.is_some() {
-            let reason = "--consistency requires --model list-append or --model rw-register";
-            return Err(BadArguments(reason.to_owned()).into());
         }
         let started = Instant::now();
         let time_field = self.time_field.clone().unwrap_or_default();
@@ -495,6 +492,7 @@ impl CheckArgs {
                     results,
                 );
                 report.notes.splice(0..0, notation_notes(history.hints, &scale));
+                report.notes.extend(self.unused_options(*clock, history.hints));
                 (report, None, line)
             }
             Some(_) => {
@@ -524,6 +522,7 @@ impl CheckArgs {
                     results,
                 );
                 report.notes.splice(0..0, notation_notes(history.hints, &scale));
+                report.notes.extend(self.unused_options(clock, history.hints));
                 let page = Page::of(&report, &history.events, clock, &operations);
                 (report, Some(Page { order, ..page }.html_of(&history, &[])), line)
             }

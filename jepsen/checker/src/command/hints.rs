@@ -119,7 +119,9 @@ impl Hints<'_> {
             update.outcome == Outcome::Ok && (precedes || update.index == observer.index)
         };
         let counted = self.visible_to(observer).filter(is_counted);
-        let excess = i128::from(*total) - counted.filter_map(|add| self.delta(add)).sum::<i128>();
+        let excess = i128::from(*total)
+            - i128::from(self.model.initial_total())
+            - counted.filter_map(|add| self.delta(add)).sum::<i128>();
         let (failed, _) = self
             .visible_to(observer)
             .filter(|update| update.outcome == Outcome::Fail)

@@ -21,8 +21,7 @@ pub(super) fn select_string_model(
         return Ok(None);
     }
     if let Some(append) = operations.iter().find(|operation| operation.f == "append") {
-        if config.initial == Value::from("") || config.initial == Value::Nil && !config.nil_unknown
-        {
+        if [Value::from(""), Value::Nil].contains(&config.initial) && !config.nil_unknown {
             return Ok(Some(Keyed::of("kv", Text::new())));
         }
         let reason = "--initial and --nil-unknown cannot be used with `append` operations, \

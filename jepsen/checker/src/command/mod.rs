@@ -12,6 +12,7 @@ use crate::{history::InputError, report::Exit};
 
 mod annotation;
 mod check;
+mod counter;
 mod evidence;
 mod follow;
 mod generate;

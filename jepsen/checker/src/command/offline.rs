@@ -3,6 +3,7 @@
 //! The result has the verdicts and the algorithms that reached them. For `--html` and `--explain`,
 //! it also has the linearization, with the state after each step.
 
+use super::counter::OffsetCounter;
 use crate::budget::Budget;
 use crate::call::Call;
 use crate::faults::FaultInterval;
@@ -75,9 +76,9 @@ pub(super) struct ModelConfig {
     pub(super) name: ModelName,
     /// Whether each key is an independent object.
     pub(super) keyed: bool,
-    /// The initial value of a register.
+    /// The initial value of a register or counter.
     pub(super) initial: Value,
-    /// Whether a register read of nil means that the value is unknown.
+    /// Whether a read of nil means that the value is unknown.
     pub(super) nil_unknown: bool,
     /// Whether the history reads entire sets, which prevents partitioning by element.
     pub(super) reads_whole_set: bool,
@@ -111,9 +112,9 @@ impl ModelConfig {
             ModelName::Set => self.visit_keyed(Set::by_element(), visitor),
             ModelName::Queue => self.visit_keyed(Queue::new(), visitor),
             ModelName::Counter if self.add_returns_total => {
-                self.visit_keyed(AddAndGetCounter::new(), visitor)
+                self.visit_keyed(self.offset(AddAndGetCounter::new()), visitor)
             }
-            ModelName::Counter => self.visit_keyed(Counter::new(), visitor),
+            ModelName::Counter => self.visit_keyed(self.offset(Counter::new()), visitor),
             // Callers handle the transaction models earlier, so in practice this is `Append`.
             ModelName::Append | ModelName::ListAppend | ModelName::RwRegister => {
                 self.visit_keyed(AppendList::new(), visitor)
@@ -121,6 +122,15 @@ impl ModelConfig {
             ModelName::Mutex => self.visit_keyed(Mutex::new(), visitor),
             ModelName::FencedMutex => self.visit_keyed(FencedMutex::new(), visitor),
         }
+    }
+
+    /// The initial value of a counter.
+    pub(super) fn initial_total(&self) -> i64 {
+        if let Value::Int(total) = self.initial { total } else { 0 }
+    }
+
+    fn offset<M>(&self, inner: M) -> OffsetCounter<M> {
+        OffsetCounter { inner, initial: self.initial_total(), nil_unknown: self.nil_unknown }
     }
 
     fn visit_keyed<M: HistoryModel + 'static, U: ModelVisitor>(

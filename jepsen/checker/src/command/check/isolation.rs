@@ -89,6 +89,7 @@ impl CheckArgs {
             notes.push(LINE_ORDER_NOTE.to_owned());
         }
         notes.extend(super::notation_notes(hints, &scale));
+        notes.extend(self.unused_options(clock, hints));
         notes.extend(is_untimed.then(|| unsupported::UNTIMED_NOTE.to_owned()));
         let results = CheckResults { checks: vec![check], ..CheckResults::default() };
         let culprit = primary_culprit(&results);

@@ -86,6 +86,10 @@ impl TimeSource<'_> {
             // Dates have no unit to override.
             if !UNIX_SECONDS.contains(&(start / SECOND)) {
                 scale.divisor = SECOND / declared.unwrap_or(SECOND);
+            } else if self.unit.is_some() {
+                let note =
+                    "--time-unit was not used: it does not apply to dates or fractional Unix time";
+                scale.notes.push(note.to_owned());
             }
         } else if let Some(tick) = declared {
             scale.multiplier = tick;

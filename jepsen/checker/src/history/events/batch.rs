@@ -187,6 +187,7 @@ impl Batch {
         // The timestamps are already known, so ignore other fields that look like one.
         if !records.is_empty() {
             self.time_field = TimeField::Nowhere;
+            self.hints.has_records = true;
         }
         let mut crashes = Map::default();
         for record in records {

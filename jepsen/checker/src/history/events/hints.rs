@@ -7,6 +7,8 @@ pub(crate) struct InputHints {
     pub(crate) ambiguous_timeout: bool,
     /// Whether timestamps were fractions or dates, which the parser has converted from seconds.
     pub(crate) in_seconds: bool,
+    /// Whether each operation was a single record, to which `--time-field` does not apply.
+    pub(crate) has_records: bool,
     /// The unit of the timestamps, if a field name such as `start_ms` states it.
     pub(crate) nanos_per_tick: Option<u64>,
 }

@@ -77,7 +77,8 @@ impl HistoryModel for AddAndGetCounter {
         // Parse the amount from the invocation alone, because the completion holds the total.
         let (input, seen) =
             Counter.read(&Action { value: &Value::Nil, outcome: Outcome::Info, ..*action })?;
-        let has_result = action.outcome == Outcome::Ok && *action.value != Value::Nil;
+        let has_result = action.outcome == Outcome::Ok
+            && (input == CounterInput::Read || *action.value != Value::Nil);
         let sum = has_result.then(|| parse_integer(action.value)).transpose()?;
         Ok((input, seen.or(sum)))
     }

@@ -1,7 +1,7 @@
 //! The model of a counter.
 //!
 //! The operations are `add` (`increment`, `inc`) and `decrement` (`dec`), whose amount defaults to
-//! 1, and `read` (`r`, `get`), which returns the total.
+//! 1, and `read` (`r`, `get`), which returns the total, or nil if the counter does not exist yet.
 //!
 //! If all amounts are equal, [`greedy`] checks the history in near-linear time, regardless of
 //! concurrency and crashes, although many tied timestamps may still force a search. With different
@@ -20,6 +20,7 @@ use crate::linearizable::{Decision, Object};
 fn parse_integer(value: &Value) -> Result<i64, String> {
     match value.untagged() {
         Value::Int(number) => Ok(*number),
+        Value::Nil => Ok(0),
         other => Err(format!("a counter value must be an integer, not {other}")),
     }
 }
