@@ -39,7 +39,7 @@ use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
 use super::hints::Hints;
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
-use super::{BadArguments, is_user_error, stale_junit};
+use super::{BadArguments, is_user_error, stale_junit, versions};
 
 mod isolation;
 mod options;
@@ -437,6 +437,7 @@ impl CheckArgs {
                     took: Some(started.elapsed()),
                     ..Report::default()
                 };
+                report.notes.extend(versions::skipped_note(self.model, &others));
                 report.notes.extend(self.unused_by_follow());
                 evidence.add_to(&mut report, self.require_evidence);
                 Ok(FileResult { report, page: None, line: 0 })
@@ -470,9 +471,10 @@ impl CheckArgs {
         }
         let started = Instant::now();
         let time_field = self.time_field.clone().unwrap_or_default();
-        // Only the page needs the events.
+        let has_versions = self.model == ModelName::VersionedKv;
+        // Only the page and version fields need the events.
         let (report, page, line) = match &self.html {
-            None => {
+            None if !has_versions => {
                 let mut history = source.operations(self.format.into(), &time_field)?;
                 history.operations.iter_mut().for_each(lowercase_name);
                 let times = self.time_source(&history.name, history.clock, history.hints);
@@ -495,10 +497,13 @@ impl CheckArgs {
                 report.notes.extend(self.unused_options(*clock, history.hints));
                 (report, None, line)
             }
-            Some(_) => {
+            _ => {
                 let mut history = source.history(self.format.into(), &time_field)?;
                 let (clock, mut operations) = history.operations()?;
                 operations.iter_mut().for_each(lowercase_name);
+                if has_versions {
+                    versions::attach(&mut history, &mut operations)?;
+                }
                 let times = self.time_source(&history.name, clock, history.hints);
                 let scale = times.rescale(&mut operations)?;
                 scale.convert_events(&mut history.events);
@@ -523,8 +528,11 @@ impl CheckArgs {
                 );
                 report.notes.splice(0..0, notation_notes(history.hints, &scale));
                 report.notes.extend(self.unused_options(clock, history.hints));
-                let page = Page::of(&report, &history.events, clock, &operations);
-                (report, Some(Page { order, ..page }.html_of(&history, &[])), line)
+                let page = self.html.is_some().then(|| {
+                    let page = Page::of(&report, &history.events, clock, &operations);
+                    Page { order, ..page }.html_of(&history, &[])
+                });
+                (report, page, line)
             }
         };
         Ok(FileResult { report: Report { took: Some(started.elapsed()), ..report }, page, line })
@@ -566,6 +574,7 @@ impl CheckArgs {
             nil_unknown,
             reads_whole_set: true,
             add_returns_total: false,
+            is_plain_register: false,
         }
     }
 
@@ -587,6 +596,7 @@ impl CheckArgs {
         results: CheckResults,
     ) -> Report {
         let mut notes = skipped_notes(skipped, unknown_fields);
+        notes.extend(versions::skipped_note(self.model, unknown_fields));
         notes.extend(ignored_reads_note(operations));
         if clock == Clock::Positions && !operations.is_empty() {
             notes.push(LINE_ORDER_NOTE.to_owned());

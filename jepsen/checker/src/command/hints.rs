@@ -113,7 +113,7 @@ impl Hints<'_> {
         if Access::of(observer) != Access::Read && !AddAndGetCounter::is_answer(observer) {
             return None;
         }
-        let Value::Int(total) = self.split_key(&observer.value).1 else { return None };
+        let Value::Int(total) = self.model.split_key(&observer.value).1 else { return None };
         let is_counted = |update: &&Operation| {
             let precedes = update.returned.is_some_and(|returned| returned <= observer.invoked);
             update.outcome == Outcome::Ok && (precedes || update.index == observer.index)
@@ -133,7 +133,7 @@ impl Hints<'_> {
 
     fn format_failed(&self, failed: &Operation) -> String {
         let Operation { process, f, input, invoked, .. } = failed;
-        let argument = match self.split_key(input).1 {
+        let argument = match self.model.split_key(input).1 {
             Value::Nil => String::new(),
             argument => format!(" of {argument}"),
         };
@@ -148,27 +148,31 @@ impl Hints<'_> {
 
     /// Returns the operations on the key of `observer` that were invoked before it returned.
     fn visible_to(&self, observer: &Operation) -> impl DoubleEndedIterator<Item = &Operation> {
-        let key = self.split_key(&observer.input).0;
+        let key = self.model.split_key(&observer.input).0;
         let end = self.operations.partition_point(|other| Some(other.invoked) <= observer.returned);
-        self.operations[..end].iter().filter(move |other| self.split_key(&other.input).0 == key)
+        self.operations[..end]
+            .iter()
+            .filter(move |other| self.model.split_key(&other.input).0 == key)
     }
 
     fn observed<'v>(&self, operation: &'v Operation) -> Option<Vec<&'v Value>> {
-        let argument = self.split_key(&operation.input).1;
-        let result = self.split_key(&operation.value).1;
+        let argument = self.model.split_key(&operation.input).1;
+        let result = self.model.split_key(&operation.value).1;
         match Access::of(operation) {
             Access::Read if self.model.name == ModelName::Set && *result == Value::Bool(true) => {
                 Some(vec![argument])
             }
             Access::Read => result.items().or_else(|| Some(vec![result])),
+            Access::Conditional if self.model.is_refusal(operation) => None,
             Access::Conditional => argument.as_pair().map(|(expected, _)| vec![expected]),
             Access::Write | Access::Remove => None,
         }
     }
 
     fn written<'v>(&self, operation: &'v Operation) -> Option<&'v Value> {
-        let argument = self.split_key(&operation.input).1;
+        let argument = self.model.split_key(&operation.input).1;
         match Access::of(operation) {
+            _ if self.model.is_refusal(operation) => None,
             Access::Write => Some(argument),
             Access::Conditional => argument.as_pair().map(|(_, new)| new),
             Access::Read | Access::Remove => None,
@@ -177,7 +181,7 @@ impl Hints<'_> {
 
     /// Returns the amount by which `operation` changes a counter.
     fn delta(&self, operation: &Operation) -> Option<i128> {
-        let amount = match self.split_key(&operation.input).1 {
+        let amount = match self.model.split_key(&operation.input).1 {
             Value::Int(amount) => i128::from(*amount),
             _ => 1,
         };
@@ -185,13 +189,6 @@ impl Hints<'_> {
             Access::Write => Some(amount),
             Access::Remove => Some(-amount),
             Access::Read | Access::Conditional => None,
-        }
-    }
-
-    fn split_key<'v>(&self, value: &'v Value) -> (Option<&'v Value>, &'v Value) {
-        match value.as_pair() {
-            Some((key, value)) if self.model.has_keys() => (Some(key), value.untagged()),
-            _ => (None, value.untagged()),
         }
     }
 }

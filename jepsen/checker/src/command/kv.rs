@@ -5,8 +5,8 @@
 
 use super::offline::{ModelConfig, ModelName};
 use crate::OpError;
-use crate::history::{Operation, Value};
-use crate::model::{Keyed, Text};
+use crate::history::{Operation, Outcome, Value};
+use crate::model::{Action, Keyed, Text};
 
 /// Returns the string model if the history has appends. Otherwise, sets the initial register value
 /// in `config` to `""` if the history appears to return that for a missing key.
@@ -32,20 +32,34 @@ pub(super) fn select_string_model(
         operation.f == "get"
             && matches!(strip_key(&operation.value), Value::Text(text) if text.is_empty())
     };
-    // A history that writes or compares with nil distinguishes it from the empty string.
+    // A history that both stores and reads nil distinguishes it from the empty string.
     let uses_nil = |operation: &Operation| {
         let argument = strip_key(&operation.input);
         let has_nil =
             argument.as_pair().is_some_and(|(from, to)| [from, to].contains(&&Value::Nil));
         !matches!(&*operation.f, "get" | "read" | "r") && (has_nil || *argument == Value::Nil)
     };
+    let reads_nil = |operation: &Operation| {
+        operation.f == "get"
+            && operation.outcome == Outcome::Ok
+            && *strip_key(&operation.value) == Value::Nil
+    };
     if config.initial == Value::Nil
         && operations.iter().any(reads_empty_string)
-        && !operations.iter().any(uses_nil)
+        && !(operations.iter().any(uses_nil) && operations.iter().any(reads_nil))
     {
         config.initial = Value::from("");
     }
     Ok(None)
+}
+
+/// Whether the history has no delete, and no compare-and-set with a boolean result.
+pub(super) fn is_plain_register(config: &ModelConfig, operations: &[Operation]) -> bool {
+    !operations.iter().any(|operation| {
+        let action = Action::of(operation);
+        action.is_delete()
+            || action.f == "cas" && config.action(operation).condition_held().is_some()
+    })
 }
 
 fn strip_key(value: &Value) -> &Value {

@@ -20,6 +20,7 @@ mod hints;
 mod kv;
 mod offline;
 mod stale_junit;
+mod versions;
 
 pub use check::CheckArgs;
 pub use generate::GenArgs;

@@ -10,8 +10,8 @@ use crate::faults::FaultInterval;
 use crate::history::{Clock, Operation, Value};
 use crate::linearizable::{self, Verdict};
 use crate::model::{
-    AddAndGetCounter, AppendList, Calls, Counter, FencedMutex, HistoryModel, Keyed, Model, Mutex,
-    Queue, Register, Set,
+    Action, AddAndGetCounter, AppendList, Calls, Counter, FencedMutex, HistoryModel, KeyValue,
+    Keyed, Model, Mutex, Queue, Register, Set,
 };
 use crate::page::Step;
 use crate::plural::counted;
@@ -35,9 +35,11 @@ pub(super) enum ModelName {
     Register,
     /// One register: read, write, cas.
     CasRegister,
-    /// A key-value store of registers (read, write, cas) or strings (get, put, append). Values are
-    /// [key value].
+    /// A key-value store with get, put, delete, and either cas or append. Values are [key value].
     Kv,
+    /// A key-value store whose versions count each key's writes. The `version` field holds the
+    /// result of a get, or the condition of a put, cas or delete.
+    VersionedKv,
     /// A set: add, remove, contains, read all. No added element may be lost.
     Set,
     /// A first-in, first-out queue: enqueue, dequeue, drain.
@@ -84,6 +86,8 @@ pub(super) struct ModelConfig {
     pub(super) reads_whole_set: bool,
     /// Whether counter updates return the new total.
     pub(super) add_returns_total: bool,
+    /// Whether the history is known not to need [`KeyValue`], which is slower than [`Register`].
+    pub(super) is_plain_register: bool,
 }
 
 /// A callback that is generic over the model type, which a closure cannot be.
@@ -95,7 +99,30 @@ pub(super) trait ModelVisitor {
 impl ModelConfig {
     /// Whether values are `[key value]`.
     pub(super) fn has_keys(&self) -> bool {
-        self.keyed || self.name == ModelName::Kv
+        self.keyed || matches!(self.name, ModelName::Kv | ModelName::VersionedKv)
+    }
+
+    /// Splits an argument or result into its key, if any, and its value without a version.
+    pub(super) fn split_key<'v>(&self, value: &'v Value) -> (Option<&'v Value>, &'v Value) {
+        match value.as_pair() {
+            Some((key, value)) if self.name == ModelName::VersionedKv => {
+                (Some(key), value.as_pair().map_or(value, |(_, value)| value).untagged())
+            }
+            Some((key, value)) if self.has_keys() => (Some(key), value.untagged()),
+            _ => (None, value.untagged()),
+        }
+    }
+
+    /// Returns `operation` without its key and versions.
+    pub(super) fn action<'o>(&self, operation: &'o Operation) -> Action<'o> {
+        let input = self.split_key(&operation.input).1;
+        let value = self.split_key(&operation.value).1;
+        Action { input, value, ..Action::of(operation) }
+    }
+
+    /// Whether `operation` is an update that had no effect because its condition did not hold.
+    pub(super) fn is_refusal(&self, operation: &Operation) -> bool {
+        self.action(operation).condition_held() == Some(false)
     }
 
     /// Builds the model and passes it to `visitor`.
@@ -106,8 +133,22 @@ impl ModelConfig {
         };
         match self.name {
             ModelName::Register => self.visit_keyed(configure(Register::plain()), visitor),
-            ModelName::CasRegister => self.visit_keyed(configure(Register::with_cas()), visitor),
-            ModelName::Kv => visitor.visit(Keyed::of("kv", configure(Register::with_cas()))),
+            ModelName::CasRegister if self.is_plain_register => {
+                self.visit_keyed(configure(Register::with_cas()), visitor)
+            }
+            ModelName::CasRegister => {
+                self.visit_keyed(KeyValue::new(configure(Register::with_cas())), visitor)
+            }
+            ModelName::Kv if self.is_plain_register => {
+                visitor.visit(Keyed::of("kv", configure(Register::with_cas())))
+            }
+            ModelName::Kv => {
+                visitor.visit(Keyed::of("kv", KeyValue::new(configure(Register::with_cas()))))
+            }
+            ModelName::VersionedKv => {
+                let key = KeyValue::versioned(configure(Register::with_cas()));
+                visitor.visit(Keyed::of("versioned-kv", key))
+            }
             ModelName::Set if self.reads_whole_set => self.visit_keyed(Set::whole(), visitor),
             ModelName::Set => self.visit_keyed(Set::by_element(), visitor),
             ModelName::Queue => self.visit_keyed(Queue::new(), visitor),
@@ -190,7 +231,9 @@ impl OfflineCheck<'_> {
         }
         let is_set = self.model.name == ModelName::Set && !self.model.keyed;
         self.model.reads_whole_set = operations.iter().any(|operation| operation.f == "read");
-        self.model.add_returns_total = operations.iter().any(AddAndGetCounter::is_answer);
+        self.model.is_plain_register = super::kv::is_plain_register(&self.model, operations);
+        self.model.add_returns_total = self.model.name == ModelName::Counter
+            && operations.iter().any(AddAndGetCounter::is_answer);
         let only_adds = operations.iter().all(|o| matches!(&*o.f, "add" | "read"));
         let set_check = if is_set && self.model.reads_whole_set && only_adds {
             let report = set::check(operations)?;

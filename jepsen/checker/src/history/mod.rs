@@ -30,7 +30,7 @@ pub use events::event::{Details, Event, EventType, Process};
 pub(crate) use events::hints::InputHints;
 pub use events::process_names::ProcessNames;
 #[cfg(feature = "cli")]
-pub(crate) use events::records::FieldKind;
+pub(crate) use events::records::{FieldKind, matches_name};
 #[cfg(feature = "cli")]
 pub(crate) use events::timestamp::UNIX_SECONDS;
 pub use events::value;

@@ -17,16 +17,25 @@ pub(crate) enum Anomaly {
     FutureRead,
     /// Two reads returned different values, and no write between them accounts for that.
     ConflictingReads,
+    /// A read returned a value that had been deleted.
+    DeletedValue,
+    /// A conditional update was refused, although its condition held.
+    FalseRefusal,
+    /// A call returned or matched a version that does not fit the key's writes.
+    VersionMismatch,
 }
 
 impl Anomaly {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 9] = [
         Self::StaleRead,
         Self::LostWrite,
         Self::LostUpdate,
         Self::UnwrittenValue,
         Self::FutureRead,
         Self::ConflictingReads,
+        Self::DeletedValue,
+        Self::FalseRefusal,
+        Self::VersionMismatch,
     ];
 
     /// Returns the piece with which a model's own argument starts to name this anomaly. It is
@@ -49,6 +58,9 @@ impl Anomaly {
             Anomaly::UnwrittenValue => ("read of a value never written", "to"),
             Anomaly::FutureRead => ("future read", "of"),
             Anomaly::ConflictingReads => ("reads disagree", "on"),
+            Anomaly::DeletedValue => ("read of a deleted value", "of"),
+            Anomaly::FalseRefusal => ("false refusal", "on"),
+            Anomaly::VersionMismatch => ("version mismatch", "on"),
         };
         match key {
             Some(key) => format!("{name} {preposition} key {key}: {facts}"),

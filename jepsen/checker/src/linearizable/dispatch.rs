@@ -19,7 +19,8 @@ use super::partition::{self, Partitions};
 use super::register_op::RegisterOp;
 use super::zones::buffers::ZoneBuffers;
 use super::{
-    Method, Order, Verdict, Witness, failure_point, general, log_order, register, shrink, ties,
+    Method, Order, Verdict, Witness, failure_point, general, key_value, log_order, register,
+    shrink, ties,
 };
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
@@ -293,6 +294,11 @@ impl HistoryChecker<'_> {
                     return Ok(ObjectResult::Violation(Proof::RegisterSearch { until }, method));
                 }
             }
+        }
+        if let Some((counterexample, method)) =
+            key_value::find_value_violation(self.history, &subhistory.calls, buffers)
+        {
+            return Ok(ObjectResult::contradiction(counterexample, method));
         }
         let (result, method) =
             general::search(self.history, &subhistory.calls, &subhistory.tie_predecessors, budget)?;

@@ -13,7 +13,7 @@ use super::partition::Partitions;
 use super::register_op::RegisterOp;
 use crate::call::Call;
 use crate::datum::Datum;
-use crate::model::{Effect, Model, Words};
+use crate::model::{Effect, Model, ValueAccess, Words};
 
 /// The model-independent fields of a call.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +57,9 @@ pub(super) trait ErasedHistory {
 
     /// Returns the call's effect, if the model's state is a single value.
     fn effect(&self, call: u32) -> Option<Effect>;
+
+    /// Returns what the call does to the value of a key, if the model is a key-value store.
+    fn value_access(&self, call: u32) -> Option<ValueAccess>;
 
     /// Converts each call into a register operation, and stores it at the index given by
     /// `positions`. Skips calls that have no index. Returns `None` unless the state is a single
@@ -143,6 +146,11 @@ impl<M: Model> ErasedHistory for TypedHistory<'_, M> {
     fn effect(&self, call: u32) -> Option<Effect> {
         let call = self.call(call);
         self.model.effect(&call.input, call.answer())
+    }
+
+    fn value_access(&self, call: u32) -> Option<ValueAccess> {
+        let call = self.call(call);
+        self.model.value_access(&call.input, call.answer())
     }
 
     fn fill_register_ops(&self, positions: &[u32], ops: &mut [RegisterOp]) -> Option<()> {

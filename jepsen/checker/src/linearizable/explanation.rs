@@ -26,7 +26,7 @@ use crate::Explanation;
 use crate::datum::Datum;
 use crate::faults::FaultInterval;
 use crate::history::Clock;
-use crate::model::{Effect, Words};
+use crate::model::{AccessKind, Effect, Words};
 use crate::time_format::{gap, moment};
 
 /// The maximum number of calls listed in an explanation.
@@ -434,12 +434,58 @@ impl Explainer<'_> {
         if effect.writes.is_some() {
             return Anomaly::LostUpdate;
         }
+        if self.shows_delete(witness) {
+            return Anomaly::DeletedValue;
+        }
         let later = || self.calls().filter(|other| !other.precedes(&observer));
         let is_lost = self.effect(witness).writes.is_some()
             && later().all(|other| self.effect(other) == effect)
             && (effect.observes == Some(self.history.initial_value())
                 || later().any(|other| other.call.process != observer.call.process));
         if is_lost { Anomaly::LostWrite } else { Anomaly::StaleRead }
+    }
+
+    /// Whether the call is a delete, or a read that found the key missing after a delete began.
+    fn shows_delete(&self, entry: IndexedCall) -> bool {
+        let is_delete = |call: IndexedCall| {
+            let access = self.history.value_access(call.history_index);
+            access.is_some_and(|access| access.kind == AccessKind::Delete)
+        };
+        let finds_missing = Effect { observes: Some(self.history.initial_value()), writes: None };
+        is_delete(entry)
+            || self.effect(entry) == finds_missing
+                && self.calls().any(|other| is_delete(other) && !entry.precedes(&other))
+    }
+
+    /// Names the anomaly in which `stuck` cannot be linearized, and the values alone show no reason.
+    fn classify_key_value(
+        &self,
+        stuck: IndexedCall,
+        counterexample: &[IndexedCall],
+    ) -> Option<Anomaly> {
+        let access = self.history.value_access(stuck.history_index)?;
+        if matches!(access.kind, AccessKind::Refusal { .. }) {
+            return Some(Anomaly::FalseRefusal);
+        }
+
+        let others =
+            counterexample.iter().filter(|other| other.history_index != stuck.history_index);
+        let others: Vec<_> =
+            others.filter_map(|other| self.history.value_access(other.history_index)).collect();
+        let is_minimal = counterexample.len() <= LISTED_MAX;
+        if access.expected_version.is_some() {
+            let has_rival = others
+                .last()
+                .is_some_and(|other| other.expected_version == access.expected_version);
+            Some(if has_rival { Anomaly::LostUpdate } else { Anomaly::VersionMismatch })
+        } else if is_minimal
+            && others.iter().any(|other| matches!(other.kind, AccessKind::Refusal { .. }))
+        {
+            // A concurrent update could have explained the refusal, until `stuck` ruled that out.
+            Some(Anomaly::FalseRefusal)
+        } else {
+            access.returns_version.then_some(Anomaly::VersionMismatch)
+        }
     }
 
     /// Explains a call whose result is impossible in every reachable state.
@@ -476,7 +522,11 @@ impl Explainer<'_> {
              {states}{earlier}"
         );
         let mentioned = counterexample[(index + 1).saturating_sub(LISTED_MAX)..=index].to_vec();
-        Some(Reasoning { anomaly: None, sentence, mentioned })
+        Some(Reasoning {
+            anomaly: self.classify_key_value(call, counterexample),
+            sentence,
+            mentioned,
+        })
     }
 
     /// The fallback explanation, which only states that the calls cannot be linearized.
@@ -495,12 +545,13 @@ impl Explainer<'_> {
         let claim = format!("{subject} valid for the {object} model{others}");
         let completed =
             counterexample.iter().copied().filter(|entry| entry.call.returned.is_some());
-        let sentence = match completed.max_by_key(|entry| entry.call.returned) {
+        let last = completed.max_by_key(|entry| entry.call.returned);
+        let sentence = match last {
             Some(last) => format!("{claim}; last operation: {}", self.format_clause(last)),
             None => claim,
         };
         Reasoning {
-            anomaly: None,
+            anomaly: last.and_then(|last| self.classify_key_value(last, counterexample)),
             sentence,
             mentioned: counterexample[counterexample.len().saturating_sub(LISTED_MAX)..].to_vec(),
         }
@@ -522,7 +573,9 @@ impl Explainer<'_> {
 
     fn effect(&self, entry: IndexedCall) -> Effect {
         let nothing = Effect { observes: None, writes: None };
-        self.history.effect(entry.history_index).unwrap_or(nothing)
+        let call = entry.history_index;
+        let partial = || Some(self.history.value_access(call)?.effect);
+        self.history.effect(call).or_else(partial).unwrap_or(nothing)
     }
 
     fn format_value(&self, value: Datum) -> String {

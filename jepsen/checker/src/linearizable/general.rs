@@ -9,7 +9,7 @@ use super::erased::{CallSpan, ErasedHistory};
 use super::frontier::SearchResult;
 use super::machine::Machine;
 use super::object::{Contradiction, Decision};
-use super::{Method, race, tie_refinement, verify};
+use super::{Method, key_value, race, tie_refinement, verify};
 use crate::budget::{Budget, Exhausted};
 
 /// The result for a general model. Calls are identified by their index in the object.
@@ -57,8 +57,10 @@ pub(super) fn search(
     tie_predecessors: &BTreeMap<u32, u32>,
     budget: &mut Budget,
 ) -> Result<(ModelResult, Method), Exhausted> {
-    let (mut dfs, classes) = history.state_space(calls);
-    let (mut bfs, _) = history.state_space(calls);
+    let merged = key_value::merge_unobserved_puts(history, calls);
+    let searched = merged.as_deref().unwrap_or(calls);
+    let (mut dfs, classes) = history.state_space(searched);
+    let (mut bfs, _) = history.state_space(searched);
     let dfs = Machine::for_model(classes.effects.clone(), &mut *dfs);
     let bfs = Machine::for_model(classes.effects, &mut *bfs);
     let is_valid = |order: &[u32]| verify::model_order(order, history, calls, tie_predecessors);

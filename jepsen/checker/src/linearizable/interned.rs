@@ -71,7 +71,10 @@ impl<'a, M: Model> InternedStates<'a, M> {
             let (class, is_new) = interner.intern((call.input, call.output));
             if is_new {
                 let effect = model.effect(call.input, call.output);
-                let overwrites = effect.is_some_and(|e| e.observes.is_none() && e.writes.is_some());
+                let overwrites = effect.is_some_and(|e| e.observes.is_none() && e.writes.is_some())
+                    || model
+                        .value_access(call.input, call.output)
+                        .is_some_and(|access| access.is_blind_write);
                 // Only `NO_ID` is significant here: it marks reads and blind writes.
                 classes.effects.push(if model.read_only(call.input) {
                     (0, NO_ID)

@@ -48,6 +48,7 @@ mod footprint;
 mod frontier;
 mod general;
 mod interned;
+mod key_value;
 mod log_order;
 mod machine;
 pub(crate) mod object;

@@ -2,7 +2,7 @@
 //!
 //! Operation values are `[key value]`, and [`Model::key`] lets each key be checked separately.
 
-use super::{Action, Effect, HistoryModel, Model, Read, Words};
+use super::{Action, Effect, HistoryModel, Model, Read, ValueAccess, Words};
 use crate::datum::{Datum, Dictionary};
 use crate::history::{Outcome, Value};
 use crate::linearizable::{Decision, Object};
@@ -104,6 +104,10 @@ impl<M: Model> Model for Keyed<M> {
         self.inner.effect(&input.input, output)
     }
 
+    fn value_access(&self, input: &Self::Input, output: Option<&M::Output>) -> Option<ValueAccess> {
+        self.inner.value_access(&input.input, output)
+    }
+
     fn initial_value(&self) -> Datum {
         self.inner.initial_value()
     }
@@ -138,6 +142,7 @@ impl<M: HistoryModel> HistoryModel for Keyed<M> {
         let (key, input) = self.split_key(action.input)?;
         let (completed, value) = match action.value {
             Value::Nil => (key, &Value::Nil),
+            Value::Bool(_) if action.f == "cas" => (key, action.value),
             value => self.split_key(value)?,
         };
         if key != completed {
@@ -147,7 +152,7 @@ impl<M: HistoryModel> HistoryModel for Keyed<M> {
         }
         let (input, output) = self.inner.read(&Action { input, value, ..*action })?;
         // A write may complete with nil, but a successful read must return `[key value]`.
-        if action.outcome == Outcome::Ok && self.inner.read_only(&input) {
+        if action.outcome == Outcome::Ok && self.inner.read_only(&input) && action.f != "cas" {
             self.split_key(action.value)?;
         }
         let key = self.keys.datum(key);

@@ -18,11 +18,12 @@
 //! The built-in models share no code with the systems under test, because a shared bug would go
 //! undetected.
 //!
-//! Failed operations never reach a model. As in Jepsen, an unsuccessful compare-and-set is recorded
-//! as `fail`, so the value that it observed is not checked.
+//! Failed operations never reach a model. If an unsuccessful compare-and-set is recorded as `fail`,
+//! as in Jepsen, its comparison is not checked. [`KeyValue`] checks one that returns `false`.
 
 mod append;
 mod counter;
+mod key_value;
 mod keyed;
 mod mutex;
 mod queue;
@@ -30,18 +31,21 @@ mod rank;
 mod register;
 mod set;
 mod spec;
+mod value_access;
 
 use std::fmt::Debug;
 use std::hash::Hash;
 
 pub use append::{AppendAction, AppendInput, AppendList, Prefix, Text, TextInput};
 pub use counter::{AddAndGetCounter, Counter, CounterInput};
+pub use key_value::{KeyValue, KeyValueInput, KeyValueOutput, KeyValueState};
 pub use keyed::{Keyed, KeyedInput};
 pub use mutex::{FencedInput, FencedMutex, FencedState, Holder, Mutex, MutexInput};
 pub use queue::{Line, Queue, QueueInput, QueueOutput};
 pub use register::{Register, RegisterInput};
 pub use set::{Elements, Set, SetInput, SetOutput};
 pub use spec::Spec;
+pub(crate) use value_access::{AccessKind, ValueAccess};
 
 use crate::OpError;
 use crate::call::Call;
@@ -99,6 +103,16 @@ pub trait Model {
     /// Returns the values that the call observes and writes, for models whose state is one value.
     /// Must return `Some` for either all of an object's calls or none of them.
     fn effect(&self, _input: &Self::Input, _output: Option<&Self::Output>) -> Option<Effect> {
+        None
+    }
+
+    /// Describes a call of [`KeyValue`]. Not part of the public API.
+    #[doc(hidden)]
+    fn value_access(
+        &self,
+        _input: &Self::Input,
+        _output: Option<&Self::Output>,
+    ) -> Option<ValueAccess> {
         None
     }
 
@@ -201,6 +215,38 @@ impl<'a> Action<'a> {
     pub fn of(operation: &'a Operation) -> Self {
         let Operation { f, input, value, outcome, .. } = operation;
         Self { f, input, value, outcome: *outcome }
+    }
+
+    /// Whether the operation removes a key.
+    pub(crate) fn is_delete(&self) -> bool {
+        matches!(self.f, "delete" | "del" | "remove")
+    }
+
+    /// Returns the result of an update that reports whether its condition held. A result that
+    /// echoes the argument is data, because a key may store a boolean.
+    pub(crate) fn condition_held(&self) -> Option<bool> {
+        match self.value {
+            Value::Bool(held)
+                if self.value != self.input && !matches!(self.f, "read" | "r" | "get") =>
+            {
+                Some(*held)
+            }
+            _ => None,
+        }
+    }
+
+    /// Rejects a delete whose result could mean that it had no effect.
+    pub(crate) fn check_delete_result(&self) -> Result<(), String> {
+        let is_ack =
+            self.condition_held() == Some(true) || self.value.to_name().eq_ignore_ascii_case("ok");
+        if is_ack || self.argument().is_ok() {
+            return Ok(());
+        }
+        Err(format!(
+            "cannot check a delete that returns {}: record null if the key is now missing, or set \
+             type to fail or info",
+            self.value
+        ))
     }
 
     /// Returns the argument of a mutating operation, which the completion may repeat or omit.

@@ -143,6 +143,8 @@ impl HistoryModel for Register {
                 return Ok((RegisterInput::Read, observed));
             }
             "write" | "w" | "put" => RegisterInput::Write(self.intern(action.argument()?)?),
+            // A refusal had no effect. Only `KeyValue` checks its comparison.
+            "cas" if action.condition_held() == Some(false) => RegisterInput::Read,
             "cas" if self.cas => match action.argument()?.as_pair() {
                 Some((from, to)) => RegisterInput::Cas(self.intern(from)?, self.intern(to)?),
                 None => {
@@ -162,6 +164,9 @@ impl HistoryModel for Register {
                     "use the model `append` for lists or `kv` for strings, without --follow";
                 return Err(format!("a register has no operation `append`: {others}"));
             }
+            "delete" => {
+                return Err("a register has no operation `delete`: use the model `kv`".to_owned());
+            }
             // Several models are built on registers, so the message names none of them.
             other => {
                 let cas = if self.cas { ", cas" } else { "" };
@@ -180,6 +185,8 @@ impl Register {
                 "a register holds a single value, not {value}; for [key value] use `--keyed`, or the \
                  model `kv`"
             )),
+            // A write of nil must match a read of nil.
+            Value::Nil if !self.nil_unknown => Ok(self.initial),
             value => Ok(self.dictionary.datum(value)),
         }
     }

@@ -5,6 +5,7 @@
 //! - `generate`: synthetic histories in every format.
 //! - `histories`: verdicts and exit codes for recorded histories.
 //! - `inputs`: histories as other tools export them.
+//! - `key_value`: deletes, refusals and versions.
 
 #[cfg(test)]
 mod check_options;
@@ -16,3 +17,5 @@ mod generate;
 mod histories;
 #[cfg(test)]
 mod inputs;
+#[cfg(test)]
+mod key_value;

@@ -55,9 +55,11 @@ impl CheckArgs {
 
     fn unused_by_model(&self) -> Vec<String> {
         let options: &[_] = match self.model {
-            ModelName::Register | ModelName::CasRegister | ModelName::Kv | ModelName::Counter => {
-                &[]
-            }
+            ModelName::Register
+            | ModelName::CasRegister
+            | ModelName::Kv
+            | ModelName::VersionedKv
+            | ModelName::Counter => &[],
             ModelName::Set
             | ModelName::Queue
             | ModelName::Append

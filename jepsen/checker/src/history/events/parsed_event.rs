@@ -133,9 +133,9 @@ pub(crate) fn may_be_time(name: &str) -> bool {
 }
 
 /// Functions that need a value in their invocation.
-const WRITES: [&str; 15] = [
-    "write", "put", "w", "cas", "append", "conj", "add", "insert", "remove", "delete", "enqueue",
-    "enq", "offer", "push", "send",
+const WRITES: [&str; 14] = [
+    "write", "put", "w", "cas", "append", "conj", "add", "insert", "remove", "enqueue", "enq",
+    "offer", "push", "send",
 ];
 
 /// Functions that need a value in their completion.

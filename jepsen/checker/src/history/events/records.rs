@@ -632,7 +632,16 @@ fn interpret_ack(
     {
         return Ok((outcome, output));
     }
+    let is_conditional = || {
+        f == "cas" || get_field(fields, &["version"]).is_some_and(|version| *version != Value::Nil)
+    };
     match &output {
+        // A refusal is a result for the model to check, unless an error may have caused it.
+        Some(Value::Bool(false))
+            if f != "acquire" && is_conditional() && get_field(fields, &["error"]).is_none() =>
+        {
+            Ok((outcome, output))
+        }
         Some(Value::Bool(false)) if f == "cas" || f == "acquire" => Ok((EventType::Fail, None)),
         Some(Value::Bool(false)) => Err(format!(
             "the result of this {f} is false: set type to fail if the operation had no effect, \
@@ -700,7 +709,7 @@ fn take_time(fields: &mut Fields, name: &str) -> Result<Option<RawTimestamp>, St
 }
 
 /// Compares a field name with the normalized name `wanted`, ignoring case, `_` and `-`.
-fn matches_name(name: &str, wanted: &str) -> bool {
+pub(crate) fn matches_name(name: &str, wanted: &str) -> bool {
     let bytes = name.bytes().filter(|byte| !matches!(byte, b'_' | b'-'));
     bytes.map(|byte| byte.to_ascii_lowercase()).eq(wanted.bytes())
 }

@@ -2,8 +2,8 @@
 //!
 //! This is one key of the store in MIT's course 6.5840 and in Porcupine's examples. The operations
 //! are `put` (`write`) and `append` with a string, and `get` (`read`). A key that was never written
-//! reads as `""` or nil. If each read can be split into writes in only one way,
-//! [`runs`](super::runs) checks the history in near-linear time.
+//! reads as `""` or nil, and `delete` is a put of `""`. If each read can be split into writes in
+//! only one way, [`runs`] checks the history in near-linear time.
 //!
 //! The state is that of an [`AppendList`], so the model must parse every read before its first
 //! step.
@@ -122,8 +122,12 @@ impl HistoryModel for Text {
                 let seen = (action.outcome == Outcome::Ok).then(|| self.list.seen(action.value));
                 Ok((TextInput::Get, seen.transpose()?))
             }
+            _ if action.is_delete() => {
+                action.check_delete_result()?;
+                Ok((TextInput::Put(self.list.element(&Value::from(""))), None))
+            }
             other => Err(format!(
-                "in a history with `append`, `kv` supports only get, put and append, not \
+                "in a history with `append`, `kv` supports only get, put, append and delete, not \
                  `{other}`"
             )),
         }

@@ -1,0 +1,69 @@
+//! Parses the operations of a [`KeyValue`]. Its register parses and interns the values.
+
+use super::{Change, KeyValue, KeyValueInput, KeyValueOutput, Pattern, Request};
+use crate::history::{Outcome, Value};
+use crate::model::{Action, HistoryModel, Model, Read, RegisterInput};
+
+impl HistoryModel for KeyValue {
+    fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
+        let (expected_version, input) = self.split_version(action.input)?;
+        let (version, value) = self.split_version(action.value)?;
+        let mut action = Action { input, value, ..*action };
+
+        let is_conditional = action.f == "cas" || expected_version.is_some();
+        let held = action.condition_held();
+        if held == Some(true) || held == Some(false) && is_conditional {
+            action.value = &Value::Nil;
+        }
+
+        let (expected, change) = if action.is_delete() {
+            action.check_delete_result()?;
+            (None, Change::Delete)
+        } else {
+            match self.register.read(&action)? {
+                (RegisterInput::Write(new), _) => (None, Change::Put(new)),
+                (RegisterInput::Cas(expected, new), _) => (Some(expected), Change::Put(new)),
+                (RegisterInput::Read, mut seen) => {
+                    // Go clients return the empty string for a missing key.
+                    if version == Some(0) && *value == Value::from("") {
+                        seen = Some(self.initial_value());
+                    }
+                    let output = output(&action, Pattern { value: seen, version });
+                    return Ok((KeyValueInput(Request::Get), output));
+                }
+            }
+        };
+        self.has_deletes |= change == Change::Delete
+            || *input.as_pair().map_or(input, |(_, new)| new) == Value::Nil;
+
+        let condition = Pattern { value: expected, version: expected_version };
+        if held == Some(false) {
+            self.has_refusals = true;
+            return Ok((KeyValueInput(Request::Refused { condition, change }), None));
+        }
+
+        let output = output(&action, Pattern { value: None, version });
+        Ok((KeyValueInput(Request::Update { condition, change }), output))
+    }
+}
+
+impl KeyValue {
+    fn split_version<'a>(&self, value: &'a Value) -> Result<(Option<u64>, &'a Value), String> {
+        if !self.is_versioned || matches!(value, Value::Nil | Value::Bool(_)) {
+            return Ok((None, value));
+        }
+        match value.as_pair() {
+            Some((Value::Nil, value)) => Ok((None, value)),
+            Some((Value::Int(version @ 0..), value)) => Ok((Some(version.unsigned_abs()), value)),
+            Some((version, _)) => Err(format!("version {version} is not a non-negative integer")),
+            None => Err(format!(
+                "the value {value} has no version: record versions in a `version` field, or write \
+                 values as [version value]"
+            )),
+        }
+    }
+}
+
+fn output(action: &Action<'_>, returned: Pattern) -> Option<KeyValueOutput> {
+    (action.outcome == Outcome::Ok).then_some(KeyValueOutput(returned))
+}

@@ -1,0 +1,182 @@
+//! Compares the checker with a brute-force search over a store that shares no code with the model.
+
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+use super::KeyValue;
+use crate::budget::Budget;
+use crate::history::{Clock, Operation, Outcome, Value};
+use crate::linearizable::{Verdict, check_operations};
+use crate::model::Register;
+
+/// The values written since the last delete.
+type Store = Vec<i64>;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Features {
+    Deletes,
+    Refusals,
+    Versions,
+}
+
+#[derive(Clone, Debug)]
+struct TestCall {
+    f: &'static str,
+    value: i64,
+    expected: Option<i64>,
+    expected_version: Option<i64>,
+    returns_version: bool,
+    process: u64,
+    invoked: u64,
+    returned: Option<u64>,
+    reply: (Option<i64>, Value),
+}
+
+impl TestCall {
+    fn execute(&self, store: &mut Store) -> (Option<i64>, Value) {
+        if self.f == "cas" && self.expected != store.last().copied()
+            || self.expected_version.is_some_and(|version| version != store.len() as i64)
+        {
+            return (None, Value::Bool(false));
+        }
+
+        let mut result = Value::Nil;
+        match self.f {
+            "get" => result = store.last().copied().into(),
+            "delete" => store.clear(),
+            _ => store.push(self.value),
+        }
+        (self.returns_version.then_some(store.len() as i64), result)
+    }
+
+    fn to_operation(&self, index: usize, features: Features) -> Operation {
+        let mut input = match self.f {
+            "put" => self.value.into(),
+            "cas" => Value::pair(self.expected, self.value),
+            _ => Value::Nil,
+        };
+        let (version, mut value) = self.reply.clone();
+        if features == Features::Versions {
+            input = Value::pair(self.expected_version, input);
+            value = Value::pair(version, value);
+        }
+
+        Operation {
+            index,
+            process: self.process,
+            f: self.f.into(),
+            value: if self.returned.is_some() { value } else { input.clone() },
+            input,
+            invoked: self.invoked,
+            returned: self.returned,
+            outcome: if self.returned.is_some() { Outcome::Ok } else { Outcome::Info },
+            log_index: None,
+            details: None,
+        }
+    }
+}
+
+/// Records a store that sometimes uses an old state. Calls overlap, time out and share timestamps.
+fn random_history(rng: &mut SmallRng, features: Features) -> Vec<TestCall> {
+    let functions = if features == Features::Deletes { 4 } else { 6 };
+    let distinct_values = [2, 100][rng.random_range(0..2)];
+    let crash_rate = [0.0, 0.15, 0.4][rng.random_range(0..3)];
+    let spread = rng.random_range(1..=4);
+    let mut states = vec![Store::new()];
+    let mut calls: Vec<TestCall> = Vec::new();
+
+    for point in 4..rng.random_range(8..=13) {
+        let f = ["get", "get", "put", "delete", "cas", "cas"][rng.random_range(0..functions)];
+        let known = &states[states.len().saturating_sub(rng.random_range(1..=3))];
+        let has_versions = features == Features::Versions;
+        let is_guarded = has_versions && f != "get" && rng.random_bool(0.5);
+        let invoked = point - rng.random_range(0..spread);
+        let is_idle = |process: &u64| {
+            let mut own = calls.iter().filter(|call| call.process == *process);
+            own.all(|call| call.returned.is_some_and(|returned| returned <= invoked))
+        };
+        let mut call = TestCall {
+            f,
+            value: rng.random_range(0..distinct_values),
+            expected: known.last().copied(),
+            expected_version: is_guarded.then_some(known.len() as i64),
+            returns_version: has_versions && rng.random_bool(0.7),
+            process: (0..point).find(is_idle).unwrap(),
+            invoked,
+            returned: (point == 4 || !rng.random_bool(crash_rate))
+                .then_some(point + rng.random_range(0..spread)),
+            reply: (None, Value::Nil),
+        };
+
+        let age = if rng.random_bool(0.6) { rng.random_range(1..=states.len()) } else { 1 };
+        let mut store = states[states.len() - age].clone();
+        call.reply = call.execute(&mut store);
+        if call.returned.is_some() || rng.random_bool(0.5) {
+            states.push(store);
+        }
+        calls.push(call);
+    }
+
+    calls.sort_by_key(|call| call.invoked);
+    calls
+}
+
+/// Tries every order of `calls`, which are sorted by invocation.
+fn is_linearizable(calls: &[TestCall], store: &Store) -> bool {
+    if calls.iter().all(|call| call.returned.is_none()) {
+        return true;
+    }
+    calls.iter().enumerate().any(|(index, call)| {
+        let must_wait = calls[..index].iter().any(|other| {
+            other.process == call.process || other.returned.is_some_and(|end| end < call.invoked)
+        });
+        let mut store = store.clone();
+        !must_wait
+            && (call.execute(&mut store) == call.reply || call.returned.is_none())
+            && is_linearizable(&[&calls[..index], &calls[index + 1..]].concat(), &store)
+    })
+}
+
+fn compare_with_brute_force(features: Features) {
+    let first = std::env::var("SIXBELLS_SEED").map_or(0, |seed| seed.parse().unwrap());
+    let cases = crate::test_scale::case_count(2000, 40_000);
+    let mut valid = 0;
+    for seed in first..first + cases {
+        let calls = random_history(&mut SmallRng::seed_from_u64(seed), features);
+        let operations: Vec<_> = calls
+            .iter()
+            .enumerate()
+            .map(|(index, call)| call.to_operation(index, features))
+            .collect();
+        let mut model = match features {
+            Features::Deletes | Features::Refusals => KeyValue::new(Register::with_cas()),
+            Features::Versions => KeyValue::versioned(Register::with_cas()),
+        };
+
+        let budget = &mut Budget::new(Duration::MAX, 1 << 28);
+        let verdict = check_operations(&mut model, &operations, Clock::Nanoseconds, &[], budget);
+        match (verdict, is_linearizable(&calls, &Store::new())) {
+            (Ok(Verdict::Linearizable { .. }), true) => valid += 1,
+            (Ok(Verdict::Violation { .. }), false) => {}
+            (verdict, _) => panic!("{verdict:?}\n{calls:#?}\nreplay with SIXBELLS_SEED={seed}"),
+        }
+    }
+    assert!((cases / 10..cases * 9 / 10).contains(&valid), "{valid} of {cases} are valid");
+}
+
+#[test]
+fn deletes_agree_with_brute_force() {
+    compare_with_brute_force(Features::Deletes);
+}
+
+#[test]
+fn refusals_agree_with_brute_force() {
+    compare_with_brute_force(Features::Refusals);
+}
+
+#[test]
+fn versions_agree_with_brute_force() {
+    compare_with_brute_force(Features::Versions);
+}

@@ -1,0 +1,157 @@
+//! Tests deletes, refusals and versions.
+
+use sixbells_checker::budget::Budget;
+use sixbells_checker::history::{Format, Operations};
+use sixbells_checker::linearizable::{Verdict, check_operations};
+use sixbells_checker::model::Keyed;
+
+use crate::findings::check;
+
+/// Expands `put 1; get 1 :version 1` into sequential records on key 7.
+fn records(operations: &str) -> String {
+    let record = |(number, operation): (usize, &str)| {
+        let (f, rest) = operation.split_once(' ').unwrap();
+        let call = 10 * number;
+        format!("{{:call {call} :return {} :key 7 :f :{f} :value {rest}}}\n", call + 5)
+    };
+    operations.split("; ").enumerate().map(record).collect()
+}
+
+/// Expands `put 1; cas [1 2] -> false` into sequential events on key 7.
+fn events(operations: &str) -> String {
+    let pair = |operation: &str| {
+        let (f, rest) = operation.split_once(' ').unwrap();
+        let (input, result) = rest.split_once(" -> ").unwrap_or((rest, rest));
+        format!(
+            "{{:process 0 :type :invoke :key 7 :f :{f} :value {input}}}\n\
+             {{:process 0 :type :ok :f :{f} :value {result}}}\n"
+        )
+    };
+    operations.split("; ").map(pair).collect()
+}
+
+#[test]
+fn deleted_key_reads_as_missing() {
+    for (operations, model, code, part) in [
+        ("put 1; delete nil; get nil", "kv", 0, "holds"),
+        ("put 1; delete nil; get \"\"", "kv", 0, "holds"),
+        ("put 1; delete nil; get nil; get 0", "kv --initial 0", 0, "holds"),
+        ("put 1; delete nil; cas [nil 2]; get 2", "kv", 0, "holds"),
+        ("put 1; delete nil :type :info; get 1; get nil", "kv", 0, "holds"),
+        ("append \"a\"; delete nil; append \"b\"; get \"b\"", "kv", 0, "holds"),
+        ("append \"a\"; delete nil; get \"a\"", "kv", 1, "invalid"),
+        ("put \"\"; delete nil; get nil; get \"\"", "kv", 1, "deleted value"),
+        ("put 1; delete nil; get 1", "kv", 1, "read of a deleted value of key 7"),
+        ("put 1; delete nil :type :info; get nil; get 1", "kv", 1, "deleted value"),
+        ("put 1; delete nil :result false", "kv", 254, "a delete that returns false"),
+    ] {
+        check(&records(operations), model).assert_verdict(code, part);
+    }
+}
+
+#[test]
+fn put_of_null_reads_as_missing() {
+    check(&records("put 1; put nil; get nil"), "kv --initial 0").assert_verdict(0, "holds");
+    check(&records("put 1; put nil; get \"\""), "kv").assert_verdict(0, "holds");
+}
+
+#[test]
+fn only_explicit_refusals_are_checked() {
+    for (operations, code, part) in [
+        ("put 1; cas [1 2] :result false; get 1", 1, "false refusal on key 7"),
+        ("put 1; cas [3 2] :result false; get 1", 0, "holds for 3"),
+        ("put 1; cas [3 2] :result false; get 2", 1, "never written"),
+        ("put 1; cas [3 2] :result false; put 4; get 1", 1, "stale read"),
+        ("put 1; put 3 :type :info; cas [1 2] :result false", 0, "holds"),
+        ("put 1; get 1; put 3 :type :info; cas [1 2] :result false; get 1", 1, "false refusal"),
+        ("put 1; cas [1 2] :result false :type :fail; get 1", 0, "holds"),
+        ("put 1; cas [1 2] :result false :error :timeout; get 2", 0, "holds"),
+        ("put 1; cas [1 2] :swapped false; get 1", 254, "ambiguous outcome"),
+    ] {
+        for model in ["kv", "cas-register"] {
+            check(&records(operations), model).assert_verdict(code, part);
+        }
+    }
+
+    let keyed_values = records("put [7 1]; cas [7 [1 2]] :result false").replace(":key 7", "");
+    check(&keyed_values, "kv").assert_verdict(1, "false refusal on key 7");
+    check(&records("cas [0 1] :result false"), "kv --initial 0").assert_verdict(1, "false refusal");
+    check(&records("delete nil; cas [0 1] :result false"), "kv --initial 0")
+        .assert_verdict(0, "holds");
+}
+
+#[test]
+fn register_model_of_the_library_ignores_refusals() {
+    let text = records("put 1; cas [1 2] :result false; put 1; get 1");
+    let history = Operations::parse("history", &text, Format::Auto).unwrap();
+    let budget = &mut Budget::new(std::time::Duration::MAX, 1 << 20);
+    let verdict =
+        check_operations(&mut Keyed::kv(), &history.operations, history.clock, &[], budget);
+    assert!(matches!(verdict, Ok(Verdict::Linearizable { .. })), "{verdict:?}");
+}
+
+#[test]
+fn deletes_and_refusals_can_be_followed() {
+    for (operations, code, part) in [
+        ("put 1; cas [1 2] -> true; cas [1 3] -> false; delete nil; get nil", 0, "followed"),
+        ("put 1; cas [1 2] -> false", 1, "false refusal"),
+        ("put 1; delete nil; get 1", 1, "deleted value"),
+    ] {
+        check(&events(operations), "kv --follow --idle 0").assert_verdict(code, part);
+    }
+}
+
+#[test]
+fn versions_count_the_writes_of_a_key() {
+    for (operations, code, part) in [
+        ("get \"\" :version 0; put 5 :version 0; put 6; get 6 :version 2", 0, "holds"),
+        ("put 5; delete nil :version 1; put 6 :version 0 :new-version 1", 0, "holds"),
+        ("put 5; put 6 :version 0 :result false; get 5 :version 1", 0, "holds"),
+        ("put 5 :type :info; put 6; get 6 :version 2", 0, "holds"),
+        ("put 5 :version 0; put 6 :version 0", 1, "lost update of key 7"),
+        ("put 5; put 6 :version 1 :result false", 1, "false refusal on key 7"),
+        ("put 5; get 5 :version 2", 1, "version mismatch on key 7"),
+        ("put 5; put 6 :version 1 :new-version 1", 1, "version mismatch"),
+        ("put 5; put 6; get 5 :version 1", 1, "stale read"),
+        ("put 5 :version -1", 254, "not a non-negative integer"),
+        ("put 5; get 5", 254, "has no version"),
+    ] {
+        check(&records(operations), "versioned-kv").assert_verdict(code, part);
+    }
+
+    for (operations, code, part) in [
+        ("put 5 :version 0 -> nil; put 6 :version 0 -> false; get nil -> 5 :version 1", 0, "holds"),
+        ("put 5 :version 0 -> 5 :version 1", 254, "as `new_version`"),
+        ("write [nil 5] -> [1 5]; cas [nil [5 6]] -> [2 [5 6]]; read nil -> [2 6]", 0, "holds"),
+        ("write [nil 5] -> [1 5]; write [nil 6] -> [1 6]", 1, "version mismatch"),
+    ] {
+        check(&events(operations), "versioned-kv").assert_verdict(code, part);
+    }
+}
+
+#[test]
+fn many_unknown_outcomes_do_not_hide_a_wrong_version() {
+    let timeouts: String = (100..140).map(|value| format!("put {value} :type :info; ")).collect();
+    for (version, code, part) in [(30, 0, "holds"), (42, 1, "version mismatch")] {
+        let history = records(&format!("{timeouts}put 5; get 5 :version {version}"));
+        check(&history, "versioned-kv").assert_verdict(code, part);
+    }
+}
+
+#[test]
+fn versions_are_checked_only_on_request() {
+    let history = records("put 5 :version 0; put 6 :version 0; get 6");
+    let run = check(&history, "kv");
+    run.assert_verdict(0, "holds");
+    assert!(run.output.contains("use --model versioned-kv"), "{}", run.output);
+    assert!(!check(&history, "versioned-kv").output.contains("skipped"));
+}
+
+#[test]
+fn timeline_shows_deletes_refusals_and_versions() {
+    let history = records("put 5 :version 0; put 6 :version 0 :result false; delete nil");
+    let page = check(&history, "versioned-kv --html p.html").file("p.html");
+    for text in [r#""delete""#, r#""false""#, r"version\t0", "key 7: 5 at version 1"] {
+        assert!(page.contains(text), "{text}");
+    }
+}
