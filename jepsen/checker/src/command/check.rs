@@ -102,8 +102,8 @@ pub struct CheckArgs {
     /// Exit with 0 instead of 2 if the verdict is unknown.
     #[arg(long)]
     allow_unknown: bool,
-    /// Exit with 2 if there was almost nothing to check: no read succeeded, or nearly every
-    /// operation failed. Takes precedence over `--allow-unknown`.
+    /// Exit with 2 if there was almost nothing to check: no read or no write succeeded, or nearly
+    /// every operation failed. Takes precedence over `--allow-unknown`.
     #[arg(long)]
     require_evidence: bool,
     /// Print one JSON object instead of text.
@@ -558,6 +558,7 @@ impl CheckArgs {
         }
         .run(operations)?;
         Hints { model: &model, clock, operations, unknown_fields }.add_to(&mut results.checks);
+        results.evidence = Evidence::from_operations(&model, operations);
         Ok(results)
     }
 
@@ -612,7 +613,7 @@ impl CheckArgs {
             notes,
             ..Report::default()
         };
-        Evidence::from_operations(operations).add_to(&mut report, self.require_evidence);
+        results.evidence.add_to(&mut report, self.require_evidence);
         report
     }
 }

@@ -1,11 +1,12 @@
 //! Detects histories that are valid only because almost nothing happened.
 //!
-//! If clients could not connect, or never read anything, even a broken system produces a valid
-//! history. The report then says so, and `--require-evidence` makes the verdict unknown.
+//! If clients could not connect, or never read or wrote anything, even a broken system produces a
+//! valid history. The report then says so, and `--require-evidence` makes the verdict unknown.
 
+use super::offline::{ModelConfig, ModelName};
 use crate::Verdict;
 use crate::history::{Operation, Outcome, Value};
-use crate::model::AddAndGetCounter;
+use crate::model::{AddAndGetCounter, is_empty_marker};
 use crate::report::{Check, Exit, Report};
 
 /// This many successful operations are enough, however many others failed.
@@ -43,7 +44,23 @@ impl Access {
 
 fn has_read(transaction: &Value) -> bool {
     let mut micro_ops = transaction.items().into_iter().flatten().filter_map(Value::items);
-    micro_ops.any(|parts| parts.first().is_some_and(|f| matches!(&*f.to_name(), "r" | "read")))
+    micro_ops.any(|parts| is_micro_read(&parts))
+}
+
+fn is_micro_read(parts: &[&Value]) -> bool {
+    parts.first().is_some_and(|f| matches!(&*f.to_name(), "r" | "read"))
+}
+
+/// Whether a read could return `result` before the first write.
+fn is_initial(model: &ModelConfig, result: &Value) -> bool {
+    match (model.name, result) {
+        (_, Value::Nil) | (ModelName::Set, Value::Bool(false)) => true,
+        (ModelName::Set, _) if matches!(result.as_pair(), Some((_, Value::Bool(false)))) => true,
+        (ModelName::Queue, _) if is_empty_marker(result) => true,
+        (ModelName::Counter, Value::Int(total)) => *total == model.initial_total(),
+        (_, Value::Text(text)) if text.is_empty() => true,
+        _ => *result == model.initial || result.items().is_some_and(|items| items.is_empty()),
+    }
 }
 
 /// Tracks whether a history could have revealed a violation. Counting stops once that is certain,
@@ -56,25 +73,28 @@ pub(super) struct Evidence {
     read_succeeded: bool,
     /// Whether a successful update depended on the state, or returned it.
     update_observed: bool,
+    write_attempted: bool,
+    /// Whether a write succeeded, or a read saw something other than the initial state.
+    state_changed: bool,
 }
 
 impl Evidence {
-    pub(super) fn from_operations(operations: &[Operation]) -> Self {
+    pub(super) fn from_operations(model: &ModelConfig, operations: &[Operation]) -> Self {
         let mut evidence = Self::default();
         for operation in operations {
             if evidence.is_sufficient() {
                 break;
             }
-            evidence.record(operation);
+            evidence.record(model, operation);
         }
         evidence
     }
 
     fn is_sufficient(&self) -> bool {
-        self.read_succeeded && self.successes >= ENOUGH_SUCCESSES
+        self.read_succeeded && self.state_changed && self.successes >= ENOUGH_SUCCESSES
     }
 
-    pub(super) fn record(&mut self, operation: &Operation) {
+    pub(super) fn record(&mut self, model: &ModelConfig, operation: &Operation) {
         if self.is_sufficient() {
             return;
         }
@@ -89,6 +109,31 @@ impl Evidence {
             self.update_observed =
                 access == Access::Conditional || AddAndGetCounter::is_answer(operation);
         }
+
+        if !self.state_changed {
+            self.record_change(model, operation);
+        }
+    }
+
+    fn record_change(&mut self, model: &ModelConfig, operation: &Operation) {
+        let succeeded = operation.outcome == Outcome::Ok;
+        let action = model.action(operation);
+        if action.f == "txn" || model.name.transaction_workload().is_some() {
+            for parts in action.value.items().into_iter().flatten().filter_map(Value::items) {
+                let is_write = !is_micro_read(&parts);
+                let saw_data = parts.get(2).is_some_and(|result| !is_initial(model, result));
+                self.write_attempted |= is_write;
+                self.state_changed |= succeeded && (is_write || saw_data);
+            }
+        } else if Access::of(operation) == Access::Read {
+            self.state_changed |= succeeded && !is_initial(model, action.value);
+        } else if action.is_delete() {
+            // A successful delete proves nothing, because it also succeeds on an empty store.
+            self.write_attempted |= !succeeded;
+        } else {
+            self.write_attempted = true;
+            self.state_changed |= succeeded && !model.is_refusal(operation);
+        }
     }
 
     /// Returns what the history is missing, if anything.
@@ -102,6 +147,8 @@ impl Evidence {
             Some(format!("only {successes} of {operations} operations succeeded"))
         } else if !self.read_succeeded && (self.read_attempted || !self.update_observed) {
             Some("no read succeeded".to_owned())
+        } else if self.write_attempted && !self.state_changed {
+            Some("no write succeeded or was observed".to_owned())
         } else {
             None
         }

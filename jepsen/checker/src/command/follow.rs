@@ -214,6 +214,7 @@ fn follow_loop(options: &FollowOptions<'_>) -> anyhow::Result<FollowOutcome> {
 /// Pairs incoming events, and feeds completed operations to the online checker.
 struct FollowSession {
     name: String,
+    model: ModelConfig,
     pairing: Option<Pairing>,
     stream: Box<dyn OnlineChecker>,
     /// The operations in flight, by position in invocation order.
@@ -232,6 +233,7 @@ impl FollowSession {
     fn new(options: &FollowOptions<'_>) -> Self {
         Self {
             name: options.file.display().to_string(),
+            model: options.model.clone(),
             pairing: None,
             stream: options.model.with_model(OnlineCheckerFactory),
             in_flight: Map::default(),
@@ -281,7 +283,7 @@ impl FollowSession {
 
     /// Passes a completed operation to the checker, unless it definitely had no effect.
     fn push(&mut self, operation: &Operation) -> anyhow::Result<()> {
-        self.evidence.record(operation);
+        self.evidence.record(&self.model, operation);
         if operation.outcome == Outcome::Fail {
             return Ok(());
         }

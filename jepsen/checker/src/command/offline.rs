@@ -4,6 +4,7 @@
 //! it also has the linearization, with the state after each step.
 
 use super::counter::OffsetCounter;
+use super::evidence::Evidence;
 use crate::budget::Budget;
 use crate::call::Call;
 use crate::faults::FaultInterval;
@@ -217,6 +218,7 @@ pub(super) struct CheckResults {
     pub(super) linearization: Option<Vec<Step>>,
     /// The lines that `--explain` prints about the linearization.
     pub(super) explain_lines: Vec<String>,
+    pub(super) evidence: Evidence,
 }
 
 impl OfflineCheck<'_> {

@@ -41,6 +41,8 @@ pub use counter::{AddAndGetCounter, Counter, CounterInput};
 pub use key_value::{KeyValue, KeyValueInput, KeyValueOutput, KeyValueState};
 pub use keyed::{Keyed, KeyedInput};
 pub use mutex::{FencedInput, FencedMutex, FencedState, Holder, Mutex, MutexInput};
+#[cfg(feature = "cli")]
+pub(crate) use queue::is_empty_marker;
 pub use queue::{Line, Queue, QueueInput, QueueOutput};
 pub use register::{Register, RegisterInput};
 pub use set::{Elements, Set, SetInput, SetOutput};

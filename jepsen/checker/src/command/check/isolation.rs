@@ -34,6 +34,7 @@ impl CheckArgs {
             HistorySource::File(path) => StreamSource::File(path),
             HistorySource::Bytes(name, bytes) => StreamSource::Bytes(name, bytes),
         };
+        let model = self.model_config(self.keyed);
         let init = || (Transactions::new(workload), [0_usize; 3], Evidence::default());
         let (streamed, hints) = each_with_hints(
             input,
@@ -41,7 +42,7 @@ impl CheckArgs {
             &time_field,
             init,
             |(all, counts, evidence), operation| {
-                evidence.record(operation);
+                evidence.record(&model, operation);
                 counts[operation.outcome as usize] += 1;
                 is_untimed &= unsupported::is_untimed(Clock::Nanoseconds, operation);
                 all.push(operation)

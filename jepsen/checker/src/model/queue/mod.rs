@@ -63,7 +63,7 @@ impl Queue {
 }
 
 /// Whether a dequeue result denotes an empty queue.
-fn is_empty_marker(value: &Value) -> bool {
+pub(crate) fn is_empty_marker(value: &Value) -> bool {
     match value {
         Value::Nil => true,
         Value::Keyword(name) => matches!(name.as_str(), "empty" | "exhausted" | "none"),
