@@ -317,7 +317,10 @@ impl HistoryChecker<'_> {
                 shrink::register_history(&ops, initial, tie_predecessors, until, budget)
             }
             Proof::ModelSearch { until } => {
-                shrink::model_history(self.history, calls, tie_predecessors, until, budget)
+                key_value::select_culprits(self.history, calls, tie_predecessors, until, budget)
+                    .unwrap_or_else(|| {
+                        shrink::model_history(self.history, calls, tie_predecessors, until, budget)
+                    })
             }
         };
         Counterexample { calls, argument: Vec::new() }

@@ -451,41 +451,51 @@ impl Explainer<'_> {
             let access = self.history.value_access(call.history_index);
             access.is_some_and(|access| access.kind == AccessKind::Delete)
         };
-        let finds_missing = Effect { observes: Some(self.history.initial_value()), writes: None };
         is_delete(entry)
-            || self.effect(entry) == finds_missing
+            || self.finds_missing(entry)
                 && self.calls().any(|other| is_delete(other) && !entry.precedes(&other))
     }
 
-    /// Names the anomaly in which `stuck` cannot be linearized, and the values alone show no reason.
+    /// Names the anomaly of a key-value store in which `stuck` cannot be linearized. If an earlier
+    /// refusal is to blame, it is added to `sentence`.
     fn classify_key_value(
         &self,
         stuck: IndexedCall,
         counterexample: &[IndexedCall],
+        sentence: &mut String,
     ) -> Option<Anomaly> {
         let access = self.history.value_access(stuck.history_index)?;
         if matches!(access.kind, AccessKind::Refusal { .. }) {
             return Some(Anomaly::FalseRefusal);
         }
 
-        let others =
-            counterexample.iter().filter(|other| other.history_index != stuck.history_index);
-        let others: Vec<_> =
-            others.filter_map(|other| self.history.value_access(other.history_index)).collect();
-        let is_minimal = counterexample.len() <= LISTED_MAX;
+        let others: Vec<_> = counterexample
+            .iter()
+            .filter(|other| other.history_index != stuck.history_index)
+            .filter_map(|other| Some((*other, self.history.value_access(other.history_index)?)))
+            .collect();
+        // A concurrent update could have explained the refusal, until `stuck` ruled that out.
+        if let Some((refusal, _)) =
+            others.iter().rfind(|(_, other)| matches!(other.kind, AccessKind::Refusal { .. }))
+        {
+            *sentence += &format!(", given that {}", self.format_clause(*refusal));
+            return Some(Anomaly::FalseRefusal);
+        }
+
         if access.expected_version.is_some() {
             let has_rival = others
                 .last()
-                .is_some_and(|other| other.expected_version == access.expected_version);
+                .is_some_and(|(_, other)| other.expected_version == access.expected_version);
             Some(if has_rival { Anomaly::LostUpdate } else { Anomaly::VersionMismatch })
-        } else if is_minimal
-            && others.iter().any(|other| matches!(other.kind, AccessKind::Refusal { .. }))
-        {
-            // A concurrent update could have explained the refusal, until `stuck` ruled that out.
-            Some(Anomaly::FalseRefusal)
+        } else if self.finds_missing(stuck) && access.returned_version.unwrap_or(0) == 0 {
+            Some(Anomaly::StaleRead)
         } else {
-            access.returns_version.then_some(Anomaly::VersionMismatch)
+            access.returned_version.and(Some(Anomaly::VersionMismatch))
         }
+    }
+
+    fn finds_missing(&self, entry: IndexedCall) -> bool {
+        self.effect(entry) == Effect { observes: Some(self.history.initial_value()), writes: None }
     }
 
     /// Explains a call whose result is impossible in every reachable state.
@@ -517,13 +527,13 @@ impl Explainer<'_> {
         let earlier =
             if fitted_earlier { "; ordering it earlier contradicts another result" } else { "" };
         let claim = self.format_clause(call);
-        let sentence = format!(
+        let mut sentence = format!(
             "{claim}, but by the time it returned, the other operations can only have led to \
              {states}{earlier}"
         );
         let mentioned = counterexample[(index + 1).saturating_sub(LISTED_MAX)..=index].to_vec();
         Some(Reasoning {
-            anomaly: self.classify_key_value(call, counterexample),
+            anomaly: self.classify_key_value(call, counterexample, &mut sentence),
             sentence,
             mentioned,
         })
@@ -546,12 +556,23 @@ impl Explainer<'_> {
         let completed =
             counterexample.iter().copied().filter(|entry| entry.call.returned.is_some());
         let last = completed.max_by_key(|entry| entry.call.returned);
-        let sentence = match last {
+        let mut sentence = match last {
+            // These calls conflict only together with the earlier calls on their key.
+            Some(last)
+                if self.history.effect(last.history_index).is_none()
+                    && self.history.value_access(last.history_index).is_some() =>
+            {
+                format!(
+                    "{}, but no order of the operations up to then explains all their results",
+                    self.format_clause(last)
+                )
+            }
             Some(last) => format!("{claim}; last operation: {}", self.format_clause(last)),
             None => claim,
         };
         Reasoning {
-            anomaly: last.and_then(|last| self.classify_key_value(last, counterexample)),
+            anomaly: last
+                .and_then(|last| self.classify_key_value(last, counterexample, &mut sentence)),
             sentence,
             mentioned: counterexample[counterexample.len().saturating_sub(LISTED_MAX)..].to_vec(),
         }

@@ -5,12 +5,20 @@
 use std::collections::BTreeMap;
 
 use super::erased::{CallSpan, ErasedHistory};
+use super::general::{self, ModelResult};
+use super::machine::{collect_map, to_u32};
 use super::register::{self, RegisterResult};
 use super::register_op::RegisterOp;
 use super::zones::buffers::ZoneBuffers;
 use super::{Method, precheck, shrink};
-use crate::collection::Map;
+use crate::budget::Budget;
+use crate::collection::{Map, sort_by_u64_key};
 use crate::model::{AccessKind, ValueAccess};
+
+/// The number of reads and refusals before a violation that are tested for relevance.
+const TESTED_READS_MAX: usize = 12;
+/// The number of updates before a violation that are shown with it.
+const SHOWN_UPDATES_MAX: usize = 3;
 
 /// Looks for a counterexample in the values alone, without a search. Ignoring refusals and versions
 /// only removes constraints, so such a counterexample also holds with them.
@@ -68,4 +76,47 @@ pub(super) fn merge_unobserved_puts(
         }
     }
     Some(merged)
+}
+
+/// Selects the calls to show if a search got stuck at time `until`: the last updates, and those of
+/// the last reads and refusals without which it gets further. Returns `None` for other models.
+///
+/// This replaces [`shrink`], which treats updates as crashed. Any crashed put can explain a refusal
+/// or a version, so a self-contained counterexample would need nearly all earlier updates.
+pub(super) fn select_culprits(
+    history: &dyn ErasedHistory,
+    calls: &[CallSpan],
+    tie_predecessors: &BTreeMap<u32, u32>,
+    until: u64,
+    budget: &mut Budget,
+) -> Option<Vec<u32>> {
+    history.value_access(calls.first()?.call)?;
+    let span = |index: &u32| calls[*index as usize];
+    let mut kept: Vec<u32> =
+        (0..to_u32(calls.len())).filter(|index| span(index).invoked <= until).collect();
+    let mut ended: Vec<u32> =
+        kept.iter().copied().filter(|index| span(index).returned <= until).collect();
+    sort_by_u64_key(&mut ended, |index| span(index).returned);
+    let (reads, mut culprits): (Vec<u32>, Vec<u32>) =
+        ended.iter().rev().partition(|index| history.is_read(span(index).call));
+    culprits.truncate(SHOWN_UPDATES_MAX);
+
+    for read in reads.into_iter().take(TESTED_READS_MAX) {
+        let rest: Vec<u32> = kept.iter().copied().filter(|index| *index != read).collect();
+        let position = |index: &u32| rest.binary_search(index).ok().map(to_u32);
+        let ties = tie_predecessors
+            .iter()
+            .filter_map(|(second, first)| Some((position(second)?, position(first)?)));
+        let spans: Vec<CallSpan> = rest.iter().map(span).collect();
+        match general::search(history, &spans, &collect_map(ties), budget) {
+            Ok((ModelResult::Refuted { until: stuck }, _)) if stuck <= until => kept = rest,
+            Ok(_) => culprits.push(read),
+            Err(_) => break,
+        }
+    }
+
+    if !culprits.iter().any(|index| span(index).returned == until) {
+        culprits.extend(ended.last());
+    }
+    Some(culprits)
 }

@@ -14,7 +14,7 @@ pub struct ValueAccess {
     pub(crate) expected_version: Option<u64>,
     /// Whether the call writes, and does not depend on the previous state in any way.
     pub(crate) is_blind_write: bool,
-    pub(crate) returns_version: bool,
+    pub(crate) returned_version: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -113,6 +113,7 @@ fn versions_count_the_writes_of_a_key() {
         ("put 5; get 5 :version 2", 1, "version mismatch on key 7"),
         ("put 5; put 6 :version 1 :new-version 1", 1, "version mismatch"),
         ("put 5; put 6; get 5 :version 1", 1, "stale read"),
+        ("put 5; delete nil :type :info; put 6 :version 0; get nil :version 0", 1, "stale read"),
         ("put 5 :version -1", 254, "not a non-negative integer"),
         ("put 5; get 5", 254, "has no version"),
     ] {
@@ -154,4 +155,15 @@ fn timeline_shows_deletes_refusals_and_versions() {
     for text in [r#""delete""#, r#""false""#, r"version\t0", "key 7: 5 at version 1"] {
         assert!(page.contains(text), "{text}");
     }
+}
+
+#[test]
+fn late_false_refusal_is_shown_with_few_operations() {
+    let rounds: String = (1..300).map(|value| format!("put {value}; get {value}; ")).collect();
+    let history =
+        records(&format!("put 0 :type :info; {rounds}cas [299 0] :result false; get 299"));
+    let run = check(&history, "kv");
+    run.assert_verdict(1, "false refusal");
+    run.assert_verdict(1, "was refused a cas from 299 to 0");
+    assert!(!run.output.contains(" more\n"), "{}", run.output);
 }

@@ -178,7 +178,7 @@ impl Model for KeyValue {
             kind: AccessKind::Get,
             expected_version: None,
             is_blind_write: false,
-            returns_version: returned.version.is_some(),
+            returned_version: returned.version,
         };
 
         Some(match input.0 {
