@@ -28,9 +28,12 @@ class Rejected(Exception):
 
 def send(url: str, f: str, key: str, value: int | None) -> object:
     """Performs one operation, without retries. Returns the value read or written."""
+    # Unlike urllib, http.client ignores the environment's proxy settings.
     with closing(HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT_SECONDS)) as http:
         if f == "read":
             http.request("GET", f"/{key}")
+        elif f == "delete":
+            http.request("DELETE", f"/{key}")
         else:
             http.request("PUT", f"/{key}", json.dumps(value))
         response = http.getresponse()
@@ -62,7 +65,7 @@ def run_client(recorder: Recorder, url: str, client: int) -> None:
     rng = random.Random(client)
     process = client
     for number in range(OPERATIONS_PER_CLIENT):
-        f = rng.choice(["read", "write"])
+        f = rng.choice(["read", "read", "write", "write", "delete"])
         key = rng.choice(KEYS)
         # Unique values make the check fast, and show which write a read saw.
         value = client * OPERATIONS_PER_CLIENT + number if f == "write" else None

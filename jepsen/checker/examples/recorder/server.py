@@ -1,8 +1,8 @@
-"""A small key-value server to test: `GET /KEY` and `PUT /KEY`, with JSON values.
+"""A small key-value server to test: `GET`, `PUT` and `DELETE /KEY`, with JSON values.
 
 It prints its URL on startup. Like a real service under load, it rejects some requests
 and handles others so late that the client times out. With `--stale-reads`, it has a
-bug: writes do not invalidate its read cache.
+bug: writes and deletes do not invalidate its read cache.
 """
 
 import argparse
@@ -35,9 +35,12 @@ class Server(ThreadingHTTPServer):
                 self.cache[key] = self.values[key]
             return self.cache.get(key)
 
-    def write(self, key: str, value: bytes) -> None:
+    def write(self, key: str, value: bytes | None) -> None:
         with self.lock:
-            self.values[key] = value
+            if value is None:
+                self.values.pop(key, None)
+            else:
+                self.values[key] = value
             if not self.stale_reads:
                 self.cache.pop(key, None)
 
@@ -53,7 +56,12 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(HTTPStatus.OK, value)
 
     def do_PUT(self) -> None:
-        value = self.rfile.read(int(self.headers["Content-Length"]))
+        self.update(self.rfile.read(int(self.headers["Content-Length"])))
+
+    def do_DELETE(self) -> None:
+        self.update(None)
+
+    def update(self, value: bytes | None) -> None:
         number = next(self.server.request_numbers)
         if number % REJECT_EVERY == 0:
             self.respond(HTTPStatus.TOO_MANY_REQUESTS)
