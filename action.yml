@@ -2,7 +2,7 @@ name: sixbells history check
 description: Check a history for linearizability or transactional consistency, and upload its timeline.
 inputs:
   history:
-    description: The path of the history file.
+    description: The history files, as one path or pattern per line. Several files are checked together as one history.
     required: true
   model:
     description: The data type that the history operates on, such as register, kv or list-append.
