@@ -8,6 +8,8 @@
 //! - Large files are parsed in parallel, with the same results and errors as a sequential parse.
 //! - All ignored input is counted in [`Skipped`]. Input that could hide a violation if it were
 //!   ignored is an error.
+//!
+#![doc = include_str!("parsing.md")]
 
 use std::io::{self, Write};
 use std::path::Path;
