@@ -14,8 +14,8 @@
 //!    in time. Each node applies operations in timestamp order, rolling back and replaying when one
 //!    arrives late.
 //! 4. Each node regularly announces a *closed timestamp*, at or below which it will create no more
-//!    operations. An operation is *final* once every member's closed timestamp has reached the
-//!    operation's timestamp.
+//!    operations. An operation is *final* once every member has stored it, and every member's
+//!    closed timestamp has reached the operation's timestamp.
 //! 5. If the final response differs from the tentative one, the response is *revoked* and the
 //!    application receives a revocation notice.
 //!

@@ -444,6 +444,11 @@ impl Replica {
         }
     }
 
+    /// Returns the version vector of the operations that are durable here.
+    pub(crate) fn durable_vector(&self) -> &VersionVector {
+        &self.durable_vector
+    }
+
     /// Returns whether every operation here is durable.
     pub(crate) fn all_durable(&self) -> bool {
         self.durable_count == self.arrival_count()
@@ -617,8 +622,16 @@ impl Replica {
         }
     }
 
-    /// Processes a peer's digest.
+    /// Processes a digest from an incarnation that has responded at the member's address.
     pub(crate) fn on_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
+        if let Some(peer) = self.peers.get_mut(&digest.node_id) {
+            peer.record_stored(&digest);
+        }
+        self.on_unverified_digest(digest)
+    }
+
+    /// Processes a digest without counting its operations as stored by the member.
+    fn on_unverified_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
         if let Some(state_hash) = digest.state_hash {
             self.peer_hashes.record((digest.node_id, digest.author()), state_hash);
         }

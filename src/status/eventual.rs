@@ -117,8 +117,8 @@ impl EventualStatus {
 pub struct BlockedOn {
     /// The member's ID.
     pub node: u64,
-    /// Milliseconds since the member's last closed timestamp arrived, capped at the reporting
-    /// node's uptime.
+    /// How many milliseconds the reporting node has waited for the member to advance its closed
+    /// timestamp or to store operations, capped at that node's uptime.
     pub ms: u64,
 }
 

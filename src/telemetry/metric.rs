@@ -367,7 +367,7 @@ table! {
     BREAKER_OPEN Counter "sixbells_breaker_open_total" "Number of times a client opened its circuit breaker for a node";
     TENTATIVE Gauge "sixbells_eventual_tentative_operations" "Operations whose order is not yet final (eventual mode)";
     REVOKED Counter "sixbells_eventual_revoked_answers_total" "Tentative responses from this node that were later revoked (eventual mode)";
-    CLOSED_TIMESTAMP_AGE Gauge "sixbells_eventual_promise_age_seconds" "Time since each peer last reported its closed timestamp; the oldest delays finality \
+    CLOSED_TIMESTAMP_AGE Gauge "sixbells_eventual_promise_age_seconds" "Time spent waiting for each peer to report progress or store a write; the longest delays finality \
          (eventual mode)";
     WARNINGS Gauge "sixbells_warnings" "Number of active warnings in the node's status";
     ALIVE Gauge "sixbells_alive" "Whether the node passes its liveness check (1 or 0)";

@@ -199,6 +199,8 @@ pub enum Bug {
     NoStalledHandover,
     /// In eventual mode, a node never uses a relay to reach a member.
     NoRelay,
+    /// In eventual mode, an operation becomes final before every member has stored it.
+    FinalBeforeStored,
 }
 
 #[cfg(any(test, feature = "plant"))]

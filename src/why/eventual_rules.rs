@@ -409,24 +409,45 @@ fn finality_blockers(
             || disk_stalled(other)
             || disk_stalled(replica);
         let is_explained = is_explained || replica.warning_facts.contains(&ErrorCode::ShutOut);
-        (!is_explained && blocked.ms > STALLED_MS).then(|| {
-            finding(
-                Cause::BrokenLink,
-                format!(
-                    "Node {} is not receiving updates from node {}, although both are running.",
-                    replica.id, blocked.node
-                ),
-                vec![format!(
-                    "no updates for {} s; {} operations are tentative",
-                    blocked.ms / 1_000,
-                    replica.tentative
-                )],
-                "Check the network and firewalls between these nodes. Also check that the \
-                 bandwidth between them exceeds the write rate.",
-            )
-        })
+        (!is_explained && blocked.ms > STALLED_MS).then(|| stalled_link(replica, other, blocked.ms))
     });
     down.chain(partitioned).collect()
+}
+
+/// Describes why `waiting` has waited `ms` milliseconds for `blocker`, which is running.
+fn stalled_link(waiting: &EventualStatus, blocker: &EventualStatus, ms: u64) -> Finding {
+    // Under load, each node lacks a few of the other's operations, so blame the worse direction.
+    let missing = missing_count(blocker, waiting);
+    let (problem, evidence) = if missing > missing_count(waiting, blocker) {
+        (
+            format!("Node {} lacks writes that node {} has", blocker.id, waiting.id),
+            format!("node {} lacks {missing} operations, and has been behind", blocker.id),
+        )
+    } else {
+        (
+            format!("Node {} is not receiving updates from node {}", waiting.id, blocker.id),
+            "no updates".to_owned(),
+        )
+    };
+
+    finding(
+        Cause::BrokenLink,
+        format!("{problem}, although both are running."),
+        vec![format!(
+            "{evidence} for {} s; {} operations are tentative",
+            ms / 1_000,
+            waiting.tentative
+        )],
+        "Check the network and firewalls between these nodes, in both directions. Also check that \
+         the bandwidth between them exceeds the write rate.",
+    )
+}
+
+/// Returns how many of the operations on `source` are missing on `node`.
+fn missing_count(node: &EventualStatus, source: &EventualStatus) -> u64 {
+    let on_node = |author| node.have.get(author).copied().unwrap_or(0);
+    let missing = source.have.iter().map(|(author, count)| count.saturating_sub(on_node(author)));
+    missing.fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]

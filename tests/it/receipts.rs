@@ -91,36 +91,37 @@ async fn receipts_survive_restarts() {
     assert!(matches!(&lost, Error::Refused(_)), "the outcome is lost with the disk: {lost}");
 }
 
-/// A firewall blocks RPCs to node 3 while its peers finalize an order that invalidates its
-/// response. Node 3 then catches up from a snapshot, which does not record revocations. The receipt
-/// must fail instead of hanging or reporting the response as final.
+/// Node 3 is rolled back to a copy in which a response is still tentative, after its peers have
+/// finalized an order that invalidates it. Node 3 then catches up from a snapshot, which does not
+/// record revocations. The receipt must fail instead of hanging or reporting the response as final.
 #[tokio::test(start_paused = true)]
 async fn receipt_fails_when_snapshot_hides_outcome() {
     let mut cluster =
         EventualCluster::start(Config { snapshot_entries: 20, ..Config::default() }).await;
-    write_until_snapshot(&cluster).await;
-    cluster.converge().await;
-    eventually("the log is purged", || cluster.storage[&1].log.state().purged.is_some()).await;
     cluster.traffic.blocked.lock().unwrap().extend([(1, 3), (2, 3)]);
     cluster.pay(1, 80).await.unwrap();
     TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     let receipt = cluster.nodes[&3].write_with_receipt(70).await.unwrap();
     assert_eq!(receipt.response, Ok(30));
-    write_until_snapshot(&cluster).await;
+    let copy = cluster.storage[&3].copy();
 
-    cluster.nodes.remove(&2).unwrap().shutdown().await;
-    cluster.storage.insert(2, NodeStorage::default());
-    cluster.traffic.blocked.lock().unwrap().insert((3, 2));
-    cluster.start_node(2).await;
-    eventually("node 2 has the snapshot of node 1", || cluster.final_count(2) > 0).await;
-    *cluster.traffic.blocked.lock().unwrap() = [(1, 3)].into();
-    let hidden = TokioRuntime::timeout(Duration::from_secs(60), receipt.settled()).await.unwrap();
+    cluster.traffic.blocked.lock().unwrap().clear();
+    write_until_snapshot(&cluster).await;
+    for id in [1, 2] {
+        eventually("the log is purged", || cluster.storage[&id].log.state().purged.is_some()).await;
+    }
+
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.storage.insert(3, copy);
+    cluster.start_node(3).await;
+    let outcome = cluster.nodes[&3].settled(receipt.id());
+    let hidden = TokioRuntime::timeout(Duration::from_secs(60), outcome).await.unwrap();
     assert!(
         matches!(&hidden, Err(Error::Refused(reason)) if reason.contains("snapshot")),
         "{hidden:?}"
     );
 
-    cluster.traffic.blocked.lock().unwrap().clear();
+    cluster.converge().await;
     let later = cluster.nodes[&3].write_with_receipt(0).await.unwrap();
     assert_eq!(later.settled().await, Ok(Settled::Final));
     cluster.converge().await;

@@ -4,8 +4,8 @@
 //! them. [`why`](crate::why) interprets the results.
 //!
 //! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. A peer
-//! is *stalled* while its closed timestamp does not advance, which keeps writes from becoming
-//! final.
+//! is *stalled* while its closed timestamp does not advance, or while it does not store this node's
+//! operations. Either keeps writes from becoming final.
 
 use std::{
     collections::BTreeMap,
@@ -15,9 +15,12 @@ use std::{
 
 use crate::{
     error_code::{CodedError, ErrorCode},
-    eventual::replica::peer::ClosedTimestampSample,
+    eventual::replica::{Replica, digest::covers, peer::ClosedTimestampSample},
     runtime::{Instant, Runtime, sync::Mutex},
-    status::health::{DISK_STALL_TIMEOUT, disk_stall_message},
+    status::{
+        eventual::VersionVector,
+        health::{DISK_STALL_TIMEOUT, disk_stall_message},
+    },
     transfer::snapshot_sender::RebuildThrottle,
     why::warnings::{WarningKind, Warnings},
 };
@@ -29,6 +32,8 @@ pub(in crate::eventual) struct EventualHealth<R: Runtime> {
     fsync_started: Mutex<Option<R::Instant>>,
     /// Each peer's latest progress sample, and when it last made progress.
     peer_progress: Mutex<BTreeMap<u64, (ClosedTimestampSample, R::Instant)>>,
+    /// The operations that each peer must store next, and when this node had them.
+    awaited_operations: Mutex<BTreeMap<u64, (VersionVector, R::Instant)>>,
     /// Whether to take a snapshot even if none is due, for example because the latest is corrupt.
     is_snapshot_requested: AtomicBool,
     rebuild_throttle: RebuildThrottle<R>,
@@ -37,10 +42,10 @@ pub(in crate::eventual) struct EventualHealth<R: Runtime> {
 
 impl<R: Runtime> EventualHealth<R> {
     pub(in crate::eventual) fn new() -> Self {
-        let (fsync_started, peer_progress) = (Mutex::default(), Mutex::default());
         Self {
-            fsync_started,
-            peer_progress,
+            fsync_started: Mutex::default(),
+            peer_progress: Mutex::default(),
+            awaited_operations: Mutex::default(),
             is_snapshot_requested: AtomicBool::new(false),
             rebuild_throttle: RebuildThrottle::default(),
             warnings: Warnings::default(),
@@ -58,9 +63,27 @@ impl<R: Runtime> EventualHealth<R> {
         since.map_or(Duration::ZERO, |since| R::Instant::now() - since)
     }
 
+    /// Returns how long each peer has been stalled. Durations count from the first call at the
+    /// earliest, so call this regularly.
+    pub(in crate::eventual) fn stall_times(&self, replica: &Replica) -> BTreeMap<u64, Duration> {
+        let mut stall_times = self.update_stall_times(replica.peer_progress());
+
+        let now = R::Instant::now();
+        let mut awaited = self.awaited_operations.lock();
+        let mut previous = std::mem::take(&mut *awaited);
+        for (node, stored) in replica.stored_vectors() {
+            let (operations, since) = match previous.remove(&node) {
+                Some((operations, since)) if !covers(stored, &operations) => (operations, since),
+                _ => (replica.durable_vector().clone(), now),
+            };
+            awaited.insert(node, (operations, since));
+            stall_times.entry(node).and_modify(|stall| *stall = (*stall).max(now - since));
+        }
+        stall_times
+    }
+
     /// Records new samples, and returns how long each peer's closed timestamp has been stalled.
-    /// Durations count from the first call at the earliest, so call this regularly.
-    pub(in crate::eventual) fn update_stall_times(
+    fn update_stall_times(
         &self,
         samples: impl Iterator<Item = (u64, ClosedTimestampSample)>,
     ) -> BTreeMap<u64, Duration> {

@@ -60,7 +60,7 @@ impl<R: Runtime> HealthReporter<R> {
             let operations = if tentative == 1 { "operation" } else { "operations" };
             format!(
                 "{tentative} tentative {operations} cannot become final without node {node}, which \
-                 was last heard from {} s ago",
+                 has been silent or behind for {} s",
                 ms / 1_000
             )
         });

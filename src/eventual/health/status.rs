@@ -111,7 +111,7 @@ impl<R: Runtime> HealthReporter<R> {
         let status = {
             let replica = self.store.replica();
             relayed.retain(|node, _| replica.is_reachable(*node));
-            let stall_times = self.health.update_stall_times(replica.peer_progress());
+            let stall_times = self.health.stall_times(&replica);
             EventualStatus::from_replica(
                 &self.context.identity,
                 &replica,

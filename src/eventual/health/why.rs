@@ -82,7 +82,7 @@ impl<R: Runtime> HealthReporter<R> {
         }
         let replica = self.store.replica();
         metric::TENTATIVE.set(replica.tentative().len() as f64);
-        for (node, stalled) in self.health.update_stall_times(replica.peer_progress()) {
+        for (node, stalled) in self.health.stall_times(&replica) {
             metric::CLOSED_TIMESTAMP_AGE
                 .set_labelled(&[("peer", &node.to_string())], stalled.as_secs_f64());
         }

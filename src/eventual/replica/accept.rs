@@ -107,7 +107,7 @@ impl Replica {
         }
         let tentative = self.tentative.len() + batched_count as u64;
         if tentative >= self.config.tentative_max as u64 {
-            let blocker = self.slowest_peer().map_or(String::new(), |(node, _)| {
+            let blocker = self.blocking_peer().map_or(String::new(), |node| {
                 format!(
                     ". A write becomes final only after every member has received it, so check \
                      that node {node} is reachable"

@@ -2,12 +2,15 @@
 //!
 //! Each member announces a *closed timestamp*: a guarantee that its future operations will have
 //! higher timestamps. That guarantee takes effect here once all operations that the member had at
-//! the time have arrived. The *frontier* is the minimum over all members. No operation can still
-//! arrive at or below it, so the order up to there is final. One unreachable member stalls the
-//! frontier.
+//! the time have arrived. No operation can still arrive at or below the minimum over all members.
+//! The *frontier* advances towards that minimum, but stops before the first operation that some
+//! member has not stored. The order up to the frontier is final. One unreachable member stalls it.
 //!
 //! # Invariants
 //!
+//! - An operation becomes final only once it is durable on every member. The evidence is the version
+//!   vector in a digest from a verified incarnation. A handshake's vector includes operations that
+//!   await their fsync, and an unverified incarnation may be a clone with another disk.
 //! - The caller persists a [`FinalityRecord`] before any read observes its state, so final
 //!   operations stay final across restarts.
 //! - The record lists the participating disks. Once the frontier advances without a disk, that disk
@@ -15,10 +18,15 @@
 
 use super::{
     Replica, ReplicaError,
+    digest::contains_op,
     hlc::HlcTimestamp,
     tentative_log::{FinalPrefix, ReplicaState},
 };
-use crate::eventual::log::FinalityRecord;
+use crate::{
+    eventual::log::FinalityRecord,
+    status::eventual::{ReplicaId, VersionVector},
+    test_hooks::injected_bugs::{Bug, bug_injected},
+};
 
 impl Replica {
     /// Lets each announced closed timestamp take effect if its operations have all arrived.
@@ -28,8 +36,40 @@ impl Replica {
         }
     }
 
-    /// Returns the timestamp up to which the order is complete and durable.
-    fn finality_frontier(&self) -> HlcTimestamp {
+    /// Returns the timestamp of the last tentative operation that can become final, if any.
+    fn finality_frontier(&self) -> Option<HlcTimestamp> {
+        let ordered = self.tentative.last_finalizable(self.complete_timestamp())?;
+
+        let mut candidates = self.tentative.iter().take_while(|op| op.timestamp <= ordered);
+        match candidates.find(|op| self.peer_lacking(op.author, op.sequence).is_some()) {
+            // Injected bug: finalizes operations that a member has not stored.
+            Some(unstored) if !bug_injected(Bug::FinalBeforeStored) => {
+                self.tentative.last_finalizable(HlcTimestamp(unstored.timestamp.0.checked_sub(1)?))
+            }
+            _ => Some(ordered),
+        }
+    }
+
+    /// Returns a peer that is not known to have stored an operation.
+    fn peer_lacking(&self, author: ReplicaId, sequence: u64) -> Option<u64> {
+        let mut stored = self.stored_vectors();
+        stored.find(|(_, vector)| !contains_op(vector, author, sequence)).map(|(node, _)| node)
+    }
+
+    /// Returns the operations that each peer is known to have stored.
+    pub(crate) fn stored_vectors(&self) -> impl Iterator<Item = (u64, &VersionVector)> {
+        self.peers.iter().map(|(node, peer)| (*node, peer.stored_vector()))
+    }
+
+    /// Returns a peer for which the oldest tentative operation is waiting.
+    pub(super) fn blocking_peer(&self) -> Option<u64> {
+        let oldest = self.tentative.iter().next();
+        let lacking = oldest.and_then(|op| self.peer_lacking(op.author, op.sequence));
+        lacking.or(self.slowest_peer().map(|(node, _)| node))
+    }
+
+    /// Returns the timestamp up to which the order is complete, and durable on this node.
+    fn complete_timestamp(&self) -> HlcTimestamp {
         let closed_timestamps = self.peers.values().map(|peer| peer.closed_timestamp);
         // Exclude operations awaiting fsync: a read of the final state must not show what a crash
         // could undo.
@@ -47,7 +87,7 @@ impl Replica {
 
     /// Returns the record to persist if more operations can become final.
     pub(crate) fn next_finality(&self) -> Option<FinalityRecord> {
-        let up_to = self.tentative.last_finalizable(self.finality_frontier())?;
+        let up_to = self.finality_frontier()?;
         let peer_disks = self.peers.iter().map(|(node, peer)| (*node, peer.disk_id));
         let mut disks = self.finality.disk_ids.clone();
         let mut retired = self.finality.retired_disk_ids.clone();

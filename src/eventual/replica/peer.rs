@@ -16,7 +16,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{digest::SyncDigest, hlc::HlcTimestamp};
+use super::{
+    digest::{SyncDigest, merge_into},
+    hlc::HlcTimestamp,
+};
 use crate::{
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -51,6 +54,10 @@ pub(in crate::eventual) struct PeerReplica {
     op_counts: BTreeMap<ReplicaId, u64>,
     /// The peer's durable operations, according to its digests.
     pub(in crate::eventual) version_vector: VersionVector,
+    /// The incarnation that last responded at the member's address.
+    verified_author: ReplicaId,
+    /// Like `version_vector`, but only from the digests of `verified_author`.
+    stored_vector: VersionVector,
     /// The version vector in the latest handshake.
     pub(in crate::eventual) handshake_vector: VersionVector,
     /// The effective closed timestamp: no new operation at or below it will come from this peer.
@@ -128,6 +135,25 @@ impl PeerReplica {
             self.replaced_authors.insert(self.author);
             self.replaced_authors.remove(&author);
         }
+    }
+
+    /// Returns the operations that are known to be on the member's disk.
+    pub(super) fn stored_vector(&self) -> &VersionVector {
+        &self.stored_vector
+    }
+
+    /// Forgets what other incarnations have stored, because `author` may run on another disk.
+    pub(super) fn set_verified_author(&mut self, author: ReplicaId) {
+        if std::mem::replace(&mut self.verified_author, author) != author {
+            self.stored_vector.clear();
+        }
+    }
+
+    /// Records the operations in a digest that is known to come from the real member.
+    pub(super) fn record_stored(&mut self, digest: &SyncDigest) {
+        self.set_verified_author(digest.author());
+        let stored = digest.version_vector.iter().map(|(author, sequence)| (*author, *sequence));
+        merge_into(&mut self.stored_vector, stored);
     }
 
     /// Returns how many operations each recent incarnation reported accepting.

@@ -5,8 +5,8 @@
 //!
 //! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
 //! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
-//! then on. An operation is *tentative* until every member has closed its timestamp; its position
-//! in the order is then *final*. A *digest* summarizes which operations a replica has, and carries
+//! then on. An operation is *tentative* until every member has stored it and closed its timestamp;
+//! it is then *final*. A *digest* summarizes which operations a replica has, and carries
 //! its closed timestamp. A *draining* node rejects writes, and replicates its remaining ones before
 //! it leaves. A *disk ID* identifies a data directory, and is 0 while unknown. A disk is *retired*,
 //! and can never rejoin, once operations have become final without it.
@@ -121,6 +121,7 @@ impl Replica {
             if previous_disk.is_some_and(|previous_disk| previous_disk != disk_id) {
                 peer.members_at_disk_loss = Some(members);
             }
+            peer.set_verified_author(author);
             (peer.handshake_author, peer.disk_id) = (author, disk_id);
             (peer.app_version, peer.has_cluster_id) = (app_version, has_cluster_id);
             (peer.handshake_vector, peer.protocol_version) = (version_vector, protocol_version);
@@ -314,8 +315,7 @@ impl Replica {
         self.is_draining
     }
 
-    /// Returns whether every operation here is also on at least one peer. Finality does not imply
-    /// this, because a peer can close a timestamp without having received the operation.
+    /// Returns whether every operation here is also on at least one peer.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_replicated_to(|_| true)
     }
@@ -385,7 +385,12 @@ impl Replica {
             peer.draining_author = is_draining.then(|| digest.author());
             peer.is_drained = is_draining && digest.is_covered_by(&self.version_vector);
         }
-        self.on_digest(digest)
+
+        if self.has_handshake_with(node, digest.author()) {
+            self.on_digest(digest)
+        } else {
+            self.on_unverified_digest(digest)
+        }
     }
 
     /// Returns the draining peers whose operations have all arrived here.

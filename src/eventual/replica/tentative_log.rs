@@ -117,6 +117,14 @@ impl TentativeEntry {
     }
 }
 
+/// Describes an operation that is not final yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TentativeOperation {
+    pub(super) timestamp: HlcTimestamp,
+    pub(super) author: ReplicaId,
+    pub(super) sequence: u64,
+}
+
 /// A state machine state and the number of operations applied to it.
 #[derive(Debug)]
 pub(crate) struct ReplicaState {
@@ -668,6 +676,14 @@ impl TentativeLog {
     /// Takes the final state that is due for hashing, if any.
     pub(crate) fn take_state_to_hash(&mut self) -> Option<ReplicaState> {
         self.state_to_hash.take()
+    }
+
+    /// Returns the tentative operations, oldest first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = TentativeOperation> {
+        let start = self.last_final_key.map_or(Unbounded, Excluded);
+        self.entries.range((start, Unbounded)).map(|(&(timestamp, author), entry)| {
+            TentativeOperation { timestamp, author, sequence: entry.sequence }
+        })
     }
 
     /// Returns the number of tentative operations.

@@ -64,7 +64,7 @@ impl ReceiptId {
 /// The final outcome of a tentative response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Settled<T> {
-    /// The tentative response was correct and is now final.
+    /// The tentative response was correct and is now final. Every member has stored the write.
     Final,
     /// The response changed, because another command was ordered before this one.
     ///

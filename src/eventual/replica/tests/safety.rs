@@ -78,6 +78,25 @@ fn deliver_digest(replica: &mut Replica, digest: SyncDigest) {
     finalize(replica);
 }
 
+/// Stores the durable operations of `from` on `to`, without telling `from`.
+fn replicate(from: &mut Replica, to: &mut Replica) {
+    to.receive(from.next_batch_for(to.author().node, usize::MAX)).unwrap();
+    to.mark_durable(to.arrival_count());
+}
+
+/// Returns the handshake response of `peer`.
+fn handshake_of(peer: &Replica) -> PeerHandshake {
+    PeerHandshake {
+        author: peer.author(),
+        disk_id: peer.disk_id,
+        app_version: None,
+        has_cluster_id: None,
+        op_counts: Vec::new(),
+        version_vector: peer.version_vector().clone(),
+        protocol_version: 0,
+    }
+}
+
 pub(super) fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
     let accepted = accept_unsynced(replica, wall_ms);
     replica.mark_durable(replica.arrival_count());
@@ -167,6 +186,7 @@ fn tentative_operations_are_limited() {
     let error = accept(&mut local, NOW).unwrap_err();
     assert!(error.is_definite() && error.to_string().contains("node 2"), "{error}");
     assert_eq!(local.tentative().len(), 2);
+    replicate(&mut local, &mut peer);
     deliver_digest(&mut local, peer.next_digest(NOW + 10));
     local.next_digest(NOW + 10);
     deliver_digest(&mut local, peer.next_digest(NOW + 11));
@@ -204,7 +224,8 @@ fn single_replica_finalizes_durable_operations() {
 #[test]
 fn unsynced_operation_is_not_finalized() {
     let [mut one, mut two] = replicas::<2>(10);
-    accept_unsynced(&mut one, NOW).unwrap();
+    two.receive(vec![accept_unsynced(&mut one, NOW).unwrap()]).unwrap();
+    two.mark_durable(1);
     let closed = two.next_digest(NOW + 400);
     one.next_digest(NOW + 400);
     deliver_digest(&mut one, closed.clone());
@@ -220,9 +241,11 @@ fn unsynced_operation_is_not_finalized() {
 fn closed_timestamp_stays_below_unsynced_operations() {
     let [mut one, mut two, mut three] = replicas::<3>(10);
     let written = accept(&mut one, NOW).unwrap();
-    two.receive(vec![written.clone()]).unwrap();
     accept(&mut three, NOW + 5).unwrap();
+    replicate(&mut three, &mut two);
+    two.receive(vec![written.clone()]).unwrap();
     let mut restarted = new_replica(ReplicaId { node: 1, incarnation: 9 }, 3, 10);
+    replicate(&mut three, &mut restarted);
     for other in [&mut two, &mut three] {
         deliver_digest(&mut restarted, other.next_digest(NOW + 10));
     }
@@ -234,6 +257,8 @@ fn closed_timestamp_stays_below_unsynced_operations() {
     two.mark_durable(two.arrival_count());
     three.receive(vec![written]).unwrap();
     three.mark_durable(three.arrival_count());
+    replicate(&mut three, &mut restarted);
+    deliver_digest(&mut three, restarted.next_digest(NOW + 30));
     deliver_digest(&mut three, two.next_digest(NOW + 30));
     assert_eq!(three.tentative().len(), 0);
 }
@@ -248,6 +273,7 @@ fn operation_lost_in_crash_does_not_stall_finality() {
         accept_unsynced(&mut one, NOW).unwrap();
         deliver_digest(&mut two, one.next_digest(NOW + 1));
         let mut restarted = new_replica(ReplicaId { node: 1, incarnation }, 2, 10);
+        replicate(&mut two, &mut restarted);
         deliver_digest(&mut restarted, two.next_digest(NOW + 1));
         restarted.record_clock_sample(2, NOW, NOW, NOW);
         restarted.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
@@ -364,6 +390,7 @@ fn undecodable_command_is_retained_and_relayed() {
     assert!(old.read_blocker().is_some(), "reads would miss the later operations");
     deliver_digest(&mut old, third.next_digest(NOW + 9));
     assert!(old.next_batch_for(3, 1 << 20).contains(&undecodable));
+    replicate(&mut old, &mut third);
     for other in [&mut new, &mut third] {
         deliver_digest(&mut old, other.next_digest(NOW + 50));
     }
@@ -620,6 +647,7 @@ fn retired_disk_cannot_retire_its_replacement() {
     };
     let mut write_and_finalize = |one: &mut Replica, ms| {
         accept(one, NOW + ms).unwrap();
+        replicate(one, &mut two);
         one.next_digest(NOW + ms + 9);
         deliver_digest(one, two.next_digest(NOW + ms + 9));
         assert_eq!(one.tentative().len(), 0, "all is final");
@@ -661,18 +689,45 @@ fn writes_continue_during_background_replay() {
     assert_eq!(codec::decode::<u64>(&sum).unwrap(), 401);
 }
 
-/// An operation can be final before any peer has it, so finality does not complete a drain.
 #[test]
-fn finality_does_not_imply_drained() {
+fn operation_is_final_only_once_every_peer_has_synced_it() {
+    let [mut one, mut two, mut three] = replicas(100);
+    let operations = [NOW, NOW + 1].map(|wall_ms| accept(&mut one, wall_ms).unwrap());
+    one.close_timestamp(NOW + 9);
+    assert!(!one.is_drained());
+    replicate(&mut one, &mut two);
+    deliver_digest(&mut one, two.next_digest(NOW + 9));
+    deliver_digest(&mut one, three.next_digest(NOW + 9));
+    assert!(one.is_drained());
+
+    three.receive(operations.to_vec()).unwrap();
+    one.on_handshake(3, handshake_of(&three)).unwrap();
+    for synced in 0..=2 {
+        three.mark_durable(synced);
+        deliver_digest(&mut one, three.next_digest(NOW + 9));
+        assert_eq!(one.tentative().final_count(), synced);
+    }
+}
+
+#[test]
+fn copy_on_an_unverified_incarnation_does_not_count() {
     let [mut local, mut remote] = replicas(100);
-    let operation = accept(&mut local, NOW).unwrap();
+    accept(&mut local, NOW).unwrap();
     local.close_timestamp(NOW + 9);
     deliver_digest(&mut local, remote.next_digest(NOW + 9));
-    assert!(local.tentative().len() == 0 && !local.is_drained());
-    remote.receive(vec![operation]).unwrap();
-    remote.mark_durable(1);
-    deliver_digest(&mut local, remote.next_digest(NOW + 9));
-    assert!(local.is_drained());
+
+    let mut other = new_replica(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
+    replicate(&mut local, &mut other);
+    local.on_request_digest(other.next_digest(NOW + 9), false).unwrap();
+    assert_eq!(local.next_finality(), None);
+
+    local.on_handshake(2, handshake_of(&other)).unwrap();
+    local.on_request_digest(other.next_digest(NOW + 9), false).unwrap();
+    assert!(local.next_finality().is_some());
+
+    let wiped = new_replica(ReplicaId { node: 2, incarnation: 5 }, 2, 100);
+    local.on_handshake(2, handshake_of(&wiped)).unwrap();
+    assert_eq!(local.next_finality(), None, "the copy was on the previous disk");
 }
 
 /// A clone may close a higher timestamp than the real node. Honouring it would make the real node's
@@ -680,18 +735,7 @@ fn finality_does_not_imply_drained() {
 #[test]
 fn closed_timestamp_of_possible_clone_is_ignored() {
     let [mut local, remote] = replicas(100);
-    let (op_counts, version_vector) = Default::default();
-    let author = remote.author();
-    let handshake = PeerHandshake {
-        author,
-        disk_id: 2,
-        app_version: None,
-        has_cluster_id: None,
-        op_counts,
-        version_vector,
-        protocol_version: 0,
-    };
-    local.on_handshake(2, handshake).unwrap();
+    local.on_handshake(2, handshake_of(&remote)).unwrap();
     let mut copy = new_replica(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
     copy.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
     local.on_request_digest(copy.next_digest(NOW + 900), false).unwrap();
