@@ -78,6 +78,7 @@ use self::{
     relay::{RelayService, RelayTransport},
     replica::{
         Replica, ReplicaConfig, ReplicaError,
+        backlog::Volume,
         tentative_log::{FinalPrefix, ReplicaState},
     },
     requests::{
@@ -170,7 +171,7 @@ impl<R: Runtime> Eventual<R> {
         transport: Arc<dyn Transport>,
     ) -> Result<Arc<Self>, StartError> {
         let replica_config = ReplicaConfig {
-            tentative_max: config.tentative_operations_max,
+            backlog_max: Volume::backlog_max(&config),
             clock_skew_max_ms: i64::try_from(config.clock_ahead_max.as_millis())
                 .unwrap_or(i64::MAX),
             state_hash_entries: config.state_hash_entries,

@@ -26,6 +26,7 @@
 //!   assign a timestamp below a finality frontier that it does not know about.
 
 mod accept;
+pub(super) mod backlog;
 pub(super) mod batch;
 mod clock_skew;
 pub(super) mod digest;
@@ -44,6 +45,7 @@ pub(crate) use self::peer_tracking::{FenceReason, PeerHandshake};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use self::{
+    backlog::Volume,
     clock_skew::HlcOffsetBackoff,
     digest::{SyncDigest, contains_op, covers},
     hlc::{HlcTimestamp, HybridClock},
@@ -117,8 +119,8 @@ pub(crate) enum ReplicaError {
 /// The settings that a replica needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplicaConfig {
-    /// The maximum number of tentative operations.
-    pub(crate) tentative_max: usize,
+    /// The tentative operations at which local writes are rejected.
+    pub(crate) backlog_max: Volume,
     /// How far timestamps may deviate from the majority's wall-clock time.
     pub(crate) clock_skew_max_ms: i64,
     /// The number of final operations between state hashes, or 0 to disable hashing.
@@ -580,12 +582,13 @@ impl Replica {
     /// Advances the closed timestamp, and returns the digest to send to peers.
     pub(crate) fn next_digest(&mut self, wall_ms: u64) -> SyncDigest {
         self.close_timestamp(wall_ms);
+        let closed = self.clock.closed_timestamp().min(self.durable_timestamp());
         SyncDigest {
             node_id: self.author.node,
             members: self.members(),
             wall_ms,
             version_vector: self.durable_vector.clone(),
-            closed_timestamp: self.clock.closed_timestamp().min(self.durable_timestamp()),
+            closed_timestamp: self.closed_timestamp_cap().map_or(closed, |cap| closed.min(cap)),
             last_local_op: (
                 self.author,
                 self.version_vector.get(&self.author).copied().unwrap_or(0),

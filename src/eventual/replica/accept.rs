@@ -8,13 +8,16 @@
 //! that the node's hybrid logical clock (HLC) may issue. An error is *definite* if the command is
 //! known not to have been applied. A *digest* is a peer's summary of which operations it has.
 
-use super::{Replica, ReplicaError, ceiling_reached_error, hlc::HlcTimestamp, peer::PeerReplica};
+use super::{
+    Replica, ReplicaError, backlog::Volume, ceiling_reached_error, hlc::HlcTimestamp,
+    peer::PeerReplica,
+};
 use crate::{
     command::{
         applier,
         proposal::{Proposal, ProposalKind},
     },
-    error::{Error, overloaded},
+    error::Error,
     error_code::ErrorCode,
     eventual::log::Operation,
 };
@@ -40,10 +43,12 @@ impl Replica {
     ) -> Result<Vec<Result<Operation, Error>>, ReplicaError> {
         let mut accepted = Vec::with_capacity(proposals.len());
         let physical_ms = self.hlc_physical_ms(wall_ms);
+        let mut backlog = self.tentative.backlog();
         let results = proposals.into_iter().map(|proposal| {
-            let timestamp = self.next_timestamp(accepted.len(), physical_ms)?;
+            let timestamp = self.next_timestamp(backlog, physical_ms)?;
             let sequence = self.version_vector.get(&self.author).copied().unwrap_or(0) + 1;
             let payload = proposal.bytes().clone();
+            backlog.add_operation(payload.len() as u64);
             let operation = Operation { author: self.author, sequence, timestamp, payload };
             self.register_and_queue(operation.clone());
             accepted.push((operation.clone(), proposal));
@@ -54,14 +59,10 @@ impl Replica {
         Ok(results)
     }
 
-    /// Assigns the next timestamp. `batched_count` counts the operations of this batch that are not
+    /// Assigns the next timestamp. `backlog` includes the operations of this batch that are not
     /// in the tentative log yet.
-    fn next_timestamp(
-        &mut self,
-        batched_count: usize,
-        physical_ms: u64,
-    ) -> Result<HlcTimestamp, Error> {
-        self.check_writable(batched_count)?;
+    fn next_timestamp(&mut self, backlog: Volume, physical_ms: u64) -> Result<HlcTimestamp, Error> {
+        self.check_writable(backlog)?;
         self.clock.next(physical_ms).ok_or_else(ceiling_reached_error)
     }
 
@@ -86,9 +87,8 @@ impl Replica {
             .or_else(|| (reading >= self.clock.ceiling()).then(ceiling_reached_error))
     }
 
-    /// Fails if this node must reject a write. `batched_count` counts towards the limit on
-    /// tentative operations.
-    fn check_writable(&self, batched_count: usize) -> Result<(), Error> {
+    /// Fails if this node must reject a write.
+    fn check_writable(&self, backlog: Volume) -> Result<(), Error> {
         if let Some(error) = self.upgrade_required_error() {
             return Err(error);
         }
@@ -105,19 +105,7 @@ impl Replica {
                  supports",
             ));
         }
-        let tentative = self.tentative.len() + batched_count as u64;
-        if tentative >= self.config.tentative_max as u64 {
-            let blocker = self.blocking_peer().map_or(String::new(), |node| {
-                format!(
-                    ". A write becomes final only after every member has received it, so check \
-                     that node {node} is reachable"
-                )
-            });
-            let reason =
-                format!("too many tentative writes: {tentative} are not final yet{blocker}");
-            return Err(overloaded("tentative", reason));
-        }
-        Ok(())
+        self.check_backlog(backlog)
     }
 
     /// Returns whether this replica has never had an operation or a timestamp ceiling.

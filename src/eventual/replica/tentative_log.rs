@@ -46,7 +46,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::hlc::HlcTimestamp;
+use super::{backlog::Volume, hlc::HlcTimestamp};
 use crate::{
     command::{
         applier::{Applier, Outcome},
@@ -115,6 +115,10 @@ impl TentativeEntry {
     fn new(sequence: u64, proposal: Proposal) -> Self {
         Self { sequence, proposal, outcome: None, was_deduplicated: false }
     }
+
+    fn bytes(&self) -> u64 {
+        self.proposal.bytes().len() as u64
+    }
 }
 
 /// Describes an operation that is not final yet.
@@ -123,6 +127,7 @@ pub(super) struct TentativeOperation {
     pub(super) timestamp: HlcTimestamp,
     pub(super) author: ReplicaId,
     pub(super) sequence: u64,
+    pub(super) bytes: u64,
 }
 
 /// A state machine state and the number of operations applied to it.
@@ -229,6 +234,8 @@ pub(crate) struct TentativeLog {
     last_final_key: Option<OrderKey>,
     /// The number of final operations.
     final_count: u64,
+    /// The size of the tentative operations.
+    tentative_bytes: u64,
     /// The operations after the base state.
     entries: BTreeMap<OrderKey, TentativeEntry>,
     /// Checkpoints, keyed by the last operation that each includes.
@@ -264,6 +271,7 @@ impl TentativeLog {
             base_prefix,
             last_final_key,
             final_count,
+            tentative_bytes: 0,
             entries,
             checkpoints,
             current,
@@ -298,7 +306,9 @@ impl TentativeLog {
             if self.is_final(timestamp, author) {
                 return Err(TentativeLogError::BelowFrontier { author, stamp: timestamp });
             }
-            self.entries.insert(key, TentativeEntry::new(sequence, proposal));
+            let entry = TentativeEntry::new(sequence, proposal);
+            self.tentative_bytes += entry.bytes();
+            self.entries.insert(key, entry);
             new_keys.push(key);
         }
         new_keys.sort_unstable();
@@ -529,13 +539,15 @@ impl TentativeLog {
         let (mut scanned_count, from) =
             (self.final_count, self.last_final_key.map_or(Unbounded, Excluded));
         let undecodable = self.undecodable.as_ref().map(|(undecodable, _)| *undecodable);
-        let tentative = self.entries.range((from, Unbounded)).map(|(key, _)| *key);
+        let tentative = self.entries.range((from, Unbounded));
         let is_final = |key: &OrderKey| {
             let (timestamp, _) = *key;
             timestamp <= up_to && undecodable.is_none_or(|undecodable| *key < undecodable)
         };
-        for key in tentative.take_while(is_final) {
-            (self.last_final_key, self.final_count) = (Some(key), self.final_count + 1);
+        for (key, entry) in tentative.take_while(|(key, _)| is_final(key)) {
+            self.last_final_key = Some(*key);
+            self.final_count += 1;
+            self.tentative_bytes -= entry.bytes();
         }
         // Capture the state at each newly final count at which members compare hashes.
         while let Some(count) =
@@ -651,6 +663,7 @@ impl TentativeLog {
         self.current = base_state.capture();
         (self.last_final_key, self.final_count) = (final_prefix.frontier, base_state.op_count);
         (self.base_state, self.base_prefix) = (base_state, final_prefix);
+        self.tentative_bytes = self.entries.values().map(TentativeEntry::bytes).sum();
         self.replay(self.base_prefix.frontier)?;
         Ok(true)
     }
@@ -682,8 +695,13 @@ impl TentativeLog {
     pub(super) fn iter(&self) -> impl Iterator<Item = TentativeOperation> {
         let start = self.last_final_key.map_or(Unbounded, Excluded);
         self.entries.range((start, Unbounded)).map(|(&(timestamp, author), entry)| {
-            TentativeOperation { timestamp, author, sequence: entry.sequence }
+            TentativeOperation { timestamp, author, sequence: entry.sequence, bytes: entry.bytes() }
         })
+    }
+
+    /// Returns the number and size of the tentative operations.
+    pub(super) fn backlog(&self) -> Volume {
+        Volume { count: self.len(), bytes: self.tentative_bytes }
     }
 
     /// Returns the number of tentative operations.

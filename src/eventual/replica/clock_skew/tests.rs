@@ -10,6 +10,7 @@ use crate::{
         log::{LogMetadata, RecoveredLog},
         replica::{
             Replica, ReplicaConfig,
+            backlog::Volume,
             hlc::HlcTimestamp,
             tentative_log::{FinalPrefix, ReplicaState},
         },
@@ -54,8 +55,11 @@ fn restarted_replica(wall_ms: u64) -> Replica {
     let metadata =
         LogMetadata { ceiling: HlcTimestamp::from_wall_ms(NOW), ..LogMetadata::default() };
     let recovered = RecoveredLog { incarnation: 2, metadata, ..RecoveredLog::default() };
-    let replica_config =
-        ReplicaConfig { tentative_max: 100, clock_skew_max_ms: 500, state_hash_entries: 0 };
+    let replica_config = ReplicaConfig {
+        backlog_max: Volume::of_count(100),
+        clock_skew_max_ms: 500,
+        state_hash_entries: 0,
+    };
     let initial = (ReplicaState { applier: applier(), op_count: 0 }, FinalPrefix::default());
     let mut replica =
         Replica::open((1, 1), &[1, 2, 3].into(), replica_config, initial, recovered).unwrap();

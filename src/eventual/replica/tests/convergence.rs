@@ -16,6 +16,7 @@ use crate::{
         log::{FinalityRecord, LogMetadata, Operation, RecoveredLog},
         replica::{
             Replica, ReplicaConfig,
+            backlog::Volume,
             digest::SyncDigest,
             hlc::HlcTimestamp,
             tentative_log::{FinalPrefix, ReplicaState, background_replay::BackgroundReplay},
@@ -86,8 +87,11 @@ fn serialize(state: &ReplicaState) -> Vec<u8> {
     out
 }
 
-const CONFIG: ReplicaConfig =
-    ReplicaConfig { tentative_max: 100_000, clock_skew_max_ms: 500, state_hash_entries: 64 };
+const CONFIG: ReplicaConfig = ReplicaConfig {
+    backlog_max: Volume::of_count(100_000),
+    clock_skew_max_ms: 500,
+    state_hash_entries: 64,
+};
 
 /// A simulated disk. A crash discards only `unsynced`.
 #[derive(Default)]

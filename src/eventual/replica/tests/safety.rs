@@ -16,6 +16,7 @@ use crate::{
         },
         replica::{
             PeerHandshake, Replica, ReplicaConfig,
+            backlog::Volume,
             digest::SyncDigest,
             hlc::HlcTimestamp,
             tentative_log::{FinalPrefix, ReplicaState},
@@ -38,8 +39,11 @@ fn empty_state() -> ReplicaState {
 /// Returns a replica with an empty disk in a cluster of `members` nodes.
 fn new_replica(author: ReplicaId, members: u64, tentative_max: usize) -> Replica {
     let recovered = RecoveredLog { incarnation: author.incarnation, ..RecoveredLog::default() };
-    let replica_config =
-        ReplicaConfig { tentative_max, clock_skew_max_ms: 500, state_hash_entries: 0 };
+    let replica_config = ReplicaConfig {
+        backlog_max: Volume::of_count(tentative_max),
+        clock_skew_max_ms: 500,
+        state_hash_entries: 0,
+    };
     let (members, initial) = ((1..=members).collect(), (empty_state(), FinalPrefix::default()));
     let mut replica =
         Replica::open((author.node, author.node), &members, replica_config, initial, recovered)
@@ -475,8 +479,11 @@ fn replay_log_with<S: StateMachine>(
         responses,
         ..RecoveredLog::default()
     };
-    let replica_config =
-        ReplicaConfig { tentative_max: 9, clock_skew_max_ms: 500, state_hash_entries: 0 };
+    let replica_config = ReplicaConfig {
+        backlog_max: Volume::of_count(9),
+        clock_skew_max_ms: 500,
+        state_hash_entries: 0,
+    };
     let state = ReplicaState {
         applier: Applier::new_eventual(TypedMachine::<S>::boxed(), initial_app_version),
         op_count: 0,
@@ -524,8 +531,11 @@ fn response_hash_from_another_version_is_not_compared() {
 fn commuting_operations_are_not_replayed() {
     let [mut one, mut two] = [1, 2].map(|node| {
         let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
-        let replica_config =
-            ReplicaConfig { tentative_max: 9_999, clock_skew_max_ms: 500, state_hash_entries: 0 };
+        let replica_config = ReplicaConfig {
+            backlog_max: Volume::of_count(9_999),
+            clock_skew_max_ms: 500,
+            state_hash_entries: 0,
+        };
         let state =
             ReplicaState { applier: Applier::new(TypedMachine::<Tally>::boxed()), op_count: 0 };
         let initial = (state, FinalPrefix::default());
@@ -605,8 +615,11 @@ fn rolled_back_disk_reports_lost_operations() {
     assert!(two.op_counts_of(1).contains(&(lost, 7)));
     let recovered =
         RecoveredLog { incarnation: 9, previous_incarnation: 4, ..RecoveredLog::default() };
-    let replica_config =
-        ReplicaConfig { tentative_max: 9, clock_skew_max_ms: 500, state_hash_entries: 0 };
+    let replica_config = ReplicaConfig {
+        backlog_max: Volume::of_count(9),
+        clock_skew_max_ms: 500,
+        state_hash_entries: 0,
+    };
     let mut copy = Replica::open(
         (1, 1),
         &[1, 2].into(),
