@@ -335,8 +335,11 @@ impl OperationLogState {
 /// The estimated overhead per operation, including its response.
 const OPERATION_OVERHEAD_BYTES: u64 = 256;
 
-/// The minimum number of entries that a purge must remove.
+/// The minimum number of entries that a purge must remove, unless the operations are large.
 const PURGE_ENTRIES_MIN: usize = 256;
+
+/// Once the log has grown by this much, even a few operations are worth a purge.
+const PURGE_BYTES_MIN: u64 = 64 << 10;
 
 impl RecoveredLog {
     /// Returns whether the log holds no operations, and no metadata other than the initial
@@ -540,7 +543,8 @@ impl OperationLog {
             usize::try_from(up_to.index + 1 - state.first_index).unwrap_or(usize::MAX);
         let purged_operations =
             state.purge_points.range(..purgeable_count).filter(|(_, it)| it.is_some()).count();
-        if purged_entries < PURGE_ENTRIES_MIN
+        let frees_space = purged_operations > 0 && state.bytes_since_purge >= PURGE_BYTES_MIN;
+        if (purged_entries < PURGE_ENTRIES_MIN && !frees_space)
             || (purged_entries < 4 * retained_revocations
                 && 2 * purged_operations < retained_revocations)
         {

@@ -42,6 +42,14 @@ impl Volume {
         self.bytes += bytes;
     }
 
+    /// Returns how much a running total has grown since it was `earlier`.
+    pub(crate) fn since(self, earlier: Self) -> Self {
+        Self {
+            count: self.count.saturating_sub(earlier.count),
+            bytes: self.bytes.saturating_sub(earlier.bytes),
+        }
+    }
+
     /// Returns whether either the number or the size has reached that of `limit`.
     pub(crate) fn reaches(self, limit: Self) -> bool {
         self.count >= limit.count || self.bytes >= limit.bytes

@@ -234,6 +234,8 @@ pub(crate) struct TentativeLog {
     last_final_key: Option<OrderKey>,
     /// The number of final operations.
     final_count: u64,
+    /// The size of the operations that this log has finalized, which excludes those in snapshots.
+    final_bytes: u64,
     /// The size of the tentative operations.
     tentative_bytes: u64,
     /// The operations after the base state.
@@ -271,6 +273,7 @@ impl TentativeLog {
             base_prefix,
             last_final_key,
             final_count,
+            final_bytes: 0,
             tentative_bytes: 0,
             entries,
             checkpoints,
@@ -547,6 +550,7 @@ impl TentativeLog {
         for (key, entry) in tentative.take_while(|(key, _)| is_final(key)) {
             self.last_final_key = Some(*key);
             self.final_count += 1;
+            self.final_bytes += entry.bytes();
             self.tentative_bytes -= entry.bytes();
         }
         // Capture the state at each newly final count at which members compare hashes.
@@ -638,6 +642,11 @@ impl TentativeLog {
     /// Returns the number of final operations.
     pub(crate) fn final_count(&self) -> u64 {
         self.final_count
+    }
+
+    /// Returns running totals of the final operations. The size counts from startup.
+    pub(crate) fn final_volume(&self) -> Volume {
+        Volume { count: self.final_count, bytes: self.final_bytes }
     }
 
     /// Replaces the base state with a snapshot, and replays the operations that it does not cover.

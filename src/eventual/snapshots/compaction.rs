@@ -29,7 +29,10 @@ use crate::{
         context::EventualContext,
         health::monitor::EventualHealth,
         log::OperationLog,
-        replica::tentative_log::{FinalPrefix, ReplicaState},
+        replica::{
+            backlog::Volume,
+            tentative_log::{FinalPrefix, ReplicaState},
+        },
         store::ReplicaStore,
         sync::state_hash::StateHashLogger,
     },
@@ -49,6 +52,13 @@ const COMPACTION_BATCH: u64 = 512;
 
 /// How often a failed snapshot is retried without new writes, so that its warning can clear.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The totals of the final operations at earlier snapshots.
+#[derive(Default)]
+struct SnapshotHistory {
+    last_attempt: Volume,
+    last_success: Volume,
+}
 
 /// Takes, sends and installs snapshots.
 pub(in crate::eventual) struct SnapshotService<R: Runtime> {
@@ -73,54 +83,69 @@ impl<R: Runtime> SnapshotService<R> {
     /// Takes a snapshot whenever enough operations have become final, and compacts the log. Runs
     /// until the node stops.
     pub(in crate::eventual) async fn compaction_loop(self: Arc<Self>) {
-        let mut last_attempt_count = 0;
+        let mut history = SnapshotHistory::default();
         let mut retry_at = R::Instant::now() + RETRY_INTERVAL;
         while self.context.check_running().is_ok() {
             if R::Instant::now() >= retry_at {
                 // Forget the last attempt, so that a failed snapshot is due again.
-                last_attempt_count = 0;
+                history.last_attempt = history.last_success;
             }
-            let previous_attempt_count = last_attempt_count;
-            if let Err(error) = self.compact_once(&mut last_attempt_count).await {
+            let previous_attempt = history.last_attempt;
+            if let Err(error) = self.compact_once(&mut history).await {
                 return self.context.halt(ErrorCode::Unknown.with_message(format!(
                     "snapshot failed: {}",
                     error.message_without_outcome()
                 )));
             }
-            if last_attempt_count != previous_attempt_count {
+            if history.last_attempt != previous_attempt {
                 retry_at = R::Instant::now() + RETRY_INTERVAL;
             }
             R::sleep(self.context.config.heartbeat).await;
         }
     }
 
-    /// Runs one compaction pass. `last_attempt_count` is the operation count of the last snapshot
-    /// attempt, successful or not.
-    async fn compact_once(&self, last_attempt_count: &mut u64) -> Result<(), Error> {
-        let snapshot_op_count =
-            self.store.snapshot().and_then(|file| file.meta.last).map_or(0, |last| last.index);
+    /// Takes a snapshot if enough operations have become final since the last attempt.
+    async fn snapshot_if_due(&self, history: &mut SnapshotHistory) -> Result<(), Error> {
+        let config = &self.context.config;
+        let mut threshold = Volume { count: config.snapshot_entries, bytes: config.snapshot_bytes };
+        let mut start = history.last_attempt;
+        if let Some(latest) = self.store.snapshot() {
+            // Snapshots of a large state must not cost more disk writes than the log does.
+            threshold.bytes = threshold.bytes.max(latest.bytes);
+            // The latest snapshot may come from a peer, or from an earlier run.
+            start.count = start.count.max(latest.meta.last.map_or(0, |last| last.index));
+        }
+
         // A snapshot may be requested before it is due, for example to replace a corrupt one.
         let is_requested = self.health.take_snapshot_request();
-        let state_to_snapshot = self.store.with_replica(|replica| {
-            let last_count = snapshot_op_count.max(*last_attempt_count);
-            let entries_between = self.context.config.snapshot_entries;
-            if !is_requested && replica.tentative().final_count() < last_count + entries_between {
+        let captured = self.store.with_replica(|replica| {
+            let finalized = replica.tentative().final_volume();
+            if !is_requested && !finalized.since(start).reaches(threshold) {
                 return Ok(None);
             }
+            history.last_attempt = finalized;
             let (state, final_prefix) = replica.final_state()?;
             Ok(Some((state.capture_guarded(), final_prefix.clone())))
         })?;
-        if let (Some((state, final_prefix)), Some(snapshots)) =
-            (state_to_snapshot, self.store.snapshots())
+
+        if let Some((state, final_prefix)) = captured
+            && let Some(snapshots) = self.store.snapshots()
+            && self.try_take_snapshot(snapshots, state, final_prefix).await
         {
-            *last_attempt_count = state.op_count;
-            self.take_snapshot(snapshots, state, final_prefix).await?;
+            history.last_success = history.last_attempt;
         }
+        Ok(())
+    }
+
+    /// Runs one compaction pass.
+    async fn compact_once(&self, history: &mut SnapshotHistory) -> Result<(), Error> {
+        self.snapshot_if_due(history).await?;
         if let Some((count, hash)) =
             self.store.with_replica(|replica| Ok(replica.tentative().hashes().newest()))?
         {
             self.state_hashes.log_state_hash(count, &hash);
         }
+
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         let may_be_overruled =
             self.context.membership().members.may_be_overruled(self.context.wall_clock.now_ms());
@@ -150,13 +175,13 @@ impl<R: Runtime> SnapshotService<R> {
         Ok(())
     }
 
-    /// Writes a snapshot in the background. A failure only raises a warning.
-    async fn take_snapshot(
+    /// Writes a snapshot in the background. On failure, raises a warning and returns `false`.
+    async fn try_take_snapshot(
         &self,
         snapshots: SnapshotStore,
         state: ReplicaState,
         final_prefix: FinalPrefix,
-    ) -> Result<(), Error> {
+    ) -> bool {
         let store = snapshots.clone();
         let previous_snapshot = self.store.snapshot();
         let built = low_priority::<R, _>(move || {
@@ -165,7 +190,10 @@ impl<R: Runtime> SnapshotService<R> {
                 .map_or(Ok(()), |previous_snapshot| previous_snapshot.remove_if_superseded(&file))
                 .map(|()| file)
         });
-        match built.await.and_then(|built| built) {
+        let built = built.await.and_then(|built| built);
+
+        let is_saved = built.is_ok();
+        match built {
             Ok(file) => {
                 self.store.set_latest_snapshot(file);
                 self.clear_snapshot_warnings();
@@ -185,7 +213,7 @@ impl<R: Runtime> SnapshotService<R> {
             }
         }
         snapshots.spawn_gc::<R>();
-        Ok(())
+        is_saved
     }
 
     fn clear_snapshot_warnings(&self) {
