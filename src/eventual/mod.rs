@@ -221,15 +221,16 @@ impl<R: Runtime> Eventual<R> {
         let (logged_app_version, member_ids) =
             (recovered.metadata.initial_app_version, members.ids());
         // Older builds (up to `3820a58`) did not log the application version. Infer it by replaying
-        // with successively older versions until the recorded responses match.
+        // with successively older versions until the recorded responses match. If they never do,
+        // return to the current version.
         let current_app_version = machine.app_version;
-        let oldest_app_version = if logged_app_version.is_some() || is_new {
-            current_app_version
-        } else {
-            current_app_version.saturating_sub(LEGACY_APP_VERSIONS_TO_TRY)
-        };
-        let (mut initial_app_version, mut first_mismatch) =
-            (logged_app_version.unwrap_or(current_app_version), None);
+        let mut initial_app_version = logged_app_version.unwrap_or(current_app_version);
+        let mut versions_to_try = Vec::new();
+        if logged_app_version.is_none() && !is_new {
+            let oldest = current_app_version.saturating_sub(LEGACY_APP_VERSIONS_TO_TRY);
+            versions_to_try.push(current_app_version);
+            versions_to_try.extend(oldest..current_app_version);
+        }
         let diverged = DivergenceMarker::read(&*disk)?;
         // A logged state hash is comparable only if the state's schema is unchanged, and the hash
         // is not that of a diverged state. The fingerprint is inverted if the state has sets.
@@ -254,17 +255,14 @@ impl<R: Runtime> Eventual<R> {
                 (base_state, final_prefix),
                 recovered.clone(),
             ) {
-                Ok(replica) => break replica,
+                Ok(replica) if replica.changed_response().is_none() => break replica,
+                Ok(replica) => match versions_to_try.pop() {
+                    Some(app_version) => initial_app_version = app_version,
+                    None => break replica,
+                },
                 // Clones of the state share mutable data, so replay again with deep copies.
                 Err(_) if clone_check.is_tainted() => {
                     empty_applier.inherit_clone_check(&clone_check);
-                }
-                // The log may come from an older application version, so try the previous one.
-                Err(fault @ ReplicaError::FinalResponseChanged { .. })
-                    if initial_app_version > oldest_app_version =>
-                {
-                    first_mismatch.get_or_insert(fault);
-                    initial_app_version -= 1;
                 }
                 // Replay again to confirm a hash mismatch. If the same wrong hash appears twice,
                 // startup fails. If the hashes differ, the state may contain a set whose iteration
@@ -281,11 +279,12 @@ impl<R: Runtime> Eventual<R> {
                     }
                 }
                 Err(fault) => {
-                    let fault = std::io::Error::other(first_mismatch.unwrap_or(fault));
+                    let fault = std::io::Error::other(fault);
                     return Err(StartError::io("replay operations", fault));
                 }
             }
         };
+        warn_if_response_changed(&replica);
         if logged_hash != recovered.metadata.state_hash {
             // The logged hash is not comparable with this application's, so clear it. An operation
             // count of 0 means that there is no hash.
@@ -527,6 +526,29 @@ impl<R: Runtime> Eventual<R> {
     pub(crate) fn reporter(&self) -> &HealthReporter<R> {
         &self.reporter
     }
+}
+
+/// Logs a final response that the replay at startup did not reproduce. Refusing to start would lock
+/// a program out of its own data.
+fn warn_if_response_changed(replica: &Replica) {
+    let Some((author, sequence)) = replica.changed_response() else { return };
+    let applier = &replica.tentative().current().applier;
+    if applier.clone_check().is_shared() {
+        tracing::warn!(
+            "replaying the log changed a final response. The likely cause is that clones of the \
+             state share mutable data; see docs/runbook.md#shared-state"
+        );
+        return;
+    }
+
+    tracing::warn!(
+        node = author.node,
+        "replaying operation {sequence} of {author} changed a response that is already final. If \
+         the response contains a `HashMap` or `HashSet`, use an ordered collection instead. If \
+         `apply` has changed, gate the new behaviour on `at.release()`, and raise `RELEASE` above \
+         {}; see docs/upgrades.md",
+        applier.effective_app_version()
+    );
 }
 
 impl<R: Runtime> fmt::Debug for Eventual<R> {

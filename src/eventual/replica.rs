@@ -94,15 +94,7 @@ pub(crate) enum ReplicaError {
         "the log contains operation {sequence} of {author}, but earlier operations are missing"
     )]
     LogGap { author: ReplicaId, sequence: u64 },
-    /// A replay changed a final response, so `apply` has changed.
-    #[error(
-        "replaying operation {sequence} of {author} with this application version changes a \
-         response that is already final. The likely cause is a change to `apply`. Gate the new \
-         behaviour on `at.release()`, and raise `RELEASE` above {release}; see docs/upgrades.md"
-    )]
-    FinalResponseChanged { author: ReplicaId, sequence: u64, release: u32 },
-    /// A replay changed the final state's hash, so `apply` has changed although the responses
-    /// match.
+    /// A replay changed the final state's hash, so `apply` has changed.
     #[error(
         "replaying the first {count} operations with this application version changes a state \
          that is already final. If `apply` has changed, gate the new behaviour on \
@@ -158,6 +150,8 @@ pub(crate) struct Replica {
     /// The latest durable record of how much of the order is final.
     finality: FinalityRecord,
     peer_hashes: PeerStateHashes,
+    /// The first local operation whose final response differed in the replay at startup.
+    changed_response: Option<(ReplicaId, u64)>,
     /// The previous incarnation according to this disk, or 0 on a new disk.
     previous_incarnation: u64,
     /// How many operations this node's recent incarnations accepted, according to its peers.
@@ -177,8 +171,8 @@ impl Replica {
     /// Recovers a replica by replaying the log on top of a snapshot's state.
     ///
     /// # Errors
-    /// Fails if the log has a gap or an invalid operation, or if the replay changes a final
-    /// response or the final state.
+    /// Fails if the log has a gap or an invalid operation, or if the replay changes the final
+    /// state.
     pub(crate) fn open(
         (node, disk_id): (u64, u64),
         members: &BTreeSet<u64>,
@@ -222,6 +216,7 @@ impl Replica {
                 .then_some(FenceReason::Excluded),
             finality: FinalityRecord::default(),
             peer_hashes: PeerStateHashes::default(),
+            changed_response: None,
             previous_incarnation: previous,
             reported_op_counts: BTreeMap::new(),
             peers: others.map(|member| (*member, PeerReplica::default())).collect(),
@@ -303,26 +298,11 @@ impl Replica {
                 replica.responses.insert((author, sequence), updated.unwrap_or(logged));
             }
         }
-        let changed = replica.tentative.find_changed_response(
+        replica.changed_response = replica.tentative.find_changed_response(
             (node, finality.final_up_to),
             &replica.responses,
             &revoked,
         );
-        // If clones of the state share data, the logged response may have been computed from a
-        // corrupted clone. Only warn, because failing would keep every member from restarting.
-        if changed.is_some() && replica.tentative.current().applier.clone_check().is_shared() {
-            tracing::warn!(
-                "replaying the log changed a final response. The likely cause is that clones of \
-                 the state share mutable data; see docs/runbook.md#shared-state"
-            );
-        } else if let Some((author, sequence)) = changed {
-            let app_version = replica.tentative.current().applier.effective_app_version();
-            return Err(ReplicaError::FinalResponseChanged {
-                author,
-                sequence,
-                release: app_version,
-            });
-        }
         // Insertion stops at a gap, in which case the last operation is missing.
         if let Some((author, sequence)) = last
             && !contains_op(&replica.version_vector, author, sequence)
@@ -351,6 +331,15 @@ impl Replica {
         replica.mark_durable(replica.arrival_count());
         replica.finalize(finality)?;
         Ok(replica)
+    }
+
+    /// Returns the author and sequence number of the first local operation whose final response
+    /// differed in the replay at startup.
+    ///
+    /// This does not prove that `apply` has changed. Equal responses can have different encodings,
+    /// and the log has only a hash of a long one.
+    pub(crate) fn changed_response(&self) -> Option<(ReplicaId, u64)> {
+        self.changed_response
     }
 
     /// Like [`receive_with_replay`](Self::receive_with_replay), without a background replay.

@@ -1,7 +1,7 @@
 //! Compares recorded responses with the outcomes in the tentative log.
 //!
 //! When an operation becomes final, a difference means that its response is revoked. At startup, a
-//! difference in an operation that was already final means that `apply` has changed.
+//! difference in an operation that was already final suggests that `apply` has changed.
 //!
 //! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
 //! A response is *revoked* if the final order gives a different one, and a *notice* reports that to

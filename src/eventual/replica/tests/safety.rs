@@ -435,11 +435,12 @@ impl<const RELEASE: u32, const GUARDED: bool> StateMachine for Priced<RELEASE, G
 }
 
 /// Replays a log from application version 1 with three final commands that sum to 3, preceded by a
-/// version operation for each of `agreed_app_versions`. Returns the resulting sum.
+/// version operation for each of `agreed_app_versions`. Returns the resulting sum, or the sequence
+/// number of the first response that changed.
 fn replay_log<S: StateMachine>(
     initial_app_version: u32,
     agreed_app_versions: &[u32],
-) -> Result<u64, String> {
+) -> Result<u64, u64> {
     replay_log_with::<S>(initial_app_version, agreed_app_versions, |outcome| LoggedResponse {
         response: TentativeResponse::from_outcome(outcome),
         app_version: Some(1),
@@ -450,7 +451,7 @@ fn replay_log_with<S: StateMachine>(
     initial_app_version: u32,
     agreed_app_versions: &[u32],
     to_logged: impl Fn(&Outcome) -> LoggedResponse,
-) -> Result<u64, String> {
+) -> Result<u64, u64> {
     let author = ReplicaId { node: 1, incarnation: 1 };
     let sum = |n: u64| Outcome::Response(codec::encode(&n).into());
     let (mut operations, mut responses) = (Vec::new(), std::collections::BTreeMap::new());
@@ -495,7 +496,10 @@ fn replay_log_with<S: StateMachine>(
         (state, FinalPrefix::default()),
         recovered,
     );
-    let mut replica = opened.map_err(|fault| fault.to_string())?;
+    let mut replica = opened.unwrap();
+    if let Some((_, sequence)) = replica.changed_response() {
+        return Err(sequence);
+    }
     let (state, _) = replica.final_state().unwrap();
     Ok(codec::decode(&state.applier.query(&codec::encode(&())).unwrap()).unwrap())
 }
@@ -506,13 +510,11 @@ fn replay_uses_original_application_version() {
     assert_eq!(replay_log::<Priced<1, true>>(1, &[]), Ok(3));
     assert_eq!(replay_log::<Priced<2, true>>(1, &[]), Ok(3), "the initial version applies");
     assert_eq!(replay_log::<Priced<2, true>>(2, &[1]), Ok(3), "the agreed version applies");
-    let error = replay_log::<Priced<2, false>>(1, &[1]).unwrap_err();
-    assert!(error.contains("at.release()") && error.contains("above 1"), "{error}");
+    assert_eq!(replay_log::<Priced<2, false>>(1, &[1]), Err(2), "the fee is not gated");
     assert!(replay_log::<Priced<2, true>>(2, &[]).is_err(), "startup would try version 1 next");
 }
 
-/// Adding a field to a response changes its hash. That must not prevent an upgraded node from
-/// starting.
+/// Adding a field to a response changes its hash. An upgraded node must not report that.
 #[test]
 fn response_hash_from_another_version_is_not_compared() {
     let hashed = |app_version| {
