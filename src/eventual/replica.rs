@@ -154,6 +154,8 @@ pub(crate) struct Replica {
     changed_response: Option<(ReplicaId, u64)>,
     /// The previous incarnation according to this disk, or 0 on a new disk.
     previous_incarnation: u64,
+    /// The operations that this disk had at startup.
+    recovered_vector: VersionVector,
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
     peers: BTreeMap<u64, PeerReplica>,
@@ -218,6 +220,7 @@ impl Replica {
             peer_hashes: PeerStateHashes::default(),
             changed_response: None,
             previous_incarnation: previous,
+            recovered_vector: VersionVector::new(),
             reported_op_counts: BTreeMap::new(),
             peers: others.map(|member| (*member, PeerReplica::default())).collect(),
             clock_sample_count: 0,
@@ -329,6 +332,7 @@ impl Replica {
             });
         }
         replica.mark_durable(replica.arrival_count());
+        replica.recovered_vector = replica.version_vector.clone();
         replica.finalize(finality)?;
         Ok(replica)
     }

@@ -138,7 +138,7 @@ pub(super) enum OperationLogEntry {
     Excluded {
         replicated: VersionVector,
     },
-    /// A lower bound for future notice numbers.
+    /// A lower bound for future notice numbers. Only older builds write this.
     MinNoticeNumber(u64),
     /// A peer's operation with its response. Builds up to commit `0d115aa` do not replicate
     /// responses, and cannot decode this or any later variant.
@@ -186,9 +186,6 @@ pub(crate) struct LogMetadata {
     pub(super) acceptor: Option<AcceptorState>,
     /// If this node was excluded, the operations that had reached the remaining members.
     pub(crate) replicated_at_exclusion: Option<VersionVector>,
-    /// A lower bound for future notice numbers, set when the data directory turns out to have been
-    /// replaced by an older copy. 0 otherwise.
-    pub(crate) min_notice_number: u64,
     pub(crate) state_hash: Option<FinalStateHash>,
     pub(crate) hlc_offset: Option<HlcOffset>,
 }
@@ -209,13 +206,13 @@ impl LogMetadata {
                 self.replicated_at_exclusion =
                     Some(replicated.clone()).filter(|replicated| !replicated.is_empty());
             }
-            OperationLogEntry::MinNoticeNumber(from) => self.min_notice_number = *from,
             OperationLogEntry::StateHash(state_hash) => self.state_hash = Some(*state_hash),
             OperationLogEntry::HlcOffset(hlc_offset) => self.hlc_offset = Some(*hlc_offset),
             OperationLogEntry::Start { .. }
             | OperationLogEntry::RemoteOperation(..)
             | OperationLogEntry::Revocation(_)
             | OperationLogEntry::Outbox(_)
+            | OperationLogEntry::MinNoticeNumber(_)
             | OperationLogEntry::Operation(_)
             | OperationLogEntry::ResponsesComplete { .. }
             | OperationLogEntry::LegacyResponseHashes { .. }
@@ -234,7 +231,6 @@ impl LogMetadata {
             cluster_id,
             acceptor,
             replicated_at_exclusion: exclusion,
-            min_notice_number,
             state_hash,
             hlc_offset,
         } = self.clone();
@@ -246,10 +242,6 @@ impl LogMetadata {
             .chain((cluster_id != 0).then_some(OperationLogEntry::ClusterId(cluster_id)))
             .chain(acceptor.map(OperationLogEntry::Acceptor))
             .chain(exclusion.map(|replicated| OperationLogEntry::Excluded { replicated }))
-            .chain(
-                (min_notice_number != 0)
-                    .then_some(OperationLogEntry::MinNoticeNumber(min_notice_number)),
-            )
             .chain(state_hash.map(OperationLogEntry::StateHash))
             .chain(hlc_offset.map(OperationLogEntry::HlcOffset))
             .collect()
@@ -474,13 +466,6 @@ impl OperationLog {
     /// Returns this node's Paxos state for the next membership change.
     pub(super) fn acceptor_state(&self) -> AcceptorState {
         self.state().metadata.acceptor.clone().unwrap_or_default()
-    }
-
-    /// Skips ahead in the notice numbering after a disk rollback, so that numbers issued since the
-    /// copy was made are not reused.
-    pub(crate) fn on_disk_rollback(&self, random: u64) {
-        let next_number = self.state().feed.skip_ahead(random);
-        self.save_metadata(OperationLogEntry::MinNoticeNumber(next_number), ignore_flush_result());
     }
 
     /// Records that the responses of earlier incarnations are incomplete. Called when this node

@@ -9,7 +9,6 @@ use std::io;
 use super::{
     OperationLogEntry, OperationLogState, RecoveredLog,
     response::{LoggedResponse, TentativeResponse},
-    revocation_feed::RevocationFeed,
     revocation_outbox::RevocationOutbox,
 };
 use crate::{
@@ -36,12 +35,10 @@ pub(super) fn recover(
     let end_index = store.state().last.map_or(0, |last| last.index + 1);
     let first_index = store.state().purged.map_or(0, |purged| purged.index + 1);
     let mut recovered = RecoveredLog { incarnation: random, ..RecoveredLog::default() };
-    let (feed, outbox) = (RevocationFeed::new(random), RevocationOutbox::new(node));
     let mut state = OperationLogState {
         first_index,
         next_index: end_index,
-        feed,
-        outbox,
+        outbox: RevocationOutbox::new(node),
         ..OperationLogState::default()
     };
     let mut next_index = first_index;
@@ -65,6 +62,8 @@ pub(super) fn recover(
             );
         }
     }
+    state.feed.start_run(random);
+
     // 0 means that the log is new, in which case the first incarnation is `random` itself.
     if recovered.previous_incarnation != 0 {
         // Injected bug: counts up by one, so a rolled-back disk reuses an incarnation.
@@ -125,7 +124,6 @@ fn replay_entry(
             (state.outbox.state, state.records_peer_responses) = (outbox_state, true);
         }
         OperationLogEntry::Operation(operation) => recovered.operations.push(operation),
-        OperationLogEntry::MinNoticeNumber(min_number) => state.feed.raise_next_number(min_number),
         OperationLogEntry::Ceiling(_)
         | OperationLogEntry::Finality(_)
         | OperationLogEntry::Members(_)
@@ -133,6 +131,7 @@ fn replay_entry(
         | OperationLogEntry::ClusterId(_)
         | OperationLogEntry::Acceptor(_)
         | OperationLogEntry::Excluded { .. }
+        | OperationLogEntry::MinNoticeNumber(_)
         | OperationLogEntry::StateHash(_)
         | OperationLogEntry::HlcOffset(_) => {}
     }

@@ -10,9 +10,11 @@
 //!
 //! # Invariants
 //!
-//! - Each notice has one number, and numbers are consecutive, even across restarts.
-//! - A new disk starts at a large random number, and a rolled-back disk skips ahead at random.
-//!   Numbers are therefore not reused, and resuming from another disk's number is an error.
+//! - Each notice has one number. Numbers increase, and are consecutive within one run of the node.
+//! - Each run skips ahead at random, because a node cannot always tell that its disk was rolled
+//!   back. Numbers are therefore not reused, and resuming from a number that this disk does not
+//!   have is an error.
+//! - Consumers get only durable notices, so a crash never invalidates a number that they saved.
 //! - A response whose notice may have been evicted is never reported as confirmed; see
 //!   [`RevocationFeed::may_have_evicted`].
 
@@ -28,6 +30,14 @@ use crate::{
 /// The number of notices retained. It equals the default limit on tentative operations, because one
 /// partition may revoke them all.
 pub(super) const NOTICES_MAX: usize = 100_000;
+
+/// The range of a new feed's first number, and of the gap before a later run's first number. They
+/// keep the numbers exact in JavaScript for over 100,000 runs that have notices.
+const FIRST_NUMBER_RANGE: u64 = 1 << 50;
+const GAP_RANGE: u64 = 1 << 36;
+
+/// The lower limit of both, so that an invented small number is never valid.
+const GAP_MIN: u64 = 1 << 32;
 
 /// The size limit of a batch of notices. A single notice may exceed it.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -50,8 +60,10 @@ pub(crate) struct RevocationNotice {
 /// A bounded feed of notices, indexed by number and by operation.
 #[derive(Debug, Default)]
 pub(crate) struct RevocationFeed {
-    /// A lower bound for the next notice number.
+    /// The number of this run's first notice.
     min_next_number: u64,
+    /// The number of the last durable notice.
+    durable_number: u64,
     by_number: BTreeMap<u64, RevocationNotice>,
     /// Notice numbers by the operation's author and sequence number.
     by_operation: BTreeMap<(ReplicaId, u64), u64>,
@@ -59,30 +71,22 @@ pub(crate) struct RevocationFeed {
     acked_number: u64,
 }
 
-/// Maps a random value to a large notice number that still fits in a JavaScript number.
-fn random_notice_number(random: u64) -> u64 {
-    (1 << 32) + random % (1 << 50)
-}
-
 impl RevocationFeed {
-    /// Creates an empty feed whose first number derives from the random value `random`.
-    pub(crate) fn new(random: u64) -> Self {
-        Self { min_next_number: random_notice_number(random), ..Self::default() }
+    /// Chooses this run's first number. Call this once the logged notices have been inserted.
+    pub(super) fn start_run(&mut self, random: u64) {
+        let range = if self.by_number.is_empty() { FIRST_NUMBER_RANGE } else { GAP_RANGE };
+        self.min_next_number = self.last_number().saturating_add(GAP_MIN + random % range);
+        self.mark_durable();
     }
 
-    /// Skips past any number that this disk may have issued before it was rolled back. Returns the
-    /// next number.
-    pub(crate) fn skip_ahead(&mut self, random: u64) -> u64 {
-        let last = self.by_number.last_key_value().map_or(0, |(last, _)| *last);
-        self.raise_next_number(
-            self.min_next_number.max(last).saturating_add(random_notice_number(random)),
-        );
-        self.min_next_number
+    /// Lets consumers read the notices that have been inserted so far.
+    pub(super) fn mark_durable(&mut self) {
+        self.durable_number = self.last_number();
     }
 
-    /// Raises the lower bound for the next notice number.
-    pub(crate) fn raise_next_number(&mut self, min_number: u64) {
-        self.min_next_number = self.min_next_number.max(min_number);
+    /// Returns the highest number in the feed, or 0 if it is empty.
+    fn last_number(&self) -> u64 {
+        self.by_number.last_key_value().map_or(0, |(number, _)| *number)
     }
 
     /// Assigns numbers to new notices, and drops those that are already in the feed.
@@ -90,9 +94,7 @@ impl RevocationFeed {
         let new_notices = notices
             .into_iter()
             .filter(|r| !self.by_operation.contains_key(&(r.author, r.sequence)));
-        let first_number =
-            self.by_number.last_key_value().map_or(self.min_next_number, |(last, _)| last + 1);
-        (first_number.max(self.min_next_number)..)
+        (self.min_next_number.max(self.last_number() + 1)..)
             .zip(new_notices)
             .map(|(number, notice)| RevocationNotice { number, ..notice })
             .collect()
@@ -100,10 +102,6 @@ impl RevocationFeed {
 
     /// Adds a numbered notice, and evicts the oldest if the feed is full.
     pub(crate) fn insert(&mut self, notice: RevocationNotice) {
-        if self.by_number.is_empty() {
-            // Numbering continues from this notice, so drop the random starting number.
-            self.min_next_number = 0;
-        }
         self.by_operation.insert((notice.author, notice.sequence), notice.number);
         self.by_number.insert(notice.number, notice);
         while self.by_number.len() > NOTICES_MAX
@@ -123,17 +121,18 @@ impl RevocationFeed {
 
     /// Returns up to `max` notices after `number`, where 0 means from the beginning. Returns fewer
     /// if they would exceed `BATCH_BYTES_MAX`. Fails if the next notice may have been evicted, or
-    /// if `number` comes from another disk.
+    /// if `number` comes from another disk or was lost in a rollback.
     pub(crate) fn read_after(
         &self,
         number: u64,
         max: usize,
     ) -> Result<Vec<RevocationNotice>, String> {
-        let ends = [self.by_number.first_key_value(), self.by_number.last_key_value()];
-        let [first, last] = ends.map(|end| end.map_or(0, |(number, _)| *number));
+        let first = self.by_number.first_key_value().map_or(0, |(number, _)| *number);
+        let last = self.last_number();
         // A full feed may have evicted notices, so it cannot be read from the beginning.
         let from_start = number == 0 && !self.is_full();
-        if !from_start && (number > last || first > number + 1) {
+        let is_known = self.by_number.contains_key(&number) || first.checked_sub(1) == Some(number);
+        if !from_start && !is_known {
             return Err(match last {
                 0 => format!(
                     "has no revocations yet, so it cannot resume after revocation {number}. That \
@@ -141,9 +140,10 @@ impl RevocationFeed {
                      from 0"
                 ),
                 _ => format!(
-                    "cannot resume after revocation {number}. Only revocations {first} to {last} \
-                     are available, because older ones were discarded or the disk was replaced. \
-                     To continue, resume from {}",
+                    "cannot resume after revocation {number}, because it was discarded, or the \
+                     disk was replaced or rolled back. Only revocations {first} to {last} are \
+                     available. To continue, resume from {}, and skip the receipts that you have \
+                     already processed",
                     first - 1
                 ),
             });
@@ -158,7 +158,8 @@ impl RevocationFeed {
             before == 0 || bytes <= BATCH_BYTES_MAX
         };
         let next = self.by_number.range(number + 1..).map(|(_, notice)| notice);
-        Ok(next.take(max).take_while(fits).cloned().collect())
+        let durable = next.take_while(|notice| notice.number <= self.durable_number);
+        Ok(durable.take(max).take_while(fits).cloned().collect())
     }
 
     /// Acknowledges the notices up to `number`. Returns the operations of the newly acknowledged
@@ -220,6 +221,7 @@ mod tests {
                 "it has a number already"
             );
         }
+        feed.mark_durable();
         assert!(feed.read_after(3, usize::MAX).unwrap_err().contains("Only revocations 6 to"));
         assert!(feed.read_after(0, usize::MAX).unwrap_err().contains("resume from 5"));
         assert_eq!(
@@ -255,12 +257,15 @@ mod tests {
         let publish = |feed: &mut RevocationFeed, sequence| {
             let numbered = feed.assign_numbers(vec![notice(sequence)]).remove(0);
             feed.insert(numbered.clone());
+            feed.mark_durable();
             numbered.number
         };
-        let mut old = RevocationFeed::new(7);
+        let mut old = RevocationFeed::default();
+        old.start_run(7);
         let numbers: Vec<u64> = (1..=5).map(|sequence| publish(&mut old, sequence)).collect();
         assert_eq!(numbers[4], numbers[0] + 4);
-        let mut new = RevocationFeed::new(8_000);
+        let mut new = RevocationFeed::default();
+        new.start_run(8_000);
         assert_eq!(new.read_after(0, usize::MAX), Ok(Vec::new()));
         assert!(new.read_after(numbers[4], usize::MAX).unwrap_err().contains("resume from 0"));
         publish(&mut new, 1);
@@ -271,8 +276,22 @@ mod tests {
         assert_eq!(new.read_after(0, usize::MAX).unwrap().len(), 1);
 
         // The original disk is rolled back to an older copy.
-        old.skip_ahead(9);
+        old.start_run(9);
         assert!(publish(&mut old, 6) > numbers[4] + 1_000);
         assert_eq!(old.read_after(numbers[4], usize::MAX).unwrap().len(), 1);
+        assert!(old.read_after(numbers[4] + 1, usize::MAX).is_err(), "the rollback lost it");
+    }
+
+    /// After a crash, the notice would get another number, and its consumer could not resume.
+    #[test]
+    fn notice_is_delivered_only_once_it_is_durable() {
+        let mut feed = RevocationFeed::default();
+        feed.start_run(7);
+        let numbered = feed.assign_numbers(vec![notice(1)]);
+        feed.insert(numbered[0].clone());
+        assert_eq!(feed.read_after(0, usize::MAX), Ok(Vec::new()));
+
+        feed.mark_durable();
+        assert_eq!(feed.read_after(0, usize::MAX), Ok(numbered));
     }
 }

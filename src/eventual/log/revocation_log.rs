@@ -169,6 +169,11 @@ impl OperationLog {
         }
     }
 
+    /// Lets consumers read the notices that have been logged so far, which must be durable.
+    pub(crate) fn mark_notices_durable(&self) {
+        self.state().feed.mark_durable();
+    }
+
     /// Returns, for each author, how far its notices have been acknowledged on any node.
     pub(crate) fn acked_notices(&self) -> VersionVector {
         self.state().outbox.state.acked_up_to.clone()

@@ -336,27 +336,20 @@ impl<R: Runtime> HandshakeService<R> {
         }
     }
 
-    /// Detects that the data directory was replaced by an older copy, logs how many operations were
-    /// lost, and skips ahead in the numbering of revocation notices, because the lost runs may have
-    /// used the next numbers. Call this after trying to contact every peer.
+    /// Detects that the data directory was replaced by an older copy, and logs how many operations
+    /// were lost. Call this after trying to contact every peer.
     pub(in crate::eventual) fn detect_disk_rollback(&self) {
         // `None` means that there was no rollback.
         let Ok(Some(lost)) = self.store.with_replica(|replica| Ok(replica.ops_lost_to_rollback()))
         else {
             return;
         };
-        // The replica lock serializes log writes.
-        let replica = self.store.replica();
-        self.store
-            .log()
-            .iter()
-            .for_each(|log| log.on_disk_rollback(R::random_below(u64::MAX >> 1)));
-        drop(replica);
         tracing::warn!(
             node = self.context.identity.node,
             lost,
-            "this node's data directory was rolled back to an older copy. Some operations that \
-             this node accepted after the copy was made are lost, because no other member has them"
+            "this node's data directory was rolled back to an older copy. The `lost` field counts \
+             the operations that this node accepted after the copy was made, and that no \
+             reachable member has"
         );
     }
 }

@@ -30,6 +30,10 @@ use crate::{
     types::text::format_list,
 };
 
+/// Incarnations that are closer than this are taken to have run on the same disk. Each restart adds
+/// less than 2^32, whereas a new disk starts anywhere below 2^63.
+const SAME_DISK_DISTANCE: u64 = 1 << 44;
+
 /// The parts of a handshake response that the replica records.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerHandshake {
@@ -194,25 +198,32 @@ impl Replica {
     }
 
     /// Returns how many of this node's operations exist on no member because its disk was rolled
-    /// back to an older copy, or `None` if it was not. A rollback shows when peers know an
-    /// incarnation of this node that the disk does not.
+    /// back to an older copy, or `None` if it was not. A rollback shows when peers know of
+    /// operations that this disk once had.
     pub(crate) fn ops_lost_to_rollback(&self) -> Option<u64> {
-        let later = |(author, _): &(&ReplicaId, &u64)| {
-            author.incarnation > self.previous_incarnation
-                && author.incarnation < self.author.incarnation
-        };
-        let later: Vec<_> = self.reported_op_counts.iter().filter(later).collect();
-        let surviving = |author: &ReplicaId| {
-            let all = self
-                .peers
-                .values()
-                .flat_map(|peer| [&peer.version_vector, &peer.handshake_vector])
-                .chain([&self.version_vector]);
-            all.filter_map(|version_vector| version_vector.get(author).copied()).max().unwrap_or(0)
-        };
-        let lost =
-            || later.iter().map(|(author, count)| count.saturating_sub(surviving(author))).sum();
-        (self.previous_incarnation != 0 && !later.is_empty()).then(lost)
+        if self.previous_incarnation == 0 {
+            return None;
+        }
+        // A copy of a running node ends within the previous incarnation. The runs after it may have
+        // had higher or lower incarnations than this one.
+        let since_copy =
+            self.previous_incarnation..self.previous_incarnation.saturating_add(SAME_DISK_DISTANCE);
+        let replicated = self.replicated_on(&self.members());
+
+        let mut lost = None;
+        for (author, announced) in &self.reported_op_counts {
+            if *author == self.author || !since_copy.contains(&author.incarnation) {
+                continue;
+            }
+            let on_disk = self.recovered_vector.get(author).copied().unwrap_or(0);
+            let on_peers = replicated.get(author).copied().unwrap_or(0);
+            // A mere crash can lose announced operations, but not replicated ones.
+            let is_unknown_run = author.incarnation != self.previous_incarnation && on_disk == 0;
+            if on_peers > on_disk || (is_unknown_run && *announced > 0) {
+                *lost.get_or_insert(0) += announced.saturating_sub(on_peers);
+            }
+        }
+        lost
     }
 
     /// Returns the union of the known version vectors of `members`.

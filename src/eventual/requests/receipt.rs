@@ -174,7 +174,7 @@ fn decode_final_response<S: StateMachine>(outcome: Outcome) -> Result<Option<S::
 #[non_exhaustive]
 pub struct RevokedAnswer<S: StateMachine> {
     /// The notice's sequence number. Save it after processing the notice, so that you can resume
-    /// from it. Numbering starts at a different value for each data directory.
+    /// from it. Numbers increase, but start at a random value and skip ahead after a restart.
     pub number: u64,
     /// The command whose response was revoked.
     pub command: S::Command,
@@ -235,8 +235,8 @@ impl<S: StateMachine> RevokedAnswers<S> {
     ///
     /// # Errors
     /// This call is always safe to retry. It returns [`Error::Refused`] if the next notice is
-    /// unavailable, because a node retains only the latest 100,000, and numbering changes with a
-    /// new data directory. The message includes the number to resume from.
+    /// unavailable, because a node retains only the latest 100,000, or because its data directory
+    /// was replaced or rolled back. The message includes the number to resume from.
     ///
     /// If a notice cannot be decoded as this application's types, the call returns an error, and
     /// the next call continues after that notice. To read it later, stop consuming, and resume from

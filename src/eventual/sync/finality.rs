@@ -90,10 +90,19 @@ impl<R: Runtime> Finalizer<R> {
             }
             // An error has already stopped the node, which ends the loop.
             let _ = self.store.with_replica(|replica| replica.finalize(finality));
-            self.context.finalized.notify_waiters();
+            self.release_notices();
             // Limit the rate, because each record costs an fsync that delays the next write.
             R::sleep(self.context.config.heartbeat).await;
         }
+    }
+
+    /// Delivers the logged notices after their fsync, and wakes everything that waits for finality.
+    /// Only this task logs notices, so none can have been added during the fsync.
+    fn release_notices(&self) {
+        if let Some(log) = self.store.log() {
+            log.mark_notices_durable();
+        }
+        self.context.finalized.notify_waiters();
     }
 
     /// Adds the undelivered revocation notices of removed members to this node's feed. Does nothing
@@ -119,7 +128,7 @@ impl<R: Runtime> Finalizer<R> {
         })?;
         if let Some(pending_fsync) = pending_fsync {
             self.store.wait_for_fsync(pending_fsync).await?;
-            self.context.finalized.notify_waiters();
+            self.release_notices();
         }
         Ok(())
     }

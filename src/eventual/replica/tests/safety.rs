@@ -644,6 +644,16 @@ fn rolled_back_disk_reports_lost_operations() {
     deliver_digest(&mut copy, two.next_digest(NOW));
     copy.on_handshake(2, handshake(vec![(lost, 7)], [(lost, 2)].into())).unwrap();
     assert_eq!(copy.ops_lost_to_rollback(), Some(5));
+
+    // The run in which the copy was made, a run above the current one, and one on a replaced disk.
+    for (incarnation, replicated, expected) in
+        [(4, 2, Some(5)), (4, 0, None), (12, 2, Some(5)), (1 << 60, 2, None)]
+    {
+        let run = ReplicaId { node: 1, incarnation };
+        copy.reported_op_counts.clear();
+        copy.on_handshake(2, handshake(vec![(run, 7)], [(run, replicated)].into())).unwrap();
+        assert_eq!(copy.ops_lost_to_rollback(), expected, "{run}");
+    }
 }
 
 /// Node 2's old disk briefly returns after being replaced. Accepting it would retire the new disk
