@@ -228,13 +228,14 @@ impl<S: StateMachine> EventualNode<S> {
         self.running.read_with(read).await
     }
 
-    /// Reads the *final* state, which includes only the operations whose order all members have
-    /// agreed on, and is never rolled back.
+    /// Reads the *final* state, which includes only the operations that all members have stored
+    /// and ordered, and is never rolled back.
     ///
     /// The final state does not advance while any member is down or isolated. If two nodes return
     /// different results, one of them is lagging.
     ///
     /// # Errors
+    /// Returns [`Error::Unavailable`] on a new node, until it has heard from every member.
     /// Reads are always safe to retry.
     pub fn read_stable(&self, query: &S::Query) -> Result<S::Answer, Error> {
         decode_query_result(&self.running.control.read_stable(query)?)

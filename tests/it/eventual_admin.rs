@@ -231,7 +231,7 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     node1.shutdown().await;
     let node1 = start::<Account>(&network, 1, &peers, &disks[2], Some(&file)).await;
     assert!(node1.handle().write(1).await.unwrap_err().to_string().contains("another cluster"));
-    assert_eq!(node1.read_stable(&()), Ok(99));
+    assert_eq!(node1.handle().read(()).await, Ok(99));
     assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
 }
 

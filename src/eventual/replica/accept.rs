@@ -72,9 +72,6 @@ impl Replica {
             // Waiting would not help: `check_writable` rejects every write of a draining node.
             return None;
         }
-        let unsynced = self.peer_pending_initial_sync().map(|node| {
-            Error::Unavailable(format!("this node is new, and has not heard from node {node} yet"))
-        });
         let untried = self.peer_awaiting_first_attempt().map(|node| {
             Error::Unavailable(format!(
                 "this node has just started, and accepts writes only after it has tried to \
@@ -82,7 +79,7 @@ impl Replica {
             ))
         });
         let reading = self.clock.peek(self.hlc_physical_ms(wall_ms));
-        unsynced
+        self.initial_sync_error()
             .or(untried)
             .or_else(|| (reading >= self.clock.ceiling()).then(ceiling_reached_error))
     }
@@ -182,6 +179,13 @@ impl Replica {
         let is_awaited =
             |peer: &PeerReplica| is_joining && !(peer.has_synced && peer.clock_offset.is_some());
         self.peers.iter().find(|(_, peer)| is_awaited(peer)).map(|(node, _)| *node)
+    }
+
+    /// Returns a retryable error while this node is new and has not caught up with every peer.
+    pub(crate) fn initial_sync_error(&self) -> Option<Error> {
+        self.peer_pending_initial_sync().map(|node| {
+            Error::Unavailable(format!("this node is new, and has not heard from node {node} yet"))
+        })
     }
 
     /// Returns a peer that this node has not tried to contact since it started.

@@ -106,11 +106,12 @@ impl<R: Runtime> ReadService<R> {
         }
     }
 
-    /// Runs a query against the final state, which is never rolled back.
+    /// Runs a query against the final state, which is never rolled back. Fails on a new node,
+    /// whose final state may lack writes that are long final elsewhere.
     pub(crate) fn read_stable(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
         self.store.with_replica(|replica| {
-            Ok(match replica.read_blocker() {
+            Ok(match replica.read_blocker().or_else(|| replica.initial_sync_error()) {
                 Some(reason) => Err(reason),
                 None => run_query(replica.final_state()?.0, query),
             })
