@@ -335,6 +335,9 @@ fn report_failure(
     if let Some(scenario) = shrunk.slow.slow_member {
         println!("  first: {scenario}");
     }
+    if let Some(scenario) = shrunk.large_values {
+        println!("  first: {scenario}");
+    }
     if let Some(network) = shrunk.partial_network {
         println!("  first: {network}");
     }

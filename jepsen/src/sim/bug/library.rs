@@ -377,4 +377,7 @@ bugs! { EVENTUAL Eventual:
         "the state machine wrongly claims that its commands commute";
     "no-relay" Bug::Library(Lib::NoRelay), 10, &[3, 5], &[], short_safety_phase,
         "a broken link stalls finality although the members are still connected";
+    "final-before-stored" Bug::Library(Lib::FinalBeforeStored), 10, &[2, 3],
+        &[Kind::Refusal, Kind::SlowLinks], high_load,
+        "a write becomes final before every member has stored it";
 }

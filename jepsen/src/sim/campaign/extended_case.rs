@@ -1,4 +1,4 @@
-//! A [`Case`] together with its slowdowns and its partial network. This is what the `sim` command
+//! A [`Case`] together with its slowdowns and its opening scenarios. This is what the `sim` command
 //! runs, shrinks and saves.
 
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use crate::{
         },
         run::{RunResult, phases::AfterSetup},
         scenarios::{
+            large_values::{self, LargeValues},
             partial_network::{self, PartialNetwork},
             slow_member::{self, SlowMember},
         },
@@ -33,14 +34,18 @@ pub struct ExtendedCase {
     pub(crate) base: Case,
     #[serde(flatten)]
     pub(crate) slow: SlowPlan,
-    /// The scenario to run before the safety phase in eventual mode.
+    /// The first scenario to run before the safety phase in eventual mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) large_values: Option<LargeValues>,
+    /// The second such scenario.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) partial_network: Option<PartialNetwork>,
 }
 
-/// The part of a saved case that describes its partial network.
+/// The part of a saved case that describes its eventual-mode scenarios.
 #[derive(Deserialize)]
-struct SavedNetwork {
+struct SavedScenarios {
+    large_values: Option<LargeValues>,
     partial_network: Option<PartialNetwork>,
 }
 
@@ -62,7 +67,9 @@ impl Campaign {
             None if kinds.is_empty() || self.frame.insist => None,
             planted => PartialNetwork::draw(&base.plan, planted.is_some()),
         };
-        ExtendedCase { base, slow, partial_network }
+        let is_default_mix = self.planted.is_none() && !kinds.is_empty() && !self.frame.insist;
+        let large_values = if is_default_mix { LargeValues::draw(&base.plan) } else { None };
+        ExtendedCase { base, slow, large_values, partial_network }
     }
 }
 
@@ -73,10 +80,11 @@ impl ExtendedCase {
     /// Fails if `json` does not describe a case.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         // Parse each part, because serde cannot read integer map keys inside a flattened field.
-        let SavedNetwork { partial_network } = serde_json::from_slice(json)?;
+        let SavedScenarios { large_values, partial_network } = serde_json::from_slice(json)?;
         Ok(Self {
             base: serde_json::from_slice(json)?,
             slow: serde_json::from_slice(json)?,
+            large_values,
             partial_network,
         })
     }
@@ -90,26 +98,25 @@ impl ExtendedCase {
         Self { base: self.base.without_bug(), ..self }
     }
 
-    /// Searches for a smaller case that still fails `oracle`. Tries to drop the partial network
-    /// and each slowdown, and then up to `tries` smaller plans.
+    /// Searches for a smaller case that still fails `oracle`. Tries to drop each scenario and each
+    /// slowdown, and then up to `tries` smaller plans.
     pub(crate) fn shrink(&self, oracle: &str, tries: u32) -> Self {
         let fails = |case: &Self| {
             case.run(None).violation.is_some_and(|violation| violation.oracle == oracle)
         };
-        let mut best = Self { partial_network: None, ..self.clone() };
-        if best != *self && !fails(&best) {
-            best = self.clone();
-        }
-        let mut try_change = |change: &dyn Fn(&mut SlowPlan)| {
+        let mut best = self.clone();
+        let mut try_change = |change: &dyn Fn(&mut Self)| {
             let mut candidate = best.clone();
-            change(&mut candidate.slow);
+            change(&mut candidate);
             if candidate != best && fails(&candidate) {
                 best = candidate;
             }
         };
-        try_change(&|slow| slow.slow_member = None);
+        try_change(&|case| case.large_values = None);
+        try_change(&|case| case.partial_network = None);
+        try_change(&|case| case.slow.slow_member = None);
         for step in &self.slow.slow_steps {
-            try_change(&|slow| slow.slow_steps.retain(|other| other != step));
+            try_change(&|case| case.slow.slow_steps.retain(|other| other != step));
         }
         let with_plan = |plan: &Plan| {
             let mut case = best.clone();
@@ -131,6 +138,12 @@ impl AfterSetup<Workbench> for ExtendedCase {
                 && SlowMember::can_run(&self.base.plan)
             {
                 let result = slow_member::run_scenario(cluster, clients, scenario).await;
+                result.map_err(|error| format!("with {scenario}: {error}"))?;
+            }
+            if let Some(scenario) = self.large_values
+                && LargeValues::can_run(&self.base.plan)
+            {
+                let result = large_values::run_scenario(cluster, clients, scenario).await;
                 result.map_err(|error| format!("with {scenario}: {error}"))?;
             }
             if let Some(network) = self.partial_network {

@@ -72,6 +72,8 @@ struct HostState<S: StateMachine> {
     outdated: bool,
     /// The number of final operations last reported with this disk. Eventual mode only.
     final_count: u64,
+    /// Whether this disk has ever had all of the other nodes' operations. Eventual mode only.
+    has_caught_up: bool,
 }
 
 /// How a cluster is bootstrapped. By default, it starts empty and on the new application version.
@@ -185,6 +187,11 @@ impl<S: StateMachine> Cluster<S> {
         self.plan.links.clone()
     }
 
+    /// Returns the configuration that nodes start with.
+    pub(crate) fn config(&self) -> Config {
+        self.config.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Changes the configuration of all nodes. It takes effect when a node next starts.
     pub(crate) fn configure(&self, change: impl FnOnce(&mut Config)) {
         change(&mut self.config.lock().unwrap_or_else(PoisonError::into_inner));
@@ -283,6 +290,7 @@ impl<S: StateMachine> Cluster<S> {
             // Nodes that join later run the new version.
             outdated: initial && self.bootstrap.old_version.is_some(),
             final_count: 0,
+            has_caught_up: false,
         };
         self.lock().insert(node, server);
     }
@@ -316,7 +324,9 @@ impl<S: StateMachine> Cluster<S> {
     /// Attaches `disk` to `node` for its next start.
     pub(crate) fn swap_disk(&self, node: Host, disk: SimDisk) {
         if let Some(server) = self.lock().get_mut(&node) {
-            (server.disk, server.final_count) = (disk, 0);
+            server.disk = disk;
+            server.final_count = 0;
+            server.has_caught_up = false;
         }
     }
 
@@ -366,7 +376,7 @@ impl<S: StateMachine> Cluster<S> {
             node,
             listen: listen_addr,
             preferred_leader: self.plan.prefers.get(&node).copied(),
-            config: self.config.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            config: self.config(),
             peers,
             backup: self
                 .restore_from
@@ -585,6 +595,18 @@ impl<S: StateMachine> Cluster<S> {
         let server = servers.get_mut(&node)?;
         let previous = std::mem::replace(&mut server.final_count, count);
         (previous > count).then_some(previous)
+    }
+
+    /// Records that a node has all of the other nodes' operations.
+    pub(crate) fn mark_caught_up(&self, node: Host) {
+        if let Some(server) = self.lock().get_mut(&node) {
+            server.has_caught_up = true;
+        }
+    }
+
+    /// Returns whether a node has caught up since its disk was attached.
+    pub(crate) fn has_caught_up(&self, node: Host) -> bool {
+        self.lock().get(&node).is_some_and(|server| server.has_caught_up)
     }
 
     /// Restarts nodes whose downtime has elapsed, until the run ends. In eventual mode, it also

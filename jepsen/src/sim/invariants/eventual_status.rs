@@ -36,8 +36,14 @@ impl<S: StateMachine> Cluster<S> {
             (EPOCH + world::wall_clock_offset(world::HARNESS) + world::now()).as_millis(),
         )
         .unwrap_or(u64::MAX);
-        for node in self.wanted().into_iter().filter(|node| !world::is_paused(*node)) {
-            let Some(status) = self.eventual_status(node) else { continue };
+        let nodes = self.wanted().into_iter().filter(|node| !world::is_paused(*node));
+        let statuses: Vec<_> = nodes.filter_map(|node| self.eventual_status(node)).collect();
+        self.check_final_writes_are_replicated(&statuses);
+
+        for status in statuses {
+            self.check_retained_bytes(&status);
+
+            let node = status.id;
             let ahead = status.clock_ahead_ms;
             if ahead > SKEW_TOLERANCE_MS && self.has_accurate_clocks() {
                 report_violation(
@@ -72,6 +78,6 @@ impl<S: StateMachine> Cluster<S> {
     }
 }
 
-fn report_violation(node: Host, reason: String) {
+pub(super) fn report_violation(node: Host, reason: String) {
     world::observe(&Observation::Failed { node, reason, expected: false });
 }

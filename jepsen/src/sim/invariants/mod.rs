@@ -7,6 +7,7 @@
 pub(crate) mod commutativity;
 pub(crate) mod convergence;
 pub(crate) mod eventual_status;
+mod eventual_storage;
 pub(crate) mod liveness;
 pub mod observation;
 pub mod oracle;

@@ -10,8 +10,8 @@
 //! A run takes a [`Plan`], a [`Suite`] and an optional injected bug. It produces a [`RunResult`]
 //! with the first violation, or a [`RunRecord`] for callers that do their own analysis.
 //!
-//! The Raft oracles do not apply to eventual mode. Its guarantees concern the final state, so only
-//! node failures are detected during the run, and everything else is checked at the end.
+//! The Raft oracles do not apply to eventual mode. There, the supervisor samples the nodes'
+//! statuses and disks during the run, and everything else is checked at the end.
 //!
 //! # Invariants
 //!

@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// How long a node is down while its disk is rolled back.
-const ROLLBACK_DOWNTIME: Duration = Duration::from_secs(3);
+pub(super) const ROLLBACK_DOWNTIME: Duration = Duration::from_secs(3);
 
 /// The host that runs a cloned disk. No node or client uses this ID.
 const SPARE_HOST: Host = 900;

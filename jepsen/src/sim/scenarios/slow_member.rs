@@ -318,27 +318,27 @@ async fn wait_until_all_ready(cluster: &Cluster<Workbench>) -> Result<(), String
 }
 
 /// Returns a command of about `kib` KiB that has no effect.
-fn padded_noop(kib: usize) -> Command {
+pub(super) fn padded_noop(kib: usize) -> Command {
     /// The encoded size of one part.
     const PART_BYTES: usize = 15;
     Command::Transact(vec![Part::Write(Command::Nothing); kib * 1_024 / PART_BYTES])
 }
 
 /// A client whose writes are recorded in the history.
-struct Writer {
+pub(super) struct Writer {
     clients: Clients<Workbench>,
     client: SimClient<Workbench>,
     process: u64,
 }
 
 impl Writer {
-    fn new(clients: &mut Clients<Workbench>, nodes: &[Host]) -> Self {
+    pub(super) fn new(clients: &mut Clients<Workbench>, nodes: &[Host]) -> Self {
         let client = clients.new_client(nodes, RoutingPolicy::Sticky);
         Self { clients: clients.clone(), process: client.host, client }
     }
 
     /// Returns whether the write was acknowledged.
-    async fn write(&mut self, command: Command) -> bool {
+    pub(super) async fn write(&mut self, command: Command) -> bool {
         let (outcome, _) =
             self.clients.perform(&mut self.client, self.process, Op::Write(command), None).await;
         if outcome == OpOutcome::Info {
@@ -348,7 +348,7 @@ impl Writer {
         outcome == OpOutcome::Ok
     }
 
-    async fn write_until_ok(&mut self, command: &Command) -> Result<(), String> {
+    pub(super) async fn write_until_ok(&mut self, command: &Command) -> Result<(), String> {
         let write = async || self.write(command.clone()).await.then_some(());
         poll_until(SERVING_TIMEOUT, "a write has not succeeded", write).await
     }

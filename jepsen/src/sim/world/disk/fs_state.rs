@@ -90,6 +90,13 @@ impl FsState {
         self.names.keys()
     }
 
+    /// Returns the total length of the files whose paths start with `prefix`.
+    pub(super) fn bytes_under(&self, prefix: &str) -> u64 {
+        let entries = self.names.iter().filter(|(name, _)| name.starts_with(prefix));
+        let files = entries.filter_map(|(_, inode)| self.files.get(inode));
+        files.map(|file| file.bytes.len() as u64).sum()
+    }
+
     fn update_dir(&mut self, change: DirUpdate) {
         change.clone().apply(&mut self.names);
         self.pending_updates.push(change);

@@ -146,6 +146,16 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)), ..self.clone() }
     }
 
+    /// Returns the size of the log's files.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.lock().fs.bytes_under(file_system::WAL_DIR)
+    }
+
+    /// Returns the size of the snapshots.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.lock().fs.bytes_under("snapshot-")
+    }
+
     /// Restores power.
     pub fn boot(&self) {
         self.lock().fs.powered_off = false;
