@@ -36,9 +36,12 @@ pub struct Config {
     /// Must be at most a third of `election_timeout.start`, so that one lost heartbeat does not
     /// trigger an election. A shorter interval allows faster failover, at the cost of more
     /// messages.
+    ///
+    /// In eventual mode, this is the interval at which idle members exchange their progress.
     pub heartbeat: Duration,
 
-    /// The range from which a follower draws its random election timeout. Default: 250 to 400 ms.
+    /// The range from which a follower draws its random election timeout. Strong mode only.
+    /// Default: 250 to 400 ms.
     ///
     /// The timeout starts when the leader's lease expires, `election_timeout.end` after the last
     /// heartbeat. The random wait is skipped if the leader's process is known to have exited. See
@@ -128,8 +131,8 @@ pub struct Config {
     /// [`keys_max`](Self::keys_max). Strong mode only. Default: 60 s.
     pub keys_time: Duration,
 
-    /// The memory limit for idempotency keys. Default: 256 MiB, which is sized for 20,000 keyed
-    /// writes per second.
+    /// The memory limit for idempotency keys. Strong mode only. Default: 256 MiB, which is sized
+    /// for 20,000 keyed writes per second.
     ///
     /// When it is exceeded, the oldest keys are evicted. If all keys are younger than
     /// [`keys_time`](Self::keys_time), writes with a new key fail with `Overloaded` instead.
@@ -139,16 +142,20 @@ pub struct Config {
     /// [`snapshot_bytes`](Self::snapshot_bytes) is reached first. Default: 50,000.
     ///
     /// An entry usually holds one command. Under load, up to 64 KiB of commands are batched into
-    /// one entry.
+    /// one entry. In eventual mode, this setting counts final operations.
     pub snapshot_entries: u64,
 
     /// The total size of applied commands that triggers a snapshot. Default: 64 MiB.
     ///
     /// If the previous snapshot was larger, its size is used as the threshold instead. A lower
     /// value gives faster restarts but more disk writes.
+    ///
+    /// In eventual mode, this setting counts final operations, which stay in memory until a
+    /// snapshot covers them.
     pub snapshot_bytes: u64,
 
-    /// The number of log entries to retain after a snapshot has covered them. Default: 10,000.
+    /// The number of log entries to retain after a snapshot has covered them. Strong mode only.
+    /// Default: 10,000.
     ///
     /// These entries let a follower catch up after a short outage without a snapshot transfer. Four
     /// times as many are retained for a follower that is lagging but responsive. While a follower
@@ -166,11 +173,12 @@ pub struct Config {
     /// The larger of this setting and [`snapshot_bytes`](Self::snapshot_bytes) also limits the size
     /// of a follower's unapplied entries.
     ///
-    /// In eventual mode, this limits how much of the log is retained after a [forced
-    /// recovery](crate::EventualNode::recover).
+    /// In eventual mode, this limits the size of the [tentative
+    /// operations](Self::tentative_operations_max), and how much of the log is retained after a
+    /// [forced recovery](crate::EventualNode::recover).
     pub log_keep_bytes: u64,
 
-    /// The maximum number of entries in one replication batch. Default: 4,096.
+    /// The maximum number of entries in one replication batch. Strong mode only. Default: 4,096.
     ///
     /// Up to eight batches are pipelined to each follower. Entries that must be read from disk are
     /// sent in 64 KiB batches, with more of them in flight.
@@ -178,8 +186,8 @@ pub struct Config {
 
     /// The maximum size of one replication batch. A single entry may exceed it. Default: 1 MiB.
     ///
-    /// Up to twice this many bytes are in flight to each follower, so raise it for heavy loads on
-    /// high-latency links.
+    /// Up to twice this many bytes are in flight to each follower, or one batch in eventual mode,
+    /// so raise it for heavy loads on high-latency links.
     pub append_bytes_max: u64,
 
     /// The maximum chunk size for snapshot transfers. Default: 1 MiB. Maximum: 16 MiB.
@@ -204,8 +212,11 @@ pub struct Config {
     /// The maximum number of tentative operations in eventual mode. Further writes fail with
     /// `Overloaded`. Default: 100,000.
     ///
-    /// No operation becomes final while any member is unreachable, so this bounds the number of
-    /// writes accepted during an outage. Tentative operations are held in memory.
+    /// An operation is tentative until every member has stored it, so this bounds the writes
+    /// accepted during an outage, or ahead of a slow link.
+    ///
+    /// Tentative operations are held in memory, so their total size is limited too: to
+    /// [`log_keep_bytes`](Self::log_keep_bytes), or to 1 KiB times this setting if that is more.
     pub tentative_operations_max: usize,
 
     /// The maximum clock skew in eventual mode: how far this node's timestamps may be ahead of or
