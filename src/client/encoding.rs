@@ -2,20 +2,29 @@
 //!
 //! A command is only ever sent in the cluster's encoding (bincode or MessagePack), so the client
 //! fetches a node's status before its first request. The command has not been sent at that point,
-//! so an error during discovery never means an unknown outcome.
+//! so an error during discovery never means an unknown outcome. Concurrent first requests share
+//! one discovery, so that a service that restarts under traffic does not multiply that traffic.
 //!
 //! The status also reports the application version (`release` in the API) that all members support.
 //! A client with a newer version first has the cluster *downgrade* each command: re-encode it with
 //! the oldest member's types. The command is rejected if that loses information.
 
-use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
+use std::{
+    sync::atomic::{AtomicU8, AtomicU32, Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
+use futures_util::{
+    FutureExt,
+    future::{Shared, WeakShared},
+};
 
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     causal::EVENTUAL_STATUS_REQUEST,
     request::{ClientRequest, RouteTarget, TimeoutPolicy},
+    retry_loop::TIMEOUT_PREFIX,
 };
 use crate::{
     admission::check_size,
@@ -25,7 +34,7 @@ use crate::{
         payload::{Encoding, Payload, downgrade::DowngradedCommand},
     },
     error::Error,
-    runtime::Runtime,
+    runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
     transport::{
         Kind,
         rpc::{self, AdminRequest},
@@ -39,6 +48,7 @@ pub(super) struct EncodingCache {
     /// 0 until the encoding is known, then 1 for bincode or 2 for MessagePack.
     encoding: AtomicU8,
     app_version: AtomicU32,
+    pending: Mutex<Option<PendingDiscovery>>,
 }
 
 impl EncodingCache {
@@ -57,6 +67,16 @@ impl EncodingCache {
         };
         self.encoding.store(tag, Ordering::Relaxed);
     }
+}
+
+type Discovery = BoxFuture<'static, Result<Option<Encoding>, Error>>;
+
+/// A discovery that requests can join. Any of them drives it, and it is cancelled with the last.
+#[derive(Debug)]
+struct PendingDiscovery {
+    future: WeakShared<Discovery>,
+    /// Its deadline, as the client's uptime.
+    ends_at: Duration,
 }
 
 impl<R: Runtime> ClientCore<R> {
@@ -118,7 +138,9 @@ impl<R: Runtime> ClientCore<R> {
             Some(encoding) => encoding,
             // Unlike a command, a query need not wait for the cluster to choose an encoding,
             // because nodes accept MessagePack queries before then.
-            None => Box::pin(self.fetch_encoding(deadline)).await?.unwrap_or(Encoding::MessagePack),
+            None => {
+                Box::pin(self.await_discovery(deadline)).await?.unwrap_or(Encoding::MessagePack)
+            }
         };
         self.encode_payload(query, encoding)
     }
@@ -133,13 +155,57 @@ impl<R: Runtime> ClientCore<R> {
     /// Fetches the cluster's encoding, and makes the cluster choose one if it has none yet.
     async fn ensure_encoding(&self, deadline: R::Instant) -> Result<Encoding, Error> {
         loop {
-            if let Some(encoding) = self.fetch_encoding(deadline).await? {
+            if let Some(encoding) = self.await_discovery(deadline).await? {
                 return Ok(encoding);
             }
             // A new cluster chooses its encoding when a client opens the first session. Reserve
             // and release a sequence number to trigger that.
             drop(self.reserve_sequence(random_request_id::<R>(), deadline).await?);
         }
+    }
+
+    /// Waits until `deadline` for the result of a shared [`fetch_encoding`](Self::fetch_encoding).
+    async fn await_discovery(&self, deadline: R::Instant) -> Result<Option<Encoding>, Error> {
+        let mut last_error = None;
+        let mut new_deadline = deadline;
+        loop {
+            if let Some(encoding) = self.encoding.get() {
+                return Ok(Some(encoding));
+            }
+
+            let (discovery, ends_at) = self.join_or_start_discovery(new_deadline);
+            if ends_at > self.uptime(deadline) {
+                return R::timeout_at(deadline, discovery).await.unwrap_or_else(|_elapsed| {
+                    let reason = format!("cluster discovery {TIMEOUT_PREFIX}deadline");
+                    Err(last_error.unwrap_or(Error::Unavailable(reason)))
+                });
+            }
+            match discovery.await {
+                Err(error) if ends_at < self.uptime(deadline) => last_error = Some(error),
+                result => return result,
+            }
+
+            // This request has more time than the failed discovery had. Give the next one a full
+            // deadline, because under steady traffic the oldest request is always about to expire.
+            new_deadline = deadline.max(R::Instant::now() + self.config.deadline);
+        }
+    }
+
+    /// Returns the running discovery and when it ends, or starts one that ends at `deadline`.
+    fn join_or_start_discovery(&self, deadline: R::Instant) -> (Shared<Discovery>, Duration) {
+        let mut pending = self.encoding.pending.lock();
+        if let Some(pending) = &*pending
+            && let Some(discovery) = pending.future.upgrade()
+            && discovery.peek().is_none()
+        {
+            return (discovery, pending.ends_at);
+        }
+
+        let core = self.weak_self.upgrade().expect("invariant: a request keeps its client alive");
+        let discovery = async move { core.fetch_encoding(deadline).await }.boxed().shared();
+        let ends_at = self.uptime(deadline);
+        *pending = discovery.downgrade().map(|future| PendingDiscovery { future, ends_at });
+        (discovery, ends_at)
     }
 
     /// Returns the first response from any node, with that node's address. If the hedged request

@@ -1,6 +1,8 @@
 //! Tests that the client neither loses its cluster nor writes to the wrong one when members are
 //! replaced, a second cluster appears, or the cluster is restored from a backup.
 
+use futures_util::future::join_all;
+
 use super::*;
 use crate::status::strong::Member;
 
@@ -21,6 +23,10 @@ impl MockNetwork {
             let status = Status { voters: voters.clone(), leader, ..status(addr) };
             inner.nodes.insert((*addr).to_owned(), (cluster, status));
         }
+    }
+
+    fn status_requests(&self) -> usize {
+        self.sent().iter().filter(|sent| sent.kind == Kind::Status).count()
     }
 
     fn proposals(&self) -> Vec<SentRequest> {
@@ -151,4 +157,66 @@ async fn failed_backup_reports_cause() {
         matches!(&result, Error::Unavailable(reason) if reason.contains("scripted")),
         "{result}"
     );
+}
+
+/// A service that restarts under traffic must not multiply that traffic.
+#[tokio::test(start_paused = true)]
+async fn concurrent_first_requests_share_one_discovery() {
+    let net =
+        MockNetwork::new(|sent| if sent.to == "a" { MockAction::Hang } else { MockAction::Serve });
+    net.form_cluster(7, &["b", "a", "c"]);
+    let client = net.fresh_client();
+
+    let reads = join_all((0..1_000).map(|_| client.read(()))).await;
+    assert!(reads.iter().all(Result::is_ok));
+    assert_eq!(net.status_requests(), 2);
+
+    let before = net.sent().len();
+    client.read(()).await.unwrap();
+    assert_eq!(net.destinations_since(before), ["b"], "`a` is no longer tried first");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_discovery_reports_its_cause_to_every_request() {
+    let net = MockNetwork::new(|_| MockAction::NotSent);
+    let client = net.fresh_client();
+
+    for result in join_all((0..1_000).map(|_| client.write(1))).await {
+        let error = result.unwrap_err();
+        assert!(error.is_definite() && error.to_string().contains("scripted"), "{error}");
+    }
+    assert!(net.status_requests() < 200, "{} requests", net.status_requests());
+}
+
+#[tokio::test(start_paused = true)]
+async fn discovery_outlives_the_request_that_started_it() {
+    let net = MockNetwork::new(|_| MockAction::Delay(ms(100)));
+    net.form_cluster(7, &["a", "b", "c"]);
+    let client = net.fresh_client();
+
+    let (cancelled, read) =
+        tokio::join!(TokioRuntime::timeout(ms(50), client.read(())), client.read(()));
+    assert!(cancelled.is_err());
+    assert_eq!(read, Ok(0));
+    assert_eq!(net.status_requests(), 1);
+}
+
+/// Requests arrive more often than a discovery completes. If each discovery had only the time left
+/// to the oldest request, none would succeed after the outage.
+#[tokio::test(start_paused = true)]
+async fn requests_keep_their_own_deadlines_during_discovery() {
+    let net = MockNetwork::new(|sent| {
+        if sent.at < ms(7_000) { MockAction::Hang } else { MockAction::Delay(ms(100)) }
+    });
+    net.form_cluster(7, &["a", "b", "c"]);
+    let client = net.fresh_client();
+
+    join_all((0..10_000).step_by(50).map(async |start| {
+        TokioRuntime::sleep(ms(start)).await;
+        let result = client.read(()).await;
+        assert!(net.elapsed() <= ms(start) + ClientConfig::default().deadline);
+        assert!(result.is_ok() || start < 4_000, "at {start} ms: {result:?}");
+    }))
+    .await;
+    assert!(net.status_requests() < 20, "{} requests", net.status_requests());
 }
