@@ -10,6 +10,9 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 
+# The nodes are on loopback, so no script that imports this module may use the environment's proxy.
+urllib.request.install_opener(urllib.request.build_opener(urllib.request.ProxyHandler({})))
+
 
 def get(url: str, data: bytes | None = None) -> str:
     with urllib.request.urlopen(url, data=data, timeout=10) as answer:

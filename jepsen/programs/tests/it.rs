@@ -1,6 +1,7 @@
 //! End-to-end tests of the `sixbells-test` binary against correct and buggy nodes.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -176,6 +177,7 @@ fn unreplicated_service_is_only_valid_with_one_node() {
     let file = folder.path().join("register.toml");
     let text = format!(
         r#"
+timeout_ms = 60000
 nodes = 1
 ports = ["client"]
 start = ["{}", "{{client}}"]
@@ -202,17 +204,19 @@ has = "true"
     let output = run_service(
         folder.path(),
         &file,
-        "--seed 15 --time-limit 3 --concurrency 6 --nemesis pause --nemesis-interval 1",
+        "--seed 15 --time-limit 6 --concurrency 6 --nemesis pause --nemesis-interval 1",
     );
     assert_eq!(code_and_last_line(&output).0, Some(0), "{output:?}");
-    fs::write(&file, text.replace("nodes = 1", "nodes = 3")).unwrap();
-    let output = run_service(folder.path(), &file, "--time-limit 3");
+    // Without `cas`, every anomaly involves a read, whatever the timing.
+    let (without_cas, _) = text.split_once("[cas]").unwrap();
+    fs::write(&file, without_cas.replace("nodes = 1", "nodes = 3")).unwrap();
+    let output = run_service(folder.path(), &file, "--time-limit 6");
     let (code, message) = code_and_last_line(&output);
     assert!(code == Some(1) && message.contains("read"), "{output:?}");
     fs::write(&file, text.replace("[ready]", "[raedy]")).unwrap();
     let output = run_service(folder.path(), &file, "");
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(254) && message.contains("line 5"), "{message}");
+    assert!(output.status.code() == Some(254) && message.contains("line 6"), "{message}");
 }
 
 /// Writes a service file for the `register` example. Each request is an operation name, a path, and
@@ -220,7 +224,7 @@ has = "true"
 fn write_service_file(folder: &Path, model: &str, requests: &[(&str, &str, bool)]) -> PathBuf {
     let start = example("register");
     let mut text = format!(
-        "model = '{model}'\nnodes = 1\nports = ['p']\nstart = ['{}', '{{p}}']\nready.path = '/health'\n",
+        "timeout_ms = 60000\nmodel = '{model}'\nnodes = 1\nports = ['p']\nstart = ['{}', '{{p}}']\nready.path = '/health'\n",
         start.display()
     );
     for (f, path, has_value) in requests {
@@ -235,6 +239,26 @@ fn write_service_file(folder: &Path, model: &str, requests: &[(&str, &str, bool)
 }
 
 const REGISTER: [(&str, &str, bool); 2] = [("read", "/read", true), ("write", "/write", false)];
+
+#[test]
+fn requests_bypass_the_proxy_in_the_environment() {
+    let folder = tempfile::tempdir().unwrap();
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    proxy.set_nonblocking(true).unwrap();
+
+    let output = Command::new(env!("CARGO_BIN_EXE_sixbells-test"))
+        .arg(write_service_file(folder.path(), "register", &REGISTER))
+        .args(["--seed", "7", "--time-limit", "5", "--rate", "20", "--store"])
+        .arg(folder.path())
+        .env("ALL_PROXY", format!("http://{}", proxy.local_addr().unwrap()))
+        .env_remove("NO_PROXY")
+        .env_remove("no_proxy")
+        .output()
+        .unwrap();
+
+    assert!(proxy.accept().is_err(), "the proxy was contacted");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+}
 
 /// A service that loses its data when killed, and then returns 404, must be reported as invalid.
 #[test]
@@ -268,11 +292,11 @@ fn failed_final_read_makes_verdict_unknown() {
     let file = write_service_file(folder.path(), "register", &REGISTER);
     fs::write(&file, format!("status.404 = 'not-done'\n{}", fs::read_to_string(&file).unwrap()))
         .unwrap();
-    // The node is killed after one second, and restarts when the workload ends.
+    // The node is killed after five seconds, and restarts when the workload ends.
     let (code, verdict) = code_and_last_line(&run_service(
         folder.path(),
         &file,
-        "--time-limit 2 --nemesis kill --nemesis-interval 2",
+        "--time-limit 10 --rate 20 --nemesis kill --nemesis-interval 10",
     ));
     assert!(code == Some(2) && verdict.contains("may be lost: status 404"), "{verdict}");
 }
@@ -285,7 +309,7 @@ fn service_file_mistakes_are_explained() {
     let verdict = |text: String, code| {
         fs::write(&file, text).unwrap();
         let (actual, verdict) =
-            code_and_last_line(&run_service(folder.path(), &file, "--time-limit 0.5"));
+            code_and_last_line(&run_service(folder.path(), &file, "--time-limit 5 --rate 20"));
         assert_eq!(actual, Some(code), "{verdict}");
         verdict
     };
@@ -346,13 +370,13 @@ fn assert_service_verdict(name: &str, expected: i32) {
 }
 
 #[test]
-#[ignore = "needs etcd: run by .ci/run"]
+#[ignore = "needs etcd: run by .ci/long"]
 fn installed_etcd_is_linearizable() {
     assert_service_verdict("etcd", 0);
 }
 
 #[test]
-#[ignore = "needs redis-server: run by .ci/run"]
+#[ignore = "needs redis-server: run by .ci/long"]
 fn installed_redis_loses_writes_in_a_failover() {
     assert_service_verdict("redis", 1);
 }

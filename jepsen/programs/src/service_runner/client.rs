@@ -74,6 +74,8 @@ impl<'a> ServiceClient<'a> {
             .timeout_global(Some(Duration::from_millis(file.timeout_ms)))
             .http_status_as_error(false)
             .max_idle_connections(0)
+            // The nodes are on loopback, which the environment's proxy cannot reach.
+            .proxy(None)
             .build()
             .new_agent();
         Self { file, placeholders, agent, program: None }
