@@ -593,13 +593,15 @@ fn rustdoc_links_to_the_manual_exist() {
 #[test]
 fn ignored_tests_have_a_reason_and_run_in_ci() {
     assert_no_violations(
-        "the reason for ignoring a test must end in `: run by .ci/run`",
+        "the reason for ignoring a test must end in `: run by .ci/run` or `: run by .ci/long`",
         |source| {
             let lines = source.text.lines().map(str::trim);
             lines
                 .filter(|line| line.starts_with("#[ignore"))
                 .filter(|line| {
-                    !line.ends_with(": run by .ci/run\"]") && !line.contains("\"not a test: ")
+                    !line.ends_with(": run by .ci/run\"]")
+                        && !line.ends_with(": run by .ci/long\"]")
+                        && !line.contains("\"not a test: ")
                 })
                 .map(str::to_owned)
                 .collect()

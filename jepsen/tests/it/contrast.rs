@@ -14,6 +14,9 @@ use sixbells_jepsen::{
     workload::Workload,
 };
 
+/// The manual's example of a random fault schedule.
+const RANDOM_SCHEDULE: &str = "contrast --workload bank --seed 3 --time-limit 8";
+
 fn setting(workload: Workload, seed: u64, seconds: u64) -> Setting {
     let (faults, active) = (vec![Kind::Partition], Duration::from_secs(seconds));
     Setting { workload, seed, nodes: 3, faults, active }
@@ -81,16 +84,24 @@ fn assert_shows_the_trade_off(dir: &Path, output: &str) {
 }
 
 #[test]
-fn both_forms_show_the_trade_off_and_the_manual_matches_their_output() {
+#[ignore = "the figures change with the simulator's schedule: run by .ci/long"]
+fn transcripts_in_the_manual_match_the_output() {
     let dir = tempfile::tempdir().unwrap();
     let output = jepsen(dir.path(), "contrast", 0);
-    assert_shows_the_trade_off(dir.path(), &output);
     assert_documented("docs/contrast.md", "contrast", &output);
     assert_documented("README.md", "contrast", &output);
 
-    let arguments = "contrast --workload bank --seed 3 --time-limit 8";
-    let output = jepsen(dir.path(), arguments, 0);
-    assert_documented("docs/contrast.md", arguments, &output);
+    let output = jepsen(dir.path(), RANDOM_SCHEDULE, 0);
+    assert_documented("docs/contrast.md", RANDOM_SCHEDULE, &output);
+}
+
+#[test]
+fn both_forms_show_the_trade_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = jepsen(dir.path(), "contrast", 0);
+    assert_shows_the_trade_off(dir.path(), &output);
+
+    let output = jepsen(dir.path(), RANDOM_SCHEDULE, 0);
     let overspent = output.lines().find_map(|line| line.strip_prefix("money overspent")).unwrap();
     let overspent: Vec<u64> = overspent.split_whitespace().map(|n| n.parse().unwrap()).collect();
     assert!(overspent[0] == 0 && overspent[1] > 0, "{output}");
@@ -173,7 +184,7 @@ fn a_fault_that_only_strong_mode_supports_is_rejected() {
 }
 
 #[test]
-#[ignore = "slow: run by .ci/run"]
+#[ignore = "slow: run by .ci/long"]
 fn eventual_mode_keeps_its_guarantees_under_every_fault() {
     let campaign = Campaign { frame: PlanConstraints::of(Mode::Eventual), ..Campaign::default() };
     // `sim --mode eventual` runs more seeds.
