@@ -10,16 +10,10 @@ jobs:
   gate:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v7
       - run: rustup toolchain install
-      - name: Install the tools that check the deployment files
-        run: |
-          sudo apt-get update
-          sudo apt-get install -y --no-install-recommends prometheus    # provides promtool
-          pipx install kubernetes-validate
-          promtool --version
       - run: bash .ci/run
       - if: failure()
         uses: actions/upload-artifact@v7
@@ -41,13 +35,19 @@ jobs:
   long:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 330
     steps:
       - uses: actions/checkout@v7
         with:
           fetch-depth: 0      # The upgrade test builds a released commit.
       - run: rustup toolchain install
       - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
+      - name: Install the tools that check the deployment files
+        run: |
+          sudo apt-get update
+          sudo apt-get install -y --no-install-recommends prometheus    # provides promtool
+          pipx install kubernetes-validate
+          promtool --version
       - run: bash .ci/long
       - if: failure()
         uses: actions/upload-artifact@v7

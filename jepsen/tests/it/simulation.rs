@@ -118,7 +118,7 @@ fn saved_regression_cases_pass() {
 /// Covers one bug in the log and one in the state machine. `cargo jepsen bugs` covers the whole
 /// catalogue, including the bugs inside the library, which require the `plant` feature.
 #[test]
-#[ignore = "slow: run by .ci/run"]
+#[ignore = "slow: run by .ci/long"]
 fn harness_injected_bugs_are_caught_within_budget() {
     let mut caught = BTreeMap::new();
     for name in ["unsynced-log", "nondeterministic-apply"] {
