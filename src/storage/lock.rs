@@ -58,12 +58,7 @@ impl DirLock {
             tracing::debug!(%error, file = %path.display(), "failed to restrict the lock file's permissions");
         }
         let timeout = |error: &TryLockError| match error {
-            TryLockError::WouldBlock => match read_pid(&path) {
-                // A node that was just dropped may still be writing a snapshot.
-                Some(owner) if owner == process::getpid() => RELEASE_TIMEOUT,
-                Some(owner) if is_running(owner) => LIVE_OWNER_TIMEOUT,
-                _ => RELEASE_TIMEOUT,
-            },
+            TryLockError::WouldBlock => release_timeout(&path),
             TryLockError::Error(_) => Duration::ZERO,
         };
         match retry(|| file.try_lock(), timeout) {
@@ -82,6 +77,16 @@ impl Drop for DirLock {
     fn drop(&mut self) {
         // Clear the process ID, so that the next process waits if the lock lingers.
         let _ = self.0.set_len(0);
+    }
+}
+
+/// Returns how long to wait for the owner of the lock file at `path`.
+fn release_timeout(path: &Path) -> Duration {
+    match read_pid(path) {
+        // A node that was just dropped may still be writing a snapshot.
+        Some(owner) if owner == process::getpid() => RELEASE_TIMEOUT,
+        Some(owner) if is_running(owner) => LIVE_OWNER_TIMEOUT,
+        _ => RELEASE_TIMEOUT,
     }
 }
 
@@ -139,7 +144,6 @@ fn retry<T, E>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::Stopwatch;
 
     #[test]
     fn live_owner_fails_fast() {
@@ -148,9 +152,8 @@ mod tests {
         // Pretend that our parent process holds the lock.
         let other = process::getppid().unwrap().as_raw_nonzero();
         std::fs::write(dir.path().join(LOCK_FILE), other.to_string()).unwrap();
-        let watch = Stopwatch::start();
         assert!(matches!(DirLock::acquire(dir.path()), Err(StartError::Locked(_))));
-        assert!(watch.elapsed_secs() < RELEASE_TIMEOUT.as_secs_f64() / 2.0);
+        assert_eq!(release_timeout(&dir.path().join(LOCK_FILE)), LIVE_OWNER_TIMEOUT);
         drop(lock);
         DirLock::acquire(dir.path()).unwrap();
     }

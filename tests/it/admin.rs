@@ -6,7 +6,7 @@ use std::{
 };
 
 use sixbells::{
-    AdminClient, Client, Config, Node, Step, storage::Backup, why::Cause, within_trace,
+    AdminClient, Client, Config, Node, Step, Trace, storage::Backup, why::Cause, within_trace,
 };
 use tempfile::TempDir;
 
@@ -50,7 +50,7 @@ pub(crate) fn get(http: &str, path: &str) -> (u16, String, String) {
 /// Like `get`, but sends `host` in the `Host` header.
 fn get_with_host(http: &str, host: &str, path: &str) -> (u16, String, String) {
     let mut stream = TcpStream::connect(http).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").unwrap();
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -74,11 +74,14 @@ async fn serves_health_checks_metrics_and_status_page() {
         ("/", "<html"),
         ("/page.js", "fetch"),
     ] {
-        // On a busy machine, `why` reports a slow disk for a while.
-        eventually(expected, || get(&server.http, path).2.contains(expected)).await;
-        let (status, head, body) = get(&server.http, path);
-        assert_eq!(status, 200, "{path}: {body}");
-        assert!(body.contains(expected), "{path} is missing {expected}: {body}");
+        // On a busy machine, the node may be unready or report a slow disk for a while.
+        let mut wait = Wait::new(expected);
+        let (head, body) = loop {
+            match get(&server.http, path) {
+                (200, head, body) if body.contains(expected) => break (head, body),
+                _ => wait.tick().await,
+            }
+        };
         assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{head}");
     }
     // DNS rebinding: an attacker's site points its own host name at this node in order to read the
@@ -138,7 +141,7 @@ async fn trace_of_rejected_write_has_no_log_entry() {
     assert!(rejected.is_err_and(|error| error.is_definite()));
     assert_eq!(node.status().sessions, 1, "the session opens before the write is rejected");
     let admin = AdminClient::connect([&addr], "").unwrap();
-    let trace = admin.trace(traceparent).await.unwrap();
+    let trace = with_retries(async || admin.trace(traceparent).await).await;
     assert_eq!(trace.entry, None, "{trace}");
     node.shutdown().await;
 }
@@ -153,26 +156,22 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     with_retries(async || nodes[1].node.handle().write(Command::Add(1, 1)).await).await;
     within_trace(traceparent, nodes[1].node.handle().write(Command::Add(1, 2))).await.unwrap();
 
-    let mut trace = admin.trace(traceparent).await.unwrap();
+    let mut trace = with_retries(async || admin.trace(traceparent).await).await;
     // Followers learn of the commit slightly later than the leader.
     let mut wait = Wait::new("all nodes apply the write");
-    while trace.rows.iter().filter(|row| row.step == Step::Applied).count() < 3 {
+    let count_rows = |trace: &Trace, step| trace.rows.iter().filter(|row| row.step == step).count();
+    while count_rows(&trace, Step::Applied) < 3 || count_rows(&trace, Step::Disk) < 3 {
         wait.tick().await;
-        trace = admin.trace(traceparent).await.unwrap();
+        trace = with_retries(async || admin.trace(traceparent).await).await;
     }
-    let count_rows = |step: Step| trace.rows.iter().filter(|row| row.step == step).count();
-    assert_eq!(
-        (count_rows(Step::Disk), count_rows(Step::Applied), count_rows(Step::Proposed)),
-        (3, 3, 1),
-        "{trace}"
-    );
+    let steps = [Step::Disk, Step::Applied, Step::Proposed];
+    assert_eq!(steps.map(|step| count_rows(&trace, step)), [3, 3, 1], "{trace}");
     assert!(trace.slowest.is_some(), "{trace}");
 
-    let why = wait_for_why(
-        async || admin.why().await.unwrap(),
-        |why| why.reports.len() == 3 && real_time::findings(why).is_empty(),
-    )
-    .await;
+    let diagnose = async || with_retries(async || admin.why().await).await;
+    let why =
+        wait_for_why(diagnose, |why| why.reports.len() == 3 && real_time::findings(why).is_empty())
+            .await;
     let target = (1..=3).find(|id| Some(*id) != why.leader()).unwrap();
     admin.transfer_leadership(target).await.unwrap();
     assert!(matches!(admin.transfer_leadership(9).await, Err(sixbells::Error::Refused(_))));
@@ -185,14 +184,11 @@ async fn admin_client_needs_only_one_address_and_no_application_types() {
     stopped.node.shutdown().await;
     drop(stopped);
     // Reports are cached for up to half a second.
-    wait_for_why(
-        async || admin.why().await.unwrap(),
-        |why| {
-            real_time::findings(why).first().is_some_and(|first| {
-                first.cause == Cause::MemberDown && first.summary.contains("Node 3")
-            })
-        },
-    )
+    wait_for_why(diagnose, |why| {
+        real_time::findings(why).first().is_some_and(|first| {
+            first.cause == Cause::MemberDown && first.summary.contains("Node 3")
+        })
+    })
     .await;
 
     // A node that finds a backup in its data directory bootstraps a new cluster from it.

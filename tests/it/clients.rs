@@ -1,4 +1,4 @@
-//! Tests clients and handles over TCP: oversized messages, unresponsive nodes, misconfiguration,
+//! Tests clients and handles, mostly over TCP: oversized messages, unresponsive nodes, misconfiguration,
 //! and clusters whose members change.
 
 use std::{
@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::{eventually, free_ports, with_retries},
+    cluster::{Cluster, Ledger, addr, eventually, free_ports, with_retries},
     real_time,
 };
 
@@ -112,17 +112,17 @@ async fn oversized_messages_fail_without_retries() {
     assert_eq!(client.read(None).await.unwrap(), "4", "each command is applied once");
 }
 
-/// Proxies connections to `node`, limiting responses to 1.6 MB/s per connection.
+/// Proxies connections to `node`, limiting responses to about 32 KB/s per connection.
 async fn throttling_proxy(listener: TcpListener, node: &str) {
     let callers = stream::repeat(()).then(|()| listener.accept());
     let forward = async |caller: TcpStream| -> std::io::Result<()> {
         let (mut requests, mut caller) = caller.into_split();
         let (mut replies, mut node) = TcpStream::connect(node).await?.into_split();
         let forward_replies = async {
-            let mut chunk = vec![0; 16 << 10];
+            let mut chunk = vec![0; 4 << 10];
             while let length @ 1.. = replies.read(&mut chunk).await? {
                 caller.write_all(&chunk[..length]).await?;
-                TokioRuntime::sleep(Duration::from_millis(10)).await;
+                TokioRuntime::sleep(Duration::from_millis(length as u64 / 32)).await;
             }
             Ok(())
         };
@@ -135,15 +135,16 @@ async fn throttling_proxy(listener: TcpListener, node: &str) {
 /// conclude that the node is unresponsive and repeat the request.
 #[tokio::test]
 async fn node_sending_large_response_is_not_considered_unresponsive() {
-    const LONG: usize = 3 << 20;
+    const LONG: usize = 320 << 10;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (dir, node_addr) = (TempDir::new().unwrap(), free_ports(1).remove(0));
     let addrs = [listener.local_addr().unwrap().to_string()];
     let requests = async {
         let node = builder(1, &dir).peers([(1, addrs[0].clone())]).listen(&node_addr);
         let node = node.start().await.unwrap();
-        // Each response takes longer than the default `attempt_timeout`.
-        let config = ClientConfig { deadline: real_time::TIMEOUT, ..ClientConfig::default() };
+        // Each response takes 10 s, which exceeds the attempt timeout.
+        let config =
+            ClientConfig { attempt_timeout: Duration::from_secs(8), ..real_time::client_config() };
         let client = Client::<Talker>::connect(&addrs, config).await.unwrap();
         assert_eq!(client.read(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
         assert_eq!(client.read_local(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
@@ -157,18 +158,26 @@ async fn node_sending_large_response_is_not_considered_unresponsive() {
     }
 }
 
-/// The first address accepts connections but never responds, like a hung process. A burst of
+/// The first address never responds, like a hung process. A burst of
 /// requests from a new client must fail over to the healthy nodes without running out of retries.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn unresponsive_first_address_fails_no_request() {
-    let cluster = TcpCluster::start(real_time::stable_leader_config()).await;
-    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let addrs =
-        [vec![unresponsive.local_addr().unwrap().to_string()], cluster.addrs.clone()].concat();
-    let client = connect_with_long_deadline(&addrs).await;
-    let results = join_all((0..1_000).map(|_| client.read(None))).await;
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 1, 1).await.unwrap();
+    let unresponsive = cluster.others(leader)[0];
+    cluster.network.cut(&addr(unresponsive), "client");
+    let addrs = [unresponsive].into_iter().chain(cluster.others(unresponsive)).map(addr);
+    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
+    let client =
+        Client::<Ledger>::with_transport::<TokioRuntime>(transport, addrs, ClientConfig::default())
+            .unwrap();
+
+    let results = join_all((0..1_000).map(|_| client.read(1))).await;
     let failed: Vec<_> = results.iter().filter_map(|results| results.as_ref().err()).collect();
     assert!(failed.is_empty(), "{} failed: {}", failed.len(), failed[0]);
+    let next = TokioRuntime::timeout(Duration::from_millis(100), client.read(1)).await;
+    assert!(next.is_ok(), "the unresponsive address is no longer tried first");
 }
 
 /// Connects a client whose deadline is long enough to wait out an election.

@@ -333,6 +333,8 @@ async fn data_files_are_readable_only_by_owner() {
     assert_eq!(add(&node, 1).await, 1);
     node.snapshot().await.unwrap();
     node.backup(&backup).await.unwrap();
+    // A running node could delete a file between the listing and the check.
+    node.shutdown().await;
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&data), mode(&backup)), (0o755, 0o600));
     let paths: Vec<_> = fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -341,5 +343,4 @@ async fn data_files_are_readable_only_by_owner() {
         let expected = if path.is_dir() { 0o700 } else { 0o600 };
         assert_eq!(mode(path), expected, "{}", path.display());
     }
-    node.shutdown().await;
 }

@@ -9,21 +9,29 @@ use sixbells::{
     why::{Cause, Finding},
 };
 
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) fn config() -> Config {
-    Config { request_timeout: TIMEOUT, ..Config::default() }
+    Config {
+        request_timeout: TIMEOUT,
+        append_timeout: Duration::from_secs(30),
+        ..Config::default()
+    }
 }
 
 /// Returns the settings for a cluster with several voters, whose elections need several fsyncs.
+/// Infrequent heartbeats keep dozens of idle nodes from using up the CPU.
 pub(crate) fn cluster_config() -> Config {
-    let election_timeout = Duration::from_millis(800)..Duration::from_millis(1_600);
-    Config { election_timeout, ..config() }
+    let election_timeout = Duration::from_millis(1_500)..Duration::from_millis(2_000);
+    Config { heartbeat: Duration::from_millis(400), election_timeout, ..config() }
 }
 
 /// Returns settings under which the node that bootstraps a cluster stays its leader.
 pub(crate) fn stable_leader_config() -> Config {
-    Config { election_timeout: TIMEOUT / 6..TIMEOUT / 4, ..config() }
+    Config {
+        election_timeout: Duration::from_secs(20)..Duration::from_secs(30),
+        ..cluster_config()
+    }
 }
 
 pub(crate) fn client_config() -> ClientConfig {

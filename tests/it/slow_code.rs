@@ -70,12 +70,13 @@ async fn slow_command_or_query_causes_no_election() {
     eventually("a leader is elected", || nodes.iter().any(|node| is_leader(&node))).await;
     let leader = nodes.iter().find(is_leader).unwrap();
     let (term, handle) = (leader.status().term, leader.handle());
-    // A follower campaigns after at most 3.2 s: the lease plus the election timeout.
-    handle.write(Command::Rebuild { ms: 4_000 }).await.unwrap();
-    assert_eq!(handle.read(4_000).await, Ok(2));
+    // A follower campaigns after at most 4 s: the lease plus the election timeout.
+    handle.write(Command::Rebuild { ms: 5_000 }).await.unwrap();
+    assert_eq!(handle.read(5_000).await, Ok(2));
     // The node now expects application code to block, and must also cope with concurrent calls.
+    // A longer query would delay `apply` on the leader alone, which then rightly hands over.
     let (write, read) =
-        tokio::join!(handle.write(Command::Rebuild { ms: 3_300 }), handle.read(3_600));
+        tokio::join!(handle.write(Command::Rebuild { ms: 4_200 }), handle.read(900));
     assert!(write.is_ok() && read.is_ok(), "{write:?} {read:?}");
     for node in &nodes {
         assert_eq!(node.status().term, term, "no election took place");

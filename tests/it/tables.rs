@@ -13,6 +13,7 @@ use sixbells::{
 
 use crate::{
     cluster::{addr, eventually, with_retries},
+    hosts::Hosts,
     real_time,
 };
 
@@ -149,18 +150,24 @@ async fn map_migrates_to_table() {
 }
 
 /// Shutdown writes a checkpoint, so that a rolling upgrade does not spend time replaying the log.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn graceful_restart_replays_no_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let config = sixbells::Config { command_bytes_max: 4 << 20, ..real_time::config() };
-    let node = builder::<after::Shop>(dir.path()).config(config).start().await.unwrap();
+    let hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
+    let start = async || {
+        let disk = Arc::new(OsDisk::open(dir.path()).unwrap());
+        let environment = Environment { disk, ..hosts.environment(1) };
+        hosts.builder::<after::Shop>(1).start_on(environment).await.unwrap()
+    };
+    let node = start().await;
     // Shutdown skips the checkpoint for less than 1 MiB of changes. Use a single write, because a
     // periodic checkpoint between several writes could leave less than that.
     let take = Command::Take(0, "x".repeat(2_000_000));
     with_retries(async || node.handle().write(take.clone()).await).await;
     let last = node.status().applied;
     node.shutdown().await;
-    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    drop(node);
+    let node = start().await;
     eventually("the node is the leader", || node.ready().is_ok()).await;
     assert!(node.status().snapshot >= last, "{:?} {last:?}", node.status());
     node.shutdown().await;

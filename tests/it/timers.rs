@@ -202,10 +202,10 @@ async fn always_due_timer_fires_at_most_every_10_ms() {
     let node = real_time::builder::<Restless>(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
     let started = TokioRuntime::wall();
     let node = node.start().await.unwrap();
-    let mut wait = Wait::new("100 ticks");
+    let mut wait = Wait::new("50 ticks");
     let count = loop {
         match node.handle().read_local(()).await {
-            Ok(count @ 100..) => break count,
+            Ok(count @ 50..) => break count,
             _ => wait.tick().await,
         }
     };

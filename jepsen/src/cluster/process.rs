@@ -246,7 +246,7 @@ mod tests {
     async fn unexpected_exit_is_recorded() {
         let deaths = Arc::new(Deaths::default());
         let process = shell("exit 3", &deaths);
-        timeout(Duration::from_secs(5), deaths.first()).await.unwrap();
+        timeout(Duration::from_secs(60), deaths.first()).await.unwrap();
         let how = "terminated unexpectedly with exit status 3".to_owned();
         assert_eq!(deaths.so_far(), [Death { node: 7, how }]);
         process.kill().await;
@@ -254,6 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     async fn requested_exits_are_reaped_and_not_recorded() {
         let deaths = Arc::new(Deaths::default());
         let process = shell("sleep 60 & wait", &deaths);

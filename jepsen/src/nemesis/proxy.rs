@@ -299,7 +299,7 @@ mod tests {
 
     use super::*;
 
-    const TEST_TIMEOUT: Duration = Duration::from_secs(5);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
     const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
     /// Starts an echo server.
@@ -335,6 +335,12 @@ mod tests {
         let mut fresh = TcpStream::connect(proxy.address()).await.unwrap();
         assert!(timeout(STALL_TIMEOUT, round_trip(&mut open, b"during")).await.is_err());
         assert!(timeout(STALL_TIMEOUT, round_trip(&mut fresh, b"during")).await.is_err());
+        let held = async {
+            while proxy.counts().held_bytes == 0 || proxy.counts().held_connections == 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(TEST_TIMEOUT, held).await.unwrap();
         let counts = proxy.counts();
         assert_eq!((counts.held_bytes, counts.held_connections), (6, 1));
 
@@ -376,7 +382,7 @@ mod tests {
     #[tokio::test]
     async fn delay_preserves_throughput_and_order() {
         let proxy = Proxy::listen(echo().await).await.unwrap();
-        proxy.set_mode(Mode::Delay(Duration::from_millis(50)));
+        proxy.set_mode(Mode::Delay(Duration::from_millis(500)));
         let stream = TcpStream::connect(proxy.address()).await.unwrap();
         let sent: Vec<u8> = (0..=250).cycle().take(200 * PIECE_BYTES_MAX).collect();
         let (mut from, mut to) = stream.into_split();
@@ -387,9 +393,9 @@ mod tests {
         timeout(TEST_TIMEOUT, from.read_exact(&mut echoed)).await.unwrap().unwrap();
         sending.await.unwrap().unwrap();
         assert!(echoed == sent, "bytes were lost or reordered");
-        // Delaying one chunk at a time would take 10 s in one direction, and exceed the timeout
+        // Delaying one chunk at a time would take 100 s in one direction, and exceed the timeout
         // above.
-        assert!(start.elapsed() >= Duration::from_millis(100));
+        assert!(start.elapsed() >= Duration::from_secs(1));
     }
 
     #[tokio::test]

@@ -38,8 +38,9 @@ fn node_pids(folder: &Path) -> Vec<u32> {
     started.map(|(_, pid)| pid.trim().parse().unwrap()).collect()
 }
 
-fn process_exists(pid: u32) -> bool {
-    Path::new(&format!("/proc/{pid}")).exists()
+/// A zombie does not count, because a container without an init process never reaps orphans.
+fn is_running(pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
@@ -68,15 +69,17 @@ fn signal(name: &str, pid: u32) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn valid_run_writes_all_results_and_stops_its_nodes() {
     let store = TempDir::new().unwrap();
-    let arguments = "--workload register --nemesis kill,partition --nemesis-interval 1 \
-                     --time-limit 8 --seed 5";
+    let arguments = "--workload set --nemesis kill,partition --nemesis-interval 1 \
+                     --time-limit 20 --rate 40 --seed 5";
     let output = harness(&store, arguments).output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(0), "{stdout}");
-    assert!(last_line(&output).starts_with("valid: linearizable (kv) holds for "), "{stdout}");
-    assert!(stdout.contains("replay: cargo jepsen run --workload register"), "{stdout}");
+    let verdict = last_line(&output);
+    assert!(verdict.starts_with("valid: ") && verdict.contains("linearizable (set)"), "{stdout}");
+    assert!(stdout.contains("replay: cargo jepsen run --workload set"), "{stdout}");
     let folder = latest(&store);
     let files = ["run.json", "history.edn", "history.jsonl", "results.json", "harness.log"];
     let pages = ["junit.xml", "timeline.html", "latency.svg", "throughput.svg"];
@@ -99,15 +102,15 @@ fn valid_run_writes_all_results_and_stops_its_nodes() {
     assert!(!stdout.contains("no faults"), "{stdout}");
     let processes = node_pids(&folder);
     assert!(processes.len() > 3, "killed nodes should be restarted: {processes:?}");
-    assert!(!processes.iter().any(|pid| process_exists(*pid)), "{processes:?}");
+    assert!(!processes.iter().any(|pid| is_running(*pid)), "{processes:?}");
 }
 
 #[test]
 #[ignore = "slow: run by .ci/run"]
 fn injected_stale_reads_are_detected_and_explained() {
     let store = TempDir::new().unwrap();
-    let arguments = "--workload register --nemesis partition --nemesis-interval 1 --time-limit 4 \
-                     --seed 6 --plant local-reads";
+    let arguments = "--workload register --nemesis partition,delay --time-limit 20 \
+                     --seed 3 --plant local-reads";
     let output = harness(&store, arguments).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let verdict = last_line(&output);
@@ -140,7 +143,7 @@ fn partitioned_eventual_bank_revokes_a_payment_but_converges() {
     let store = TempDir::new().unwrap();
     let (exit, json) = run_json(
         &store,
-        "--mode eventual --workload bank --nemesis partition --nemesis-interval 1 --time-limit 4 \
+        "--mode eventual --workload bank --nemesis partition --nemesis-interval 1 --time-limit 12 \
          --seed 11",
     );
     assert_eq!(exit, Some(1), "{json:#}");
@@ -191,8 +194,8 @@ fn eventual_counters_lose_no_increment() {
     let store = TempDir::new().unwrap();
     let (exit, json) = run_json(
         &store,
-        "--mode eventual --workload counter --nemesis kill --nemesis-interval 1 --time-limit 4 \
-         --seed 13",
+        "--mode eventual --workload counter --nemesis kill --nemesis-interval 1 --time-limit 12 \
+         --rate 40 --seed 13",
     );
     assert_eq!(exit, Some(0), "{json:#}");
     for check in
@@ -237,6 +240,7 @@ fn run_is_inconclusive_if_a_fault_never_fires() {
 
 /// A crash that the nemesis did not cause indicates a bug, so it must be reported.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn unexpected_node_exit_fails_the_run() {
     let store = TempDir::new().unwrap();
     let run = spawn_and_wait_for_load(&store, "--workload set --time-limit 30 --seed 8");
@@ -249,35 +253,39 @@ fn unexpected_node_exit_fails_the_run() {
         verdict.starts_with("invalid: node 2 terminated unexpectedly with signal 6"),
         "{verdict}"
     );
-    assert!(!processes.iter().any(|pid| process_exists(*pid)), "{processes:?}");
+    assert!(!processes.iter().any(|pid| is_running(*pid)), "{processes:?}");
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn sigint_saves_history_and_sigkill_leaves_no_orphans() {
     let store = TempDir::new().unwrap();
     let run = spawn_and_wait_for_load(&store, "--workload set --time-limit 60 --seed 9");
     let processes = node_pids(&latest(&store));
-    assert!(processes.len() == 3 && processes.iter().all(|pid| process_exists(*pid)));
+    assert!(processes.len() == 3 && processes.iter().all(|pid| is_running(*pid)));
     signal("-INT", run.id());
     let output = run.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(255));
     assert_eq!(last_line(&output), "not evidence: the run was interrupted");
-    assert!(!processes.iter().any(|pid| process_exists(*pid)), "{processes:?}");
+    assert!(!processes.iter().any(|pid| is_running(*pid)), "{processes:?}");
     assert!(fs::metadata(latest(&store).join("history.edn")).unwrap().len() > 0);
 
+    // A new store, because the first run's log would end the wait for the load too early.
+    let store = TempDir::new().unwrap();
     let mut run = spawn_and_wait_for_load(&store, "--workload set --time-limit 60 --seed 10");
     let processes = node_pids(&latest(&store));
     // Even a paused node must be cleaned up when the harness is killed.
     signal("-STOP", processes[0]);
     signal("-KILL", run.id());
     run.wait().unwrap();
-    wait_for("the orphans are gone", || !processes.iter().any(|pid| process_exists(*pid)));
+    wait_for("the orphans are gone", || !processes.iter().any(|pid| is_running(*pid)));
 }
 
 #[test]
 fn a_run_without_faults_says_so_in_every_report() {
     let store = TempDir::new().unwrap();
-    let output = harness(&store, "--workload set --nodes 1 --time-limit 1").output().unwrap();
+    let output =
+        harness(&store, "--workload set --nodes 1 --time-limit 5 --rate 40").output().unwrap();
     let verdict = last_line(&output);
     assert_eq!(output.status.code(), Some(0), "{verdict}");
     assert!(verdict.ends_with("(no faults were injected)"), "{verdict}");

@@ -242,7 +242,7 @@ async fn status_reports_current_or_given_node() {
 
 /// With no node listening, `connect` succeeds because it sends nothing. The first request fails
 /// with a definite error that names the address.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn tcp_connection_failure_is_definite() {
     let addr =
         std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();

@@ -237,7 +237,7 @@ fn long_histories_of_correct_register_are_valid() {
     for seed in 0..300 {
         let mut operations = random_history(&mut SmallRng::seed_from_u64(seed), 400);
         operations.sort_by_key(|operation| operation.invoked);
-        let mut budget = Budget::new(Duration::from_secs(2), 1 << 28);
+        let mut budget = Budget::new(Duration::from_secs(60), 1 << 28);
         let mut model = Register::with_cas();
         let clock = Clock::Nanoseconds;
         let found = check_operations(&mut model, &operations, clock, &[], &mut budget).unwrap();

@@ -181,6 +181,7 @@ mod tests {
 
     /// A reaped node's ID must be cleared, or dropping it could signal an unrelated process.
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn exited_node_leaves_no_pid_or_children() {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("log");

@@ -340,6 +340,7 @@ sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout i
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn cut_link_buffers_data_and_delay_adds_latency() {
         let (proxies, mut client, mut accepted) = connection();
         let mut byte = [0; 1];
@@ -388,6 +389,7 @@ sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout i
 
     /// The counters must not depend on how long a new connection is blocked.
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn blocked_connection_is_counted_once() {
         let (server, proxies) = server();
         proxies.set_cut_links(BTreeSet::from([Link { from: 1, to: 0 }]));
@@ -400,6 +402,7 @@ sl local_address rem_address st tx_queue:rx_queue tr:when retrnsmt uid timeout i
 
     /// Chunks that are queued behind a blocked chunk must be counted too.
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn blocked_bytes_are_counted_once() {
         let (proxies, mut client, mut accepted) = connection();
         proxies.set_cut_links(BTreeSet::from([Link { from: 1, to: 0 }]));

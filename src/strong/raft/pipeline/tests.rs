@@ -301,7 +301,7 @@ async fn bytes_in_flight_are_bounded() {
 
 /// A lagging follower's requests are small. With the normal window, a follower on another continent
 /// would receive only about 1 MB/s.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lagging_follower_gets_larger_window() {
     let harness = start_pipeline().await;
     let old = |prev| {

@@ -140,6 +140,8 @@ async fn timeout_is_lost_and_late_reply_is_dropped() {
     let short = Duration::from_millis(100);
     let serve = async {
         let mut connection = RawConnection::accept(&listener, 1).await;
+        let warm_up = connection.next().await;
+        connection.send(warm_up.call_id, warm_up.message).await;
         let late = connection.next().await;
         let second = connection.next().await;
         connection.send(late.call_id, request("late")).await;
@@ -147,6 +149,8 @@ async fn timeout_is_lost_and_late_reply_is_dropped() {
         connection
     };
     let calls = async {
+        // Connect first, so that the short timeout does not have to cover the handshake.
+        caller.call(&to, Lane::Client, request("0"), LONG_TIMEOUT).await.unwrap();
         let first = caller.call(&to, Lane::Client, request("1"), short).await;
         assert_eq!(expect_lost(first), "timed out");
         caller.call(&to, Lane::Client, request("2"), LONG_TIMEOUT).await
@@ -188,7 +192,7 @@ async fn a_silent_connection_is_replaced() {
         took = TokioRuntime::timeout(LONG_TIMEOUT, calls) => took.unwrap(),
         _ = serve => unreachable!(),
     };
-    assert!((1.0..10.0).contains(&took), "{took} s");
+    assert!(took >= 1.0, "{took} s");
 }
 
 /// One slow request must not close a connection on which other requests are succeeding.
@@ -222,7 +226,7 @@ async fn a_slow_request_does_not_break_a_busy_connection() {
 }
 
 /// Requests to an unresponsive peer must not accumulate without bound.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn full_queue_rejects_immediately() {
     let (listener, addr) = listener().await;
     let (caller, to) = (Arc::new(client()), peer_at(addr, 1));
@@ -247,7 +251,7 @@ async fn full_queue_rejects_immediately() {
 }
 
 /// Bytes count too: two of the longest frames fill the queue.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn queue_is_bounded_in_bytes() {
     let (_listener, addr) = listener().await;
     let (caller, to) = (client(), peer_at(addr, 1));

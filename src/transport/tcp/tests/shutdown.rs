@@ -138,7 +138,7 @@ fn call_fails_after_link_runtime_shutdown() {
         let call = runtime().block_on(caller.call(&to, Lane::Client, request("x"), SECOND));
         tx.send(call).unwrap();
     });
-    let call = rx.recv_timeout(10 * SECOND).expect("the call does not end");
+    let call = rx.recv_timeout(LONG_TIMEOUT).expect("the call does not end");
     assert!(matches!(call, Err(CallError::NotSent { .. })), "{call:?}");
 }
 
@@ -151,6 +151,6 @@ fn call_times_out_while_link_runtime_is_stalled() {
     let early = caller.call(&to, Lane::Client, request("x"), SECOND);
     first.block_on(async { drop(TokioRuntime::timeout(SECOND / 10, early).await) });
     let call = caller.call(&to, Lane::Client, request("x"), SECOND);
-    let call = second.block_on(async { TokioRuntime::timeout(10 * SECOND, call).await });
+    let call = second.block_on(async { TokioRuntime::timeout(LONG_TIMEOUT, call).await });
     assert_eq!(expect_lost(call.expect("the call does not end")), "timed out");
 }
