@@ -10,7 +10,8 @@ use sixbells::{
 
 use crate::cluster::{Cluster, Ledger, addr, sleep_secs};
 
-const MAX_AGE: Duration = Duration::from_secs(10);
+/// Longer than any test takes, because a node also measures the age on the real wall clock.
+const MAX_AGE: Duration = Duration::from_secs(3_600);
 
 /// A follower needs no contact with the leader while its state is within the staleness bound.
 #[tokio::test(start_paused = true)]
@@ -32,12 +33,13 @@ async fn read_within_is_served_locally_until_bound_expires() {
 
     cluster.isolate(follower);
     cluster.increment(leader, 7, 1).await.unwrap();
+    tokio::time::advance(MAX_AGE - Duration::from_secs(10)).await;
     sleep_secs(8).await;
-    assert_eq!(handle.read_within(MAX_AGE, 7).await, Ok(1), "the value was current 8 s ago");
+    assert_eq!(handle.read_within(MAX_AGE, 7).await, Ok(1), "the bound expires in 2 s");
     assert_eq!(remote.read_within(MAX_AGE, 7).await, Ok(1), "the nearest node serves the read");
     sleep_secs(3).await;
     let too_stale = handle.read_within(MAX_AGE, 7).await;
-    assert!(too_stale.is_err(), "11 s ago, both writes were acknowledged: {too_stale:?}");
+    assert!(too_stale.is_err(), "the bound expired 1 s ago: {too_stale:?}");
     assert_eq!(handle.read_within(2 * MAX_AGE, 7).await, Ok(1));
     assert_eq!(remote.read_within(MAX_AGE, 7).await, Ok(2), "the client fails over");
 }
