@@ -5,9 +5,7 @@
 use std::{collections::BTreeMap, fmt::Debug, net::IpAddr, path::Path};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{
-    Builder, Client, Config, Encoding, Error, Node, StartError, StateMachine,
-};
+use sixbells::{Builder, Client, Config, Encoding, Error, Node, StartError, StateMachine};
 
 use crate::{
     cluster::{Wait, eventually, free_ports, with_retries},
