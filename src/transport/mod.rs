@@ -16,6 +16,7 @@
 //!   only if that node [admits](Service::admit) the caller.
 //! - Lanes are independent, so a snapshot cannot delay a heartbeat.
 //! - Messages on [`Lane::Log`] and [`Lane::Snapshot`] are served one at a time, in the order sent.
+//!   The next one may start early only if the service [ends its turn](Service::serve_in_turn).
 //! - Messages may be lost or duplicated, with one exception: if a request on [`Lane::Client`]
 //!   receives a reply, it was served only once. Callers rely on this to conclude that a rejected
 //!   request was not executed.
@@ -187,10 +188,54 @@ impl fmt::Display for Peer {
     }
 }
 
+/// A request's exclusive use of an ordered lane. Dropping it lets the next request start.
+pub struct Turn {
+    _guard: Box<dyn Send>,
+}
+
+impl Turn {
+    /// Creates a turn that drops `guard`, such as a semaphore permit, when it ends.
+    pub fn new(guard: impl Send + 'static) -> Self {
+        Self { _guard: Box::new(guard) }
+    }
+
+    /// Makes the turn last until `reply` is ready.
+    pub(crate) fn hold_during(
+        self,
+        reply: BoxFuture<'static, Message>,
+    ) -> BoxFuture<'static, Message> {
+        Box::pin(async move {
+            let _turn = self;
+            reply.await
+        })
+    }
+}
+
+impl fmt::Debug for Turn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Turn")
+    }
+}
+
 /// Serves the requests that arrive at a node.
 pub trait Service: Send + Sync + 'static {
     /// Serves one request. The caller waits no longer than `remaining`.
     fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message>;
+
+    /// Serves a request on [`Lane::Log`] or [`Lane::Snapshot`]. The transport starts the caller's
+    /// next request on that lane once `turn` is dropped.
+    ///
+    /// By default, the turn lasts until the reply is ready. A Raft follower ends it as soon as the
+    /// entries are queued, so that consecutive requests share an fsync. A transport that calls only
+    /// [`serve`](Self::serve) is correct too, but then each request waits for an fsync of its own.
+    fn serve_in_turn(
+        &self,
+        request: Message,
+        remaining: Duration,
+        turn: Turn,
+    ) -> BoxFuture<'static, Message> {
+        turn.hold_during(self.serve(request, remaining))
+    }
 
     /// Returns the handshake metadata that this node presents on inbound and outbound connections.
     #[doc(alias = "handshake_info")]

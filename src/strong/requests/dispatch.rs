@@ -33,7 +33,7 @@ use crate::{
     runtime::{BoxFuture, Runtime},
     strong::{Strong, leader::clock::wall_clock_ms, repair, skip::service::handle_skip_poll},
     transport::{
-        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service,
+        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Turn,
         rpc::{self, NodeInfo, ProbeRequest, self_describing_reply},
         versioned,
     },
@@ -43,19 +43,40 @@ use crate::{
 /// The RPC service that the transport calls. It may briefly outlive the running node.
 pub(crate) struct StrongService<R: Runtime>(pub(crate) Arc<Strong<R>>);
 
+impl<R: Runtime> StrongService<R> {
+    fn span(&self, request: &Message) -> tracing::Span {
+        tracing::debug_span!(
+            "serve",
+            node = self.0.ctx.identity.node,
+            kind = ?request.kind,
+            request = %format_args!("{:032x}", request.request),
+        )
+    }
+}
+
 impl<R: Runtime> Service for StrongService<R> {
     fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
         let strong = self.0.clone();
         let deadline = R::Instant::now() + remaining;
-        let span = tracing::debug_span!(
-            "serve",
-            node = strong.ctx.identity.node,
-            kind = ?request.kind,
-            request = %format_args!("{:032x}", request.request),
-        );
+        let span = self.span(&request);
         #[cfg(feature = "otel")]
         crate::transport::spans::join_trace(&span, &request);
         Box::pin(async move { strong.dispatch(request, deadline).await }.instrument(span))
+    }
+
+    fn serve_in_turn(
+        &self,
+        request: Message,
+        remaining: Duration,
+        turn: Turn,
+    ) -> BoxFuture<'static, Message> {
+        if request.kind != Kind::Append {
+            return turn.hold_during(self.serve(request, remaining));
+        }
+        let handler = self.0.raft_rpc.clone();
+        let span = self.span(&request);
+        let reply = async move { handler.handle_raft_rpc(&request, Some(turn)).await };
+        Box::pin(reply.instrument(span))
     }
 
     /// If `request` is a long poll, returns a future that replies "no change yet" without waiting
@@ -158,11 +179,7 @@ impl<R: Runtime> Strong<R> {
                 let read_index = self.barrier.read_index(deadline).await;
                 rpc::reply(id, &read_index.map_err(rpc::stopped_as_not_leader))
             }
-            StrongRequest::Raft => {
-                self.raft_rpc
-                    .handle_raft_rpc(message.kind, message.raft_header(), &message.body)
-                    .await
-            }
+            StrongRequest::Raft => self.raft_rpc.handle_raft_rpc(&message, None).await,
             StrongRequest::Probe => {
                 // In a probe, the `request` field carries the caller's protocol version.
                 versioned::reply(message.request, &Box::pin(self.handle_probe(&message.body)).await)

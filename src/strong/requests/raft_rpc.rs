@@ -8,6 +8,8 @@
 //! - A heartbeat is acknowledged without waiting for a slow fsync. See
 //!   [`heartbeat_fast_path`](crate::strong::raft::heartbeat_fast_path). If the disk has stalled,
 //!   the heartbeat does wait, so that the leader stops counting this member.
+//! - An append ends its [`Turn`] once openraft has queued it, so that the following appends can
+//!   share an fsync. Each is still acknowledged only when it is durable.
 //! - The node stops if an append shows that it has lost an entry that it had acknowledged.
 //!
 //! In openraft, a *vote* is a term with the node voted for. A leader sends its own vote with each
@@ -16,10 +18,15 @@
 use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::future::{Either, select};
+use futures_util::{
+    StreamExt,
+    future::{Either, select},
+    stream,
+};
 use openraft::{
     alias::VoteOf,
     async_runtime::{Instant, watch::WatchReceiver},
+    errors::{Fatal, RaftError},
     raft::{
         AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
         VoteResponse,
@@ -44,7 +51,7 @@ use crate::{
         },
         snapshots::SnapshotService,
     },
-    transport::{Kind, Message, RaftHeader, rpc},
+    transport::{Kind, Message, RaftHeader, Turn, rpc},
 };
 
 /// Validates Raft RPCs from peers and passes them to openraft.
@@ -75,21 +82,19 @@ impl<R: Runtime> RaftRpcHandler<R> {
     /// Dispatches a Raft RPC. The rare kinds are boxed to keep this future small for appends. Raft
     /// RPCs have no request ID, so replies put 0 in that field. An append's reply reuses the field
     /// to ask the leader to pause, if this node has too many unapplied entries.
-    pub(super) async fn handle_raft_rpc(
-        &self,
-        kind: Kind,
-        header: RaftHeader,
-        body: &Bytes,
-    ) -> Message {
-        let RaftHeader { cluster_id: cluster, prev_acked } = header;
+    pub(super) async fn handle_raft_rpc(&self, request: &Message, turn: Option<Turn>) -> Message {
+        let Message { kind, ref body, .. } = *request;
+        let RaftHeader { cluster_id: cluster, prev_acked } = request.raft_header();
         if let Err(error) =
             self.lifecycle.ensure_not_failed().and_then(|()| self.check_cluster_id(cluster))
         {
             return rpc::reply::<()>(0, &Err(error));
         }
         match kind {
-            Kind::Append => rpc::reply(0, &self.handle_append_entries(body, prev_acked).await)
-                .with_apply_backlog(self.ctx.compaction.unapplied.is_full()),
+            Kind::Append => {
+                rpc::reply(0, &self.handle_append_entries(body, prev_acked, turn).await)
+                    .with_apply_backlog(self.ctx.compaction.unapplied.is_full())
+            }
             Kind::Vote | Kind::PreVote => {
                 rpc::reply(0, &Box::pin(self.handle_vote(kind, body)).await)
             }
@@ -160,6 +165,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         &self,
         body: &Bytes,
         prev_acked: bool,
+        turn: Option<Turn>,
     ) -> Result<AppendEntriesResponse<TypeConfig<R>>, Error> {
         let request: AppendEntriesRequest<TypeConfig<R>> =
             shared_bytes::with_input(body, || decode(body))?;
@@ -168,10 +174,15 @@ impl<R: Runtime> RaftRpcHandler<R> {
         let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);
         // The leader's vote, in openraft's type and in ours.
         let (vote, leader_vote) = (request.vote, vote_from_raft::<R>(&request.vote));
+
+        // Appends can finish out of order, so count their bytes in the order of arrival.
+        let unapplied = &self.ctx.compaction.unapplied;
+        let arrival = last_log_id.map(|last| unapplied.on_arrival(last.index, body.len() as u64));
+
         let can_ack_early =
             self.heartbeat_fast_path.on_append(leader_vote, prev_log_id, last_log_id)
                 && self.ctx.log_stall_time() < DISK_STALL_TIMEOUT;
-        let appended = pin!(self.ctx.raft.append_entries(request));
+        let appended = pin!(self.append(request, turn));
         let reply = if can_ack_early {
             // Acknowledge as soon as openraft has renewed the leader's lease, ahead of the fsync.
             match select(appended, pin!(self.lease_renewed_since(vote, R::Instant::now()))).await {
@@ -183,6 +194,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
             appended.await
         };
         let reply = reply.map_err(|e| self.lifecycle.raft_stopped(e))?;
+
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
             self.ctx.stats.lag.on_append(commit_index);
         }
@@ -190,13 +202,10 @@ impl<R: Runtime> RaftRpcHandler<R> {
         match (&reply, acked_prev_log_id) {
             (AppendEntriesResponse::Success, _) => {
                 self.heartbeat_fast_path.record_ack(leader_vote, last_log_id.or(prev_log_id));
-                let NodeContext { compaction, stats, .. } = &*self.ctx;
                 // Count the new entries as unapplied. If the backlog has grown noticeably, check
                 // now whether it is over the limit.
-                if let Some(last) = last_log_id
-                    && compaction
-                        .unapplied
-                        .on_append(last.index, body.len() as u64, || stats.now_us())
+                if let Some(end) = arrival
+                    && unapplied.on_append(end, || self.ctx.stats.now_us())
                 {
                     self.ctx.update_unapplied_log();
                 }
@@ -211,6 +220,28 @@ impl<R: Runtime> RaftRpcHandler<R> {
             _ => {}
         }
         Ok(reply)
+    }
+
+    /// Passes `request` to openraft, ends `turn`, and waits until the entries are durable.
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig<R>>,
+        turn: Option<Turn>,
+    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RaftError<TypeConfig<R>>> {
+        let Some(turn) = turn else { return self.ctx.raft.append_entries(request).await };
+
+        // `append_entries` does not reveal when it has queued a request. `stream_append` does: it
+        // drops its input only afterwards, and the turn with it.
+        let input = stream::iter([request]).inspect(move |_| {
+            let _held = &turn;
+        });
+        let result = pin!(self.ctx.raft.stream_append(input)).next().await;
+        let Some(result) = result else {
+            // openraft has stopped. Any other call reports the reason.
+            self.ctx.raft.with_raft_state(|_| ()).await?;
+            return Err(Fatal::Stopped.into());
+        };
+        Ok(result?.into())
     }
 
     /// Whether this node still follows the leader of `vote`, and renewed its lease at or after

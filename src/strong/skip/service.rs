@@ -18,7 +18,7 @@ use crate::{
     storage::skip_files::{self, CommandId},
     strong::{context::NodeContext, requests::dispatch::decode, wait_durable},
     transport::{
-        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Transport,
+        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Transport, Turn,
         rpc::{self, Members, StatusRequest},
         versioned,
     },
@@ -165,6 +165,15 @@ impl SwitchingService {
 impl Service for SwitchingService {
     fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
         self.current().serve(request, remaining)
+    }
+
+    fn serve_in_turn(
+        &self,
+        request: Message,
+        remaining: Duration,
+        turn: Turn,
+    ) -> BoxFuture<'static, Message> {
+        self.current().serve_in_turn(request, remaining, turn)
     }
 
     /// Returns the metadata that this node presents in a handshake.

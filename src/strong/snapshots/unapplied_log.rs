@@ -29,7 +29,9 @@ pub(in crate::strong) struct UnappliedLog {
 
 #[derive(Debug, Default)]
 struct ReceivedEntries {
-    /// The last entry received.
+    /// The end of the latest batch to arrive, which may not be in the log yet.
+    arrived: LogMark,
+    /// The last entry that was appended to the log.
     end: LogMark,
     /// The newest mark. Unlike those in `marks`, it is kept after its entry has been applied.
     last_mark: LogMark,
@@ -41,7 +43,7 @@ struct ReceivedEntries {
 
 /// A log index, and the total bytes received up to it.
 #[derive(Clone, Copy, Debug, Default)]
-struct LogMark {
+pub(in crate::strong) struct LogMark {
     index: u64,
     total_bytes: u64,
 }
@@ -60,21 +62,28 @@ impl UnappliedLog {
         self.is_full.load(Relaxed)
     }
 
-    /// Records a batch that ends at `index`. Returns whether the log has grown enough to call
-    /// [`update`](Self::update) ahead of schedule.
-    pub(in crate::strong) fn on_append(
-        &self,
-        index: u64,
-        bytes: u64,
-        now_us: impl FnOnce() -> u64,
-    ) -> bool {
+    /// Counts the bytes of a batch that ends at `index`, and returns its end for
+    /// [`on_append`](Self::on_append). Call this in the order in which the batches arrive.
+    pub(in crate::strong) fn on_arrival(&self, index: u64, bytes: u64) -> LogMark {
         let mut received = self.received.lock();
-        // A resent batch takes no further space.
-        if index <= received.end.index {
+        // If the leader has gone back, the batches after the end of the log were rejected or are
+        // being resent. They take no further space.
+        let is_next = index > received.arrived.index && received.arrived.index > received.end.index;
+        let previous = if is_next { received.arrived } else { received.end };
+        received.arrived = LogMark { index, total_bytes: previous.total_bytes + bytes };
+        received.arrived
+    }
+
+    /// Records that the log reaches `end`. Returns whether it has grown enough to call
+    /// [`update`](Self::update) ahead of schedule.
+    pub(in crate::strong) fn on_append(&self, end: LogMark, now_us: impl FnOnce() -> u64) -> bool {
+        let mut received = self.received.lock();
+        if end.index <= received.end.index {
             return false;
         }
-        let end = LogMark { index, total_bytes: received.end.total_bytes + bytes };
+        let end = LogMark { total_bytes: end.total_bytes.max(received.end.total_bytes), ..end };
         received.end = end;
+
         let is_mark = self.exceeds_limit(received.last_mark, end, MARKS_PER_LIMIT);
         if is_mark {
             received.last_mark = end;
@@ -118,8 +127,8 @@ mod tests {
     fn log_of(entries: u64, entry_bytes: u64) -> UnappliedLog {
         let log = UnappliedLog::new(&Config::default());
         for index in 1..=entries {
-            log.on_append(index, entry_bytes, || 0);
-            assert!(!log.on_append(index, entry_bytes, || 0), "a duplicate");
+            log.on_append(log.on_arrival(index, entry_bytes), || 0);
+            assert!(!log.on_append(log.on_arrival(index, entry_bytes), || 0), "a duplicate");
         }
         log
     }
@@ -139,6 +148,17 @@ mod tests {
             assert!(is_full(&log, entries - 1, entries, GRACE_US));
             assert!(!is_full(&log, entries, entries, GRACE_US));
         }
+    }
+
+    #[test]
+    fn batches_count_once_if_they_finish_out_of_order() {
+        let log = log_of(1, 10);
+        let _rejected = log.on_arrival(100, 10);
+        let second = log.on_arrival(2, 10);
+        let third = log.on_arrival(3, 10);
+        log.on_append(third, || 0);
+        log.on_append(second, || 0);
+        assert_eq!(log.received.lock().end.total_bytes, 30);
     }
 
     #[test]

@@ -4,9 +4,9 @@
 //! A peer may reconnect while a request from its old connection is still buffered or being served.
 //! Serving both connections could process an old batch of entries after a newer one.
 //!
-//! Each node and lane therefore has one *turn*, which a request holds while it is served. Only the
-//! newest connection can acquire it. Clients have no node ID and are not sequenced across
-//! connections.
+//! Each node and lane therefore has one *turn*, which a request holds until the service ends
+//! it. Only the newest connection can acquire it. Clients have no node ID and are not sequenced
+//! across connections.
 //!
 //! A caller states its own node ID in the handshake, and without TLS it can state any ID. State is
 //! therefore kept only for live connections and requests, so that a caller that connects under many

@@ -8,7 +8,7 @@
 //!
 //! - A request holds connection slots in proportion to its size until its reply is written. Reading
 //!   stops when they run out, which applies backpressure to a peer that does not read its replies.
-//! - Requests on ordered lanes run one at a time. Client requests share a limit of
+//! - Requests on ordered lanes start one [`Turn`] at a time. Client requests share a limit of
 //!   [`REQUESTS_MAX`].
 //! - A started request runs to completion even if its connection closes, because handlers are not
 //!   cancellation-safe. Only closing the transport cancels it. [`LongPolls`] are the exception.
@@ -47,7 +47,7 @@ use crate::{
     runtime::{AsyncRuntime, BoxFuture, Instant as _, TokioRuntime},
     telemetry::metric,
     transport::{
-        Lane, Message, Request, RequiredAccess, Rights, Service,
+        Lane, Message, Request, RequiredAccess, Rights, Service, Turn,
         audit::{self, AuditClass, AuditedRequest, DenialLog, Principal},
         encryption::{Encryption, MemberScope, PeerStream, ReadHalf, WriteHalf},
         rpc,
@@ -143,6 +143,8 @@ struct InboundConnection {
 
 /// Requests that arrived together and are served as a batch.
 struct RequestBatch {
+    /// The turn of a request on an ordered lane, which is always alone in its batch.
+    turn: Option<Turn>,
     arrived_at: Instant,
     requests: Vec<Request>,
     bytes: usize,
@@ -464,8 +466,13 @@ impl TcpServer {
     {
         let read_only =
             matches!(connection.client, Some(ClientAuth { rights: Some(Rights::Read), .. }));
-        let mut batch =
-            RequestBatch { arrived_at: Instant::now(), requests: Vec::new(), bytes: 0, read_only };
+        let mut batch = RequestBatch {
+            arrived_at: Instant::now(),
+            requests: Vec::new(),
+            bytes: 0,
+            read_only,
+            turn: None,
+        };
         let audit_writes = audit::writes_enabled();
         loop {
             let mut frame = match reader.next_buffered() {
@@ -533,7 +540,8 @@ impl TcpServer {
         }
     }
 
-    /// Waits until the connection's lane allows another request to run.
+    /// Waits until the connection's lane allows another request to run. Returns the permit to hold
+    /// until the reply, if any. The turn on an ordered lane goes into `batch` instead.
     async fn acquire_lane_permit(
         self: &Arc<Self>,
         connection: &InboundConnection,
@@ -542,10 +550,11 @@ impl TcpServer {
         match connection.lane {
             Lane::Control => Ok(None),
             Lane::Log | Lane::Snapshot => {
-                let turn = connection.ticket.acquire_turn().await;
-                turn.map(Some).ok_or(StreamError::Other(
+                let permit = connection.ticket.acquire_turn().await.ok_or(StreamError::Other(
                     "the caller has replaced this connection with a newer one",
-                ))
+                ))?;
+                batch.turn = Some(Turn::new(permit));
+                Ok(None)
             }
             Lane::Client => {
                 let permits = match connection.client {
@@ -567,6 +576,7 @@ impl TcpServer {
     /// empty.
     fn dispatch(self: &Arc<Self>, connection: &InboundConnection, batch: &mut RequestBatch) {
         let mut requests = mem::take(&mut batch.requests);
+        let turn = batch.turn.take();
         batch.bytes = 0;
         let waited = batch.arrived_at.elapsed();
         for request in &mut requests {
@@ -584,10 +594,22 @@ impl TcpServer {
             {
                 let reply =
                     connection.long_polls.run(serve(&*service, message, remaining), early_reply);
-                self.tasks.spawn(async move { respond(reply.await) });
+                self.tasks.spawn(async move {
+                    let _turn = turn;
+                    respond(reply.await);
+                });
                 return;
             }
-            self.tasks.spawn(async move { respond(serve(&*service, message, remaining).await) });
+
+            let read_only = batch.read_only;
+            self.tasks.spawn(async move {
+                respond(match turn {
+                    Some(turn) if !read_only => {
+                        service.serve_in_turn(message, remaining, turn).await
+                    }
+                    _turn => serve(&*service, message, remaining).await,
+                });
+            });
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use futures_util::future::join_all;
 
 use super::{replies::SLOTS_PER_CONNECTION, *};
-use crate::transport::Request;
+use crate::transport::{Request, Turn};
 
 /// Bodies of all sizes, request IDs and deadlines arrive intact on every lane.
 #[tokio::test]
@@ -244,4 +244,40 @@ async fn oversized_reply_becomes_error() {
         write.is_applied_without_response() && write.to_string().contains("carried out"),
         "{write}"
     );
+}
+
+/// Ends each turn immediately, and replies when the test releases the gate.
+struct OverlappingService(Arc<GatedService>);
+
+impl Service for OverlappingService {
+    fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
+        assert_eq!(usize::from(request.body[0]), self.0.received(), "out of order");
+        self.0.serve(request, remaining)
+    }
+
+    fn serve_in_turn(
+        &self,
+        request: Message,
+        remaining: Duration,
+        _turn: Turn,
+    ) -> BoxFuture<'static, Message> {
+        self.serve(request, remaining)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_overlap_in_order_if_service_ends_its_turn() {
+    let gated = GatedService::new();
+    let server = start_server(options(1), Arc::new(OverlappingService(gated.clone()))).await;
+    let mut connection = RawConnection::dial(&server, Some(2), Lane::Log).await;
+    for n in 0..100 {
+        connection.send(n.into(), request(vec![n])).await;
+    }
+    eventually("all requests start before any reply", || gated.received() == 100).await;
+
+    gated.release(100);
+    for _ in 0..100 {
+        let reply = connection.next().await;
+        assert_eq!(reply.call_id, u64::from(reply.message.body[0]));
+    }
 }

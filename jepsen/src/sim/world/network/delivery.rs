@@ -4,7 +4,7 @@
 //!
 //! - The cluster name, node ID, disk ID and [`HandshakeInfo`] are checked on arrival, as in the
 //!   real handshake.
-//! - A caller's requests on an ordered lane are served one at a time from a queue. Spawning them in
+//! - A caller's requests on an ordered lane start one [`Turn`] at a time. Spawning them in
 //!   order would not suffice, because the scheduler runs ready tasks in random order.
 //! - Client requests that are buffered when the host reads are served as one batch, if the service
 //!   supports batching for their kind.
@@ -28,8 +28,9 @@ use sixbells::{
     inspect,
     runtime::AsyncRuntime,
     storage::Identity,
-    transport::{Caller, HandshakeInfo, Kind, Lane, Message, Peer, Request},
+    transport::{Caller, HandshakeInfo, Kind, Lane, Message, Peer, Request, Turn},
 };
+use tokio::sync::oneshot;
 
 use super::{
     CloseSignal, MessageFault, NetworkState, SimNetwork,
@@ -40,7 +41,7 @@ use crate::{
     nemesis::Link,
     sim::{
         Host, Observation, SimRuntime,
-        world::{self, HARNESS, Stream, runtime::JoinHandle},
+        world::{self, HARNESS, Stream},
     },
 };
 
@@ -157,7 +158,7 @@ impl SimNetwork {
     fn dispatch(&self, envelope: Envelope) {
         if !is_ordered(envelope.lane) {
             if let Some(unbatched) = self.try_batch(envelope) {
-                drop(self.serve(unbatched));
+                self.serve(unbatched, None);
             }
             return;
         }
@@ -178,9 +179,10 @@ impl SimNetwork {
     async fn serve_in_order(self, addr: String, close_signal: CloseSignal, from: Host, lane: Lane) {
         loop {
             let next = self.lock().dequeue(&addr, &close_signal, (from, lane));
-            let Some(served) = next.and_then(|envelope| self.serve(envelope)) else { return };
-            // The runtime has already recorded any panic, so continue with the next request.
-            drop(served.await);
+            let Some(envelope) = next else { return };
+            let (guard, turn_ended) = oneshot::channel::<()>();
+            self.serve(envelope, Some(Turn::new(guard)));
+            let _ = turn_ended.await;
         }
     }
 
@@ -216,7 +218,7 @@ impl SimNetwork {
             (envelopes, listener.service.clone(), listener.close_signal.clone())
         };
         if envelopes.len() == 1 {
-            return envelopes.pop().into_iter().for_each(|envelope| drop(self.serve(envelope)));
+            return envelopes.pop().into_iter().for_each(|envelope| self.serve(envelope, None));
         }
         let requests = envelopes.into_iter().map(|envelope| {
             let network = self.clone();
@@ -234,10 +236,10 @@ impl SimNetwork {
     }
 
     /// Serves a request in a new task on the receiving host.
-    fn serve(&self, envelope: Envelope) -> Option<JoinHandle<()>> {
+    fn serve(&self, envelope: Envelope, turn: Option<Turn>) {
         let (service, close_signal) = {
             let state = self.lock();
-            let listener = state.listeners.get(&envelope.to.addr)?;
+            let Some(listener) = state.listeners.get(&envelope.to.addr) else { return };
             (listener.service.clone(), listener.close_signal.clone())
         };
         let (network, host) = (self.clone(), envelope.link.to);
@@ -246,10 +248,14 @@ impl SimNetwork {
             let remaining = timeout.saturating_sub(world::now().saturating_sub(sent));
             let closed = pin!(close_signal.acquire());
             let served = async {
-                match service.admit_explained(caller).await {
-                    Ok(()) => CallOutcome::Reply(service.serve(request, remaining).await),
-                    Err(reason) => CallOutcome::Rejected(reason),
+                if let Err(reason) = service.admit_explained(caller).await {
+                    return CallOutcome::Rejected(reason);
                 }
+                let reply = match turn {
+                    Some(turn) => service.serve_in_turn(request, remaining, turn),
+                    None => service.serve(request, remaining),
+                };
+                CallOutcome::Reply(reply.await)
             };
             if let (Either::Right((answer, _)), Some(call)) =
                 (select(closed, pin!(served)).await, call)
@@ -257,7 +263,7 @@ impl SimNetwork {
                 network.send_response(call, reverse(link), answer);
             }
         };
-        Some(world::on(host, || SimRuntime::spawn(serve)))
+        drop(world::on(host, || SimRuntime::spawn(serve)));
     }
 
     /// Sends a response over `link`, which may drop it.
