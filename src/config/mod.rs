@@ -179,15 +179,13 @@ pub struct Config {
     pub log_keep_bytes: u64,
 
     /// The maximum number of entries in one replication batch. Strong mode only. Default: 4,096.
-    ///
-    /// Up to eight batches are pipelined to each follower. Entries that must be read from disk are
-    /// sent in 64 KiB batches, with more of them in flight.
     pub append_entries_max: u64,
 
     /// The maximum size of one replication batch. A single entry may exceed it. Default: 1 MiB.
     ///
-    /// Up to twice this many bytes are in flight to each follower, or one batch in eventual mode,
-    /// so raise it for heavy loads on high-latency links.
+    /// The leader starts with this many bytes in flight to each follower. While the follower
+    /// acknowledges them quickly, the leader allows up to 16 times as many, but at most 16 MiB.
+    /// Eventual mode keeps one batch in flight.
     pub append_bytes_max: u64,
 
     /// The maximum chunk size for snapshot transfers. Default: 1 MiB. Maximum: 16 MiB.

@@ -10,16 +10,27 @@
 //! | `Refused` | [`Message::rejection_code`] |
 //! | A request for a [versioned](super::versioned) reply, and that reply | [`Message::versions`] |
 //! | A Raft RPC | [`Message::raft_header`] |
-//! | The reply to `AppendEntries` | [`Message::reports_apply_backlog`] |
+//! | The reply to `AppendEntries` | [`Message::follower_flags`] |
 //!
 //! The oldest builds send 0 in place of the last five, so 0 always means "not specified".
 
 use super::{HandshakeInfo, Message};
 use crate::{compat::protocol_version::Versions, error_code::ErrorCode, types::ids::RequestId};
 
-/// The flag for [`Message::reports_apply_backlog`]. It must not overlap the bits of [`RaftHeader`],
-/// because a rejection may echo the request's header, which would then read as this flag.
+// The bits of `FollowerFlags`. They must not overlap those of `RaftHeader`, because a rejection may
+// echo the request's header, which would then read as flags.
 const APPLY_BACKLOG_FLAG: u128 = 1 << 127;
+const GROUP_COMMIT_FLAG: u128 = 1 << 126;
+
+/// What a follower reports about itself in a reply to `AppendEntries`. Builds that predate a flag
+/// neither set nor read it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FollowerFlags {
+    /// The follower has too many unapplied entries.
+    pub(crate) has_apply_backlog: bool,
+    /// The follower does not wait for one request's fsync before it starts the next request.
+    pub(crate) group_commits: bool,
+}
 
 impl Message {
     /// Returns the ID of the client request that this message belongs to.
@@ -49,16 +60,19 @@ impl Message {
         Versions::from_header(self.request)
     }
 
-    /// Whether the follower that sent this reply has too many unapplied entries. Older builds
-    /// neither set nor read the flag.
-    pub(crate) fn reports_apply_backlog(&self) -> bool {
-        self.request & APPLY_BACKLOG_FLAG != 0
+    /// Returns the header of a reply to `AppendEntries`.
+    pub(crate) fn follower_flags(&self) -> FollowerFlags {
+        FollowerFlags {
+            has_apply_backlog: self.request & APPLY_BACKLOG_FLAG != 0,
+            group_commits: self.request & GROUP_COMMIT_FLAG != 0,
+        }
     }
 
-    /// Sets the header of a reply to `AppendEntries`, to report whether this follower has too many
-    /// unapplied entries.
-    pub(crate) fn with_apply_backlog(self, has_backlog: bool) -> Self {
-        Self { request: if has_backlog { APPLY_BACKLOG_FLAG } else { 0 }, ..self }
+    /// Sets the header of a reply to `AppendEntries`.
+    pub(crate) fn with_follower_flags(self, flags: FollowerFlags) -> Self {
+        let apply_backlog = if flags.has_apply_backlog { APPLY_BACKLOG_FLAG } else { 0 };
+        let group_commit = if flags.group_commits { GROUP_COMMIT_FLAG } else { 0 };
+        Self { request: apply_backlog | group_commit, ..self }
     }
 
     /// Returns the metadata of a Raft RPC.

@@ -54,7 +54,7 @@ pub use crate::runtime::BoxFuture;
 
 pub(crate) use self::handshake_info::cluster_ids_compatible;
 pub use self::handshake_info::{Caller, HandshakeInfo};
-pub(crate) use self::header::RaftHeader;
+pub(crate) use self::header::{FollowerFlags, RaftHeader};
 pub use self::rights::{RequiredAccess, Rights};
 pub use self::wire::Kind;
 

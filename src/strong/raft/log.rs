@@ -9,8 +9,6 @@
 //! - A purge does not wait for the disk, because openraft sends no heartbeats during the call. A
 //!   crash may undo the purge, which is harmless because the snapshot is durable.
 //! - Disk reads run on a blocking thread.
-//! - Entries for replication that are no longer cached are read in batches of at most
-//!   [`DISK_BATCH_BYTES`].
 
 use std::{
     fmt::Debug,
@@ -89,23 +87,22 @@ impl<R: Runtime> RaftLog<R> {
         result.map_err(|error| self.stats.record_disk_error(error))
     }
 
-    /// Reads up to `cached_bytes_max` of entries from the cache, or on a miss, up to
-    /// `disk_bytes_max` from the disk. `u64::MAX` means that the caller needs the whole range.
+    /// Reads up to `bytes_max` of entries from the cache, or on a miss, from the disk. `u64::MAX`
+    /// means that the caller needs the whole range.
     async fn read(
         &self,
         range: Range<u64>,
-        (cached_bytes_max, disk_bytes_max): (u64, u64),
+        bytes_max: u64,
     ) -> io::Result<Vec<EntryOf<TypeConfig<R>>>> {
         // In simulation, sometimes read only one entry, or bypass the cache.
-        let is_small = cached_bytes_max != u64::MAX && buggify(BuggifyPoint::SmallBatch);
-        let (cached_bytes_max, disk_bytes_max) =
-            if is_small { (1, 1) } else { (cached_bytes_max, disk_bytes_max) };
-        let cached = self.store.read_recent(range.clone(), cached_bytes_max);
+        let is_small = bytes_max != u64::MAX && buggify(BuggifyPoint::SmallBatch);
+        let bytes_max = if is_small { 1 } else { bytes_max };
+        let cached = self.store.read_recent(range.clone(), bytes_max);
         let records = match cached.filter(|_| !buggify(BuggifyPoint::CacheMiss)) {
             Some(records) => records,
             None => {
                 let store = self.store.clone();
-                let read = R::blocking(move || store.read(range, disk_bytes_max)).await?;
+                let read = R::blocking(move || store.read(range, bytes_max)).await?;
                 read.map_err(|error| self.stats.record_disk_error(error))?
             }
         };
@@ -137,7 +134,7 @@ impl<R: Runtime> RaftLogReader<TypeConfig<R>> for RaftLog<R> {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(from..to.max(from), (u64::MAX, u64::MAX)).await
+        self.read(from..to.max(from), u64::MAX).await
     }
 
     async fn limited_get_log_entries(
@@ -145,8 +142,7 @@ impl<R: Runtime> RaftLogReader<TypeConfig<R>> for RaftLog<R> {
         start: u64,
         end: u64,
     ) -> Result<Vec<EntryOf<TypeConfig<R>>>, io::Error> {
-        let bytes = self.append_bytes_max;
-        self.read(start..end, (bytes, bytes.min(DISK_BATCH_BYTES))).await
+        self.read(start..end, self.append_bytes_max).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig<R>>>, io::Error> {
@@ -241,9 +237,6 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
     }
 }
 
-/// The size limit for a batch that is read from disk for a lagging follower.
-pub(super) const DISK_BATCH_BYTES: u64 = 64 << 10;
-
 #[cfg(test)]
 mod tests {
     use openraft::EntryPayload;
@@ -259,10 +252,9 @@ mod tests {
         types::ids::LogId,
     };
 
-    /// Cached entries come in full batches. Entries from disk come in small ones, so that a lagging
-    /// follower does not stall other users of the disk.
+    /// Small batches would keep a follower with a slow fsync from catching up.
     #[tokio::test]
-    async fn uncached_entries_are_read_in_small_batches() {
+    async fn cached_and_uncached_entries_are_read_in_full_batches() {
         const BYTES: usize = 24 << 10;
         let dir = tempfile::tempdir().unwrap();
         let store = open_log(LogEngine::Wal, dir.path()).unwrap();
@@ -278,8 +270,7 @@ mod tests {
         wait_durable(|done| store.append(records.collect(), done)).await.unwrap();
         let mut log = RaftLog::<TokioRuntime>::new(store, 1 << 20, Arc::new(NodeStats::new()));
         let mut count = async |from| log.limited_get_log_entries(from, 1_000).await.unwrap().len();
-        assert_eq!((count(0).await, count(100).await), (2, 2));
-        assert!(count(900).await > 10);
+        assert_eq!([count(0).await, count(900).await], [(1 << 20) / BYTES; 2]);
         assert_eq!(log.try_get_log_entries(0..1_000).await.unwrap().len(), 1_000);
     }
 }

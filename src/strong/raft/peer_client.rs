@@ -5,7 +5,13 @@
 //!
 //! A *lane* is a class of traffic to a peer that does not queue behind the other classes.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use openraft::{
     AnyError, EntryPayload,
@@ -57,6 +63,7 @@ pub(crate) struct RaftPeerClient<R: Runtime> {
     /// `Lane::Log` for replication, or `Lane::Control` for heartbeats.
     pub(super) append_lane: Lane,
     pub(super) window: Mutex<SendWindow>,
+    group_commits: AtomicBool,
     pub(super) shared: Arc<RaftNetworkContext<R>>,
 }
 
@@ -68,11 +75,12 @@ impl<R: Runtime> RaftPeerClient<R> {
         shared: Arc<RaftNetworkContext<R>>,
     ) -> Self {
         let window = Mutex::new(SendWindow::new(&shared.config));
-        Self { target_id, peer, append_lane, window, shared }
+        Self { target_id, peer, append_lane, window, group_commits: AtomicBool::new(false), shared }
     }
 
-    pub(super) fn append_bytes_max(&self) -> u64 {
-        self.shared.config.append_bytes_max
+    /// Whether the follower's last reply said that consecutive requests share an fsync.
+    pub(super) fn group_commits(&self) -> bool {
+        self.group_commits.load(Relaxed)
     }
 
     /// Whether the follower is *paused*: it has too many unapplied entries, and gets no more
@@ -210,13 +218,11 @@ impl<R: Runtime> RaftPeerClient<R> {
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => {
-                // The reply tells whether the follower is full, which means that it has too many
-                // unapplied entries and may have to be paused.
                 if kind == Kind::Append {
-                    self.shared
-                        .compaction
-                        .backpressure
-                        .set_full(self.target_id, reply.reports_apply_backlog());
+                    let flags = reply.follower_flags();
+                    let backpressure = &self.shared.compaction.backpressure;
+                    backpressure.set_full(self.target_id, flags.has_apply_backlog);
+                    self.group_commits.store(flags.group_commits, Relaxed);
                 }
                 rpc::read_reply(&reply).map_err(|error| {
                     if matches!(error, Error::Stopped(_)) {

@@ -1,8 +1,8 @@
 //! Pipelined log replication to one follower.
 //!
 //! [`ReplicationPipeline`] turns openraft's stream of `AppendEntries` requests into a stream of
-//! results. Up to [`IN_FLIGHT_MAX`] requests are in flight, so entries do not wait for earlier
-//! round trips. A lagging follower gets smaller requests, so more of them may be in flight.
+//! results. Many requests can be in flight, so entries do not wait for earlier round trips. Their
+//! total size follows the follower's throughput; see [`in_flight_bytes_max`].
 //!
 //! An empty request only carries the commit index. It is deferred for [`COMMIT_UPDATE_DELAY`], in
 //! case a request with entries can carry the index instead. Otherwise every write would cost two
@@ -40,8 +40,9 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
 };
 
-use super::{log::DISK_BATCH_BYTES, peer_client::RaftPeerClient, types::TypeConfig};
+use super::{peer_client::RaftPeerClient, types::TypeConfig};
 use crate::{
+    config::Config,
     runtime::{BoxFuture, Runtime},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transfer::send_window::WINDOW_BYTES_MIN,
@@ -49,7 +50,16 @@ use crate::{
 
 /// The pipeline depth. Entries that arrive while the pipeline is full are combined into one
 /// request.
-const IN_FLIGHT_MAX: usize = 8;
+const IN_FLIGHT_MAX: usize = 256;
+
+/// The pipeline depth for a follower that fsyncs each request separately, because it runs an older
+/// build or a custom transport. Every request in flight then adds an fsync to the latency.
+const SERIAL_IN_FLIGHT_MAX: usize = 8;
+
+/// The most bytes in flight, as a multiple of `Config::append_bytes_max` and in total. A TCP
+/// connection serves no more than the latter at a time.
+const IN_FLIGHT_BATCHES_MAX: u64 = 16;
+const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
 
 /// How long a commit index update waits for entries to piggyback on.
 const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(1);
@@ -63,7 +73,16 @@ struct CompletedAppend<R: Runtime> {
     prev_log_id: Option<LogIdOf<TypeConfig<R>>>,
     last_log_id: Option<LogIdOf<TypeConfig<R>>>,
     bytes: u64,
+    /// Set if the request was large enough to reveal the follower's throughput.
+    delivery: Option<Delivery>,
     reply: Reply<R>,
+}
+
+/// How long a request took, and its size together with the requests that were ahead of it.
+#[derive(Clone, Copy)]
+struct Delivery {
+    bytes: u64,
+    elapsed: Duration,
 }
 
 /// An empty request that is sent at its deadline unless a later request supersedes it.
@@ -92,8 +111,7 @@ pub(super) struct ReplicationPipeline<'a, R: Runtime, S> {
     /// For each in-flight request, its last entry and whether the next request is empty.
     in_flight_meta: VecDeque<(Option<LogIdOf<TypeConfig<R>>>, bool)>,
     bytes_in_flight: u64,
-    /// Whether the follower is lagging, meaning that the last entries sent were already committed.
-    is_lagging: bool,
+    bytes_max: u64,
 }
 
 impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
@@ -107,26 +125,21 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             in_flight: FuturesOrdered::new(),
             in_flight_meta: VecDeque::new(),
             bytes_in_flight: 0,
-            is_lagging: false,
+            bytes_max: client.shared.config.append_bytes_max,
         }
     }
 
     /// Whether the limits on in-flight requests and bytes allow another request.
     fn has_capacity(&self) -> bool {
-        let bytes_max = self.client.append_bytes_max();
-        let requests_max = if self.is_lagging {
-            usize::try_from(bytes_max / DISK_BATCH_BYTES).unwrap_or(0).max(IN_FLIGHT_MAX)
-        } else {
-            IN_FLIGHT_MAX
-        };
-        self.in_flight.len() < requests_max && self.bytes_in_flight < bytes_max
+        let requests_max =
+            if self.client.group_commits() { IN_FLIGHT_MAX } else { SERIAL_IN_FLIGHT_MAX };
+        self.in_flight.len() < requests_max && self.bytes_in_flight < self.bytes_max
     }
 
     /// Sends a request with entries immediately, and defers an empty one if that is harmless.
     fn send_or_defer(&mut self, request: Request<R>) {
         let superseded = self.deferred.take();
-        if let Some(last) = request.entries.last() {
-            self.is_lagging = Some(last.log_id) <= request.leader_commit;
+        if !request.entries.is_empty() {
             let is_paused = self.client.is_paused();
             if is_paused && let Some(deferred) = superseded {
                 let wait_out_pause = false;
@@ -174,6 +187,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         let last = request.entries.last().map(|entry| entry.log_id).or(prev_log_id);
         self.in_flight_meta.push_back((last, false));
         self.in_flight.push_back(Box::pin(async move {
+            let sent_at = is_large.then(R::Instant::now);
             let reply = match window {
                 None => client.append(&request, client.shared.config.append_timeout).await,
                 // Boxed to keep the common case small.
@@ -187,7 +201,9 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
                     .await
                 }
             };
-            CompletedAppend { prev_log_id, last_log_id: last, bytes, reply }
+            let delivery =
+                sent_at.map(|at| Delivery { bytes: queued_bytes, elapsed: at.elapsed() });
+            CompletedAppend { prev_log_id, last_log_id: last, bytes, delivery, reply }
         }));
     }
 
@@ -222,8 +238,12 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
 
     /// Converts a reply to a result for openraft, or returns `None` to suppress it.
     fn on_reply(&mut self, completed: CompletedAppend<R>) -> Option<AppendOutcome<R>> {
-        let CompletedAppend { prev_log_id, last_log_id: last, bytes, reply } = completed;
+        let CompletedAppend { prev_log_id, last_log_id: last, bytes, delivery, reply } = completed;
         self.bytes_in_flight -= bytes;
+        if let Some(delivery) = delivery {
+            self.bytes_max = in_flight_bytes_max(&self.client.shared.config, delivery);
+        }
+
         let next_is_empty = self.in_flight_meta.pop_front().is_some_and(|(_, is_empty)| is_empty);
         // Injected bug `ReplyPassesForFresh`: let an old reply confirm a newer request.
         let suppress = next_is_empty && !bug_injected(Bug::ReplyPassesForFresh);
@@ -235,6 +255,20 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.close();
         Some(result)
     }
+}
+
+/// Returns how many bytes may be in flight after `delivery`.
+///
+/// A follower receives at most this much per round trip and fsync, so a small limit would keep it
+/// from catching up. A large one would make requests time out on a slow link. The limit is
+/// therefore what the follower can take in a quarter of the timeout, at the rate of `delivery`.
+fn in_flight_bytes_max(config: &Config, Delivery { bytes, elapsed }: Delivery) -> u64 {
+    let in_time =
+        u128::from(bytes) * (config.append_timeout / 4).as_micros() / elapsed.as_micros().max(1);
+    // Limit the growth, because a rate limiter may let a short burst through at full speed.
+    let measured = u64::try_from(in_time).unwrap_or(u64::MAX).min(4 * bytes);
+    let ceiling = IN_FLIGHT_BYTES_MAX.min(IN_FLIGHT_BATCHES_MAX * config.append_bytes_max);
+    measured.min(ceiling).max(config.append_bytes_max)
 }
 
 fn payload_bytes<R: Runtime>(entry: &EntryOf<TypeConfig<R>>) -> u64 {

@@ -51,7 +51,7 @@ use crate::{
         },
         snapshots::SnapshotService,
     },
-    transport::{Kind, Message, RaftHeader, Turn, rpc},
+    transport::{FollowerFlags, Kind, Message, RaftHeader, Turn, rpc},
 };
 
 /// Validates Raft RPCs from peers and passes them to openraft.
@@ -81,7 +81,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
 
     /// Dispatches a Raft RPC. The rare kinds are boxed to keep this future small for appends. Raft
     /// RPCs have no request ID, so replies put 0 in that field. An append's reply reuses the field
-    /// to ask the leader to pause, if this node has too many unapplied entries.
+    /// for its [`FollowerFlags`].
     pub(super) async fn handle_raft_rpc(&self, request: &Message, turn: Option<Turn>) -> Message {
         let Message { kind, ref body, .. } = *request;
         let RaftHeader { cluster_id: cluster, prev_acked } = request.raft_header();
@@ -92,8 +92,11 @@ impl<R: Runtime> RaftRpcHandler<R> {
         }
         match kind {
             Kind::Append => {
-                rpc::reply(0, &self.handle_append_entries(body, prev_acked, turn).await)
-                    .with_apply_backlog(self.ctx.compaction.unapplied.is_full())
+                let group_commits = turn.is_some();
+                let result = self.handle_append_entries(body, prev_acked, turn).await;
+                let has_apply_backlog = self.ctx.compaction.unapplied.is_full();
+                rpc::reply(0, &result)
+                    .with_follower_flags(FollowerFlags { has_apply_backlog, group_commits })
             }
             Kind::Vote | Kind::PreVote => {
                 rpc::reply(0, &Box::pin(self.handle_vote(kind, body)).await)

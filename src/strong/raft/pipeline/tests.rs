@@ -12,7 +12,6 @@ use crate::{
         batch::ProposalBatch,
         proposal::{Proposal, ProposalKind},
     },
-    config::Config,
     encoding::codec,
     error::{Error, StartError},
     runtime::{AsyncRuntime, TokioRuntime, sync::Mutex},
@@ -153,7 +152,10 @@ async fn appends_are_pipelined_and_results_stay_ordered() {
         harness.requests.send(request(prev, 1)).unwrap();
     }
     let_pipeline_run().await;
-    assert_eq!(harness.transport.in_flight(), (1..=IN_FLIGHT_MAX as u64).collect::<Vec<_>>());
+    assert_eq!(
+        harness.transport.in_flight(),
+        (1..=SERIAL_IN_FLIGHT_MAX as u64).collect::<Vec<_>>()
+    );
     // The second reply arrives first, and must wait for the first.
     harness.transport.respond(1, AppendEntriesResponse::Success);
     let_pipeline_run().await;
@@ -293,27 +295,20 @@ async fn bytes_in_flight_are_bounded() {
     }
     let_pipeline_run().await;
     assert_eq!(harness.transport.in_flight(), [1, 2], "1 MiB is reached with the second");
+    // A slow reply does not raise the limit.
+    TokioRuntime::sleep(Duration::from_secs(1)).await;
     harness.transport.respond(0, AppendEntriesResponse::Success);
     assert_eq!(harness.outcomes.recv().await, Some(Ok(1)));
     let_pipeline_run().await;
     assert_eq!(harness.transport.in_flight(), [2, 3]);
 }
 
-/// A lagging follower's requests are small. With the normal window, a follower on another continent
-/// would receive only about 1 MB/s.
-#[tokio::test(start_paused = true)]
-async fn lagging_follower_gets_larger_window() {
-    let harness = start_pipeline().await;
-    let old = |prev| {
-        let mut request = request(prev, 1);
-        request.entries[0].payload = EntryPayload::Normal(batch(40 << 10));
-        request.leader_commit = Some(id(10_000));
-        request
+#[test]
+fn byte_limit_follows_throughput_within_bounds() {
+    let limit_mib = |mib: u64, millis| {
+        let delivery = Delivery { bytes: mib << 20, elapsed: Duration::from_millis(millis) };
+        in_flight_bytes_max(&Config::default(), delivery) >> 20
     };
-    for prev in 0..100 {
-        harness.requests.send(old(prev)).unwrap();
-    }
-    let_pipeline_run().await;
-    let in_flight = harness.transport.in_flight().len();
-    assert!(in_flight > IN_FLIGHT_MAX, "{in_flight}");
+    assert_eq!([limit_mib(1, 80), limit_mib(4, 80), limit_mib(16, 80)], [4, 16, 16]);
+    assert_eq!([limit_mib(16, 1_000), limit_mib(1, 1_000)], [8, 1]);
 }
