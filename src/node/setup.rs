@@ -487,7 +487,7 @@ impl NodeSetup {
             &store,
         );
         let raft_log = RaftLog::new(log.clone(), config.append_bytes_max, store.stats.clone());
-        let (raft_log, slow_disk_election) = raft_log.with_slow_disk_election(&client_factory);
+        let (raft_log, slow_disk_election) = raft_log.with_network(&client_factory);
         let raft = Raft::<R>::new(
             node,
             Arc::new(raft_config(&identity, &config)?),

@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 use super::types::{
     TypeConfig, log_id_from_raft, log_id_to_raft, to_entry, to_record, vote_from_raft, vote_to_raft,
 };
-use super::{network::RaftClientFactory, slow_vote::SlowDiskElection};
+use super::{log_tail::LogTail, network::RaftClientFactory, slow_vote::SlowDiskElection};
 use crate::{
     runtime::{Instant, Runtime},
     storage::{FlushCallback, LogStore, Record},
@@ -44,6 +44,7 @@ pub(crate) struct RaftLog<R: Runtime> {
     /// The size limit for the entries in one `AppendEntries` request.
     append_bytes_max: u64,
     stats: Arc<NodeStats<R>>,
+    tail: Arc<LogTail>,
     /// Set only on the instance that writes, not on the clones that read the log.
     slow_election: Option<Arc<SlowDiskElection<R>>>,
 }
@@ -54,6 +55,7 @@ impl<R: Runtime> Clone for RaftLog<R> {
             store: self.store.clone(),
             append_bytes_max: self.append_bytes_max,
             stats: self.stats.clone(),
+            tail: self.tail.clone(),
             slow_election: None,
         }
     }
@@ -65,18 +67,20 @@ impl<R: Runtime> RaftLog<R> {
         append_bytes_max: u64,
         stats: Arc<NodeStats<R>>,
     ) -> Self {
-        Self { store, append_bytes_max, stats, slow_election: None }
+        Self { store, append_bytes_max, stats, tail: Arc::default(), slow_election: None }
     }
 
-    /// Attaches a [`SlowDiskElection`], which is notified of each vote and lives as long as
-    /// openraft owns this log. Also returns a handle for giving it the Raft metrics later.
-    pub(crate) fn with_slow_disk_election(
+    /// Connects the log to the network adapter, whose [`LogTail`] it then updates.
+    ///
+    /// Also attaches a [`SlowDiskElection`], which is notified of each vote and lives as long as
+    /// openraft owns this log. Returns a handle for giving it the Raft metrics later.
+    pub(crate) fn with_network(
         self,
         client_factory: &RaftClientFactory<R>,
     ) -> (Self, Weak<SlowDiskElection<R>>) {
         let election = client_factory.slow_disk_election();
         let weak = Arc::downgrade(&election);
-        (Self { slow_election: Some(election), ..self }, weak)
+        (Self { tail: client_factory.log_tail(), slow_election: Some(election), ..self }, weak)
     }
 
     /// Waits until a write is durable, and records its latency.
@@ -181,7 +185,9 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
         committed: Option<LogIdOf<TypeConfig<R>>>,
     ) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            self.store.save_committed(log_id_from_raft::<R>(&committed));
+            let committed = log_id_from_raft::<R>(&committed);
+            self.store.save_committed(committed);
+            self.tail.on_commit(committed);
         }
         Ok(())
     }
@@ -204,6 +210,10 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
         I::IntoIter: OptionalSend,
     {
         let records: Vec<_> = entries.into_iter().map(to_record::<R>).collect();
+        if let Some(last) = records.last() {
+            self.tail.on_append(last.id);
+        }
+
         let index = |record: Option<&Record>| record.map_or(0, |record| record.id.index);
         let (first, last) = (index(records.first()), index(records.last()));
         let stats = self.stats.clone();

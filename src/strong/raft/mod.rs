@@ -5,6 +5,7 @@ pub(super) mod config;
 pub(super) mod errors;
 pub(super) mod heartbeat_fast_path;
 pub(super) mod log;
+mod log_tail;
 pub(super) mod match_index;
 pub(super) mod network;
 pub(super) mod peer_client;

@@ -23,6 +23,7 @@ use openraft::{
 };
 
 use super::{
+    log_tail::LogTail,
     match_index::MatchIndexGuard,
     peer_client::{RaftNetworkContext, RaftPeerClient},
     pipeline,
@@ -64,6 +65,7 @@ impl<R: Runtime> RaftClientFactory<R> {
             config,
             cluster_meta,
             match_guard,
+            log_tail: Arc::default(),
             compaction,
             pre_vote_guard,
             stats,
@@ -73,6 +75,10 @@ impl<R: Runtime> RaftClientFactory<R> {
 
     pub(super) fn slow_disk_election(&self) -> Arc<SlowDiskElection<R>> {
         Arc::new(SlowDiskElection::new(self.0.clone()))
+    }
+
+    pub(super) fn log_tail(&self) -> Arc<LogTail> {
+        self.0.log_tail.clone()
     }
 
     fn client(&self, target: u64, member: &Member, append_lane: Lane) -> RaftPeerClient<R> {

@@ -21,8 +21,8 @@ use openraft::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    match_index::MatchIndexGuard, pre_vote::PreVoteGuard, state_machine::StateMachineStore,
-    types::TypeConfig,
+    log_tail::LogTail, match_index::MatchIndexGuard, pre_vote::PreVoteGuard,
+    state_machine::StateMachineStore, types::TypeConfig,
 };
 use crate::{
     config::Config,
@@ -50,6 +50,7 @@ pub(super) struct RaftNetworkContext<R: Runtime> {
     pub(super) config: Arc<Config>,
     pub(super) cluster_meta: Arc<ClusterMeta>,
     pub(super) match_guard: MatchIndexGuard<R>,
+    pub(super) log_tail: Arc<LogTail>,
     pub(super) compaction: Arc<Compaction>,
     pub(super) pre_vote_guard: Arc<PreVoteGuard<R>>,
     pub(super) stats: Arc<NodeStats<R>>,

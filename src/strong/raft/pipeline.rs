@@ -40,7 +40,10 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
 };
 
-use super::{peer_client::RaftPeerClient, types::TypeConfig};
+use super::{
+    peer_client::RaftPeerClient,
+    types::{TypeConfig, log_id_from_raft},
+};
 use crate::{
     config::Config,
     runtime::{BoxFuture, Runtime},
@@ -134,6 +137,15 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         let requests_max =
             if self.client.group_commits() { IN_FLIGHT_MAX } else { SERIAL_IN_FLIGHT_MAX };
         self.in_flight.len() < requests_max && self.bytes_in_flight < self.bytes_max
+    }
+
+    /// Waits until taking openraft's next request cannot delay a commit.
+    ///
+    /// While the last entry of the log is in flight, the next request can only be empty. It would
+    /// suppress the reply that commits the entry, which would cost up to another round trip.
+    fn poll_may_take_request(&self, cx: &Context<'_>) -> Poll<()> {
+        let Some((Some(last), _)) = self.in_flight_meta.back() else { return Poll::Ready(()) };
+        self.client.shared.log_tail.poll_past(log_id_from_raft::<R>(last), cx)
     }
 
     /// Sends a request with entries immediately, and defers an empty one if that is harmless.
@@ -310,6 +322,7 @@ where
                 }
             }
             if this.has_capacity()
+                && this.poll_may_take_request(cx).is_ready()
                 && let Some(input) = &mut this.input
                 && let Poll::Ready(request) = input.poll_next_unpin(cx)
             {
