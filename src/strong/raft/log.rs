@@ -211,7 +211,7 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
     {
         let records: Vec<_> = entries.into_iter().map(to_record::<R>).collect();
         if let Some(last) = records.last() {
-            self.tail.on_append(last.id);
+            self.tail.on_append(last.id, || self.store.state());
         }
 
         let index = |record: Option<&Record>| record.map_or(0, |record| record.id.index);

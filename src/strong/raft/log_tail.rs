@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll, Waker};
 
-use crate::{runtime::sync::Mutex, types::ids::LogId};
+use crate::{runtime::sync::Mutex, storage::LogState, types::ids::LogId};
 
 /// The end of the local log. The log adapter updates it.
 #[derive(Debug, Default)]
@@ -13,14 +13,19 @@ struct TailState {
     /// The last entry that this process has appended.
     last: Option<LogId>,
     committed: Option<LogId>,
+    /// The log as it was before the first append in the term of `last`.
+    before_term: Option<LogState>,
     /// The replication tasks that wait for `last` to be followed or committed.
     waiting: Vec<Waker>,
 }
 
 impl LogTail {
-    /// Records an append that ends with `last`.
-    pub(super) fn on_append(&self, last: LogId) {
+    /// Records an append that ends with `last`. `before` describes the log without that append.
+    pub(super) fn on_append(&self, last: LogId, before: impl FnOnce() -> LogState) {
         let mut state = self.0.lock();
+        if state.last.is_none_or(|previous| previous.term != last.term) {
+            state.before_term = Some(before());
+        }
         state.last = Some(last);
         state.waiting.drain(..).for_each(Waker::wake);
     }
@@ -31,6 +36,13 @@ impl LogTail {
         if state.committed >= state.last {
             state.waiting.drain(..).for_each(Waker::wake);
         }
+    }
+
+    /// Returns the log with which this node became the leader of `term`, or `None` if the log has
+    /// since received entries from another leader.
+    pub(super) fn before_term(&self, term: u64) -> Option<LogState> {
+        let state = self.0.lock();
+        if state.last?.term == term { state.before_term } else { None }
     }
 
     /// Waits until `entry` is committed or is no longer the last entry.

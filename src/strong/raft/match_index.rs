@@ -57,6 +57,12 @@ impl<R: Runtime> MatchIndexGuard<R> {
         (*vote == request.vote && prev <= last).then(|| log_id_from_raft::<R>(prev))
     }
 
+    /// Returns the last entry that the follower has acknowledged to the leader of `vote`.
+    pub(super) fn last_ack(&self, member_id: u64, vote: &VoteOf<TypeConfig<R>>) -> Option<LogId> {
+        let (acked_vote, last) = *self.acked.lock().get(&member_id)?;
+        (acked_vote == *vote).then(|| log_id_from_raft::<R>(&last))
+    }
+
     /// Records that the follower has acknowledged all entries up to `last`.
     pub(in crate::strong) fn record_ack(
         &self,

@@ -14,6 +14,7 @@ pub(super) mod pre_vote;
 mod slow_vote;
 pub(super) mod state;
 pub(super) mod state_machine;
+mod tail_probe;
 #[cfg(test)]
 pub(super) mod tests;
 pub(crate) mod types;

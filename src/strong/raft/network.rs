@@ -8,7 +8,7 @@
 
 use std::{future::Future, sync::Arc};
 
-use futures_util::Stream;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::{
     AnyError, OptionalSend,
     alias::{SnapshotOf, VoteOf},
@@ -26,9 +26,10 @@ use super::{
     log_tail::LogTail,
     match_index::MatchIndexGuard,
     peer_client::{RaftNetworkContext, RaftPeerClient},
-    pipeline,
+    pipeline::ReplicationPipeline,
     slow_vote::SlowDiskElection,
     state_machine::StateMachineStore,
+    tail_probe::TailProbe,
     types::{TypeConfig, to_peer},
 };
 use crate::{
@@ -111,16 +112,29 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        mut input: S,
         _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, StreamOutcome<R>>, RPCError<TypeConfig<R>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<R>>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let stream: BoxStream<'s, _> =
-                Box::pin(pipeline::ReplicationPipeline::new(&*self, input));
-            Ok(stream)
+            if self.append_lane != Lane::Log || self.tail_probe == TailProbe::Finished {
+                return Ok(ReplicationPipeline::new(self, stream::iter(None).chain(input)).boxed());
+            }
+
+            // Probe inside the stream, because openraft can cancel only the stream.
+            let outcomes = async move {
+                let first = input.next().await;
+                let Some(request) = &first else { return stream::empty().boxed() };
+                match self.skip_bisection(request).await {
+                    Some(outcome) => stream::iter([outcome]).boxed(),
+                    None => {
+                        ReplicationPipeline::new(self, stream::iter(first).chain(input)).boxed()
+                    }
+                }
+            };
+            Ok(outcomes.flatten_stream().boxed())
         })
     }
 

@@ -22,7 +22,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     log_tail::LogTail, match_index::MatchIndexGuard, pre_vote::PreVoteGuard,
-    state_machine::StateMachineStore, types::TypeConfig,
+    state_machine::StateMachineStore, tail_probe::TailProbe, types::TypeConfig,
 };
 use crate::{
     config::Config,
@@ -65,6 +65,7 @@ pub(crate) struct RaftPeerClient<R: Runtime> {
     pub(super) append_lane: Lane,
     pub(super) window: Mutex<SendWindow>,
     group_commits: AtomicBool,
+    pub(super) tail_probe: TailProbe,
     pub(super) shared: Arc<RaftNetworkContext<R>>,
 }
 
@@ -76,7 +77,15 @@ impl<R: Runtime> RaftPeerClient<R> {
         shared: Arc<RaftNetworkContext<R>>,
     ) -> Self {
         let window = Mutex::new(SendWindow::new(&shared.config));
-        Self { target_id, peer, append_lane, window, group_commits: AtomicBool::new(false), shared }
+        Self {
+            target_id,
+            peer,
+            append_lane,
+            window,
+            group_commits: AtomicBool::new(false),
+            tail_probe: TailProbe::Untried,
+            shared,
+        }
     }
 
     /// Whether the follower's last reply said that consecutive requests share an fsync.

@@ -16,7 +16,7 @@ use crate::{
     error::{Error, StartError},
     runtime::{AsyncRuntime, TokioRuntime, sync::Mutex},
     status::strong::Member,
-    storage::{ClusterMeta, MemoryDisk, MemoryLog, Peers},
+    storage::{ClusterMeta, LogState, MemoryDisk, MemoryLog, Peers},
     strong::raft::{
         network::RaftClientFactory, tests::storage_suite::empty_store, types::log_id_to_raft,
     },
@@ -109,8 +109,7 @@ struct PipelineHarness {
     outcomes: mpsc::UnboundedReceiver<Result<u64, String>>,
 }
 
-async fn start_pipeline() -> PipelineHarness {
-    let transport = Arc::new(ManualTransport::default());
+async fn peer_client(transport: &Arc<ManualTransport>) -> RaftPeerClient<TokioRuntime> {
     let cluster_meta =
         ClusterMeta::open::<TokioRuntime>(Arc::new(MemoryDisk::default()), Peers::new(), None);
     let (config, cluster_meta) = (Arc::<Config>::default(), Arc::new(cluster_meta.await.unwrap()));
@@ -118,7 +117,12 @@ async fn start_pipeline() -> PipelineHarness {
     let mut factory =
         RaftClientFactory::<TokioRuntime>::new(1, transport.clone(), config, cluster_meta, &store);
     let member = Member { addr: "n2".into(), disk: 2 };
-    let client = factory.new_client(2, &member).await;
+    factory.new_client(2, &member).await
+}
+
+async fn start_pipeline() -> PipelineHarness {
+    let transport = Arc::new(ManualTransport::default());
+    let client = peer_client(&transport).await;
     let (requests, receiver) = mpsc::unbounded_channel();
     let (sender, outcomes) = mpsc::unbounded_channel();
     TokioRuntime::spawn(async move {
@@ -311,4 +315,38 @@ fn byte_limit_follows_throughput_within_bounds() {
     };
     assert_eq!([limit_mib(1, 80), limit_mib(4, 80), limit_mib(16, 80)], [4, 16, 16]);
     assert_eq!([limit_mib(16, 1_000), limit_mib(1, 1_000)], [8, 1]);
+}
+
+/// openraft confirms reads with any result for an empty request, and with any result beyond
+/// `prev_log_id`. Both must therefore come from the follower.
+#[tokio::test(start_paused = true)]
+async fn skipped_bisection_step_confirms_no_read() {
+    let transport = Arc::new(ManualTransport::default());
+    let mut client = peer_client(&transport).await;
+    let entry = |index| LogId { term: 1, index };
+    client.shared.log_tail.on_append(entry(40_001), || LogState {
+        committed: Some(entry(39_990)),
+        last: Some(entry(40_000)),
+        ..LogState::default()
+    });
+
+    let first_step = request(20_000, 1);
+    let (outcome, ()) = tokio::join!(client.skip_bisection(&first_step), async {
+        let_pipeline_run().await;
+        assert_eq!(transport.in_flight(), [39_990, 40_000]);
+        transport.respond(0, AppendEntriesResponse::Success);
+        transport.respond(0, AppendEntriesResponse::Conflict);
+    });
+    assert_eq!(match_index(outcome), Ok(20_000));
+
+    // From here on, the follower does not reply.
+    let mut step = |prev, count| client.skip_bisection(&request(prev, count)).now_or_never();
+    assert_eq!(match_index(step(30_000, 1).unwrap()), Ok(30_000));
+    assert!(step(35_000, 0).unwrap().is_none(), "an empty request is sent as it is");
+    assert!(transport.in_flight().is_empty());
+
+    // After a snapshot, a conflict would claim that the follower has lost entries.
+    let after_snapshot = request(50_000, 1);
+    client.shared.match_guard.record_ack(2, &after_snapshot.vote, id(50_000));
+    assert!(client.skip_bisection(&after_snapshot).await.is_none());
 }
