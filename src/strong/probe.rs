@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use super::{
-    context::NodeContext, split_brain::guard::SplitBrainGuard, upgrade::schemas::SchemaChecker,
+    context::NodeContext, raft::types::to_peer, split_brain::guard::SplitBrainGuard,
+    upgrade::schemas::SchemaChecker,
 };
 use crate::{
     compat::protocol_version,
@@ -94,7 +95,7 @@ impl<R: Runtime> Prober<R> {
         if let Some(wall_ms) = probe.wall_time_ms {
             self.ctx.clock.record_sample(node_id, wall_ms, sent_us, self.ctx.stats.now_us());
         }
-        self.record_applied_index(node_id, &probe, committed);
+        self.on_member_response(node_id, &probe, committed);
         self.split_brain_guard.update_split_brain_evidence(node_id, &probe).await;
         self.schema_checker.record_peer_app_version(node_id, probe.app_version);
         self.schema_checker.update_peer_schema(node_id, addr, &probe).await;
@@ -102,17 +103,28 @@ impl<R: Runtime> Prober<R> {
     }
 
     /// Records how far a member's applied index lags behind `committed`, our commit index when the
-    /// probe was sent. Ignores a node that belongs to another cluster or has lost its disk.
-    fn record_applied_index(&self, node_id: u64, probe: &NodeInfo, committed: u64) {
+    /// probe was sent, and keeps the connections to the member open. Ignores a node that belongs to
+    /// another cluster or has lost its disk.
+    fn on_member_response(&self, node_id: u64, probe: &NodeInfo, committed: u64) {
         let membership = self.ctx.membership();
         let progress = &self.ctx.stats.apply_progress;
         progress.retain_peers(|node| membership.get_node(&node).is_some());
         if node_id != self.ctx.identity.node
             && cluster_ids_compatible(probe.cluster_id, self.ctx.cluster_meta.cluster_id())
-            && membership.get_node(&node_id).is_some_and(|member| member.disk == probe.disk_id)
+            && let Some(member) = membership.get_node(&node_id)
+            && member.disk == probe.disk_id
         {
             let applied = probe.applied.map_or(0, |id| id.index);
             progress.record_peer(node_id, applied, committed, self.ctx.stats.now_us());
+
+            // A new connection takes up to three round trips, and a leader change would open three
+            // in a row: for the votes, for the entries and for forwarded requests.
+            let peer = to_peer(node_id, member);
+            self.ctx.transport.preconnect(&peer, Lane::Client);
+            if self.ctx.is_voter(node_id) && self.ctx.is_voter(self.ctx.identity.node) {
+                self.ctx.transport.preconnect(&peer, Lane::Control);
+                self.ctx.transport.preconnect(&peer, Lane::Log);
+            }
         }
     }
 }

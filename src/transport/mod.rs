@@ -387,6 +387,10 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
         Box::pin(async { Ok(call.await?) })
     }
 
+    /// Opens the connection for `lane` in the background, or keeps it open, so that a later call
+    /// does not wait for the handshakes. A node repeats this hint for as long as it applies.
+    fn preconnect(&self, _to: &Peer, _lane: Lane) {}
+
     /// Returns the [cluster ID](HandshakeInfo::cluster) that the node presented on the current
     /// client connection, or 0 if there is no connection or ID.
     fn cluster_of(&self, _node: &Peer) -> u64 {

@@ -180,6 +180,10 @@ impl Transport for RedirectingTransport {
         }
     }
 
+    fn preconnect(&self, to: &Peer, lane: Lane) {
+        self.inner.preconnect(self.redirect(to).as_ref().unwrap_or(to), lane);
+    }
+
     fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {
         self.inner.bind()
     }

@@ -155,7 +155,7 @@ async fn reconnect_loop(
     // Log each distinct error once, so that a dead peer does not flood the log.
     let mut last_logged = String::new();
     loop {
-        if pending.queued_count() == 0 {
+        if !pending.take_connection_request() && pending.queued_count() == 0 {
             let wake =
                 TokioRuntime::timeout(target.idle_timeout, pending.request_queued.notified()).await;
             if wake.is_err() && try_retire() {

@@ -391,6 +391,12 @@ impl Transport for TcpTransport {
         Box::pin(self.call_with_metrics(cluster, to, lane, request, timeout))
     }
 
+    fn preconnect(&self, to: &Peer, lane: Lane) {
+        if let Some(link) = self.link(to, lane) {
+            link.request_connection();
+        }
+    }
+
     fn cluster_of(&self, node: &Peer) -> u64 {
         self.links.client_link(node).map_or(0, |queue| queue.cluster_id())
     }

@@ -80,6 +80,8 @@ struct PendingRequestsState {
     next_deadline: Option<Instant>,
     /// The last connection error, while the link is backing off.
     connect_error: Option<CodedError>,
+    /// Whether to connect even though no request is queued.
+    is_connection_requested: bool,
     /// The link has ended; a new one may take its place.
     is_retired: bool,
     /// When the current wait for data began: at the last read, or when a request was sent while no
@@ -195,6 +197,18 @@ impl PendingRequests {
         self.lock().queued.len()
     }
 
+    /// Makes the link connect, or restarts its idle timeout if it is connected.
+    pub(super) fn request_connection(&self) {
+        self.lock().is_connection_requested = true;
+        self.request_queued.notify_one();
+    }
+
+    /// Whether a connection was requested since the last attempt to connect, or the last
+    /// disconnection.
+    pub(super) fn take_connection_request(&self) -> bool {
+        std::mem::take(&mut self.lock().is_connection_requested)
+    }
+
     /// Whether a request is queued and at least one other is pending. More are then likely to
     /// follow, so batching is worthwhile.
     pub(super) fn is_worth_batching(&self) -> bool {
@@ -270,7 +284,9 @@ impl PendingRequests {
 
     /// Forgets the cluster ID, because the next connection may reach a different node.
     pub(super) fn on_disconnected(&self) {
-        self.lock().cluster_id = 0;
+        let mut state = self.lock();
+        state.cluster_id = 0;
+        state.is_connection_requested = false;
     }
 
     /// Returns the connected peer's cluster ID, or 0 if it is unknown.

@@ -278,3 +278,20 @@ async fn routes_override_addresses() {
     let to = Peer { addr: "nowhere.invalid:1".into(), node: Some(1), disk: Some(100) };
     assert!(caller.call(&to, Lane::Log, request("x"), LONG_TIMEOUT).await.is_ok());
 }
+
+#[tokio::test]
+async fn call_uses_connection_that_was_opened_in_advance() {
+    let (listener, addr) = listener().await;
+    let caller = TcpTransport::node(options(2));
+    let to = peer_at(addr, 1);
+    caller.preconnect(&to, Lane::Log);
+    let accepted = TokioRuntime::timeout(LONG_TIMEOUT, RawConnection::accept(&listener, 1));
+    let mut connection = accepted.await.unwrap();
+
+    let call = caller.call(&to, Lane::Log, request("entries"), LONG_TIMEOUT);
+    let (reply, ()) = tokio::join!(call, async {
+        let frame = connection.next().await;
+        connection.send(frame.call_id, Message { kind: Kind::Reply, ..frame.message }).await;
+    });
+    assert_eq!(reply.unwrap().body, "entries");
+}
