@@ -343,7 +343,8 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Finds links whose round trip takes more than half of what the election timeout allows.
+/// Finds links between voters whose round trip takes more than half of what the election timeout
+/// allows. A learner may be any distance away, because no election or write waits for it.
 fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
     let slow = view.reports.iter().flat_map(|report| {
         let limit_us = report.round_trip_max_us / 2;
@@ -352,7 +353,9 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
             .map(|(to, us)| (report.status.id, to, us))
     });
     // Each slow link as `(from, to, round trip in microseconds)`.
-    let slow: Vec<(u64, u64, u64)> = slow.collect();
+    let slow: Vec<(u64, u64, u64)> = slow
+        .filter(|(from, to, _)| view.voters.contains(from) && view.voters.contains(to))
+        .collect();
     let Some((from, to, _)) = slow.iter().max_by_key(|(_, _, us)| *us) else { return Vec::new() };
     let links_of = |node: u64| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
     let is_one_link = links_of(*from) == slow.len() && links_of(*to) == slow.len();

@@ -36,7 +36,7 @@ use crate::{
     why::{UnreachableMember, Why},
 };
 
-/// The timeout for a ping. A peer is pinged up to twice.
+/// The timeout for a ping.
 const PING_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The timeout for a peer's report, which includes pinging its own peers.
@@ -72,16 +72,8 @@ impl<R: Runtime> HealthMonitor<R> {
     /// Pings every peer, and combines the results with the local status and statistics.
     async fn build_report(&self) -> Report {
         let rtts = self.peers().into_iter().map(async |(node, peer)| {
-            let mut rtt = self.ping(&peer).await;
-            // The first ping may have been lost, or slowed by connection setup.
-            if rtt.as_ref().map_or(true, |us| *us > micros(round_trip_max(&self.ctx.config) / 2)) {
-                let retry = self.ping(&peer).await;
-                rtt = match (rtt, retry) {
-                    (Ok(first), Ok(second)) => Ok(first.min(second)),
-                    (_, retry) => retry,
-                };
-            }
-            (node, rtt)
+            let fast_us = micros(round_trip_max(&self.ctx.config) / 2);
+            (node, best_round_trip(fast_us, || self.ping(&peer)).await)
         });
         let has_stale_address =
             async { self.ctx.live_leader().is_none() && self.has_stale_address().await };
@@ -255,6 +247,24 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 }
 
+/// Pings a peer up to three times, and returns the shortest round trip in microseconds.
+///
+/// A ping may be lost, or time out while the connection is set up, so one failure is tolerated. The
+/// first reply may include part of that setup, so it is final only if it takes at most `fast_us`.
+async fn best_round_trip<F: Future<Output = Result<u64, CodedError>>>(
+    fast_us: u64,
+    mut ping: impl FnMut() -> F,
+) -> Result<u64, CodedError> {
+    let first = match ping().await {
+        Ok(round_trip) => round_trip,
+        Err(_) => ping().await?,
+    };
+    if first <= fast_us {
+        return Ok(first);
+    }
+    Ok(first.min(ping().await?))
+}
+
 /// How far the peer's timestamp `wall_ms` lies outside `[sent, received]`, or 0 if it is inside.
 /// Positive if the peer's clock is ahead.
 fn clock_offset_ms(wall_ms: u64, sent: Duration, received: Duration) -> i64 {
@@ -271,4 +281,18 @@ fn clock_offset_ms(wall_ms: u64, sent: Duration, received: Duration) -> i64 {
 
 fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn round_trip_excludes_connection_setup() {
+        let timeout = Err(ErrorCode::Deadline.with_message("timed out"));
+        let mut pings = [timeout, Ok(500), Ok(300)].into_iter();
+        assert_eq!(best_round_trip(375, || ready(pings.next().unwrap())).await, Ok(300));
+    }
 }

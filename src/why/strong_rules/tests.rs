@@ -363,6 +363,18 @@ fn slow_network_names_affected_node() {
     assert_eq!(top_finding(&reports, &[]).summary, "The network to node 3 is slow.");
 }
 
+#[test]
+fn distant_learner_is_not_a_slow_network() {
+    let mut reports = healthy();
+    for report in &mut reports {
+        let learner = report.status.voters[&3].clone();
+        report.status.learners.insert(4, learner);
+        report.status.readers.insert(4);
+        report.ways.insert(4, Ok(300_000));
+    }
+    assert_eq!(causes(&reports, &[]), []);
+}
+
 /// Older builds give the recovery setting only in a warning, from which it must be extracted.
 #[test]
 fn extracts_recovery_setting_from_legacy_warning() {
