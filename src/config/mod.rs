@@ -188,7 +188,9 @@ pub struct Config {
     /// Eventual mode keeps one batch in flight.
     pub append_bytes_max: u64,
 
-    /// The maximum chunk size for snapshot transfers. Default: 1 MiB. Maximum: 16 MiB.
+    /// The maximum chunk size for snapshot transfers. Default and maximum: 16 MiB.
+    ///
+    /// Chunks start small. They exceed 1 MiB only on a fast link with a long round trip.
     pub snapshot_chunk_bytes: usize,
 
     /// The interval, in log entries, at which members compare state hashes. Set it to 0 to disable
@@ -255,7 +257,7 @@ impl Default for Config {
             log_keep_bytes: 256 << 20,
             append_entries_max: 4_096,
             append_bytes_max: 1 << 20,
-            snapshot_chunk_bytes: 1 << 20,
+            snapshot_chunk_bytes: 16 << 20,
             state_hash_entries: 10_000,
             tentative_operations_max: 100_000,
             clock_ahead_max: Duration::from_millis(500),

@@ -3,8 +3,8 @@
 //! A backup is one member's snapshot. [`BackupStreams`] serves it in chunks, and [`save`] fetches
 //! the chunks and writes the file, either in a remote client or on the node itself.
 //!
-//! The latest chunk can be requested again if its response was lost. A download does not survive a
-//! node restart.
+//! The latest chunk can be requested again if its response was lost, and is then sent in smaller
+//! parts. A download does not survive a node restart.
 //!
 //! The node is not told when a client dies, and a client may resume on a new connection. An idle
 //! download is therefore kept for [`IDLE_TIMEOUT`], unless a new download needs its permit.
@@ -15,7 +15,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::chunk_size::{ChunkSize, NEARBY_CHUNK_BYTES};
 use crate::{
+    config::PAYLOAD_BYTES_MAX,
     error::{Error, overloaded},
     error_code::CodedError,
     runtime::{BoxFuture, Instant, Runtime},
@@ -29,7 +31,9 @@ pub(crate) struct BackupChunk {
     pub(crate) bytes: Bytes,
 }
 
-const CHUNK_BYTES: usize = 1 << 20;
+/// The delivery time that chunks are sized for. A peer that repairs its snapshot waits only for
+/// `Config::request_timeout`.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of concurrent downloads.
 const STREAMS_MAX: usize = 4;
@@ -59,10 +63,13 @@ struct BackupStream<R: Runtime> {
     longest_gap: Duration,
     /// `None` after the last chunk, so that a finished download does not pin its file.
     reader: Option<SnapshotReader>,
-    /// The offset of the latest chunk, which is kept in case its response was lost.
-    last_offset: u64,
-    /// The latest chunk. It is empty until the first one has been read.
-    last_chunk: BackupChunk,
+    meta: Backup,
+    /// The latest read from the file, which is kept in case its response was lost.
+    buffer: Bytes,
+    buffer_offset: u64,
+    /// The offset after the latest chunk that was sent.
+    next_offset: u64,
+    chunk_size: ChunkSize,
 }
 
 /// Whether a download's client seems to be gone. A client on a slow link gets more time, so that
@@ -76,28 +83,47 @@ impl<R: Runtime> BackupStream<R> {
         R::Instant::now().saturating_duration_since(self.served_at)
     }
 
-    fn is_replaceable(&self) -> bool {
-        self.reader.is_none() || is_abandoned(self.idle_time(), self.longest_gap)
+    fn is_finished(&self) -> bool {
+        self.next_offset >= self.meta.bytes
     }
 
-    /// Makes `last_chunk` the chunk at `offset`, which must be either the latest chunk or the next.
-    async fn advance(&mut self, offset: u64) -> Result<(), Error> {
-        if offset == self.last_offset && !self.last_chunk.bytes.is_empty() {
-            return Ok(());
+    fn is_replaceable(&self) -> bool {
+        self.is_finished() || is_abandoned(self.idle_time(), self.longest_gap)
+    }
+
+    /// Returns the chunk at `offset`, which must be in the buffer or directly after it.
+    async fn chunk_at(&mut self, offset: u64) -> Result<BackupChunk, Error> {
+        if offset < self.next_offset {
+            self.chunk_size.on_lost();
+        } else if offset > 0 {
+            self.chunk_size.on_delivered(self.idle_time());
         }
-        if offset != self.last_offset + self.last_chunk.bytes.len() as u64 {
-            return Err(interrupted());
+
+        if offset == self.buffer_offset + self.buffer.len() as u64 {
+            self.refill(offset).await?;
         }
+        let start = offset.checked_sub(self.buffer_offset).and_then(|n| usize::try_from(n).ok());
+        let start = start.filter(|start| *start <= self.buffer.len()).ok_or_else(interrupted)?;
+
+        let mut bytes = self.buffer.slice(start..);
+        bytes.truncate(self.chunk_size.bytes());
+        self.next_offset = offset + bytes.len() as u64;
+        Ok(BackupChunk { meta: self.meta.clone(), bytes })
+    }
+
+    /// Replaces the buffer with the next part of the file, which starts at `offset`.
+    async fn refill(&mut self, offset: u64) -> Result<(), Error> {
         let mut reader = self.reader.take().ok_or_else(interrupted)?;
-        let total_bytes = self.last_chunk.meta.bytes;
+        let total_bytes = self.meta.bytes;
+        let chunk_bytes = self.chunk_size.bytes();
         let read = R::blocking(move || {
-            let bytes = reader.read_chunk(CHUNK_BYTES)?;
+            let bytes = reader.read_chunk(chunk_bytes)?;
             let has_more = total_bytes > offset + bytes.len() as u64;
             Ok((bytes, has_more.then_some(reader)))
         });
-        (self.last_chunk.bytes, self.reader) =
+        (self.buffer, self.reader) =
             read.await.and_then(|read| read).map_err(|error| snapshot_read_error(&error))?;
-        self.last_offset = offset;
+        self.buffer_offset = offset;
         Ok(())
     }
 }
@@ -148,7 +174,7 @@ impl<R: Runtime> BackupStreams<R> {
                 let replaced = streams
                     .iter()
                     .filter(|(_, stream)| stream.is_replaceable())
-                    .min_by_key(|(_, stream)| (stream.reader.is_some(), stream.served_at));
+                    .min_by_key(|(_, stream)| (!stream.is_finished(), stream.served_at));
                 if let Some((&download_id, _)) = replaced {
                     streams.remove(&download_id);
                 }
@@ -186,16 +212,21 @@ impl<R: Runtime> BackupStreams<R> {
                     served_at: R::Instant::now(),
                     longest_gap: Duration::ZERO,
                     reader: Some(reader),
-                    last_offset: 0,
-                    last_chunk: BackupChunk { meta, bytes: Bytes::new() },
+                    meta,
+                    buffer: Bytes::new(),
+                    buffer_offset: 0,
+                    next_offset: 0,
+                    chunk_size: ChunkSize::new(
+                        NEARBY_CHUNK_BYTES..=PAYLOAD_BYTES_MAX,
+                        CHUNK_TIMEOUT,
+                    ),
                 }
             }
             None => return Err(interrupted()),
         };
         stream.longest_gap = stream.longest_gap.max(stream.idle_time());
-        stream.advance(offset).await?;
+        let chunk = stream.chunk_at(offset).await?;
         stream.served_at = R::Instant::now();
-        let chunk = stream.last_chunk.clone();
         // Keep the download even after the last chunk, whose response may be lost.
         streams.insert(download_id, stream);
         Ok(chunk)
@@ -251,6 +282,36 @@ pub(crate) async fn save<R: Runtime>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        encoding::payload::Encoding,
+        runtime::{AsyncRuntime, TokioRuntime},
+        storage::{MemoryDisk, SnapshotMeta, SnapshotStore},
+        types::ids::LogId,
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn chunks_grow_on_distant_link_and_shrink_on_retry() {
+        const MIB: usize = 1 << 20;
+        let last = LogId { term: 1, index: 1 };
+        let (store, _) = SnapshotStore::open(Arc::new(MemoryDisk::default())).unwrap();
+        let state = (0..251).collect::<Vec<u8>>().repeat(12 * MIB / 251);
+        let file = store
+            .build(SnapshotMeta { last: Some(last), membership: Bytes::new() }, state)
+            .unwrap();
+        let content = file.reader().unwrap().read_chunk(usize::MAX).unwrap();
+        let meta =
+            Backup { cluster: String::new(), last, encoding: Encoding::Bincode, bytes: file.bytes };
+
+        // The request for offset 3 is repeated, and the rest of that chunk follows in parts.
+        let streams = BackupStreams::<TokioRuntime>::default();
+        for (offset_mib, size_mib) in [(0, 1), (1, 2), (3, 4), (3, 1), (4, 2), (6, 1)] {
+            let open = async { Ok((meta.clone(), file.reader().unwrap())) };
+            let offset = offset_mib * MIB;
+            let chunk = streams.read_chunk(7, offset as u64, open).await.unwrap();
+            assert!(chunk.bytes == content[offset..][..size_mib * MIB], "at {offset_mib} MiB");
+            TokioRuntime::sleep(Duration::from_millis(200)).await;
+        }
+    }
 
     #[test]
     fn slow_client_is_given_more_time() {

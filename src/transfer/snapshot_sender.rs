@@ -17,6 +17,7 @@ use std::{io, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::chunk_size::ChunkSize;
 use crate::{
     config::Config,
     encoding::codec,
@@ -174,9 +175,13 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             })
         });
         let mut reader = opened.await.and_then(|opened| opened).map_err(read_error)?;
-        let (mut offset, mut chunk_bytes) = (0, CHUNK_BYTES_MIN.min(chunk_bytes_max));
+
+        let bounds = CHUNK_BYTES_MIN.min(chunk_bytes_max)..=chunk_bytes_max;
+        let mut chunk_size = ChunkSize::new(bounds, self.config.append_timeout);
+        let mut offset = 0;
         loop {
             on_progress(offset);
+            let chunk_bytes = chunk_size.bytes();
             let read =
                 R::blocking(move || reader.read_chunk(chunk_bytes).map(|bytes| (bytes, reader)));
             let bytes;
@@ -189,12 +194,8 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             let message = Message { kind, request: cluster_id.into(), body };
             let sent_at = R::Instant::now();
             let reply = self.send_chunk(&message, offset == total).await?;
-            chunk_bytes = next_chunk_size(
-                chunk_bytes,
-                R::Instant::now() - sent_at,
-                self.config.append_timeout,
-            )
-            .min(chunk_bytes_max);
+            chunk_size.on_delivered(sent_at.elapsed());
+
             match rpc::read_reply::<SnapshotReply<T>>(&reply)? {
                 SnapshotReply::Next(next_offset)
                     if next_offset == end_offset && next_offset > offset =>
@@ -278,32 +279,10 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
     }
 }
 
-/// Adapts the chunk size to the previous chunk's round-trip time.
-fn next_chunk_size(bytes: usize, elapsed: Duration, timeout: Duration) -> usize {
-    match elapsed {
-        _ if elapsed > timeout / 2 => (bytes / 2).max(CHUNK_BYTES_MIN),
-        _ if elapsed > timeout / 4 => bytes,
-        _ => 2 * bytes,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::runtime::{AsyncRuntime, TokioRuntime};
-
-    /// A fixed 1 MiB chunk would always time out at 60 KiB/s.
-    #[test]
-    fn chunk_size_adapts_to_bandwidth() {
-        let timeout = Duration::from_secs(2);
-        for (rate, longest) in [(4 << 10, 4 << 10), (60 << 10, 32 << 10), (100 << 20, 1 << 20)] {
-            let took = |bytes: usize| Duration::from_secs(bytes as u64) / rate;
-            let sizes = std::iter::successors(Some(CHUNK_BYTES_MIN), |bytes| {
-                Some(next_chunk_size(*bytes, took(*bytes), timeout).min(1 << 20))
-            });
-            assert_eq!(sizes.take(20).max(), Some(longest), "{rate} bytes a second");
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn snapshot_rebuilds_are_throttled() {
