@@ -38,8 +38,8 @@ struct LeaderObservation<R: Runtime> {
     last_contact: R::Instant,
     /// Whether a remote leader last reported that it has a quorum.
     has_quorum: bool,
-    /// On the leader, the last round-trip time to a majority that exceeded `round_trip_max`.
-    slow_rtt: Duration,
+    /// On the leader, the last round-trip time to a majority.
+    round_trip: Duration,
     /// When the round-trip time last did not exceed `round_trip_max`.
     last_fast_rtt_at: R::Instant,
 }
@@ -99,7 +99,12 @@ impl<R: Runtime> LeaderLiveness<R> {
         let observed = observed
             .as_ref()
             .filter(|observed| R::Instant::now() - observed.last_fast_rtt_at > period);
-        observed.map(|observed| observed.slow_rtt)
+        observed.map(|observed| observed.round_trip)
+    }
+
+    /// How long this leader's last round of heartbeats took. Zero on a follower.
+    pub(in crate::strong) fn heartbeat_round_trip(&self) -> Duration {
+        self.lock().as_ref().map_or(Duration::ZERO, |observed| observed.round_trip)
     }
 
     /// Stops the heartbeat loop and the other loops that share its task.
@@ -125,15 +130,15 @@ impl<R: Runtime> LeaderLiveness<R> {
             term,
             last_contact: now,
             has_quorum: true,
-            slow_rtt: Duration::ZERO,
+            round_trip: Duration::ZERO,
             last_fast_rtt_at: now,
         };
         let mut next = existing.unwrap_or_else(new_observation);
         next.last_contact = last_contact
             .map_or(next.last_contact, |last_contact| last_contact.max(next.last_contact));
-        match round_trip {
-            Some(slow_rtt) if slow_rtt > self.round_trip_max => next.slow_rtt = slow_rtt,
-            Some(_) | None => next.last_fast_rtt_at = now,
+        next.round_trip = round_trip.unwrap_or(next.round_trip);
+        if round_trip.is_none_or(|round_trip| round_trip <= self.round_trip_max) {
+            next.last_fast_rtt_at = now;
         }
         *observed = Some(next);
     }

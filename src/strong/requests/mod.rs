@@ -18,6 +18,7 @@ pub(super) mod propose;
 pub(super) mod raft_rpc;
 pub(super) mod read;
 pub(super) mod read_barrier;
+mod read_rounds;
 pub(super) mod staleness;
 pub(super) mod watch;
 pub(super) mod watch_registry;

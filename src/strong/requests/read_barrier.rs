@@ -7,9 +7,10 @@
 //! The barrier fails if the leader's *split-brain fence* covers reads, which it does if this
 //! cluster was bootstrapped by accident while the real one exists.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use openraft::{
     Precondition, ReadPolicy,
     alias::CommittedLeaderIdOf,
@@ -17,7 +18,10 @@ use openraft::{
     errors::{LinearizableReadError, RaftError},
 };
 
-use super::hedge::hedged;
+use super::{
+    hedge::hedged,
+    read_rounds::{DISTANT_ROUND_TRIP, ReadRounds},
+};
 use crate::{
     error::Error,
     runtime::Runtime,
@@ -43,6 +47,7 @@ use crate::{
 pub(in crate::strong) struct ReadBarrier<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     fence: Arc<SplitBrainFence>,
+    rounds: ReadRounds,
 }
 
 impl<R: Runtime> ReadBarrier<R> {
@@ -50,7 +55,7 @@ impl<R: Runtime> ReadBarrier<R> {
         ctx: &Arc<NodeContext<R>>,
         fence: &Arc<SplitBrainFence>,
     ) -> Arc<Self> {
-        Arc::new(Self { ctx: ctx.clone(), fence: fence.clone() })
+        Arc::new(Self { ctx: ctx.clone(), fence: fence.clone(), rounds: ReadRounds::default() })
     }
 
     /// Waits until this node has applied everything that was committed when the call started.
@@ -97,6 +102,20 @@ impl<R: Runtime> ReadBarrier<R> {
     /// Confirms with a majority that this node is the leader, and returns the read index.
     pub(in crate::strong) async fn read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
         self.fence.check_read()?;
+        let from_raft = pin!(self.raft_read_index(deadline));
+        if self.ctx.liveness.heartbeat_round_trip() < DISTANT_ROUND_TRIP {
+            return from_raft.await;
+        }
+
+        match select(from_raft, Box::pin(self.rounds.read_index(&self.ctx))).await {
+            Either::Left((result, _)) => result,
+            Either::Right((Some(read_index), _)) => Ok(read_index),
+            Either::Right((None, from_raft)) => from_raft.await,
+        }
+    }
+
+    /// Lets openraft confirm the leadership.
+    async fn raft_read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
         // Injected bug `LeaseRead`: trust the lease instead of confirming leadership.
         let policy = if !bug_injected(Bug::LeaseRead) {
             ReadPolicy::ReadIndex

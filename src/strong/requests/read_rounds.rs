@@ -1,0 +1,127 @@
+//! Confirms leadership for reads in one round trip when the followers are far away.
+//!
+//! openraft has one heartbeat in flight per follower. On a long link one is always under way, so a
+//! read waits for that heartbeat and then for its own. [`ReadRounds`] runs the same `ReadIndex`
+//! protocol with overlapping rounds of heartbeats. It only speeds up success: openraft's check runs
+//! alongside, and reports every failure.
+//!
+//! # Invariants
+//!
+//! - A round reads the commit index and sends its heartbeats after all of its reads have started.
+//! - A round counts only replies to its own heartbeats, and needs a majority of each voter set.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use tokio::sync::OnceCell;
+
+use crate::{
+    encoding::codec,
+    runtime::{Runtime, sync::Mutex},
+    strong::{
+        context::NodeContext,
+        raft::types::{TypeConfig, log_id_from_raft, to_peer},
+    },
+    transport::{Kind, Lane, Message, Peer, RaftHeader, Transport, rpc},
+    types::ids::LogId,
+};
+
+/// How long openraft's check must take for extra heartbeats to be worthwhile.
+pub(super) const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(10);
+
+/// How long a round collects reads, which limits the rate of heartbeats.
+const ROUND_DELAY: Duration = Duration::from_millis(1);
+
+/// Shares rounds of heartbeats among concurrent reads.
+#[derive(Default)]
+pub(super) struct ReadRounds {
+    /// The result of the round that has not started yet.
+    next: Mutex<Arc<OnceCell<Option<LogId>>>>,
+}
+
+impl ReadRounds {
+    /// Returns the read index, or `None` if the round did not confirm this node's leadership.
+    pub(super) async fn read_index<R: Runtime>(&self, ctx: &NodeContext<R>) -> Option<LogId> {
+        let round = self.next.lock().clone();
+        // One read runs the round. If that read is cancelled, another one starts over.
+        let run = || async {
+            R::sleep(ROUND_DELAY).await;
+            *self.next.lock() = Arc::default();
+            run_round(ctx).await
+        };
+        *round.get_or_init(run).await
+    }
+}
+
+async fn run_round<R: Runtime>(ctx: &NodeContext<R>) -> Option<LogId> {
+    let state = ctx.raft.with_raft_state(|state| {
+        let committed = *state.cluster_committed()?;
+        let membership = state.membership_state.effective().clone();
+        state.server_state.is_leader().then_some((*state.vote_ref(), committed, membership))
+    });
+    let (vote, committed, membership) = state.await.ok()??;
+    let membership = membership.membership();
+
+    // A leader knows the true commit index only once it has committed an entry of its own term.
+    let read_index = log_id_from_raft::<R>(&committed);
+    if read_index.term != vote.leader_id.term {
+        return None;
+    }
+
+    let heartbeat = AppendEntriesRequest::<TypeConfig<R>> {
+        vote,
+        prev_log_id: None,
+        entries: Vec::new(),
+        leader_commit: Some(committed),
+    };
+    let header = RaftHeader { cluster_id: ctx.cluster_meta.cluster_id(), prev_acked: false };
+    let body = codec::encode(&heartbeat).into();
+    let heartbeat = Message { kind: Kind::Append, request: header.into(), body };
+    let mut replies = FuturesUnordered::new();
+    for voter in membership.voter_ids().filter(|voter| *voter != ctx.identity.node) {
+        let peer = to_peer(voter, membership.get_node(&voter)?);
+        replies.push(spawn_heartbeat(ctx, peer, heartbeat.clone()));
+    }
+
+    let mut confirmed = BTreeSet::from([ctx.identity.node]);
+    while !is_quorum(membership.get_joint_config(), &confirmed) {
+        confirmed.extend(replies.next().await?.ok().flatten());
+    }
+    Some(read_index)
+}
+
+/// Sends a heartbeat, and yields the peer's ID if it accepts this leader. The call outlives the
+/// round, or the transport would count the minority's replies as late.
+fn spawn_heartbeat<R: Runtime>(
+    ctx: &NodeContext<R>,
+    peer: Peer,
+    heartbeat: Message,
+) -> R::JoinHandle<Option<u64>> {
+    let transport = ctx.transport.clone();
+    let timeout = ctx.config.election_timeout.start;
+    R::spawn(async move {
+        let reply = transport.call(&peer, Lane::Control, heartbeat, timeout).await.ok()?;
+        match rpc::read_reply(&reply) {
+            Ok(AppendEntriesResponse::<TypeConfig<R>>::Success) => peer.node,
+            _ => None,
+        }
+    })
+}
+
+fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
+    voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joint_consensus_needs_both_majorities() {
+        let joint = [[1, 2, 3].into(), [2, 3, 4, 5].into()];
+        assert!(!is_quorum(&joint, &[1, 2, 3].into()));
+        assert!(!is_quorum(&joint, &[3, 4, 5].into()));
+        assert!(is_quorum(&joint, &[2, 3, 4].into()));
+    }
+}
