@@ -522,7 +522,8 @@ impl<R: Runtime> Backend for ClientCore<R> {
 
     fn write_batch<'a>(&'a self, commands: &'a [&'a dyn Payload]) -> Option<TimedBatch<'a>> {
         let work = async move |id, deadline| self.write_in_one_entry(id, commands, deadline).await;
-        (self.config.mode == Mode::Strong).then(|| timed::<R>(self.run_request("write_many", work)))
+        (self.config.mode == Mode::Strong)
+            .then(|| timed::<R>(self.config.deadline, self.run_request("write_many", work)))
     }
 
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {

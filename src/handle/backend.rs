@@ -38,17 +38,24 @@ pub struct Aged<A> {
 /// One result per command of a batch.
 pub(crate) type BatchResults = Vec<Result<Bytes, Error>>;
 
-/// A future that yields a batch's results and its latency.
-pub(crate) type TimedBatch<'a> = BoxFuture<'a, (Result<BatchResults, Error>, Duration)>;
+/// A batch that is being written.
+pub(crate) struct TimedBatch<'a> {
+    /// Yields the batch's results and its latency.
+    pub(super) results: BoxFuture<'a, (Result<BatchResults, Error>, Duration)>,
+    /// The time limit for the whole batch.
+    pub(super) timeout: Duration,
+}
 
 /// Measures a batch's latency on the runtime's clock.
 pub(crate) fn timed<'a, R: Runtime>(
+    timeout: Duration,
     responses: impl Future<Output = Result<BatchResults, Error>> + Send + 'a,
 ) -> TimedBatch<'a> {
-    Box::pin(async {
+    let results = Box::pin(async {
         let started = R::Instant::now();
         (responses.await, R::Instant::now() - started)
-    })
+    });
+    TimedBatch { results, timeout }
 }
 
 /// Executes the requests of a [`Handle`](crate::Handle), and returns encoded results.

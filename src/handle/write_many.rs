@@ -19,8 +19,8 @@ const BATCH_SIZE_MAX: usize = 512;
 /// may come from the network and not from the commands.
 const INITIAL_BATCH_SIZE: usize = 16;
 
-/// The target latency of a batch.
-const TARGET_LATENCY: Duration = Duration::from_millis(500);
+/// How long the commands of one batch should keep the cluster busy.
+const TARGET_WORK: Duration = Duration::from_millis(500);
 /// The target total size of a batch's responses.
 const TARGET_RESPONSE_BYTES: usize = 4 << 20;
 
@@ -35,10 +35,18 @@ fn is_command_rejection(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::TooLarge(_)) && error.code() != ErrorCode::Forbidden
 }
 
+/// Returns the latency to aim for, given that of an earlier batch and the time limit of a batch.
+///
+/// The earlier latency may all be network delay, so the work comes on top of it. It may also all be
+/// work, so the target stays well below the time limit.
+fn target_latency(earlier: Duration, timeout: Duration) -> Duration {
+    (earlier + TARGET_WORK).min(timeout / 2)
+}
+
 /// Returns the next batch size, given the last batch's size, latency and total response size. It
 /// extrapolates to both targets, and at most quadruples the size.
-fn next_batch_size(count: usize, latency: Duration, bytes: usize) -> usize {
-    let latency_limit = count as u128 * TARGET_LATENCY.as_micros() / latency.as_micros().max(1);
+fn next_batch_size(count: usize, latency: Duration, target: Duration, bytes: usize) -> usize {
+    let latency_limit = count as u128 * target.as_micros() / latency.as_micros().max(1);
     let latency_limit =
         usize::try_from(latency_limit).unwrap_or(usize::MAX).max(INITIAL_BATCH_SIZE);
     let size_limit = count.saturating_mul(TARGET_RESPONSE_BYTES) / bytes.max(1);
@@ -49,6 +57,9 @@ fn next_batch_size(count: usize, latency: Duration, bytes: usize) -> usize {
 pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> BatchResults {
     let (mut responses, mut size) =
         (BatchResults::with_capacity(commands.len()), INITIAL_BATCH_SIZE);
+    // Follows the fastest batch so far.
+    let mut target = Duration::MAX;
+
     while let rest @ [first, ..] = &commands[responses.len()..] {
         let batch = &rest[..rest.len().min(size)];
         let no_key = None;
@@ -56,8 +67,11 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
             match (batch.len() > 1).then(|| backend.write_batch(batch)).flatten() {
                 // There is only one command, or the backend cannot batch.
                 None => (vec![backend.write(no_key, *first).await], Duration::ZERO),
-                Some(pending) => match pending.await {
-                    (Ok(results), latency) => (results, latency),
+                Some(pending) => match pending.results.await {
+                    (Ok(results), latency) => {
+                        target = target.min(target_latency(latency, pending.timeout));
+                        (results, latency)
+                    }
                     (Err(error), _) if is_command_rejection(&error) => {
                         // Nothing was applied. Halve the batch to isolate the rejected command.
                         size = batch.len() / 2;
@@ -66,6 +80,7 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
                     (Err(error), latency) => (vec![Err(error); batch.len()], latency),
                 },
             };
+
         let fatal = results
             .iter()
             .filter_map(|result| result.as_ref().err())
@@ -75,6 +90,7 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
             size = next_batch_size(
                 results.len(),
                 latency,
+                target,
                 results.iter().flatten().map(|response| response.len()).sum(),
             );
         } else if results
@@ -84,6 +100,7 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
             // The responses may have been too large for one reply.
             size = 1;
         }
+
         responses.extend(
             results.into_iter().map(|result| result.map_err(|error| backend.annotate_error(error))),
         );
@@ -105,12 +122,21 @@ mod tests {
     #[test]
     fn batch_size_adapts_to_latency_and_response_size() {
         let ms = Duration::from_millis;
+        let next_batch_size =
+            |count, latency, bytes| next_batch_size(count, latency, TARGET_WORK, bytes);
         assert_eq!(next_batch_size(16, ms(1), 0), 64);
         assert_eq!(next_batch_size(512, Duration::ZERO, 512), 512);
         assert_eq!(next_batch_size(16, ms(16 * 12), 16), 41, "each command takes 12 ms");
-        assert_eq!(next_batch_size(16, ms(2_000), 16), 16, "high network latency");
+        assert_eq!(next_batch_size(16, ms(2_000), 16), 16, "never below the first batch");
         assert_eq!(next_batch_size(64, ms(1), 64 * 70_000), 59, "each response has 70 kB");
         assert_eq!(next_batch_size(2, ms(1), 30 << 20), 1);
+    }
+
+    #[test]
+    fn target_allows_for_distance_within_the_timeout() {
+        let ms = Duration::from_millis;
+        assert_eq!(target_latency(ms(600), ms(5_000)), ms(1_100));
+        assert_eq!(target_latency(ms(600), ms(1_000)), ms(500));
     }
 
     #[test]

@@ -110,6 +110,7 @@ impl<R: Runtime> Backend for Strong<R> {
     fn write_batch<'a>(&'a self, commands: &'a [&'a dyn Payload]) -> Option<TimedBatch<'a>> {
         let request = new_request_id::<R>();
         Some(timed::<R>(
+            self.ctx.config.request_timeout,
             self.writes
                 .write_commands(request, commands)
                 .instrument(self.request_span("write many", request)),
